@@ -3,9 +3,9 @@
 `python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
 
-Faults are scheduled by frame number, and frame numbers double as a clock. Every 10 ms, the number
-jumps to the next multiple of 1000. In between, each forwarded frame increments it. A scheduled
-fault therefore starts on time even if there is no traffic.
+A fault can be scheduled between two particular frames, as in "after 50 ms and three more frames".
+That is written as the timestamp 5003: five ticks of 10 ms, times 1000, plus three. The code calls
+such a timestamp a frame number. If fewer frames arrive, the fault starts with the next tick.
 """
 
 import fcntl
@@ -34,19 +34,19 @@ FRAMES_PER_TICK = 1000
 
 
 def frame_at(virtual_s: float, frames_later: int = 0) -> int:
-    """Convert seconds on the switch's clock to the frame number used to schedule a fault.
+    """Convert seconds since the start of the fault schedule to a timestamp of the switch.
 
-    The switch reserves 1000 frame numbers for every 10 ms. The result is the first number of the
-    interval at `virtual_s`, plus `frames_later`.
+    A timestamp is the number of 10 ms ticks times 1000, plus a count of Ethernet frames within the
+    tick. For example, `frame_at(0.05, 3)` is 5003: "after 50 ms and three more frames".
     """
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
 
 @dataclass(frozen=True, slots=True)
 class TimetableEntry:
-    """A scheduled start or end of a fault, due just before Ethernet frame number `frame`."""
+    """A scheduled start or end of a fault."""
 
-    frame: int
+    frame: int  # when it is due, as a timestamp from `frame_at`
     key: str  # identifies the fault whose link rules are replaced
     rules: tuple[Rule, ...]  # the new rules
     note: dict[str, Any]  # the event's description, which `Switch.fired` returns with its time
@@ -208,14 +208,19 @@ class Switch:
         return min(pauses_s, default=None)
 
     def now(self) -> Mapping[str, float]:
-        """Return the virtual time, the next frame number, and the sent and lost frame counts."""
+        """Return the switch's clock and traffic counters.
+
+        "virtual_t" is the time in seconds since the fault schedule began, and "frame" is that time
+        as an integer timestamp. "sent" and "lost" count the Ethernet frames that the nodes have
+        sent, and that faults have dropped.
+        """
         return {**self._moment(self._next_frame), "sent": self.sent, "lost": self.lost}
 
     def _moment(self, frame: int) -> Mapping[str, float]:
         return {"virtual_t": frame // FRAMES_PER_TICK / TICKS_PER_S, "frame": frame}
 
     def _fire(self) -> None:
-        """Start or end the scheduled faults that are due before the next Ethernet frame."""
+        """Start or end the scheduled faults whose time has come, and record these events."""
         while self._entries and self._entries[0].frame <= self._next_frame:
             entry = self._entries.pop(0)
             self.shape(entry.key, entry.rules)

@@ -132,11 +132,11 @@ class Bridge(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class MajorityRing(LinkFault):
-    """A partial partition in which every node reaches a different majority of the nodes.
+    """A partial partition in which every node hears a different majority of the nodes.
 
-    `ring` arranges all nodes in a circle. Each node receives traffic only from its nearest
-    neighbours, and only from as many as it needs for a majority. They are chosen in this order: its
-    predecessor, then its successor, and so on.
+    `ring` lists all nodes, as if they stood in a circle. Each node only receives traffic from its
+    nearest neighbours. For example, in the ring A B C D E, node C hears B and D, and node A hears E
+    and B.
     """
 
     name = "majority_ring"
@@ -151,6 +151,7 @@ class MajorityRing(LinkFault):
         if sorted(self.ring) != sorted(plan.names):
             raise LabError("The field `ring` must list every node of the lab exactly once.")
         count = len(self.ring)
+        # Just enough for a majority, in this order: 1 back, 1 ahead, 2 back, 2 ahead, and so on.
         heard = [step for near in range(1, count) for step in (near, count - near)][: count // 2]
         return tuple(
             Rule(sender, node, CUT)
@@ -213,13 +214,13 @@ class LinkQuality(LinkFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         """Return a fault with one to three random impairments, such as packet loss or delay.
 
-        Most of them are mild enough for corosync to tolerate. Return None if the lab was created
-        without its userspace Ethernet switch (`up --switch`).
+        Return None if the lab was created without its userspace Ethernet switch (`up --switch`).
         """
         if not plan.options.switch:
             return None
         endpoint = chance.choice((ALL_NODES, *plan.names))
         from_, to = chance.choice(((endpoint, ALL_NODES), (ALL_NODES, endpoint)))
+        # Most of these values are mild enough for corosync to tolerate.
         impairments = {
             "loss": chance.choice((0.01, 0.05, 0.2)),
             "delay_ms": chance.choice((1.0, 10.0, 50.0)),

@@ -234,9 +234,7 @@ class OtherBinary(NodeFault):
 class OldConfiguration(NodeFault):
     """A node restarts with an outdated corosync.conf, so its corosync exits.
 
-    The node may briefly join the cluster before corosync exits. In that case, corosync on the other
-    nodes keeps listing the node's pmxcfs as a member of the process group (CPG). Healing copies the
-    current corosync.conf from another node.
+    Healing copies the current corosync.conf from another node.
     """
 
     name = "old_configuration"
@@ -248,6 +246,8 @@ class OldConfiguration(NodeFault):
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
         configuring.publish(lab, lab.plan, others)
+        # The node may briefly join before its corosync exits. Corosync on the other nodes then
+        # keeps listing the node's pmxcfs as a member of the process group (CPG).
         for service in Service:  # corosync exits at once, so don't wait for it as `start` would
             lab.ask(self.node, "start", service=service)
 

@@ -42,15 +42,13 @@ MANY_WRITES = 'for number in $(seq 500); do echo "$number" >/etc/pve/lead || exi
 
 @dataclass(frozen=True, slots=True)
 class StaleWinner(NodeFault):
-    """A node misses the other nodes' changes, but its /etc/pve reaches a higher version.
+    """Makes an outdated node win a synchronisation, so that acknowledged changes are lost.
 
-    On healing, this stale node's /etc/pve therefore replaces that of the other nodes.
+    The node misses changes that the other nodes make. It also makes many writes of its own, which
+    give its /etc/pve the highest version. On healing, all nodes therefore copy its /etc/pve.
 
-    `way` selects the failure sequence. With `late_daemons`, the stale node is started first after
-    all daemons were stopped. With `missing_daemon`, `empty_disk`, `quorum_device` and
-    `forced_quorum`, the stale node gains quorum without any daemon that has the changes. With
-    `hung_peers`, `power_of_others` and `power_of_all`, the other nodes miss or lose many writes of
-    the stale node.
+    `way` selects how this happens. For example, with `forced_quorum` the node is partitioned from
+    the others, and is then given quorum by force. `runs.scenario.STALE_WINNERS` describes each way.
     """
 
     name = "stale_winner"
@@ -153,10 +151,11 @@ class _FailureSequences:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """Cut the power of all nodes, so that only the node `self.stale` keeps its unsynced writes.
+        """Simulate a power failure of all nodes, in which the disks lose different amounts of data.
 
-        The other nodes then restart and make new changes. `self.stale` misses those changes,
-        because it stays down until the fault is healed.
+        The disk of the node `self.stale` happens to have stored its latest writes, while the other
+        disks lose them. The other nodes then restart and make new changes. `self.stale` misses
+        those, because it stays down until the fault is healed.
         """
         self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)
@@ -165,11 +164,9 @@ class _FailureSequences:
         self._start_the_others()
 
     def _write_without_fsync(self) -> None:
-        """Write a file 500 times on the node `self.stale`, without fsync.
-
-        The other nodes first flush their earlier changes to disk. Otherwise, the simulated power
-        failure that follows could also erase the corosync.conf of a newly created cluster.
-        """
+        """Raise the version of /etc/pve with 500 writes on the node `self.stale`, without fsync."""
+        # Flush earlier changes, or the power failure that the caller simulates next could also
+        # erase the corosync.conf of a newly created cluster.
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
         self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
 

@@ -40,10 +40,11 @@ class Timed:
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Return the Ethernet frame number at which to start or end a fault due at `virtual_s`.
+    """Return the timestamp at which the lab's Ethernet switch should start or end a fault.
 
-    The lab's switch schedules faults by frame number. `virtual_s` is in seconds since the schedule
-    began. The result is the first frame number at that time, plus a small random offset.
+    The timestamp means "`virtual_s` seconds into the timetable, and then a few Ethernet frames
+    later". The number of frames is random, so that faults hit different points of a message
+    exchange.
     """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
@@ -54,7 +55,7 @@ def is_applied_by_switch(fault: Fault) -> bool:
 
 
 def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
-    """Load a schedule of faults into the lab's Ethernet switch, and restart its clock at zero.
+    """Load a timetable of faults into the lab's userspace Ethernet switch, and start it now.
 
     `seed` determines which frames the faults drop, delay or corrupt.
     """
@@ -62,10 +63,14 @@ def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
 
 
 def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
-    """Return the fault starts and ends that have come due since `begin` loaded their schedule.
+    """Return the events of the current fault timetable that have come due, oldest first.
 
-    The first `since` events are skipped. Each event is a dict with "event", "fault", "virtual_t"
-    and "frame". The complete list for a given timetable is identical in every run.
+    `since` is the number of events to skip. Each event is a dict with these keys:
+
+    - "event": "inject" or "heal"
+    - "fault": the fault as JSON
+    - "virtual_t": when it was due, in seconds from the start of the timetable
+    - "frame": the same time as a timestamp of the lab's Ethernet switch (see `switch.frame_at`)
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes

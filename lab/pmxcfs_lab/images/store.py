@@ -28,16 +28,16 @@ SUFFIX = ".image"
 
 
 def find(text: str, say: ProgressCallback) -> str:
-    """Return the absolute folder of a root file system image from which nodes can boot.
+    """Resolve the name or path of the nodes' root file system image to an absolute path.
 
-    `text` is an image name, or a colon-separated list of overlay folders. For a list, the result is
-    also a colon-separated list. If an image and a local folder have the same name, the image is
-    used: many projects have an unrelated `debian/` folder.
+    `text` is the name of a stored image, or else a folder with an unpacked root file system. It may
+    also list several overlayfs layers, as in "a:b". The result is then "/path/a:/path/b".
     """
     if text == DEBIAN and text not in names():
         with _locked(say):
             if text not in names():  # another process may have built it meanwhile
                 _build(text, building.Recipe(), say)
+    # An image name wins over a folder: many projects have an unrelated `debian/` folder.
     if text in names():
         say(f'image "{text}": {building.describe(ROOT / text)}')
         return str((ROOT / text).resolve())

@@ -95,8 +95,8 @@ class DiskLayer:
     Writes reach the backing folder at once. The overwritten content is saved until the next fsync,
     so that a simulated power failure can restore it.
 
-    Recent file creations, renames and removals can be lost too. As in a journalling file system, a
-    power failure keeps the oldest few of them and undoes the rest.
+    Unsynced file creations, renames and removals can be lost too. As in a journalling file system,
+    those before a random point in time survive, and all later ones are undone.
     """
 
     use_ns = True  # tells mfusepy that timestamps are integer nanoseconds
@@ -221,7 +221,11 @@ class DiskLayer:
         return self._root / path.lstrip("/")
 
     def _apply_failures(self, call: str, path: str, *, grows: bool = False) -> None:
-        """Apply the current failure settings to a call: delay it, or raise EIO or ENOSPC."""
+        """Apply the simulated disk faults to a call on `path`: delay it, or raise EIO or ENOSPC.
+
+        `grows` says that the call needs more disk space, and so fails on a full disk. SQLite's
+        shared-memory file (-shm) is exempt from all faults.
+        """
         if path.endswith(SHM_SUFFIX):
             return
         time.sleep(self.failures.delay_ms / 1000)

@@ -1,7 +1,8 @@
 """Forwards TCP connections from the host's loopback interface to a node's loopback interface.
 
-A socket belongs to the network namespace in which it was created. So the host creates the listening
-sockets, and this module runs in the node's namespace. Link faults do not affect these connections.
+This module runs in the node's network namespace, but inherits listening sockets that were created
+on the host. For each connection that it accepts there, it connects to a port inside the node.
+Simulated network faults do not affect these connections.
 """
 
 import select

@@ -40,17 +40,18 @@ def shareable(paths: Iterable[str]) -> list[str]:
 
 
 def key_folders() -> list[Path]:
-    """Return the host's .ssh folders, which each node must hide behind a private mount.
+    """Create any missing .ssh folders in the host's home directories, and return all of them.
 
-    On a node, `pvecm updatecerts` replaces root's authorized_keys, which would otherwise lock the
-    administrator out of the host. Missing .ssh folders are created empty so that they can be hidden
-    too: a node could otherwise create one on the host and put a key in it.
+    Each node must hide these folders behind a private mount. If it did not, `pvecm updatecerts` on
+    the node would replace the host's authorized_keys, and lock the administrator out.
     """
     homes = {Path(user.pw_dir) for user in pwd.getpwall()}
     folders = []
     for home in sorted({Path("/root"), *(home for home in homes if home.is_relative_to("/home"))}):
         folder = home / ".ssh"
         with suppress(OSError):  # if we cannot create the folder, neither can a node
+            # Only an existing folder can be hidden. A node could otherwise create it on the host,
+            # and put a key in it.
             if not folder.exists():
                 folder.mkdir(mode=0o700)
                 os.chown(folder, home.stat().st_uid, home.stat().st_gid)

@@ -18,7 +18,11 @@ from pmxcfs_lab.record import STATE_ROOT, Layout
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
-    """Yield a pair (missing prerequisite, how to get it) for each obstacle to booting `image`."""
+    """Yield a pair (missing prerequisite, how to get it) for each obstacle to booting `image`.
+
+    The lab's `options` determine which programs the image needs. For example, a lab with a quorum
+    device needs corosync-qnetd.
+    """
     if _cgroup_root() is None:
         yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
@@ -51,7 +55,11 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
 def prepare(
     layout: Layout, plan: Plan, node: str, shared: Sequence[str], listeners: dict[str, int]
 ) -> boot.BootParameters:
-    """Create the password, ssh key and folders for booting a node; return its boot parameters."""
+    """Create the password, ssh key and folders for booting a node; return its boot parameters.
+
+    `shared` lists the host folders to mount in the node. `listeners` maps each forwarded TCP port
+    of the node to the descriptor of a listening socket on the host.
+    """
     machines.make_secrets(layout.secrets)
     remove_cgroup(layout, node)  # a cgroup with systemd's controllers cannot be entered
     state = layout.node_state(node)

@@ -294,9 +294,9 @@ class VagrantLab(Lab):
 
 
 def _attached_networks() -> Iterator[IPv4Network]:
-    """Yield the subnets that the host's network interfaces use.
+    """Yield the subnets that the host's network interfaces use, except VirtualBox's own.
 
-    VirtualBox's interfaces are skipped, because VirtualBox keeps them for reuse.
+    A vboxnet interface outlives its VMs and can be reused, so its subnet does not count as taken.
     """
     for line in ROUTES.read_text().splitlines()[1:]:
         interface, destination, gateway, *_, mask = line.split()[:8]

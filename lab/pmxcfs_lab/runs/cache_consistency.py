@@ -1,8 +1,9 @@
-"""A model-based check of cache consistency: read a folder under a lock, then change it at random.
+"""A check for stale caches: clients take turns to lock a folder, read it and change it at random.
 
-The model of the folder is a dictionary without any cache, so each difference between the folder and
-the model is a stale or wrong result. Runs and ``tests/e2e/test_turns.py`` use this module on the
-nodes, so it may only import the standard library.
+Each change is also applied to a dictionary, which holds the folder's expected content. If the next
+client reads anything else, it got a stale or wrong result.
+
+This module runs on the lab's nodes, so it may only import the standard library.
 """
 
 import hashlib

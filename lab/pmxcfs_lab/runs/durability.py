@@ -1,12 +1,13 @@
 """Decides which acknowledged changes must not be lost in a test run with injected faults.
 
-A change that has reached a majority of the nodes must survive. A change may go missing in two
-cases: its node was partitioned, or a synchronisation chose an outdated node's files because they
-had the higher version. The replaced files must then be saved in a backup, and all nodes must report
-that backup in their status.
+Each change falls into one of three classes:
 
-Nothing is guaranteed for changes without fsync in a power failure, or for changes made through the
-C daemon.
+- It must survive. This is the normal case for a change that has reached a majority of the nodes.
+- It may be discarded, but must then be in a backup that every node's status reports. This applies
+  if the change's node was partitioned. It also applies, even with a majority, if an outdated node
+  won a synchronisation because its files had the highest version.
+- It may be lost completely. This applies if it was not fsynced before a power failure, or if it was
+  made through the C daemon.
 
 Source: docs/guarantees.md, "Durability".
 """
@@ -80,13 +81,15 @@ class LossRules:
     def is_exclusive(self, call: Call) -> bool:
         """Whether the cluster guarantees that no other client gets this call's lock or VMID.
 
-        There is no guarantee in three cases. First, all nodes later lose their unsynced data.
-        Second, the call's node lacks a majority during a split brain. Third, the node lacks a
-        majority and runs the C daemon, which grants a lock before the other nodes have confirmed
-        it.
+        There is no guarantee if all nodes lose their unsynced data after the call. Apart from that,
+        it always holds if the call's node was connected to a majority.
+
+        Without a majority, it only holds if there was no split brain, and the node does not run the
+        C daemon.
         """
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
+        # The C daemon grants a lock before the other nodes have confirmed it.
         is_answered_late = call.node not in self._c_daemons and not is_split
         return is_after_outages and (is_answered_late or self.has_majority(call))
 
@@ -130,7 +133,10 @@ class LossRules:
         return False
 
     def _down_at(self, node: str, began_s: float) -> float:
-        """Return when a node's daemon was first seen down after `began_s`; `began_s` if never."""
+        """Return when a node's daemon went down after a fault that began at `began_s`.
+
+        If no status sample shows the daemon down, assume that it went down as the fault began.
+        """
         samples = (
             sample for sample in self._observations if sample.node == node and sample.t >= began_s
         )
@@ -139,8 +145,7 @@ class LossRules:
     def earliest_loss_s(self, call: Call) -> float:
         """Return the earliest time at which a fault may have made a node discard a call's change.
 
-        The result is infinite if there was no such fault. A successful fsync after that time does
-        not prove that the change is durable, because only the first fsync after a loss fails.
+        The result is infinite if there was no such fault.
         """
         cuts = (cut.kept_until_s for cut in self._disconnections_around(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)

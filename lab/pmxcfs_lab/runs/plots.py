@@ -184,7 +184,11 @@ def _legend_above(plot: figure, columns: int = LEGEND_COLUMNS) -> None:
 
 
 def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) -> figure:
-    """Return the plot of calls per second, with a range selector that zooms the other plots."""
+    """Return the plot of calls per second, with a range selector that zooms the other plots.
+
+    `slices` has the call rates, with one row per time slice of the test run. `end` is the run's
+    length in milliseconds.
+    """
     whole = models.Range1d(start=0.0, end=end)
     plot = _plot(whole, "Calls a second", 150, {"y_range": models.DataRange1d(start=0)})
     plot.vbar_stack(
@@ -204,8 +208,9 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
 def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style: Style) -> None:
     """Draw a horizontal bar on a timeline for each time interval in `parts`.
 
-    `fields` names the interval attributes to show in the tooltip. The first attribute also selects
-    the bar's row. The second is also the bar's label, if the label fits without zooming in.
+    `fields` names at least two attributes of the intervals, which the tooltip shows. With ("title",
+    "details"), each title gets its own row, and bars that are wide enough are labelled with their
+    details.
     """
     columns = {field: [getattr(part, field) for part in parts] for field in fields}
     row, text, *_ = fields
@@ -328,7 +333,10 @@ def _client_plot(x: models.Range1d, source: models.ColumnDataSource) -> figure:
 def _latency_plot(
     x: models.Range1d, source: models.ColumnDataSource, slices: models.ColumnDataSource
 ) -> figure:
-    """Return the plot of each call's latency, with the 99th percentile as a line."""
+    """Return the plot of each call's latency, with the 99th percentile as a line.
+
+    `source` has one row per call. `slices` has one row per time slice, with its percentile.
+    """
     plot = _plot(x, "Latency", 300, {"y_axis_type": "log"})
     words = "return tick >= 1000 ? `${tick / 1000} s` : `${Number(tick.toPrecision(3))} ms`"
     plot.yaxis.formatter = models.CustomJSTickFormatter(code=words)

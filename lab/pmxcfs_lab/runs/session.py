@@ -54,7 +54,10 @@ class ClusterFiles:
         return Path(f"/proc/self/fd/{self._root}", path)
 
     def is_there(self) -> bool:
-        """Whether /etc/pve is mounted. If so, keep a descriptor of the mount open."""
+        """Open the /etc/pve mount unless it is already open, and return whether it is open now.
+
+        Paths below the mount can only be built after this has returned True.
+        """
         if self._root is None:
             with suppress(OSError):
                 self._root = os.open(MOUNT, os.O_RDONLY | os.O_DIRECTORY)
@@ -65,7 +68,7 @@ class ClusterFiles:
         return self._root is not None
 
     def close(self) -> None:
-        """Close the cached file descriptor of /etc/pve; `is_there` will open a new one."""
+        """Close the file descriptor of the /etc/pve mount, for example after pmxcfs has died."""
         root, self._root = self._root, None
         if root is not None:
             os.close(root)
@@ -160,6 +163,9 @@ class Session:
         shows: Callable[[Result], str] | None = None,
     ) -> Result | OSError:
         """Call `work`, and record its start and outcome in the run's history of calls.
+
+        `value` is text to record with the call, such as what it writes. `shows` turns the result
+        into text to record instead, such as what it has read.
 
         Return the result of `work`. If it raises an OSError, return that error instead.
         """

@@ -63,7 +63,7 @@ class Traffic:
 
     @property
     def title(self) -> str:
-        """The workload's name: `name`, or else the class name in lower case."""
+        """The workload's display name: the optional field `name`, or the lower-case class name."""
         return self.name or type(self).__name__.lower()
 
     def nodes(self, names: Sequence[str]) -> Sequence[str]:
@@ -423,7 +423,11 @@ def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str
 
 
 def main() -> None:
-    """Run a workload client, or print the status values that the nodes have published."""
+    """Run a workload client with the JSON settings given as the only argument.
+
+    If the first argument is `values`, print digests of entries in pmxcfs's key-value status store
+    instead.
+    """
     match sys.argv[1:]:
         case ["values", *words]:
             middle = words.index("--")

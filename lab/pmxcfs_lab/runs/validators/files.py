@@ -28,10 +28,12 @@ def survival(recording: Recording, finding: Finding) -> None:
     trees = {name: digests(node.tree) for name, node in recording.final.nodes.items()}
 
     def is_synced(call: Call) -> bool:
-        """Whether the client that made a change then called fsync successfully, and in time.
+        """Whether the client followed the write `call` with a successful fsync that covers it.
 
-        The fsync must have ended before any fault could make the node discard the change.
+        An fsync does not count if a fault may already have discarded the write before the fsync
+        ended.
         """
+        # Only the first fsync after a loss reports the loss, so a later success proves nothing.
         dropped_s = durability.earliest_loss_s(call)
         return any(
             sync.is_ok and call.ended_s <= sync.began_s and sync.ended_s <= dropped_s
@@ -79,7 +81,8 @@ def survival(recording: Recording, finding: Finding) -> None:
 def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
     """Whether any node's final copy of a file lacks the last acknowledged write.
 
-    `found` holds the file's digest on each node. The content of a later write is accepted too.
+    `found` holds the file's digest on each node. A copy is fine if it matches that write, or an
+    unacknowledged write that followed it.
     """
     done = [number for number, call in enumerate(updates) if call.is_ok]
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)
@@ -87,6 +90,7 @@ def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
 
 def merging(recording: Recording, finding: Finding) -> None:
     """After a merge, every change acknowledged on any side of a partition is present."""
+    # The merge is `pmxcfs-ctl merge`, which runs when a forced_quorum fault is healed.
     if not any(span.kind == "forced_quorum" for span in recording.spans):
         return
     trees = {name: digests(node.tree) for name, node in recording.final.nodes.items()}
@@ -112,7 +116,11 @@ def _digest(call: Call) -> str:
 
 
 def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
-    """Yield a description of each backup that still contains the lost write `call`."""
+    """Describe where a write that is missing from /etc/pve can still be found.
+
+    A node backs up its database when a synchronisation replaces its files. Yield one message for
+    each such backup that contains the write `call`.
+    """
     for name, node in recording.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
@@ -150,8 +158,9 @@ def monotony(recording: Recording, finding: Finding) -> None:
     def is_uncertain(read: Call) -> bool:
         """Whether a read may return partial content without violating the invariant.
 
-        That is the case if the file's latest update was not acknowledged before the read began, and
-        may not have reached a majority of the nodes.
+        A file update consists of several messages, and a partition can cut it off halfway. So
+        partial content is allowed if the latest update was still unacknowledged, and its node may
+        have been cut off from the majority.
         """
         begun = [call for call in updates if call.path == read.path]
         last = next((call for call in reversed(begun) if call.began_s <= read.ended_s), None)

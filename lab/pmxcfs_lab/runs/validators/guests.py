@@ -2,12 +2,10 @@
 
 This is a linearizability check: the results of all calls must fit some sequential order. In that
 order no VMID is created twice, and a configuration is only moved or removed from its current path.
+As an exception, a move to the path where the configuration already is may succeed as a no-op.
 
 Some calls have an unknown outcome, or a fault may have discarded their change. Such a call may take
 effect at any time from its start until shortly after its end, or never.
-
-If two clients move a configuration to the same path, both may succeed. For the second client, the
-kernel finds the same file under the old and the new name.
 """
 
 import re
@@ -64,9 +62,10 @@ def guests(recording: Recording, finding: Finding) -> None:
 def _must_take_effect(call: Call, durability: LossRules) -> bool:
     """Whether a successful create, migrate or destroy of a guest must be visible on all nodes.
 
-    Create and migrate acquire the VMID, so they have the same guarantee under faults as taking a
-    lock. Destroy only has the weaker guarantee of an ordinary file change.
+    The result is False if one of the test run's faults was allowed to discard the change.
     """
+    # Create and migrate are only acknowledged once the other nodes have them, like taking a lock.
+    # Destroy is acknowledged earlier, like an ordinary file change.
     return (
         durability.must_survive(call) if call.name == "destroy" else durability.is_exclusive(call)
     )
@@ -116,6 +115,8 @@ def _reachable(states: set[State], in_flight: Sequence[Call]) -> set[State]:
         for call in in_flight:
             before = None if call.name == "create" else call.path
             after = {"create": call.path, "migrate": call.value}.get(call.name)
+            # If two clients move a configuration to the same path, the second rename can be a
+            # no-op: the kernel finds the same file under the old and the new name.
             is_there = call.name == "migrate" and place == after
             state = (after, done | {call.id})
             if call.id not in done and (place == before or is_there) and state not in found:

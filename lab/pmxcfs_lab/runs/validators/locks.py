@@ -35,7 +35,11 @@ class Hold(Interval):
 
 
 def holds_of(recording: Recording, durability: LossRules) -> Mapping[str, list[Hold]]:
-    """Return the intervals in which clients held each lock, by path, in chronological order."""
+    """Return the intervals in which clients held each lock, by path, in chronological order.
+
+    `durability` tells whether an unlock reached a majority of the nodes. Only then is the interval
+    marked as released.
+    """
     found: list[Hold] = []
     taken: dict[tuple[str, str], Call] = {}
     for call in recording.calls:
@@ -86,7 +90,7 @@ def progress(recording: Recording, finding: Finding) -> None:
 
 
 def _due_s(left_s: float, recording: Recording) -> float:
-    """Return the deadline by which another client must acquire an abandoned lock.
+    """Return the time by which another client must acquire a lock abandoned at time `left_s`.
 
     A fault extends the deadline, because a restarted daemon starts the lock's expiry timer again.
     """
@@ -98,9 +102,9 @@ def _due_s(left_s: float, recording: Recording) -> float:
 
 
 def _free_again_at(left_s: float, holds: Sequence[Hold], recording: Recording) -> float:
-    """Return when a client next acquired a lock that its holder abandoned at `left_s`.
+    """Return the time by which a lock, abandoned at time `left_s`, counts as free again.
 
-    If no client acquired the lock by its expiry deadline (`_due_s`), return that deadline.
+    That is when a client next acquired it, or when it must have expired, whichever is earlier.
     """
     taken_s = (hold.began_s for hold in holds if hold.taken.began_s > left_s)
     return min(_due_s(left_s, recording), *taken_s, float("inf"))

@@ -51,6 +51,8 @@ def equality(recording: Recording, finding: Finding) -> None:
     for line in status.differences({name: node.tree for name, node in nodes.items()})[:5]:
         finding.violated(final.t, line)
     shown = {"the rows of config.db are": {name: node.rows for name, node in nodes.items()}}
+    # Values from a node's previous daemon may differ: nodes that were there still hold them, but
+    # nodes that joined after it exited never received them.
     unpublished = {
         VALUES_OF.format(node=name) for name in nodes if not _publishes_values(recording, name)
     }
@@ -69,11 +71,7 @@ def equality(recording: Recording, finding: Finding) -> None:
 
 
 def _publishes_values(recording: Recording, node: str) -> bool:
-    """Whether a node has published a status value through IPC since its daemon last started.
-
-    If not, the other nodes may disagree about its status values: nodes that joined after its
-    previous daemon exited never received them.
-    """
+    """Whether a node has written to the key-value status store since its pmxcfs last started."""
     since_unix_s = recording.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:
         return True
@@ -109,10 +107,10 @@ def keeping(recording: Recording, finding: Finding) -> None:
 
 
 def _is_restart(span: FaultInterval) -> bool:
-    """Whether a fault is a plain restart, which must not make the cluster discard changes.
+    """Whether a fault only takes daemons down in a way that must not discard any change.
 
-    These faults are a clean stop of any daemon, a restart of pmxcfs on all nodes, and a kill of
-    pmxcfs alone.
+    That is true of a clean stop of any daemon, and of a cluster-wide restart of pmxcfs. It is also
+    true of killing pmxcfs while corosync keeps running.
     """
     is_killed = span.kind == "kill" and span.fault.get("service") == "pmxcfs"
     return is_killed or span.kind in ("stop", "restart_all")

@@ -50,10 +50,11 @@ def turns(recording: Recording, finding: Finding) -> None:
 
 
 def _runs_this_release(recording: Recording, call: Call) -> bool:
-    """Whether a call's node ran this release of the daemon, with or without an injected bug."""
+    """Whether a call's node ran the pmxcfs under test, not the C daemon or an older version."""
     is_replaced = any(
         span.kind == "other_binary" and span.affects(call.node) and span.began_s <= call.ended_s
         for span in recording.spans
     )
+    # With --plant, the custom binary is the pmxcfs under test plus a deliberate bug.
     is_other = recording.run.binaries.get(call.node) and " --plant " not in recording.run.command
     return not is_replaced and not is_other
