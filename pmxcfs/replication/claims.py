@@ -8,8 +8,8 @@ corosync only sends while it holds the token. So after a claim this node multica
 marker message that needs no reply. When the ECHO is delivered, the token has passed all other nodes
 since the claim was sent. No other daemon is involved, so a hung daemon causes no delay.
 
-If the membership changes first, the claim is decided after the synchronisation, by another ECHO. By
-the time that is delivered, corosync has also reported whether this partition has quorum.
+If the membership changes first, a new ECHO is sent after the synchronisation. On its delivery, the
+claim succeeds if this node still has quorum, and the lock or guest configuration is unchanged.
 
 Source: docs/protocol/replication.md, "Claims".
 """
@@ -35,14 +35,16 @@ LogicalTime = tuple[int, int]
 class _Claim:
     """A lock or VMID acquisition that was applied locally, but that other nodes may still lack.
 
+    The caller is answered when corosync delivers an ECHO: a marker message, sent afterwards, whose
+    delivery proves that the other nodes have all earlier messages.
+
     Attributes:
         entry: the lock directory or guest configuration that the operation has created.
-        echo_at: the synchronisation count and tree version at which an ECHO message was sent for
-            this acquisition; None until then. Once corosync delivers that ECHO or a later one, the
-            other nodes have the acquisition, and the caller is answered.
+        echo_at: when the ECHO was sent, as (number of synchronisations so far, tree version); None
+            until then.
         is_contested: whether a synchronisation has happened since the operation was applied. It may
             have replaced the tree, so ``entry`` must be checked before reporting success.
-        is_lost: whether sending a message has failed, which may have been this claim's ECHO.
+        is_lost: whether the ECHO may never arrive, because a send to the group has failed.
     """
 
     path: bytes
@@ -104,17 +106,19 @@ class Claims:
         ]
 
     def begin_waiting(self, now: LogicalTime) -> bool:
-        """Mark lock and VMID acquisitions as waiting for a new ECHO; return whether any were.
+        """Return whether an ECHO must be sent for the pending lock and VMID acquisitions.
 
         An ECHO is a message whose delivery proves that the other nodes have all earlier messages.
-        Acquisitions are skipped if one was already sent for them since the last synchronisation.
+        Each acquisition needs one ECHO, and a new one after every synchronisation.
 
         ``now`` is the pair (number of synchronisations, tree version). If the result is true, the
-        caller must send an ECHO that carries this pair.
+        ECHO is recorded as sent, and the caller must send it with this pair.
         """
         is_due = False
         for claim in self.pending.values():
             if claim.echo_at is None or claim.era != now[0]:
+                # After a synchronisation the claim needs a new ECHO. By the time that is delivered,
+                # corosync has also reported whether this partition has quorum.
                 claim.is_contested |= claim.era != now[0]
                 claim.era, claim.echo_at, is_due = now[0], now, True
         return is_due
@@ -123,7 +127,7 @@ class Claims:
         """Reply to the callers whose lock or VMID acquisition has now reached the other nodes.
 
         Call this when corosync delivers this node's ECHO, a marker message that confirms everything
-        sent before it. ``echoed`` is the logical time at which the marker was sent.
+        sent before it. ``echoed`` is the (number of synchronisations, tree version) at sending.
 
         A caller gets EIO if a synchronisation has since removed or replaced its lock directory or
         guest configuration in ``tree``.

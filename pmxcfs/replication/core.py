@@ -66,8 +66,8 @@ class MessageChain:
             state, which is equal on all members.
         is_open: whether the chain is valid: true from the end of a synchronisation until the group
             is no longer in sync.
-        is_wanted: whether applied messages are added to the chain. It is false if ``fsync``, which
-            needs the digests, never waits for other nodes.
+        is_wanted: whether hashing is enabled. Only cluster-wide ``fsync`` needs the hash, so this
+            is false if that feature is turned off or the node is standalone.
     """
 
     def __init__(self) -> None:
@@ -97,10 +97,11 @@ class MessageChain:
     def begin(self, agreement: bytes, *, is_replaced: bool) -> None:
         """Reset the running hash of the applied messages after a synchronisation.
 
-        ``is_replaced`` says whether another member's tree has replaced the local one.
-
         ``agreement`` seeds the hash. It must be equal on all members that start from the same
         state, and differ on all others.
+
+        Pass ``is_replaced`` if the synchronisation has replaced the local tree. This increments the
+        counter ``replacements``, which makes pending ``fsync`` calls fail.
         """
         self.era += 1
         self.replacements += is_replaced
@@ -138,11 +139,12 @@ class MessageChain:
         return Point(position, self._digests[index])
 
     def holds(self, point: Point) -> bool | None:
-        """Whether this node has applied the same messages as the member that reported ``point``.
+        """Check another member's running hash (``point``) against ours at the same message count.
 
-        True if the running hashes at the position of ``point`` match. False if they differ, or if
-        this node no longer stores its hash for that position. None if a later call may still find a
-        match: this node is not in sync, or has not reached that position.
+        Returns:
+            True: the hashes match, so both nodes have applied the same messages.
+            False: they differ, or ours is so old that it has been discarded.
+            None: unknown for now, because this node is out of sync or has applied fewer messages.
         """
         if not self.is_open or point.position > self.position:
             return None
@@ -351,7 +353,10 @@ class Core:
         self.effects.append(LeaveGroup(permanently=mode.is_final))
 
     def become_synced(self, effects: Sequence[Effect], now_s: int) -> None:
-        """Enter SYNCED mode, and append ``effects`` to the I/O commands for the current event.
+        """Enter SYNCED mode, and then queue ``effects`` in ``self.effects``.
+
+        ``effects`` are the application's I/O requests from the synchronisation. They may include
+        messages, which can only be sent in this mode.
 
         If the mode was not SYNCED before, also call the application's ``on_synced``.
         """
@@ -363,9 +368,10 @@ class Core:
             self.perform(self.application.on_synced(now_s), now_s)
 
     def perform(self, effects: Iterable[Effect], now_s: int) -> None:
-        """Append the application's I/O commands (``effects``) to those for the current event.
+        """Queue the application's I/O requests in ``self.effects``, to be executed later.
 
-        Each ``Send`` request becomes a ``Multicast`` with the next sequence number.
+        Each ``Send`` request becomes a ``Multicast`` with the next sequence number. It is dropped
+        instead if this node is not in sync.
         """
         for effect in effects:
             if not isinstance(effect, Send):

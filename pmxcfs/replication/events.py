@@ -87,8 +87,9 @@ class Multicast(Effect):
 class MulticastAll(Effect):
     """Multicast several messages in order; each is only created when sent, to save memory.
 
-    If sending stops, no ``SendFailed`` is emitted for the messages that were not created yet. The
-    failure is still noticed, because the next ``Multicast`` fails as well.
+    If corosync hangs or disconnects, the remaining messages are dropped without ``SendFailed``
+    events. To detect that, follow this effect with a plain ``Multicast``, whose failure is
+    reported.
     """
 
     messages: Iterator[bytes]
@@ -209,12 +210,12 @@ class Loss:
         winners: the nodes that already had the leader's tree.
         winner_version: the version of that tree.
         fork: where the two trees diverged; None if that is unknown.
-        undos: the previous state of each entry that the last local operations changed.
+        undos: the local tree's undo log, with which it can be rolled back to a recent version.
         eras: the ids of the local tree's eras.
         paths: the paths that were changed locally after the trees diverged, and that differ in the
             leader's tree.
-        branch: the id of the local tree's first era after they diverged. It identifies this side of
-            the network partition; empty if unknown.
+        branch: the id of the local tree's first era after the trees diverged; empty if unknown. It
+            identifies this side of the network partition.
     """
 
     winners: frozenset[NodeId]
@@ -240,15 +241,15 @@ class KeepTree(Effect):
 
 @value(frozen=True, slots=True)
 class StoreCommonTree(Effect):
-    """Store a snapshot of the tree from when some nodes left, for a later three-way merge.
+    """Store a snapshot of the tree because nodes have left, as the base for a later merge.
 
     Attributes:
         nodes: the ids of the absent nodes. The id 0 stands for all nodes that have never been in
             sync with this one.
-        entries: all files and directories of the snapshot.
-        undos: the previous state of each recently changed entry. With these, the snapshot can be
-            rewound if the nodes missed its last changes.
-        era: the name of the version history segment that starts at this snapshot.
+        entries: all files and directories, as they were when the nodes left.
+        undos: an undo log for rolling the snapshot back, in case the nodes missed the changes made
+            just before they left.
+        era: the id of the period that begins now and lasts until the next membership change.
     """
 
     nodes: frozenset[NodeId]
@@ -388,9 +389,9 @@ class Application:
         raise NotImplementedError
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
-        """Called when a synchronisation ends, and every member has or is copying the same state.
+        """Called when the leader has sent all updates of a synchronisation.
 
-        This member already has that state.
+        This member now has the leader's state. Other members may still be applying the updates.
         """
         return ()
 

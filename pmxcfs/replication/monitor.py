@@ -5,8 +5,8 @@ delivered before quorum is reported would be rejected, which forces a synchronis
 cluster. So events are queued, in order, until quorum is reported or a timeout expires. Nothing is
 applied without quorum.
 
-After members have left, and until one joins, missing quorum counts as lost rather than late.
-Messages are then rejected at once, since the network could recover before the timeout expires.
+If the last membership change only removed members, no quorum is expected. Messages that arrive
+without quorum are then rejected at once.
 
 A group can list members that no longer exist. If a node's corosync joins the ring and dies at once,
 its processes can stay in the group forever (corosync pull request 828). They never send their
@@ -216,7 +216,7 @@ class LastChange:
         self.value: object = None
 
     def note(self, value: object, now_s: int) -> None:
-        """Record ``value``, and the time ``now_s`` if it has changed (compared by identity)."""
+        """Store ``value``. If it is not the same object as before, set ``since_s`` to ``now_s``."""
         if value is not self.value or self.since_s is None:
             self.value, self.since_s = value, now_s
 
@@ -227,10 +227,7 @@ Meanwhile, the other members wait for this node's STATE message."""
 
 
 class QuorumDelay:
-    """Queues a process group's events while corosync's quorum notification may be in transit.
-
-    No event is delayed before the first call of ``pass_time``, since the delay could not time out.
-    """
+    """Queues a process group's events while corosync's quorum notification may be in transit."""
 
     def __init__(self) -> None:
         self.events: deque[GroupEvent] = deque()
@@ -240,15 +237,24 @@ class QuorumDelay:
         self._have_members_left = False
 
     def take(self, event: GroupEvent, *, needs_quorum: bool) -> bool:
-        """Queue an event if it has to wait for quorum; return true if it can be processed now."""
+        """Accept an incoming event: return true if it can be processed now, or else queue it.
+
+        The caller sets ``needs_quorum`` if there is no quorum and the event could apply a change.
+        Such an event is normally queued. So are the events after it, to preserve their order.
+        """
         if isinstance(event, Connected | Disconnected):
             self.events.clear()  # the connection to which they belong is gone
             self._waited_s, self._is_over, self._have_members_left = 0.0, False, False
             return True
         if isinstance(event, ConfigurationChange):
             self._note_members(event)
+        # Delay nothing before the first call of ``pass_time``: without a clock, the wait would
+        # never time out.
         if (self._is_over and not self.events) or not self._has_clock:
             return True
+        # After members have left, quorum is lost rather than late. If messages were queued then,
+        # the network could recover before the timeout, and they would be applied although they were
+        # delivered without quorum.
         if not self.events and (self._have_members_left or not needs_quorum):
             return True
         self.events.append(event)
@@ -264,7 +270,7 @@ class QuorumDelay:
             self._is_over |= bool(self.events)  # later events were delivered without them
 
     def pass_time(self, passed_s: float) -> None:
-        """Advance the wait for quorum. Once that times out, queued events are released."""
+        """Advance the timer that limits how long queued events wait for quorum."""
         self._has_clock = True
         if self.events:
             self._waited_s += passed_s
@@ -387,7 +393,7 @@ class Monitor:
 
     @property
     def waiting(self) -> CurrentWait | None:
-        """What the group is waiting for, and for how long; None if it is not waiting."""
+        """What the group is waiting for, and how long it has waited; None if it is not waiting."""
         wait = self._machine.waits_for
         if wait is None:
             return None

@@ -76,8 +76,8 @@ class Replica:
 
     Args:
         past_record: the tree's version history, as stored before the last restart.
-        unshared_since: the tree version of the oldest change that other nodes may lack, if an
-            earlier release has stored one.
+        unshared_since: the tree version of the oldest change that other nodes may lack; None if
+            unknown. Only used if ``past_record`` is empty or unusable.
 
     Attributes:
         application: applies messages to the tree, and counts them.
@@ -86,9 +86,9 @@ class Replica:
             changes as if it had no quorum.
         startup_wait: keeps this daemon read-only after it has gained quorum, until it has
             synchronised with the other daemons.
-        quorum_change: when quorum was won or lost.
-        sync_change: when the synchronisation state (``mode``) last changed.
-        disk_change: when the disk last failed or recovered.
+        quorum_change: the value of ``is_quorate_and_ready``, and the time of its last change.
+        sync_change: the synchronisation state (``mode``), and the time of its last change.
+        disk_change: the state of the database (``disk``), and the time of its last change.
     """
 
     def __init__(
@@ -268,12 +268,15 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Reset the tree's version history to the stored ``record``: a database write failed."""
+        """Reset the tree's version history to ``record``, the last one that was stored.
+
+        Call this after a database write has failed.
+        """
         if self.application.past is not None:
             self.application.restore_past(record)
 
     def on_disk_failed(self, now_s: int) -> list[Effect]:
-        """Refuse all changes until a restart, and leave the group permanently."""
+        """Handle a database failure: leave the group and refuse changes until a daemon restart."""
         self.application.disk = DiskState.FAILED
         return self._finish([*self._machine.fail(), InvalidateAll()], now_s)
 
@@ -322,9 +325,9 @@ class Replica:
     def bootstrap(self, now_s: int) -> list[Effect]:
         """Make a new cluster writable, although none of its nodes has any data yet.
 
-        A new node is read-only until its tree changes, normally by copying the cluster's data. If
-        all nodes are new, there is nothing to copy. So this sends a dummy change: it sets the mtime
-        of corosync.conf.
+        A new node refuses writes from programs until its tree changes, normally by copying the
+        cluster's data. If all nodes are new, there is nothing to copy. So the daemon itself sends a
+        dummy change: it sets the mtime of corosync.conf.
 
         Call this on one node only, and only if no absent node has existing cluster data.
         """
@@ -385,9 +388,10 @@ class Replica:
         return self._send_held(effects, now_s)
 
     def _update_startup_wait(self, now_s: int) -> list[Effect]:
-        """Re-evaluate whether this daemon must stay read-only until it is in sync with its peers.
+        """Update ``startup_wait``, which keeps this daemon read-only until it has synchronised.
 
-        If the answer has changed, return a request to tell the other members (WAITING message).
+        If the wait has just begun or ended, return a WAITING message that announces this to the
+        group.
         """
         core = self._core
         in_sync = core.members.all if core.mode is Mode.SYNCED else frozenset()
@@ -481,9 +485,9 @@ class Replica:
     def _send_mtime_reset(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
         """Send an operation that sets an mtime to 0, and return the effects.
 
-        On a lock directory, mtime 0 means "remove this lock if it has expired". For such a path
-        only, that request is first sent to the group as an ``UnlockRequest``. A standalone node
-        removes an expired lock itself.
+        On a lock directory, mtime 0 means "remove this lock if it has expired". Two messages are
+        then sent: an ``UnlockRequest``, followed by ``operation``. A standalone node removes an
+        expired lock directly.
         """
         lock = self.memdb.tree.find(operation.path) if is_lock_path(operation.path) else None
         if lock is None or not lock.is_directory:

@@ -107,12 +107,14 @@ class RevertedFiles:
         self._may_have_messages_in_flight = False
 
     def refuses(self, tree: Tree, operation: Operation, now_s: int) -> bool:
-        """Return whether a write or rename needs content that a synchronisation has discarded.
+        """Check a local operation before it is sent; return true if it must be refused.
 
-        An example is renaming a temporary file whose content was lost. A rename is refused only
-        once, so that a program can still do it deliberately.
+        A write or rename is refused if it needs content that a synchronisation has discarded. An
+        example is renaming a temporary file whose content was lost. A rename is refused only once,
+        so that a program can still do it deliberately.
 
-        Whatever the result, a write or rename cancels any pending repair of the files it names.
+        As a side effect, this node stops restoring lost content to the files that a write or rename
+        names, because that could overwrite newer data.
         """
         if self.rewrites and isinstance(operation, Rename | Write):
             # A repair would overwrite what this operation is about to write.
@@ -135,10 +137,10 @@ class RevertedFiles:
         """Check whether the local operation that was just applied has corrupted a file.
 
         Example: it renamed ``f.tmp`` to ``f``, but a synchronisation had discarded the content of
-        ``f.tmp``.
+        ``f.tmp``. This node still has that content, and restores it to ``f``.
 
-        Return ``(has_damaged, writes)``. If ``has_damaged`` is true, the program must get an error.
-        ``writes`` must be sent to the group: they are the next steps in repairing corrupted files.
+        Return ``(has_damaged, writes)``. If ``has_damaged`` is true, report the operation as
+        failed. Send ``writes`` to the group: they start or continue restoring the content.
         """
         has_damaged = False
         writes: list[Write] = []
@@ -158,10 +160,11 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the writes that restart the file repairs which a membership change interrupted.
+        """Return the writes that resume restoring lost file content after a membership change.
 
-        A repair has two steps: an empty write checks that no other node has changed the file, and a
-        second write restores its content. This returns the first step for each file.
+        A synchronisation has discarded that content, but this node still has it in memory. The
+        result has one empty write per file, which serves as a barrier. When corosync delivers it,
+        this node sends the content, unless the file has changed meanwhile.
         """
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
@@ -169,7 +172,10 @@ class RevertedFiles:
         return [_probe(tree.path_of(inode)) for inode in self.rewrites]
 
     def _still_reverted(self, entry: Entry) -> _Reverted | None:
-        """Return the rollback record of a file; None if there is none, or the file has changed."""
+        """Return a file's states before and after a synchronisation rolled it back.
+
+        The result is None if the file was not rolled back, or has changed since the rollback.
+        """
         file = self.files.get(entry.inode)
         return file if file is not None and file.now == entry else None
 

@@ -44,10 +44,10 @@ class StartupWait:
         self._has_been_writable = False
 
     def note_joining(self) -> None:
-        """Restart the read-only period in which a starting daemon waits for its peers.
+        """Restart the startup wait, in which the daemon is read-only until it has synchronised.
 
-        Call this when the daemon joins the group. It does nothing if the daemon has already
-        completed that wait while in sync, and has not lost quorum since.
+        Call this when the daemon joins the group. It does nothing if the daemon has already been
+        writable since it last gained quorum.
         """
         if not self._has_been_writable:
             # Time outside the group must not count as waiting: no synchronisation was possible.
@@ -56,9 +56,11 @@ class StartupWait:
     def note_in_sync(self) -> None:
         """Record that this daemon is in sync with the group, even if it is the only member.
 
-        A starting daemon is read-only while it waits for its peers. If that wait is over, this call
-        keeps it from restarting when the daemon later rejoins the group.
+        If its read-only period after startup is over, the daemon now counts as writable. It then
+        does not have to wait for its peers again when it rejoins the group.
         """
+        # The wait can also time out while the daemon is not in sync. That does not count as having
+        # been writable.
         self._has_been_writable = self.is_complete
 
     def pass_time(self, passed_s: float) -> None:
@@ -79,8 +81,9 @@ class StartupWait:
         """Re-evaluate after an event whether this daemon may accept changes.
 
         Args:
-            absent: the nodes of corosync's ring whose daemons are not in sync with this one.
-            peers: the other members, if this daemon is in sync with them.
+            absent: the nodes that corosync can reach, but whose daemons are not running or not yet
+                in sync with this one.
+            peers: all other group members; empty while this daemon is not in sync.
             is_quorate: whether corosync has quorum.
         """
         if not is_quorate:

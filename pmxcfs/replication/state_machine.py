@@ -203,16 +203,17 @@ class Machine:
     def leave(self, reason: str, errno: int = EBUSY) -> list[Effect]:
         """Leave the group; rejoining requires a full synchronisation.
 
-        Waiting callers get ``errno``. Pass EIO if other nodes may have applied their changes.
+        Pending local operations fail with ``errno``. Pass EIO if they may have taken effect on
+        other nodes.
         """
         self.core.abandon(Mode.LEAVE, reason, errno)
         return self._take_effects()
 
     def _connect(self, me: Member) -> None:
-        """Reset the state before joining the group as ``me``, and enter the mode START.
+        """Reset the state for a new corosync connection as ``me``, and enter the mode START.
 
-        In the permanent error modes (VERSION_ERROR and ERROR), keep the mode and leave again
-        instead.
+        After a fatal error (mode VERSION_ERROR or ERROR), this process must stay out of the group.
+        So the mode is kept, and a ``LeaveGroup`` effect is emitted.
         """
         self._reset(me)
         self.core.steps += 1

@@ -43,7 +43,10 @@ class RecordMetrics(Effect):
 
 
 class StatusApplication(Application):
-    """Applies the other members' values and log entries, and sends this node's to new members."""
+    """Replicates the nodes' status data (key-value pairs, metrics) and the cluster log.
+
+    It applies the other members' messages. When a member joins, it resends this node's status data.
+    """
 
     is_idempotent = True
 
@@ -211,10 +214,9 @@ class StatusNode:
         return self._machine.step(event, now_s)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Finish handling an event: return its I/O requests (``effects``), plus overdue messages.
+        """Return ``effects``, plus messages for any status values and log entries not yet sent.
 
-        These carry the status values and log entries that could not be sent earlier. They are only
-        added if sending is possible now.
+        If this node cannot send to the group now, the values and entries stay queued.
         """
         finished = list(effects)
         if self._machine.may_send:

@@ -68,17 +68,17 @@ _OVERHEAD_BYTES = 256
 class DeliveryQueue:
     """Applies delivered messages, and queues those that arrive during a synchronisation.
 
-    There are two queues. ``_after_updates`` has the messages that up-to-date members exchange while
-    this node is still copying the leader's state. They are applied right after the copy, in
-    delivery order.
-
-    ``_held`` has all other messages. Each waits until its sender and this node have the same state.
-    All members apply them in the same order: by sequence number, then by delivery.
+    A queued message is applied once both its sender and this node have the leader's state.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
+        # Messages that wait until their sender and this node have the same state. All members sort
+        # them alike: by the sequence number in the message, whoever sent it. Messages with equal
+        # numbers stay in delivery order.
         self._held: list[HeldMessage] = []
+        # Messages that up-to-date members exchange while this node is still copying the leader's
+        # state. They are applied right after the copy, in delivery order.
         self._after_updates: deque[HeldMessage] = deque()
         self._size_bytes = 0
         self._uncertain: set[int] = set()
@@ -138,10 +138,10 @@ class DeliveryQueue:
             insort_right(self._held, message, key=_BY_COUNT)
 
     def deliver_held(self, now_s: int) -> None:
-        """Apply the messages that were held back because their senders were not yet in sync.
+        """Release the queued messages whose senders now have the leader's state.
 
-        Those whose senders are still out of date stay held. If this node is itself still copying
-        the leader's state, the messages move to a second queue, which is applied after the copy.
+        A released message is applied at once if this node is in sync. Otherwise it is applied after
+        this node has copied the leader's state.
 
         Raises:
             ProtocolError: the application refuses a message.
@@ -182,8 +182,8 @@ class DeliveryQueue:
     def mark_own_uncertain(self) -> None:
         """Mark this node's queued messages as unsafe to resend, because members have just left.
 
-        After a network partition, those members may have finished the synchronisation on their
-        side, and applied the messages.
+        These messages were delivered to the whole group, but this node has not applied them yet.
+        The members that left may have applied them, so a resend could apply them twice.
         """
         if not self._core.application.is_idempotent:
             self._uncertain |= {held.count for held in self._held if held.sender == self._core.me}
@@ -191,8 +191,7 @@ class DeliveryQueue:
     def resend_own(self) -> None:
         """Resend this node's queued messages so that new members get them, and clear the queue.
 
-        A message is dropped instead if a departed member may have applied it. The change could
-        return with that member's tree, and must not be applied twice.
+        A message is dropped instead if a member that has left may have applied it already.
         """
         for message in self._take_held():
             self._size_bytes -= _size_bytes(message)
@@ -209,6 +208,7 @@ class DeliveryQueue:
 
     def _resend(self, message: HeldMessage) -> None:
         core = self._core
+        # If the departed member rejoins as the leader, its tree may already contain this change.
         if message.count in self._uncertain:
             core.log.warning(
                 "not retransmitting a queued change: a node that has left the group may have "

@@ -166,10 +166,10 @@ class TreeApplication(Application):
         return result, effects
 
     def _truncate_message(self, operation: Write) -> list[Effect]:
-        """Return a message that resets a file's size to 0, if a C daemon bug has left it invalid.
+        """Return the effects that truncate a file to size 0, if it has a size but no content.
 
-        When truncate() extends an empty file, the C daemon sets the size but stores no bytes.
-        Reading that file then crashes the C daemon. For a valid file, the list is empty.
+        A C daemon bug creates such a file when truncate() extends an empty one. Reading it then
+        crashes the C daemon. For any other file, there are no effects.
         """
         entry = self.memdb.tree.find(operation.path)
         if entry is None or not entry.size or entry.data:
@@ -192,18 +192,19 @@ class TreeApplication(Application):
 
     @property
     def is_echo_due(self) -> bool:
-        """Whether to send an ECHO message, whose delivery proves that all nodes have our changes.
+        """Whether to send an ECHO, a marker message that has two purposes.
 
-        An ECHO is needed if some changes are unconfirmed, and no ECHO has been sent for this tree
-        version yet.
+        Its delivery proves to this node that the others have received all earlier changes. So one
+        is due while that proof is missing.
 
-        An ECHO is also needed after this node has copied the leader's tree. It tells the other
-        nodes that this one has caught up.
+        Its arrival shows the others that this node is in sync. So one is also due after this node
+        has copied the leader's tree.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
         # Once the others know of the copy, they delete the snapshots stored for merging with us.
         is_due = is_unconfirmed or self._has_unannounced_copy
+        # One ECHO per tree version and synchronisation is enough.
         return is_due and self._echoed != (self._chain.era, version)
 
     def announce_waiting(self, now_s: int, *, is_new_group: bool = False) -> list[Effect]:
@@ -382,8 +383,9 @@ class TreeApplication(Application):
     def on_synced(self, now_s: int) -> Sequence[Effect]:
         """Called when this node is in sync again: return messages that resume file repairs.
 
-        A file is corrupt if a synchronisation discarded one of several writes to it. This node then
-        writes the correct content back, but a membership change can interrupt that.
+        A file needs repair if, for example, a write of "ab" was lost by copying the leader's tree,
+        but the following append of "cd" was applied. This node keeps "abcd" in memory and writes it
+        back. A membership change can interrupt such a repair.
         """
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]

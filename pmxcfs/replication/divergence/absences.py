@@ -19,16 +19,15 @@ OTHERS: Final = NodeId(0)
 class Absences:
     """Tracks which other nodes are in sync, and which tree version each absent node has.
 
-    A node that leaves may have missed the latest changes. A change has certainly reached it if
-    corosync's token has visited all nodes since. Two events prove that: a later change sent by
-    another node, or the delivery of a later ECHO message sent by this node.
+    A node that leaves may have missed the last few changes, so its version is only known as a
+    range.
 
     Attributes:
         in_sync: the other nodes that are in sync.
-        left: for each absent node, a range of tree versions: from the last one that it certainly
-            received, to this node's version when it left. A node that has rejoined stays listed
-            until it has certainly received our tree.
-        confirmed: the version that the nodes in sync certainly have.
+        left: the version range of each node that has left, or whose return is not confirmed yet.
+            ``Fork(40, 42)`` means that the node had certainly received version 40, and left when
+            this node was at version 42.
+        confirmed: the version that the nodes in sync have certainly received.
     """
 
     def __init__(self, left: Mapping[NodeId, Fork], version: int) -> None:
@@ -38,11 +37,14 @@ class Absences:
         self._has_unconfirmed_rejoin = False
 
     def is_unconfirmed(self, version: int) -> bool:
-        """Whether some node that is in sync may still lack a change up to tree ``version``."""
+        """Whether proof is missing that the current peers have all changes up to ``version``."""
         return bool(self.in_sync) and (self._has_unconfirmed_rejoin or self.confirmed < version)
 
     def confirm(self, version: int) -> None:
         """Record that all in-sync nodes have received every change up to tree ``version``."""
+        # A change has reached all nodes once corosync's token has made a full round after it. Two
+        # events prove that: a later change sent by another node, or the delivery of a later ECHO
+        # message sent by this node.
         if version > self.confirmed:
             self.confirmed = version
         if self._has_unconfirmed_rejoin:
@@ -63,7 +65,11 @@ class Absences:
         self.in_sync = self.in_sync & nodes
 
     def note_agreement(self, nodes: AbstractSet[NodeId]) -> None:
-        """Mark ``nodes`` as in sync: they have this node's tree, or are copying it."""
+        """Record that ``nodes`` have agreed with this node on one tree, in a synchronisation.
+
+        They become the new ``in_sync`` set. ``confirm`` later records that the tree has reached
+        them.
+        """
         for node_id in nodes - self.in_sync:
             self.left.setdefault(node_id, self.left[OTHERS])
             self._has_unconfirmed_rejoin = True
@@ -76,7 +82,7 @@ class Absences:
         self.left = {node: Fork(version, fork.possible) for node, fork in self.left.items()}
 
     def seen_with(self, nodes: AbstractSet[NodeId]) -> int:
-        """Return the highest version of the local tree that was seen on one of these absent nodes.
+        """Return the highest tree version that any of ``nodes`` certainly received before leaving.
 
         The result is 0 if no such version is known.
         """

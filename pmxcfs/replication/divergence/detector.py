@@ -64,8 +64,8 @@ class _ForkEstimate:
     """Two estimates of the version range in which the local tree diverged from the leader's.
 
     Attributes:
-        for_base: the most likely range, from which the merge base is built; None if it is too
-            unreliable for that.
+        for_base: the most likely range; None if there is no reliable guess. The trees at its first
+            and last version serve as bases for a three-way merge.
         at_risk: a cautious range, which may start earlier. Any local change after its start may be
             missing from the leader's tree.
     """
@@ -93,8 +93,8 @@ class Past:
     Args:
         record: the version history that an earlier process has persisted with a ``StorePast``
             effect; empty if there is none.
-        unshared_since: the version of the first change that other nodes may lack, if an earlier
-            release has recorded one.
+        unshared_since: the version of the first change that other nodes may lack; None if unknown.
+            Only used if ``record`` is empty or unusable.
 
     Attributes:
         cluster_size: the number of nodes in the cluster's configuration; 0 while unknown.
@@ -127,7 +127,7 @@ class Past:
 
     @property
     def _knows_all_nodes(self) -> bool:
-        """Whether each configured node has been in sync with this one, together or separately."""
+        """Whether each configured node is in sync with this one, or was at some earlier time."""
         # The counted set lacks this node but includes the id ``OTHERS``, so the sizes compare.
         return len(self.absences.in_sync | self.absences.left.keys()) >= self.cluster_size > 0
 
@@ -147,13 +147,13 @@ class Past:
         return StorePast(json.dumps(facts).encode() + b"\n" + encode_lineage(self.lineage))
 
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
-        """Start a new segment of the version history, at the first change after a synchronisation.
+        """Start a new era: a period of the version history that lasts until the membership changes.
 
-        ``agreement`` is the id of that synchronisation. ``tree`` already contains ``changes``. Call
-        ``note_change`` next.
+        Call this at the first change after a synchronisation, before ``note_change``. ``agreement``
+        is the id of that synchronisation. ``tree`` already contains ``changes``.
 
-        Return a request to store the history. If nodes have just left, also return one to store the
-        tree as it was before ``changes``: the base for a three-way merge when they come back.
+        The returned effects store the history. If nodes have just left, they also store a snapshot
+        of the tree without ``changes``, as the base for a later three-way merge.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)
@@ -201,8 +201,9 @@ class Past:
         Call this when the membership has changed, or this node has left the group.
 
         Args:
-            others: the other nodes in the group now; all the rest are recorded as having left. Pass
-                None at shutdown, to record no node as having left.
+            others: this node's peers after the change; empty if this node has left the group.
+                Former peers that are not in this set are recorded as absent. Pass None at shutdown,
+                to record no absences.
             saw_end: whether this node has applied all messages delivered so far.
         """
         if self.lineage.current is None and not self.absences.in_sync:
@@ -320,11 +321,14 @@ class Past:
     def _estimate(
         self, ours: Tree, theirs: Tree, by_lineage: Fork, winners: frozenset[NodeId], me: NodeId
     ) -> _ForkEstimate:
-        """Estimate where the local tree diverged from the leader's, if their histories have gaps.
+        """Estimate where the local tree diverged from the leader's, if version history is missing.
 
-        ``by_lineage`` is the version range that the histories alone give. ``winners`` are the nodes
-        that have the leader's tree. The range is refined with the content of both trees, and with
-        the version at which this node last lost contact with each of ``winners``.
+        The estimate uses the content of both trees, and the versions at which other nodes left.
+
+        Args:
+            by_lineage: the version range computed from the incomplete histories alone.
+            winners: the nodes that have the leader's tree.
+            me: this node's id, to recognise the files that it wrote.
         """
         version = ours.root.version
         # The lower bound from hard evidence: the lineages, or an entry identical in both trees.
@@ -359,9 +363,10 @@ class Past:
         return _ForkEstimate(for_base=base, at_risk=likely)
 
     def _received_eras_of(self, lineage: Lineage) -> Iterable[Era]:
-        """Return the version history sent by the members whose tree matches ``lineage``.
+        """Return what the other members have reported about one tree's version history.
 
-        A tree matches if it has the same version and checksum.
+        The tree is identified by the version and checksum in ``lineage``. The history segments
+        (eras) from all members that have this tree are concatenated, so there may be duplicates.
         """
         eras: list[Era] = []
         for data in self._received_lineages.values():
@@ -388,12 +393,9 @@ def _narrowed(fork: Fork, ours: Tree, theirs: Tree) -> Fork:
 def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bool] | None:
     """Load the tree's version history into ``lineage``, from a record stored before a restart.
 
-    Returns the versions at which other nodes left, and whether every configured node has been in
-    sync with this one.
-
-    The result is None if the record is invalid or belongs to another tree. A different version
-    alone does not invalidate the record: the tree can be older after a power failure, and newer if
-    the process died after making changes since the last synchronisation.
+    Return ``(left, has_met_all)``, or None if the record is invalid or belongs to another tree.
+    ``left`` maps each absent node to the range of tree versions at which it left. ``has_met_all``
+    says whether every configured node has been in sync with this one.
     """
     text, _, data = record.partition(b"\n")
     version = lineage.version
@@ -413,8 +415,9 @@ def _restore(record: bytes, lineage: Lineage) -> tuple[Mapping[NodeId, Fork], bo
         return None
     is_behind = version < record_version
     if is_ahead or is_behind:
-        # The tree is ahead of the record (open era) or behind it (power failure). Extend or
-        # truncate the era that contains the tree's version, so that it ends there.
+        # The record is still usable. The tree is ahead of it if the process died after making
+        # changes (open era), and can be behind it after a power failure. Extend or truncate the
+        # era that contains the tree's version, so that it ends there.
         eras = [era for era in eras if era.began_at < version]
         if eras and (is_ahead or eras[-1].ended_at >= version):
             last = eras.pop()

@@ -160,9 +160,8 @@ def fork_of(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> tuple[F
 
     ``version`` is the current version of the local tree.
 
-    Return ``(fork, is_complete)``. The trees diverged within the version range ``fork``.
-    ``is_complete`` is true if both histories cover the start of that range. If one has a gap there,
-    the trees may have been identical for longer.
+    Return ``(fork, is_complete)``. ``fork`` is the range of versions in which the trees may have
+    diverged. ``is_complete`` is false if a history lacks the records needed to narrow that range.
     """
     fork, is_complete = _fork_by_eras(ours, theirs, version)
     if fork.certain < fork.possible:
@@ -191,8 +190,8 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
     An era is the period between two membership changes, and has the same name on all its members.
     ``version`` is the current version of the local tree.
 
-    Return the range of versions in which the trees diverged, and whether both histories cover the
-    start of that range.
+    Return ``(fork, is_complete)``. ``fork`` is the range of versions in which the trees may have
+    diverged. ``is_complete`` is false if a history lacks the later eras needed to narrow it.
     """
     certain, possible = 0, version
     by_name = {era.name: era for era in theirs}
@@ -218,8 +217,9 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
 def _compare(one: Era, other: Era) -> tuple[int, int | None]:
     """Compare two nodes' records of the same period between two membership changes.
 
-    Return two tree versions. Up to the first, both nodes certainly had identical trees. After the
-    second, their trees differ. The second is None if one record merely ends earlier.
+    Return the tree versions ``(certain, possible)``. The trees were identical up to ``certain``,
+    and differ after ``possible``. If the records show no divergence, ``possible`` is None: for
+    example, if one node applied the same changes but stopped earlier.
     """
     shorter, longer = (one, other) if one.ended_at <= other.ended_at else (other, one)
     for version in range(shorter.ended_at, shorter.began_at, -1):

@@ -82,9 +82,13 @@ class GuaranteeTracker:
 
     @property
     def now(self) -> Guarantee:
-        """What ``fsync`` now waits for: the disks of a majority, or only this node's disk.
+        """The durability that ``fsync`` can currently guarantee.
 
-        The value is ``NOTHING`` while ``fsync`` can guarantee neither, and so blocks.
+        ``MAJORITY``: it returns once a majority of the nodes has the changes on disk.
+
+        ``THIS_NODE``: it returns once the local disk has them.
+
+        ``NOTHING``: no guarantee is available yet, so it blocks.
         """
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
@@ -101,11 +105,10 @@ class GuaranteeTracker:
         return self._lacks_majority and self._minority_s < FALLBACK_DELAY_S
 
     def learn_quorum(self, is_quorate: bool) -> None:
-        """Record a change of quorum.
-
-        Losing quorum resets the countdown after which ``fsync`` only waits for the local disk.
-        """
+        """Record that this node has gained or lost quorum."""
         self.is_quorate = is_quorate
+        # Only a quorate node may fall back to its local disk. So losing quorum cancels that
+        # fallback, and resets the timer that leads to it.
         self.pass_time(0.0)
 
     def pass_time(self, passed_s: float) -> None:

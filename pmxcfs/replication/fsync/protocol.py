@@ -126,9 +126,13 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` now waits for: the disks of a majority, or only this node's disk.
+        """The durability that ``fsync`` can currently guarantee.
 
-        The value is ``NOTHING`` while ``fsync`` can guarantee neither, and so blocks.
+        ``MAJORITY``: it returns once a majority of the nodes has the changes on disk.
+
+        ``THIS_NODE``: it returns once the local disk has them.
+
+        ``NOTHING``: no guarantee is available yet, so it blocks.
         """
         return self._guarantees.now
 
@@ -147,7 +151,11 @@ class FsyncProtocol:
         return not (self._waiters or self._asks)
 
     def missing_nodes(self, ticket: Ticket) -> list[str]:
-        """Describe what delays an ``fsync`` call: other nodes, missing quorum, or a resync."""
+        """Return what an ``fsync`` call is still waiting for, as phrases for logs and status.
+
+        Normally there is one per node that has not confirmed the changes, such as "pve2 (id 2)".
+        The list can also be ``["quorum"]`` or ``["the group to be in sync"]``.
+        """
         waiter = self._waiters.get(ticket)
         position = None if waiter is None else waiter.position
         if not self._guarantees.is_quorate:
@@ -256,13 +264,17 @@ class FsyncProtocol:
         return effects
 
     def _has_all_messages(self) -> bool:
-        """Whether the group is in sync, and local storage has every applied message."""
+        """Whether the group is in sync, and all applied changes have been written to the database.
+
+        They need not have been synced to disk yet.
+        """
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """Reset the count of messages that each node has on disk, if a new era has begun.
+        """Catch up with a new synchronisation, if there has been one since the last call.
 
-        An era begins with each synchronisation, and its messages are counted from 0 again.
+        Each synchronisation starts an *era*, in which messages are counted from 0 again. So this
+        resets the count of messages that each node has on disk.
         """
         if self._era != self._chain.era:
             self._era = self._chain.era
@@ -273,11 +285,11 @@ class FsyncProtocol:
     def _assign_positions(self) -> list[Effect]:
         """Record for each new ``fsync`` call how many messages must be on disk before it returns.
 
-        That number, its position, is the count of messages applied so far. The count restarts at
-        each synchronisation, so calls that are still pending get a new position.
+        A call must wait for all messages applied so far. Message counting restarts at each
+        synchronisation, so the number is then recorded again for calls that are still pending.
 
-        If the synchronisation has replaced the local tree, they get EIO instead, since their
-        changes may be lost.
+        Return EIO replies for the calls during which a synchronisation has replaced the local tree,
+        since their changes may be lost.
         """
         chain, lost = self._chain, []
         for ticket, waiter in self._waiters.items():
@@ -397,8 +409,7 @@ class FsyncProtocol:
     def _send_ask(self) -> list[Effect]:
         """Ask the other members to sync their disks (ASK) if local ``fsync`` calls are waiting.
 
-        A retry repeats the position of the original request. If each retry asked for a newer
-        position, a slow member could never answer any of them.
+        An unanswered request is repeated periodically.
         """
         positions = [each.position for each in self._waiters.values() if each.position is not None]
         if not positions or self._me not in self._members:
@@ -406,6 +417,8 @@ class FsyncProtocol:
         is_open = min(positions) <= self._asked_position
         if is_open and not self._is_ask_due:
             return []
+        # A retry repeats the chain position of the original request. If each retry asked for a
+        # newer position, a slow member could never answer any of them.
         again = self._chain.point_at(self._asked_position) if is_open else None
         point = again or self._chain.point
         self._asked_position, self._asked_ago_s, self._is_ask_due = point.position, 0.0, False
