@@ -1,8 +1,8 @@
 """Queries the daemon and corosync for ``pmxcfs-ctl``, and diagnoses why they do not answer.
 
-The daemon is queried over its control socket. Corosync is queried directly, since the daemon only
-notices a hanging corosync when it uses it. That query runs in a subprocess, so it cannot block this
-program.
+The daemon is queried over its control socket. Corosync is queried directly, because an idle daemon
+does not notice that corosync hangs. The corosync query runs in a subprocess, so it cannot block
+this program.
 """
 
 import json

@@ -272,12 +272,12 @@ def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Finding
 
 
 def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the file system is mounted as seen from the daemon's mount namespace.
+    """Whether the daemon sees /etc/pve mounted in its own mount namespace.
 
-    ``pmxcfs-ctl`` may run in another namespace, where the mount is not visible. The result is false
-    if the daemon's mount table cannot be read, which requires root.
+    ``pmxcfs-ctl`` may run in another namespace, where the mount is not visible. Return False if the
+    daemon's /proc/PID/mountinfo cannot be read.
     """
-    with suppress(OSError):
+    with suppress(OSError):  # reading the daemon's mount table may require root
         mounts = Path("/proc", str(state["pid"]), "mountinfo")
         return mount_on(Path(state["mountpoint"]), mounts) is not None
     return False

@@ -108,10 +108,10 @@ def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Te
 
 
 def _was_query_delivered(status: NodeReport) -> bool:
-    """Whether corosync delivered the ping that the daemon broadcast for this status report.
+    """Whether corosync delivered the daemon's "are you alive?" query.
 
-    A node also receives its own broadcasts. So if the local node has answered, the ping was
-    delivered.
+    To build ``status``, the daemon broadcasts this query to all nodes, including itself. So a reply
+    from the local node proves that the query was delivered.
     """
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 

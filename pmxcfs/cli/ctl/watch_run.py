@@ -184,7 +184,11 @@ class PendingChanges:
 def run_on_changes(
     events: Iterator[JsonObject], scopes: Sequence[bytes], command: Sequence[str], mountpoint: Path
 ) -> NoReturn:
-    """Run the command once, and again after each change, one run at a time."""
+    """Run the command once, and again whenever a watched file changes. Runs never overlap.
+
+    ``scopes`` are the files and directories to watch, relative to ``mountpoint``. ``events`` are
+    the daemon's change notifications.
+    """
     files = WatchedFiles(scopes, mountpoint)
     pending = PendingChanges(events, files)
     known: dict[bytes, bytes] = {}

@@ -188,7 +188,13 @@ def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
 
 
 def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> None:
-    """Check that this host matches the invitation and can join, before anything is changed."""
+    """Raise CommandError if this host's name, network, files or clock do not allow it to join.
+
+    Args:
+        invitation: the output of ``cluster invite``, which names the host that may join.
+        cluster: the cluster's corosync.conf, parsed from the invitation.
+        node: the invited host's entry in that corosync.conf.
+    """
     if invitation.node != host_name():
         raise CommandError(
             f"the invitation is for {invitation.node}, but this is {host_name()}. Get one for "
@@ -246,14 +252,14 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
     If so, the host has a config.db, and a corosync.conf that came from this join.
 
     Args:
-        invited_to: the corosync.conf in the invitation.
-        first_text: ``invited_to`` with config_version 0, which a join installs as its first step.
+        invited_to: the text of the corosync.conf of the cluster to join.
+        first_text: the text that ``cluster join`` writes to this host's corosync.conf.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
         return False
-    # Apart from first_text, a file older than the invitation is left over from an earlier
-    # membership in the cluster, and would make corosync exit.
+    # first_text is invited_to with config_version 0. Any other file older than the invitation is
+    # left over from an earlier membership in the cluster, and would make corosync exit.
     return text == first_text or parse(text).version >= parse(invited_to).version
 
 

@@ -329,13 +329,12 @@ def _apply(
 
 
 def _publish(before: str, after: str, review: ValidationResult) -> None:
-    """Write the edited corosync.conf to /etc/pve, and roll it back if corosync's reload fails.
+    """Write the edited corosync.conf to /etc/pve, and roll it back if a reload fails unexpectedly.
 
     Args:
         before: the content before editing. If the file has changed since, nothing is written.
         after: the edited content.
-        review: the result of validating ``after``. If it says that corosync needs a restart or that
-            the cluster may stop, there is no rollback.
+        review: the result of validating ``after``. It tells whether a reload should succeed.
     """
     with conf_update.hold_lock():
         if conf_update.current_conf() != before:
@@ -345,7 +344,9 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
         used, ring = host.conf_text(), host.ring()
         text = conf_update.with_next_version(after)
         conf_update.write_to_tree(text)
-        if review.restarts or review.dangers:  # a reload is not expected to succeed
+        # The operator has accepted that corosync needs a restart, or that the cluster may stop.
+        # A reload is then not expected to succeed, so there is no rollback.
+        if review.restarts or review.dangers:
             conf_update.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
             if review.restarts:
@@ -376,7 +377,11 @@ def _offline_hosts(text: str, present: set[int]) -> list[Host]:
 
 
 def _print_restarts(text: str, present: set[int]) -> None:
-    """Print the commands that restart corosync on all hosts with the new configuration."""
+    """Print the commands that restart corosync on all hosts with the new corosync.conf ``text``.
+
+    ``present`` holds the ids of the online nodes. For the other nodes, an scp command that copies
+    the file to them is printed first.
+    """
     out.print(
         "To activate the new configuration, run these commands. Nodes may be read-only until "
         "corosync has restarted on all of them:"

@@ -153,7 +153,10 @@ def ring() -> set[int]:
 
 
 def present_members() -> list[MemberReport]:
-    """Return the nodes that this host's corosync can reach; empty if pmxcfs does not answer."""
+    """Ask the local pmxcfs daemon which nodes are in corosync's current membership.
+
+    Return an empty list if the daemon does not answer.
+    """
     found = status()
     return [] if found is None else [each for each in found["members"] if each["in_ring"]]
 

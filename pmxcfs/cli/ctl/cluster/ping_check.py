@@ -1,11 +1,11 @@
 """Checks that a new host can safely join a cluster, by listening for corosync's pings.
 
-A running corosync pings every host in its node list, including invited hosts. The pings tell a new
-host which nodes are up, and that no firewall blocks them.
+``cluster invite`` adds the new host to corosync.conf, and gives it a copy of that file. From then
+on, every running corosync pings the new host. The pings show which nodes are up, and that no
+firewall blocks them.
 
-A ping from a node that the invitation does not list means that the invitation is outdated. The host
-must not start corosync with that node list: it could never join, and each attempt would stall the
-cluster.
+A ping from a node that is missing in the copy means that the copy is outdated. The new host must
+not start corosync with it.
 """
 
 import socket
@@ -26,11 +26,11 @@ TURN_S_MAX = 25.0
 
 
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
-    """Wait until this joining host can safely start corosync.
+    """Wait until the hosts that were invited to the cluster before this one have started corosync.
 
-    Hosts must start in the order in which they were invited, because an invitation does not list
-    hosts that were invited later. To see which nodes have started, this function listens for the
-    UDP pings that their corosync (knet) sends to this host.
+    Their copies of corosync.conf do not list this host. If this host started first, they could no
+    longer join. A host counts as started once its corosync (knet) pings arrive here. After a
+    timeout, the function returns anyway.
 
     Raises:
         CommandError: no pings arrive, or some come from an address that is not in ``cluster``.
@@ -51,6 +51,8 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
                 f"the invitation was revoked, get a new one: {invite_command(cluster, own)}\nTo "
                 f"skip this check: {invite_command(cluster, own)} --force"
             )
+        # With an outdated node list, corosync could never join, and each of its attempts would
+        # stall the cluster.
         if unlisted := sorted(senders - known.keys()):
             raise CommandError(
                 f"the invitation is out of date: it does not list {join_words(unlisted)}, whose "

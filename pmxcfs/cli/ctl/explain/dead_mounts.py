@@ -1,7 +1,7 @@
 """Finds services and containers that still use the dead mount of an earlier daemon.
 
-A bind mount refers to one FUSE connection. It stays dead after a restart of the daemon, and every
-access fails with ENOTCONN. Only root can look into other mount namespaces.
+A service or container may have its own bind mount of /etc/pve. When pmxcfs restarts, that mount
+stays tied to the old FUSE connection, and every access fails with ENOTCONN.
 """
 
 import errno
@@ -88,7 +88,7 @@ def _process_of_each_namespace() -> Iterator[Path]:
     for name in ("self", *map(str, pids)):
         try:
             namespace = Path("/proc", name, "ns/mnt").readlink()
-        except OSError:
+        except OSError:  # only root can look into other users' mount namespaces
             continue
         if namespace not in seen:
             seen.add(namespace)

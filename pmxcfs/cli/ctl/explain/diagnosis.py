@@ -469,8 +469,8 @@ def _check_name(status: NodeReport) -> Iterator[Advice]:
 def _check_new_database(status: NodeReport) -> Iterator[Advice]:
     """Report that a standalone node has lost its database, and started with an empty config.db.
 
-    This is only reported if the earlier /etc/pve can be restored from a backup in the same
-    directory (``config.db.lost-DATE``).
+    This is only reported if there is a backup to restore: a ``config.db.lost-DATE`` file next to
+    config.db.
     """
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]

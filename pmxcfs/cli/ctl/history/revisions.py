@@ -208,12 +208,12 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    Inside the mount, a relative path starts at the working directory; elsewhere, at /etc/pve. If
-    the history database ``found`` is given, it serves as a fallback: in /etc/pve/nodes,
-    ``storage.cfg`` means /etc/pve/storage.cfg if only that file is known.
+    A relative path starts at the working directory if that is inside the mount, and otherwise at
+    /etc/pve. Symbolic links such as ``local`` are resolved without accessing the mount, which may
+    be absent or hang.
 
-    Symbolic links such as ``local`` are resolved without accessing the mount, which may be absent
-    or hang.
+    ``found`` is the open history database, if any. With it, a relative path that names no present
+    or past file is also tried from /etc/pve.
     """
     try:
         here = Path.cwd()
@@ -226,7 +226,8 @@ def tree_path(path: str, mountpoint: Path, found: History | None = None) -> byte
         if found is None or path[0] in "./" or _has_revisions(found, inner):
             return inner
         # Start at the root instead if the path from the working directory neither exists nor has
-        # revisions, while the path from the root has revisions.
+        # revisions, while the path from the root has revisions. For example, "storage.cfg" typed in
+        # /etc/pve/nodes means /etc/pve/storage.cfg.
         is_meant = _has_revisions(found, from_root) and not os.path.lexists(place)
         return from_root if is_meant else inner
     if path.strip("/") and (not from_root or ".." in Path(path).parts):
@@ -371,7 +372,7 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
 def _change_line(change: Mapping[str, Any], number: int) -> str:
     """Format a change, given as a JSON object, as one line of ``history`` or ``watch`` output.
 
-    ``history`` passes the revision number as ``number``. ``watch`` passes the database version.
+    ``number`` identifies the change, and is printed in the column after the time.
     """
     node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
     names = printable(change["path"].encode())

@@ -217,7 +217,7 @@ def _check_recorded(
 
     Args:
         timeline: the recorded changes, indexed by path.
-        scopes: the paths to undo. A single unknown path is an error.
+        scopes: the paths to undo. Each of them is checked.
         target: the time or revision to roll back to; None to undo the latest changes.
         mount: the mounted /etc/pve.
         revisions: all records of the history, in which a ``--before`` number is looked up.
@@ -280,8 +280,9 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
     """Whether this step is skipped in a way that leaves the undo incomplete (exit status 1).
 
-    Skipping an editor's swap file does not count. Neither does keeping a newly created file, unless
-    it is in ``scopes``, the paths given on the command line.
+    Two kinds of skipped steps are harmless: changing an editor's swap file, and deleting a path
+    that was created after the rollback point. But a skipped deletion does count for a file in
+    ``scopes``, the paths given on the command line.
     """
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False

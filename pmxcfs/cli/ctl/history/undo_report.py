@@ -1,4 +1,7 @@
-"""Prints the plan of an undo, and the commands that would undo the skipped paths anyway."""
+"""Prints the plan of ``pmxcfs-ctl undo``: the changes that it will revert, and those it will not.
+
+For a change that is not reverted automatically, the plan gives the reason and suggests a command.
+"""
 
 import os
 from collections.abc import Iterable, Sequence
@@ -74,8 +77,8 @@ class Report:
 
         Return whether the history reliably covers that time or revision.
 
-        ``steady_ms`` is the UNIX time of the daemon's start or of the system clock's last forward
-        jump, whichever is later. It is used to judge whether recorded timestamps are reliable.
+        ``steady_ms`` is the UNIX time since which the system clock is known not to have jumped
+        forward. A rollback to an earlier time may get a warning about the clock.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, SinceTime):
@@ -112,7 +115,8 @@ class Report:
                 f"This node's clock was set back after revision {corrected.number}, so all "
                 "revisions up to that one are treated as older than the requested time."
             )
-            # The clock may have been set forward again since the requested time.
+            # The clock may have been set forward again since the requested time. steady_ms is the
+            # time of the daemon's start or of the last forward jump, whichever is later.
             if target_ms < steady_ms:
                 is_known = False
                 echo(
@@ -271,7 +275,11 @@ class Report:
             print_diff(path, step.text, step.content)
 
     def _offer_override(self, step: UndoStep, request: Request) -> None:
-        """Print the command that forces a skipped undo step, or else suggest an alternative."""
+        """Print the command that forces a skipped undo step.
+
+        If the step cannot be forced, print another useful command, such as one that lists the
+        file's revisions.
+        """
         assert step.refusal is not None
         cause, (path, _, undone, gap) = step.refusal.cause, step.goal
         if gap is not None:
@@ -304,12 +312,11 @@ class Report:
             )
 
     def _offer_guest_move(self, step: UndoStep, other: bytes) -> None:
-        """Print the command with which the operator can move a migrated guest back to its old node.
+        """Print the command that moves a migrated guest back; undo itself never moves a guest.
 
-        The migration has moved the guest's configuration file. If ``step`` is for the file's old
-        path, ``other`` is the new path, and vice versa.
+        A migration moves the guest's configuration file between two paths. ``step`` is the skipped
+        undo step for one of them, and ``other`` is the other path.
         """
-        # The undo only prints the command; it never moves a guest.
         old, new = (step.goal.path, other) if step.present is ABSENT else (other, step.goal.path)
         _, node, kind, name = old.split(b"/")
         if self._timeline.paths[old][-1].revision.author.is_proxmox:

@@ -54,7 +54,7 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
 
 @contextmanager
 def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
-    """Hold the cluster lock that Proxmox VE tools take before they modify this file."""
+    """Hold the cluster lock that Proxmox VE tools take before they modify ``change.file``."""
     path = change.file.path
     domain = re.match(rb"(ha|sdn)/", path)
     name = b"domain-" + domain[1] if domain else b"file-" + re.sub(rb"[./]", b"_", path)
@@ -129,20 +129,23 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Read /etc/pve/priv/merged-trees, the list of merged ``config.db.lost-DATE`` files.
+    """Read which saved databases have already been merged, from /etc/pve/priv/merged-trees.
 
-    The result maps each file's checksum to the other words on its line, such as
-    ``["branch=ID", "105"]``. The optional ``branch=ID`` says on which side of a network partition
-    the file was changed. The numbers are VMIDs that the merge suggested for renumbering guests.
+    A node saves its database when its changes are overwritten after a split brain. The result maps
+    the checksum of each merged database to a list such as ``["branch=ID", "105"]``. The optional
+    ``branch=ID`` names the side of the partition that the database came from. The numbers are VMIDs
+    that the merge suggested for renumbering guests.
     """
     lines = (_content_at(_path_in(MERGED_TREES, mountpoint)) or b"").decode(errors="replace")
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
 
 def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
-    """Yield unused VMIDs in ascending order, to suggest for guests whose VMID is taken.
+    """Yield unused VMIDs in ascending order. ``guests`` are the VMIDs in use.
 
-    ``guests`` are the VMIDs in use. VMIDs that an earlier merge has suggested are skipped too.
+    If both sides of a network partition created a guest with the same VMID, ``pmxcfs-ctl merge``
+    suggests one of these as a replacement. VMIDs that earlier runs of that command suggested are
+    skipped.
     """
     proposed = {number for numbers in merged_trees(mountpoint).values() for number in numbers}
     return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
@@ -157,7 +160,8 @@ def record_merged(
         checksum: the checksum that identifies the copy.
         branch: an id shared by all copies from the same side of a network partition; None if
             unknown.
-        numbers: the free VMIDs that the merge suggested for guests whose VMID was taken.
+        numbers: the VMIDs that this merge suggested for renumbering guests. They are recorded so
+            that no later merge suggests them again.
         mountpoint: where pmxcfs is mounted.
 
     Raises:

@@ -36,11 +36,11 @@ def instructions(
     """Return the shell commands that resolve the conflicts of a merge, grouped under headings.
 
     Args:
-        conflicts: the conflicts from merging one kept tree (a saved copy of this node's database).
+        conflicts: the conflicts from merging one saved copy of this node's database.
         directory: the directory in which the versions of the conflicting files were saved.
         mountpoint: where pmxcfs is mounted.
-        vmids: a free VMID for each guest that this node created under a VMID which the rest of the
-            cluster gave to a different guest.
+        vmids: new VMIDs for this node's guests whose VMID clashes with another guest's. Each key
+            holds the versions of one guest's configuration file.
     """
     base, ours, theirs = (directory / side for side in SIDES)
     commands: defaultdict[str, list[str]] = defaultdict(list)

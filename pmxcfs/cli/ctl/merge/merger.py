@@ -51,9 +51,11 @@ class Merger:
         return " ".join(words)
 
     def merge(self, *, with_removals: bool) -> bool:
-        """Merge all saved database copies (kept trees) into the cluster, oldest first.
+        """Merge the changes that this node lost in a split brain back into the cluster.
 
-        Returns whether everything was merged.
+        They are read from the node's saved databases, oldest first. With ``with_removals``, files
+        that this node deleted during the split are deleted in the cluster too. Returns whether
+        everything was merged.
 
         Raises:
             StorageError: the node's current database cannot be read.
@@ -80,9 +82,10 @@ class Merger:
         return all(results)
 
     def dismiss(self) -> bool:
-        """Mark the unmerged kept trees (saved database copies) as handled, without merging them.
+        """Stop warning about the changes that this node lost in a split brain; do not merge them.
 
-        Returns false if any remain, because this is a dry run or the operator declined.
+        The saved databases that hold these changes stay on disk. Returns false if the warning
+        remains, because this is a dry run or the operator declined.
         """
         paths = list(self._unmerged())
         for path in paths:
@@ -115,10 +118,11 @@ class Merger:
                 mark_merged(path, metadata)  # another node with the same tree has merged it
 
     def _merge(self, path: Path, removals: Removals) -> bool:
-        """Merge the database backup at ``path`` into /etc/pve, after showing the plan for approval.
+        """Show the changes that this node lost in a split brain, and apply them once confirmed.
 
-        ``removals`` says whether files that were deleted in the backup are also deleted in the
-        cluster. Return True if no conflicts or unapplied changes remain.
+        ``path`` is the saved database that holds these changes. ``removals`` says whether files
+        that this node deleted during the split are deleted in the cluster too. Return True if no
+        conflicts or unapplied changes remain.
         """
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
@@ -168,6 +172,7 @@ class Merger:
             self._totals.add(count - len(failed), len(failed) + len(plan.conflicts))
             return False
         guests = {guest.vmid for tree in (kept, current) for guest in Memdb(tree, 0).guests}
+        # Removals.ONLY is a second run, which applies the file removals that the first skipped.
         self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
         self._offer_removals(plan)
         return not plan.conflicts
@@ -175,14 +180,16 @@ class Merger:
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the database backup ``path``.
 
-        The daemon has saved them as files next to the backup. If they are unreadable, or an earlier
-        merge has made them invalid, print the reason and return an empty list.
+        The daemon has saved them as files next to the backup. If they are unreadable or out of
+        date, print the reason and return an empty list.
 
-        ``removals`` is the merge mode. With ``Removals.ONLY``, earlier merges are disregarded.
+        ``removals`` is ``Removals.ONLY`` if this backup has been merged before, and only its file
+        deletions are left to apply. The ancestors then never count as out of date.
         """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
-            # The cluster now has changes of this side, so the stored base is no longer valid.
+            # An earlier merge has given the cluster changes from this side of the partition, so the
+            # stored base is out of date. With Removals.ONLY, that merge was of this very backup.
             out.print(
                 "Another saved database from this node's side of the partition has already been "
                 "merged, so the merge base (the last state that both sides shared) is out of "
@@ -204,8 +211,8 @@ class Merger:
 
         Args:
             guests: the VMIDs in use, so that free ones can be suggested for conflicting guests.
-            is_first: whether this database is merged for the first time. A later run only applies
-                the file removals that the first one skipped.
+            is_first: whether this database is merged for the first time. Only then are VMIDs
+                suggested, and the merge recorded in /etc/pve.
         """
         directory, metadata = _conflict_directory(path), read_metadata(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
@@ -262,7 +269,11 @@ class Merger:
             report.show_command("To apply this node's removals too:", self.command("--removals"))
 
     def _ask(self, question: str, *options: str) -> bool:
-        """Ask for confirmation; if declined, print the equivalent command with ``--yes``."""
+        """Ask a yes/no question, and return whether the operator agreed.
+
+        If not, print how to run without the question: ``pmxcfs-ctl merge OPTIONS --yes``, where
+        OPTIONS are the command line flags in ``options``.
+        """
         is_confirmed = False
         try:
             is_confirmed = typer.confirm(question, err=True)  # raises Abort at end of input

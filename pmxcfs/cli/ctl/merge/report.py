@@ -56,7 +56,11 @@ def show_totals(totals: Totals, *, is_dry_run: bool) -> None:
 
 
 def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
-    """Print the path of a saved database copy (kept tree), and when its changes were made."""
+    """Print a line that names a saved database and the period of this node's lost changes.
+
+    The database at ``path`` was saved before the cluster's data overwrote these changes. The period
+    is left out if ``metadata`` is None.
+    """
     out.print(f"{quote_path(path)} contains changes that this node made{_period_text(metadata)}.")
 
 
