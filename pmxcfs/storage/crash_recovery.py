@@ -1,13 +1,13 @@
 """Crash recovery: replays the journal, after checking that it belongs to the database.
 
 A crash can leave two logs beside ``config.db``: SQLite's write-ahead log (``-wal``) and the
-daemon's journal (``-redo``). SQLite applies any write-ahead log that it finds. If a backup was
-copied over the crashed ``config.db``, the result would be a mixture of both. So both logs are first
-compared with the database's *mark*, the journal position that it has reached (see ``journal.py``).
-Logs that belong to another database are moved aside.
+daemon's journal (``-redo``). If an operator then restores a backup over ``config.db``, SQLite would
+apply the old write-ahead log to the backup. To prevent that, each log is first compared with the
+database's *mark*: the journal position stored in its header (see ``journal.py``). Logs that belong
+to another database are moved aside.
 
-Only the content of the files is compared, never their timestamps or inodes. A copy with the same
-mark has the same tree as the database that it has replaced, so the logs belong to it as well.
+Only file content is compared, never timestamps or inodes. Databases with the same mark have the
+same tree, so the logs remain valid for an exact copy of ``config.db``.
 
 Source: docs/protocol/filesystem.md, "Journal".
 """
@@ -56,9 +56,10 @@ def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
 
 
 def last_number(database: Path, mark: int) -> int:
-    """Return the highest sequence number that a database's journal has used so far.
+    """Return the highest sequence number given to a buffer of the database's journal so far.
 
-    ``mark`` is the sequence number stored in the database itself, which counts too.
+    This is the maximum of the numbers in the journal file and ``mark``, the buffer number stored in
+    the database header.
     """
     return max([mark, *(half.number for half in halves_in(read_log(database)))])
 
@@ -96,10 +97,10 @@ def _read_wal(database: Path) -> bytes:
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the journal positions (marks) that a database can have if this SQLite WAL is its own.
+    """Return the values of ``user_version`` that the database of this SQLite WAL can have.
 
-    These are all positions that the WAL writes to the database header, and the position from before
-    the WAL began. The set is empty if the WAL contains no position.
+    The daemon stores a sequence number, the *mark*, in that header field. The result has every mark
+    that the WAL writes, and the mark from before the WAL began. It is empty if the WAL writes none.
     """
     # Page 1 has the current position in ``user_version``, the previous one in ``application_id``.
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]

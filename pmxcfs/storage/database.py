@@ -64,9 +64,8 @@ class Database:
     read-only, and reopened for writing by the first transaction that finds enough space.
 
     Attributes:
-        mark: the journal position that the database has reached: the sequence number of the first
-            journal buffer (half) whose changes it lacks. It is 0 in a new or cleanly closed
-            database.
+        mark: the position in the journal (the daemon's redo log) at which crash recovery starts.
+            The database has all earlier changes. It is 0 in a new or cleanly closed database.
         was_new: whether the tree had never been changed when the database was opened.
 
     Source: docs/protocol/filesystem.md, "Database".
@@ -81,6 +80,7 @@ class Database:
         self._preloaded: Tree | None = None
         self._has_cluster = False
         self._is_writable = True
+        # The sequence number of the first journal buffer whose changes the database lacks.
         self.mark = int(connection.pragma("user_version"))
         self._execute(schema.CREATE_TABLE)
         rows = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
@@ -241,7 +241,8 @@ class Database:
     def _check_content(self) -> None:
         """Raise ReplacedDatabaseError if another program has overwritten the database file.
 
-        The file must still hold a valid tree, and the journal position that this process expects.
+        The file counts as overwritten if it holds no valid tree, or if the ``user_version`` in its
+        header is not the one that this process expects.
         """
         connect = _connect if self._is_writable else schema.connect_without_writing
         try:

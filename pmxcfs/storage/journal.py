@@ -219,10 +219,11 @@ class Journal:
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
-        """Switch to the other of the journal's two buffers, and return its sequence number.
+        """Stop appending to the current journal buffer; return the next buffer's sequence number.
 
-        The caller must write that number to the database, together with all changes so far. If
-        neither buffer is free, ``append`` refuses changes until the database has caught up.
+        The caller must write that number to the database, together with all changes so far.
+        Appending continues in the second buffer, if the database already has that buffer's old
+        changes. Otherwise ``append`` refuses changes until ``release`` is called.
         """
         self._number += 1
         can_go_on = self.is_open and self._is_other_free
@@ -247,9 +248,9 @@ class Journal:
     def prepare(self) -> None:
         """Create the journal file and reserve disk space for it; may run in a thread.
 
-        Do nothing if the journal is already accepting changes (``is_open``), or if the file from an
-        earlier call still exists. A failure is only logged, and leaves the journal unusable until a
-        later call succeeds.
+        A failure is only logged, and the next call tries again. After a success, further calls
+        check that the file still exists. A deleted file is recreated, but not while the journal is
+        accepting changes (``is_open``).
         """
         self.was_in_place = self._is_in_place()
         if self.was_in_place or self.is_open:
@@ -301,9 +302,10 @@ class Journal:
                 self._path.unlink()
 
     def _begin(self, *, is_first: bool) -> bool:
-        """Start writing to the journal's other buffer (half); return false if the disk is full.
+        """Make the inactive one of the journal's two buffers active; false if the disk is full.
 
-        ``is_first`` means that the database has all older changes, so recovery can start here.
+        Set ``is_first`` if the database has all earlier changes. This buffer is then the first that
+        crash recovery has to replay.
         """
         start = HALF_BYTES - self._start
         self._follows, self._checksum = self._checksum, self._number

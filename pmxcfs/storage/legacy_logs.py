@@ -55,11 +55,9 @@ def messages_in(content: bytes) -> list[AppliedMessage]:
 def has_foreign_log(path: Path) -> bool:
     """Whether the write-ahead log beside a database was written for a different database.
 
-    An earlier release stored checksums of the database's sectors in ``config.db-base`` when it
-    began the log. The log belongs to the database if each sector matches either its checksum or its
-    copy in the log; a crash during a checkpoint leaves a mixture of both. Only content is compared,
-    so a copy of the whole directory is accepted on any host. If ``config.db-base`` is missing, the
-    log is accepted too.
+    When an earlier release began a log, it stored checksums of the database in ``config.db-base``.
+    Return true if the database has changed since then in a way that the log does not explain.
+    Return false if ``config.db-base`` is missing.
     """
     try:
         base, log = Path(f"{path}{BASE_SUFFIX}").read_bytes(), Path(f"{path}-wal").read_bytes()
@@ -69,6 +67,8 @@ def has_foreign_log(path: Path) -> bool:
     is_valid = crc32(content).to_bytes(4, "little") == checksum
     if not is_valid or content[:16] != _BASE_MAGIC + log[_SALT]:
         return False
+    # Each sector must match either its checksum or its copy in the log: a crash during a checkpoint
+    # leaves some of each. Only content is compared, so a copy of the directory works on any host.
     return not _wal_explains_changes(
         log, array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes())
     )

@@ -158,7 +158,8 @@ _DECLARATION_WORDS = COLUMNS.keys() | {
 
 
 def pages_without_rows(page_bytes: int) -> int:
-    """Return how many pages an empty database needs at most, for its schema and its empty table."""
+    """Return the maximum page count of an empty database whose page size is ``page_bytes``."""
+    # The pages hold the schema and the empty table.
     return 2 if page_bytes > PAGE_BYTES_MIN else 3  # the smallest pages are too small for a schema
 
 
@@ -268,12 +269,13 @@ def connect_without_writing(path: Path) -> apsw.Connection:
 
 
 def examine(connection: apsw.Connection, connect: Callable[[], apsw.Connection]) -> Tree | None:
-    """Check a database file's integrity, and return its tree; None if its rows form no valid tree.
+    """Check a database file's integrity, and return the directory tree stored in it.
 
-    ``connect`` opens a second connection, which checks the pages while the rows are read.
+    Return None if the SQLite file is intact, but its rows form no valid tree (for example, a parent
+    directory is missing). ``connect`` opens a second connection, to check the pages in parallel.
 
     Raises:
-        StorageError: the file is damaged, or is another kind of database.
+        StorageError: the SQLite file itself is corrupt, or has the wrong schema.
         apsw.Error: the file cannot be read.
     """
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)

@@ -83,7 +83,9 @@ class Writer:
         self._urgent = trio.Event()
 
     def commit(self, changes: list[Change], messages: Sequence[AppliedMessage | None]) -> None:
-        """Store changes so that they survive at least a crash of this process.
+        """Append changes to the journal, or queue them for the database if that is not possible.
+
+        If this returns without an error, the changes survive at least a crash of this process.
 
         Args:
             changes: in the order in which they were made.
@@ -91,9 +93,8 @@ class Writer:
                 that no message can replay, such as those of a synchronisation.
 
         Raises:
-            TemporaryStorageError: the changes could not be journalled, and are queued for the
-                database. After the next database write, call again with the same list object to
-                learn whether they were stored. They are not queued twice.
+            TemporaryStorageError: the changes are only queued. Retry after the next database write,
+                and pass the same ``changes`` object so that they are not queued twice.
             StorageError: the changes were not stored, and never will be.
         """
         if changes is self._stored:
@@ -135,9 +136,10 @@ class Writer:
         self._to_keep = to_keep
 
     def store_past(self, record: bytes) -> None:
-        """Write ``config.db.past``, the record used to find where two trees diverged.
+        """Write ``record``, the encoded version history of /etc/pve, to ``config.db.past``.
 
-        The record is synced to disk before any later change is.
+        It is used to find where this node diverged from others in a split brain. The file is not
+        synced now, but before the next sync of the journal or the database.
         """
         self._kept_trees.past.store(record)
 
@@ -234,11 +236,7 @@ class Writer:
         self.journal.close(is_needed=is_needed)
 
     def _write_last(self) -> None:
-        """At shutdown, write all changes to the database, and try to mark it as cleanly closed.
-
-        A journal position of 0 means "cleanly closed". It is only set if no rows remain in SQLite's
-        write-ahead log.
-        """
+        """At shutdown, write all changes to the database, and try to mark it as cleanly closed."""
         can_clear = True
         try:
             self.write_all()
@@ -248,8 +246,9 @@ class Writer:
                 raise
             can_clear = False  # another process is reading, which only delays the checkpoint
         self.journal.sync()  # or a power failure could bring back records that the database has
-        # If rows remain in the WAL, the next start matches the WAL to the database by the journal
-        # position. Position 0 would prove nothing, because every cleanly closed database has it.
+        # Journal position 0 in the database header means "cleanly closed". Do not write it while
+        # rows remain in the WAL. The next start matches the WAL to the database by that position,
+        # and 0 would prove nothing, because every cleanly closed database has it.
         if can_clear:
             self._database.commit((), mark=0)
 
@@ -293,10 +292,11 @@ class Writer:
         self.journal.prepare()
 
     def _finish_waiting(self, transaction: _Transaction) -> None:
-        """After a transaction, record that the changes for which ``commit`` is waiting are stored.
+        """Mark the changes that bypassed the journal as stored, if ``transaction`` wrote them.
 
-        These are changes that could not be journalled. If ``withdraw`` cancelled them during the
-        transaction, schedule a rollback in the database instead, and raise TemporaryStorageError.
+        Raises:
+            TemporaryStorageError: they were cancelled while they were being written. Another
+                transaction is scheduled to undo them.
         """
         stored = transaction.waiting
         if stored is None or not transaction.is_done:
@@ -305,8 +305,9 @@ class Writer:
         if stored is self._waiting:
             self._waiting, self._stored, self._to_keep = None, stored, None
             return
-        # The changes were cancelled during the write, and rolled back in memory. Accept no changes
-        # until another transaction has removed them, or the journal would not match the database.
+        # ``withdraw`` cancelled the changes during the write, and they were rolled back in memory.
+        # Accept no changes until another transaction has removed them, or the journal would not
+        # match the database.
         self._transaction = None
         self.note([Change(change.after, change.before) for change in reversed(stored)])
         raise TemporaryStorageError(

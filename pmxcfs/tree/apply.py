@@ -389,7 +389,7 @@ def unlock(work: Workspace, operation: Unlock) -> int:
 
 
 def _matching_lock(work: Workspace, named: UnlockRequest | Unlock) -> Entry | None:
-    """Return the lock with this path and checksum."""
+    """Return the lock at ``named.path`` if its checksum is ``named.checksum``, otherwise None."""
     entry = work.tree.find(named.path) if is_lock_path(named.path) else None
     if entry is None or not entry.is_directory or entry_checksum(entry) != named.checksum:
         return None

@@ -123,8 +123,6 @@ class GuestList:
     def rebuild(self, tree: Tree) -> None:
         """Rebuild the guest list from the configuration files in the tree.
 
-        If the directory ``nodes`` is missing, the list becomes empty and keeps its version.
-
         Raises:
             StorageError: there is a file where a guest configuration directory should be, or two
                 configurations have the same VMID. After the latter error, the list still has every
@@ -134,7 +132,7 @@ class GuestList:
         self.text = None
         nodes = tree.child(ROOT_INODE, NODES_DIRECTORY)
         if nodes is None or not nodes.is_directory:
-            return
+            return  # the list is now empty; the protocol leaves its version unchanged in this case
         self.version += 1
         twice = []
         for path in _guest_paths(tree, nodes):

@@ -25,7 +25,9 @@ _ENTRY = Struct("<Q32s")  # inode, digest
 
 
 def index_digest(entry: Entry) -> Digest:
-    """Return the SHA-256 of an entry in the index; it does not include the inode.
+    """Return the SHA-256 of an entry's metadata, name and data, without its inode number.
+
+    Nodes exchange a list of these digests (the index) to find the entries in which they differ.
 
     Source: docs/protocol/filesystem.md, "Index and checksums".
     """
@@ -33,7 +35,9 @@ def index_digest(entry: Entry) -> Digest:
 
 
 def entry_checksum(entry: Entry) -> bytes:
-    """Return the SHA-256 of an entry with its inode, which identifies the state of a lock.
+    """Return the SHA-256 of a file or directory: its inode number, metadata, name and data.
+
+    Unlock messages carry this checksum, so that a lock that has changed meanwhile is not removed.
 
     Source: docs/protocol/filesystem.md, "Index and checksums".
     """
@@ -213,11 +217,11 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 
 
 def _without_padding(entry: Entry, digest: Digest | None) -> Entry:
-    """Restore a sparse file that arrived filled with zeros in a synchronisation.
+    """Make a sparse file sparse again, after another node has sent it filled with zeros.
 
-    An empty file that was extended by truncation has a size, but its ``data`` is empty. It is sent
-    as zeros. Return the entry with empty ``data`` if that matches ``digest``, the digest of the
-    sender's entry. Otherwise return it unchanged.
+    A sparse file (``truncate -s 100 new-file``) has a size, but empty ``data``. ``digest`` is the
+    hash of the sender's entry, and shows whether the file was sparse there. If it was not, return
+    ``entry`` unchanged.
     """
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")

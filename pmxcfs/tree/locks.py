@@ -53,7 +53,7 @@ class LockTable:
         return len(self._timers)
 
     def __contains__(self, path: object) -> bool:
-        """Whether the lock at this path has a timer."""
+        """Whether this table tracks the age of a lock at ``path``."""
         return path in self._timers
 
     def ages(self, now_s: int) -> Iterator[tuple[bytes, int]]:
@@ -71,8 +71,8 @@ class LockTable:
         ``held`` is the lock's current directory entry, and ``refreshed`` is its new one.
 
         Raises:
-            OperationError: EACCES if different nodes wrote the two entries, or if the new mtime is
-                earlier than the current one.
+            OperationError: EACCES if the refreshing node does not hold the lock, or if the mtime
+                would go backwards.
         """
         if refreshed.writer != held.writer or refreshed.mtime < held.mtime:
             raise OperationError(EACCES)
@@ -83,9 +83,9 @@ class LockTable:
         self._timers.pop(path, None)
 
     def has_expired(self, path: bytes, lock: Entry, now_s: int) -> bool:
-        """Whether the lock has not changed for more than its lifetime.
+        """Whether the lock has stayed unchanged for longer than ``LOCK_LIFETIME_S``.
 
-        If the lock is unknown or has changed, this starts its timer instead.
+        If the lock is new or has changed, start its expiry timer and return false.
         """
         seen = self._timers.get(path)
         if seen is None or seen[0] != lock:
@@ -108,8 +108,6 @@ class LockTable:
         self._timers = sightings
 
     def steady_s(self, now_s: int) -> int:
-        """Convert the wall-clock time ``now_s`` to the monotonic clock that measures lock ages.
-
-        Until ``follow`` has been called, the time is returned unchanged.
-        """
+        """Convert the wall-clock time ``now_s`` to steady (monotonic) time, used for lock ages."""
+        # The offset is 0 until ``follow`` has compared the two clocks.
         return now_s + self._shift_s

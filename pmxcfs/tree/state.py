@@ -44,10 +44,10 @@ class Outcome:
 class Memdb:
     """A node's in-memory state: the tree, its guest list, lock timers and file change counters.
 
-    In all methods, ``now_s`` is this node's clock in seconds, which never goes back.
+    In all methods, ``now_s`` is this node's wall-clock time in seconds.
 
     Attributes:
-        tree: the current tree; ``replace`` assigns another object.
+        tree: the current tree. Do not cache it: the method ``replace`` swaps it for a new object.
 
     Raises:
         StorageError: the loaded tree has a duplicate VMID, or a file where a guest configuration
@@ -103,7 +103,7 @@ class Memdb:
         self._derive(now_s)
 
     def redo(self, changes: Sequence[Change], now_s: int) -> None:
-        """Reapply rolled-back changes, because the database has stored them after all."""
+        """Reapply changes that ``revert`` rolled back while they waited to be written to disk."""
         self.tree.redo(changes)
         self._derive(now_s)
 
@@ -172,11 +172,11 @@ class AppliedMessage:
         )
 
     def has_led_to(self, root: Entry) -> bool:
-        """Whether the root entry ``root`` shows that this was the last message applied to a tree.
+        """Whether this message was the last one applied to the tree whose root entry is ``root``.
 
-        The root's mtime is compared with the time of the message. So a message that set a different
-        mtime (utimens) is not recognised.
+        The result can be a false negative if the message sets an explicit mtime (utimens).
         """
+        # A message normally sets the root's mtime to its own time, but utimens can set another.
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
 
 
@@ -185,9 +185,9 @@ def replay_messages(
 ) -> Iterator[Sequence[Change]]:
     """Apply recorded messages again, as after a crash; yield the changes that each one makes.
 
-    Each message records the root entry that the tree had before it. Replay stops at the first
-    message for which the current root entry differs. The tree must contain either none of the
-    messages, or all of them (then nothing is replayed).
+    Each message records the version, writer and mtime that the tree's root had before it. Replay
+    stops at the first message that does not match the current root. Messages are never skipped: if
+    the first one was already applied, nothing is replayed.
 
     Raises:
         ProtocolError: a message is malformed.

@@ -36,8 +36,8 @@ _WITHOUT_LOG = b"\1"
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
     """Check a database without changing it, even while its daemon runs, and return all problems.
 
-    An empty database without a write-ahead log is reported as a probably incomplete copy, unless
-    ``is_complete`` is true, which means that no log is missing.
+    An empty database without a ``-wal`` file is reported as a problem, because that file was
+    probably forgotten when the database was copied. Set ``is_complete`` to skip this test.
 
     Raises:
         StorageError: the file can't be read at all.
@@ -203,11 +203,11 @@ def _check_limits(found: Examination) -> None:
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Return why a copy of the database may lack the latest changes; None if nothing suggests it.
+    """Return the start of a warning if this copy of the database may lack the latest changes.
 
-    Either it was copied from a running or crashed daemon without the journal (config.db-redo), or
-    it was restored from an SQL dump. The text is the start of a sentence, to be followed by "may
-    lack changes".
+    For example: "the database was copied from a running or crashed daemon without its journal
+    (config.db-redo), so it". The caller appends "may lack changes". A database restored from an SQL
+    dump gets a similar text. For any other database, return None.
     """
     # A clean shutdown resets the journal position in the database header to 0.
     if mark_in(copy):

@@ -326,9 +326,11 @@ def _descendants(top: Inode, children: Mapping[Inode, list[Entry]]) -> Iterator[
 
 
 def _check_guests(found: Examination) -> None:
-    """Remove the files that break the rules for guests, such as duplicate VMIDs.
+    """Check for duplicate VMIDs, and for files where a guest configuration directory should be.
 
-    If several configurations have the same VMID, the one with the highest version is kept.
+    ``found`` is the result of the database check so far. Each bad file is added to its problems,
+    and removed from its in-memory tree. For a duplicate VMID, the file with the highest version
+    stays.
 
     Source: docs/protocol/filesystem.md, "Guest list".
     """

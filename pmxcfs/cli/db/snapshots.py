@@ -254,14 +254,14 @@ def _merge_log(connection: apsw.Connection) -> None:
 
 
 def _copy_through_sqlite(original: Path, copy: Path) -> bool:
-    """Copy a database that another process has open, using SQLite's backup API.
+    """Copy a database with SQLite's backup API, but only if another process has it open.
 
-    Return false if no other process has it open. The database and its ``-shm`` file are opened
-    read-only. With write access, SQLite would truncate the ``-shm`` file if the other process has
-    lost its file locks, and that process might crash.
+    Return whether it was copied. The original is only read.
     """
     if not _is_in_use(original):
         return False
+    # Open the ``-shm`` file read-only too. With write access, SQLite would truncate it if the other
+    # process has lost its file locks, and that process might crash.
     uri = f"file:{quote(os.fspath(original.absolute()))}?mode=ro&readonly_shm=1"
     try:
         with (

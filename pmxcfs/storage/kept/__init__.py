@@ -15,6 +15,8 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - *Common tree*: a snapshot taken when nodes have left, from which a merge base can be built later.
 - *Era*: the changes from a synchronisation until the next membership change. A tree's *lineage* is
   its sequence of eras.
+- ``Past``: the class that tracks the lineage and the absent nodes. It does no I/O, but returns
+  *effects*: requests such as ``KeepTree``, which its caller executes.
 
 **From a partition to the merge.**
 
@@ -30,7 +32,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
    undo records.
 5. The node announces its unmerged trees to the cluster, and an operator runs the merge.
 
-**The code** is in four packages, one for each import layer that the topic needs.
+**The code** is in four packages.
 
 ``replication/divergence/`` decides whether a tree is kept, and finds the fork (no I/O):
 
@@ -46,8 +48,8 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``merge_bases.py``: common trees, merge bases, and the metadata of kept trees
 - ``past_file.py``: ``config.db.past``, the persisted state of ``Past``
 
-``node/kept_trees.py`` writes common trees in the background, and announces unmerged trees. It needs
-the running node and the status group.
+``node/kept_trees.py`` writes common trees in the background, and announces unmerged trees to the
+other nodes.
 
 ``merge/`` compares and merges trees (no I/O): ``divergence.py`` finds the lost changes and rewinds
 a tree with undo records, and ``plan.py`` computes the three-way merge.
@@ -56,7 +58,7 @@ a tree with undo records, and ``plan.py`` computes the three-way merge.
 
 - ``node/committer.py``, ``storage/writer.py``: order these writes relative to the commit
 - ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
-- ``node/admission.py``: has the tree kept and reset if it belongs to another cluster
+- ``node/admission.py``: if the tree belongs to another cluster, saves a copy and then resets it
 - ``cli/ctl/merge/``: the ``pmxcfs-ctl merge`` subcommand
 - ``admin/``, ``cli/ctl/explain/``, ``cli/db/``: report kept trees to the operator
 

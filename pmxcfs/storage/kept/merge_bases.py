@@ -146,9 +146,10 @@ def branch_of(kept: Path) -> str | None:
 
 
 def has_older_base(kept: Path) -> bool:
-    """Whether the merge base of a ``config.db.lost-DATE`` file was written by an earlier release.
+    """Whether the merge base of a ``config.db.lost-DATE`` file may be too old.
 
-    Such a base may be older than the version at which the trees really diverged.
+    Return true if a previous pmxcfs release wrote it. Those releases could pick a state of /etc/pve
+    from some time before the nodes diverged.
     """
     return _beside(kept, BASE).exists() and not _beside(kept, FORK).exists()
 
@@ -179,9 +180,11 @@ class CommonTreeFiles:
         self._database = database
 
     def store(self, common: StoreCommonTree) -> None:
-        """Store a snapshot of the tree, as a future merge base with the nodes that have left.
+        """Write a snapshot of /etc/pve to disk, after other nodes have become unreachable.
 
-        Earlier snapshots for the same nodes are retained, up to ``PER_NODE_MAX`` for each node.
+        ``common`` holds the snapshot's content and the ids of those nodes. If both sides now make
+        changes, the snapshot provides the common ancestor for the merge. Up to ``PER_NODE_MAX``
+        snapshots are kept for each absent node.
         """
         names = {str(node_id) if node_id else _OTHERS for node_id in common.nodes}
         version = _root_of(common.entries).version
@@ -204,10 +207,10 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the /etc/pve snapshots taken when ``nodes`` left, now that they are in sync again.
+        """Delete the /etc/pve snapshots taken when ``nodes`` left. Those nodes have caught up.
 
-        A snapshot stays if it is still needed for another absent node. With ``are_all``, ``nodes``
-        is ignored and every snapshot is deleted.
+        A snapshot stays if another absent node still needs it. Set ``are_all`` to delete the
+        snapshots of all nodes instead, for example once the whole cluster has caught up.
         """
         with suppress(OSError):
             stored = self._stored()
@@ -217,14 +220,15 @@ class CommonTreeFiles:
             self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Add the merge base (common ancestor) to the files of a saved tree, if it can be built.
+        """Try to build the merge base (common ancestor) of a saved tree, and store it beside it.
 
         If the saved tree has nothing to merge compared with that base, it is marked as merged.
 
         Args:
             kept: the path of the saved tree, ``config.db.lost-DATE``.
-            entries: the content of that tree.
-            loss: where it diverged from the tree that replaced it, and how to roll it back.
+            entries: the content of the saved tree.
+            loss: the version at which the saved tree diverged from the cluster's tree, and the
+                records to undo the saved tree's last changes.
         """
         fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
@@ -258,11 +262,11 @@ class CommonTreeFiles:
     def _source(
         self, fork: Fork, entries: Sequence[Entry], loss: Loss
     ) -> tuple[Iterable[Entry], Sequence[Undo]] | None:
-        """Return a tree from which to build the merge base, and the undo records to roll it back.
+        """Find a tree that can be rolled back to ``fork``, the version where a split brain began.
 
-        ``fork`` is the version to reach, where the two sides of a split brain diverged. This node's
-        own tree (``entries``, with ``loss.undos``) is tried first, then the stored snapshots.
-        Return None if none can be rolled back that far.
+        Return its entries and its undo records, or None if there is no such tree. This node's own
+        tree is tried first: ``entries`` is its content, and ``loss`` holds its undo records. The
+        stored snapshots are tried next.
         """
         if _can_rewind_to(fork, _root_of(entries).version, loss.undos):
             return entries, loss.undos
@@ -275,11 +279,11 @@ class CommonTreeFiles:
         return None
 
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
-        """Return merge base candidates from the snapshots stored by an earlier release.
+        """Return possible merge bases from the snapshots written by an older pmxcfs release.
 
-        The candidates are the oldest and the newest snapshot taken when ``loss.winners`` left, the
-        nodes whose tree has replaced ours. ``fork`` is the version at which their tree and ours
-        diverged. The result is empty unless it lies between the two snapshots.
+        Only snapshots taken when the nodes in ``loss.winners`` left the cluster are considered.
+        Return the oldest and the newest, if their versions enclose ``fork``: the version at which
+        this node diverged from those nodes. Otherwise return an empty list.
         """
         # These snapshots have no undo records, so they cannot be rolled back to the fork itself.
         names = {_OTHERS, *map(str, loss.winners)}
@@ -318,7 +322,10 @@ class CommonTreeFiles:
         return _beside(self._database, f".common-{version}.undo")
 
     def _stored(self) -> list[tuple[int, set[str]]]:
-        """Return the tree version of each snapshot file, and the nodes for which it was stored."""
+        """List the snapshot files as (tree version, ids of the absent nodes that need it).
+
+        For example, ``config.db.common-812-2+3`` gives ``(812, {"2", "3"})``.
+        """
         names = [
             path.name for path in self._database.parent.glob(f"{self._database.name}.common-*")
         ]
@@ -332,16 +339,18 @@ class CommonTreeFiles:
 def _can_rewind_to(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
     """Whether ``undos`` can rewind a tree at ``version`` to where it diverged from another tree.
 
-    ``fork`` gives that point as a range of versions, all of which must be reachable.
+    That point may not be known exactly, so ``fork`` is a range of candidate versions. Every one of
+    them must be reachable.
     """
     oldest = undos[0].version - 1 if undos else version
     return oldest <= fork.certain <= fork.possible <= version
 
 
 def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
-    """Whether ``paths`` is not empty, and each path has the same configuration in both trees.
+    """Whether the files at ``paths`` have the same content in the trees ``base`` and ``kept``.
 
-    Differences in formatting are ignored if the file's format is known.
+    ``base`` is the merge base, and ``kept`` is this node's saved tree. Formatting is ignored in
+    known file formats. Return false if there are no paths to compare.
     """
     before, after = Tree.from_entries(base), Tree.from_entries(kept)
     for path in paths:
@@ -361,8 +370,8 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
     """Encode the records that roll back a snapshot's last changes, for its ``.undo`` file.
 
-    ``era`` comes first: an 8-byte id of the period between two synchronisations. Each record then
-    has the version and inode of a change, the size of the encoded old entry, and that entry.
+    The output starts with ``era``, an 8-byte id of the branch of history that the snapshot is on.
+    One record per change follows: tree version, inode, size of the old entry, old entry.
     """
     parts = [era]
     for undo in undos:

@@ -1,13 +1,11 @@
 """The file ``config.db.past``, which is used to find the version at which two trees diverged.
 
-It holds one record: the tree's version history, and the version at which each absent node left.
+It holds one record: the tree's version history, and the version at which each absent node left (see
+``replication/divergence/detector.py``). The record is replaced after membership changes.
 
-The record (see ``replication/divergence/detector.py``) is replaced after membership changes, and
-that must not make a write wait for a disk sync. So it is written in place, and synced later: with
-the journal or the database, whichever is synced first. A power failure must not destroy the last
-synced record, so the file has two slots. A slot holds a magic number, the record's sequence number,
-its length, a CRC-32 of these fields and the record, and the record itself. The valid slot with the
-higher sequence number is the current one.
+Writes to /etc/pve must not wait for this file to be synced. So it is written in place, and synced
+later, just before the journal or the database. The file has two slots, so that a power failure
+cannot destroy the last synced record. The valid slot with the higher sequence number is current.
 
 Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
 That file is read once, after an upgrade.
@@ -29,6 +27,7 @@ log = get_logger("database")
 PAST_SUFFIX: Final = ".past"
 UNSHARED_SUFFIX: Final = ".unshared"
 
+# A slot: magic, sequence number, record length, CRC-32, record. The CRC covers all other fields.
 _MAGIC: Final = b"pmxP"
 _HEAD: Final = Struct("<4sQI")
 _CHECKSUM_BYTES: Final = 4
@@ -79,9 +78,9 @@ class PastFile:
         return int(text) if text.strip().isdigit() else 1
 
     def store(self, record: bytes) -> None:
-        """Write a new record to ``config.db.past``, without syncing it.
+        """Write ``record``, the encoded version history of /etc/pve, to ``config.db.past``.
 
-        The record survives a crash of this process, but not a power failure until ``sync``.
+        It survives a crash of this process at once, but a power failure only after ``sync``.
         """
         try:
             with self._lock:
@@ -150,9 +149,9 @@ class PastFile:
 
 
 def _record_in(slot: bytes) -> tuple[int, bytes]:
-    """Parse one of the two slots in ``config.db.past``; return its sequence number and record.
+    """Parse one copy (slot) of the tree's version history from the file ``config.db.past``.
 
-    The sequence number is 0 if the slot is invalid.
+    Return the copy's sequence number and the encoded history, or ``(0, b"")`` if it is invalid.
     """
     start = _HEAD.size + _CHECKSUM_BYTES
     if len(slot) < start or not slot.startswith(_MAGIC):

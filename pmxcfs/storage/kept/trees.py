@@ -154,10 +154,12 @@ class KeptTrees:
             now_s += 1
 
     def _drop_old(self, newest: Path) -> None:
-        """Delete all but the newest ``KEPT_MAX`` ``config.db.lost-DATE`` files; keep unmerged ones.
+        """Delete the oldest saved trees (``config.db.lost-DATE``), so that ``KEPT_MAX`` remain.
 
-        ``newest`` is never removed, since the clock may be wrong.
+        Trees that still need a merge are kept in addition. ``newest`` is the file that was just
+        saved, and is always kept.
         """
+        # If the clock is wrong, ``newest`` may not have the latest date in its name.
         notes = {path: read_metadata(path) for path in self.kept() if path != newest}
         others = [path for path, note in notes.items() if not (note and note.is_unmerged)]
         for path in others[: 1 - KEPT_MAX]:
