@@ -188,10 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Connect the replication of files and of the cluster status to the rest of the daemon.
+    """Give the two replication components their corosync groups and cache invalidation callbacks.
 
-    Both can then send corosync messages and invalidate caches. ``store_for_merge`` is the callback
-    that saves the snapshots needed for a merge after a split brain.
+    One component replicates the files, the other the cluster status. ``store_for_merge`` saves
+    copies of the file tree, which are used to merge diverged changes after a split brain.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -216,12 +216,16 @@ def _connect(components: Components, store_for_merge: Callable[[MergeEffect], No
 def _cluster(
     options: Options, driver: Driver, status: StatusDriver, feed: ChangeFeed
 ) -> "ClusterConnection | None":
-    """Create the connections to corosync.
+    """Return the object that manages this node's corosync connections; None without a cluster.
 
-    On a standalone node, return None and do not load corosync's libraries.
+    Args:
+        driver: replicates the files of /etc/pve.
+        status: replicates the status values and the cluster log.
+        feed: reports file changes. The other nodes are told who made each local change.
     """
     if driver.replica.is_standalone:
         return None
+    # Imported here, so that a standalone node does not load corosync's libraries.
     from pmxcfs.node.cluster import ClusterConnection
 
     return ClusterConnection(driver, status, options.corosync_conf, feed.announcer)
@@ -262,8 +266,8 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
 async def _status_node(options: Options, replica: Replica) -> StatusNode:
     """Create the ``StatusNode``, which holds the node list, metrics and cluster log on this host.
 
-    ``replica``, this host's copy of the file tree, tells whether the host is in a cluster, and its
-    address in corosync.conf. The cluster log starts with an entry about the daemon's start.
+    ``replica`` is this host's copy of /etc/pve. In a cluster, its corosync.conf provides the host's
+    IP address if the host name does not resolve.
     """
     ip = None
     if not replica.is_standalone:
@@ -272,6 +276,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
     # Seed the log's sequence numbers with the microseconds, so a quick restart does not reuse them.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
     node = StatusNode(ClusterStatus(options.node_name, ip=ip, first_uid=first_uid))
+    # The first entry of the cluster log is about the daemon's start.
     node.start_log(Pid(os.getpid()), now_s())
     return node
 
@@ -326,10 +331,11 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """At shutdown, record the current time as the last at which this node had all changes.
+    """At shutdown, record in ``history.db`` that this node is up to date at the current time.
 
-    The undo history (``history.db``) uses that time to date the changes that it misses while the
-    daemon is down. Nothing is recorded unless the node is standalone or in sync with a majority.
+    That database logs file changes for ``pmxcfs-ctl undo``. Changes found at the next start are
+    then known to be newer than this time. A cluster node only records the time if it is in sync
+    with a majority.
     """
     driver = components.driver
     # Without a majority, another network partition may already have accepted changes.

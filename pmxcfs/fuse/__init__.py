@@ -1,5 +1,8 @@
 """The FUSE file system: serves reads from memory, and submits writes for replication.
 
+An *id* here is a FUSE node id: the number by which the kernel refers to one of its inodes. It is
+never reused, and it is not the ``st_ino`` that programs see.
+
 A program that takes a lock must see what the previous holder wrote, on any node. The kernel caches
 names, attributes and content, and a notification that invalidates a name or content can block. So
 the daemon never sends such a notification, and keeps reads up to date with this rule instead:
@@ -7,20 +10,17 @@ the daemon never sends such a notification, and keeps reads up to date with this
 **Every access to a file by path causes one LOOKUP. A file's id identifies one version of its
 content, and a directory's id identifies its path.**
 
-An *id* is the number by which the kernel refers to one of its inodes (the FUSE node id). It is
-never reused, and it is not the ``st_ino`` that programs see.
-
-- **Files.** Their names are never cached. If the content was changed other than through the file's
-  id, LOOKUP returns a new id, which the kernel treats as a new inode without cached pages or size.
-  So access by path does not depend on notifications, timing or the kernel version::
+- **Files.** Their names are never cached. If the kernel's cached content is stale, as after a write
+  on another node, LOOKUP returns a new id. The kernel treats it as a new inode without cached pages
+  or size. So access by path does not depend on notifications, timing or the kernel version::
 
       here: open f    LOOKUP f -> id 7    READ 7 -> "old"
       here: open f    LOOKUP f -> id 7    served from the page cache
       another node writes "new" to f
       here: open f    LOOKUP f -> id 8    READ 8 -> "new"
 
-  A write through an id keeps that id valid, since the kernel has put the same bytes into its page
-  cache. If the write is refused, the cached pages are wrong, and the id is retired as well.
+  A local write to id 8 needs no new id, since the kernel has put the same bytes into its page
+  cache. But if the daemon refuses the write, those pages are wrong, so LOOKUP returns a new id.
 - **Directories.** Their names are cached for a second. That is harmless, since each request goes to
   whatever directory has the path now. Listings are cached in the daemon only.
 - **Attributes.** They are cached for a second, and invalidated on each change before any later

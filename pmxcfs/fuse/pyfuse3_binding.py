@@ -2,9 +2,9 @@
 
 pyfuse3 omits some of the kernel's information, which this module works around:
 
-- A write has no flags and no pid. So OPEN is implemented, and the file handle stores both.
-- A LOOKUP reply has a single field for the id and ``st_ino``. So the attributes in that reply are
-  never cached, and programs see the attributes from GETATTR instead.
+- A write has no open flags and no pid. So both are saved in the file handle at OPEN.
+- A LOOKUP reply has one field for both the FUSE node id and ``st_ino``, which differ in pmxcfs. The
+  field gets the node id. The reply's attributes expire at once, so GETATTR corrects ``st_ino``.
 - Interrupts are not reported. So the signals of waiting callers are polled.
 - Setting the mtime to "now" looks like setting an explicit time, see ``_mtime_s``.
 - pyfuse3's read of ``/dev/fuse`` can block, see ``read_timeout``.
@@ -310,12 +310,13 @@ class _Handlers(pyfuse3.Operations):
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
     """Return the mtime that a SETATTR request should set, in seconds.
 
-    ``wanted`` has the requested time, and ``shown`` the current attributes. For a directory, a time
-    less than half a second before its current mtime is rounded up to that mtime.
+    ``wanted`` has the requested time, and ``shown`` the current attributes. The kernel's clock lags
+    slightly, so this corrects a ``touch`` that would move a directory's mtime backwards.
     """
     mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
     # For ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the daemon's.
-    # Renewing a lock directory would then fail, since a lock's mtime must not decrease.
+    # Renewing a lock directory would then fail, since a lock's mtime must not decrease. So a time
+    # less than half a second before the current mtime is rounded up to that mtime.
     lags = nanoseconds > NANOSECONDS // 2 and mtime_s + 1 == shown.mtime_s
     return shown.mtime_s if lags and stat.S_ISDIR(shown.st_mode) else mtime_s
 

@@ -82,7 +82,11 @@ class RequestRunner:
         handler: Callable[..., Any],
         *arguments: object,
     ) -> None:
-        """Handle a request that never waits, and record it in the metrics under ``name``."""
+        """Answer a FUSE request at once, with the result or the error of ``handler(*arguments)``.
+
+        ``reply`` is the function that sends the result to the kernel. ``name`` labels the request
+        in the metrics.
+        """
         began_ns, errno = perf_counter_ns(), 0
         try:
             reply(request, handler(*arguments))
@@ -162,7 +166,10 @@ class RequestRunner:
             self._loop.call_later(CHECK_PERIOD_S, self._check_pending)
 
     def _check_pending(self) -> None:
-        """Check for timed-out and interrupted callers; repeat while requests are pending."""
+        """Fail the pending requests that have timed out, or whose process is being killed.
+
+        If any requests remain pending, schedule the next check.
+        """
         self._is_check_scheduled = False
         if self.waiting:
             self.operations.end_overdue()
@@ -171,10 +178,8 @@ class RequestRunner:
             self._schedule_check()
 
     def _end_interrupted(self) -> None:
-        """Fail with EINTR each pending request whose calling process is being killed.
-
-        After the kernel reports the interrupt, the request still has ``GRACE_S`` seconds to finish.
-        """
+        """Abort the pending requests of processes that are being killed; they fail with EINTR."""
+        # After the kernel has reported a signal, the request gets GRACE_S more seconds to finish.
         latest_s = trio.current_time() - GRACE_S
         for waiting in list(self.waiting.values()):
             if waiting.interrupted is not None:
@@ -183,7 +188,11 @@ class RequestRunner:
                     waiting.cancel()
 
     def _wait(self, request: "CData", cancel: Callable[[], None]) -> None:
-        """Register a request as pending, until it is answered or interrupted."""
+        """Record that a FUSE request is waiting for its result; this call does not block.
+
+        ``cancel`` makes the request fail with EINTR. The runner calls it if the requesting process
+        is being killed, or before unmounting.
+        """
         self.waiting[request] = _PendingRequest(cancel)
         self._schedule_check()
         lib.pmxcfs_let_wait(request)

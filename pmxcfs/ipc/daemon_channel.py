@@ -86,9 +86,9 @@ class DaemonChannel(Channel):
         return not self._requests
 
     def _answer_next(self) -> bool:
-        """Answer the oldest queued IPC request, and return true.
+        """Try to answer the oldest queued IPC request; return whether it was answered.
 
-        If the handler pauses to let other tasks run, leave the request queued and return false.
+        A slow request can take several calls, and stays queued until it is finished.
         """
         frame = self._requests.popleft()
         (number, pid, uid, gid, buffer_bytes), request = frame

@@ -1,7 +1,7 @@
 """Runs libqb's IPC server, driven by the poll loop of the IPC proxy process.
 
 Unlike plain libqb, it limits the number of connections and the size of their buffers. It also
-disconnects clients that take too long to authenticate, or to make room for a response.
+disconnects a client that is too slow to authenticate, or whose response buffer stays full.
 
 Each connection has at most one request in progress; further requests stay in its buffer until that
 one is answered. If the process runs out of file descriptors, new clients have to wait.

@@ -106,7 +106,8 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     """Return the requested properties that a configuration sets, in the order of ``names``.
 
     Sections that begin with ``[`` contain snapshots and pending changes, and are ignored. If a
-    property is set more than once, the same line is chosen as in the C daemon.
+    property is repeated, the later line wins. As in the C daemon, the search ends after
+    ``len(names)`` repeats.
     """
     if config.startswith(b"["):
         return []
@@ -116,8 +117,6 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     for match in _line_pattern(tuple(names)).finditer(config, 0, end if end >= 0 else len(config)):
         name, rest = match.groups()
         if value := _value(rest):
-            # As in the C daemon, a later line overrides an earlier one, but the search ends after
-            # len(names) such repeats.
             repeats += names.count(name) if name in values else 0
             values[name] = value
             if repeats >= len(names):

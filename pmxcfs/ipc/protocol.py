@@ -84,7 +84,10 @@ def request_number(request: bytes) -> int:
 
 
 def encode_response(number: int, payload: bytes = b"", errno: int = 0) -> bytes:
-    """Return the encoded response to a request. For a failure, pass a positive ``errno``."""
+    """Return the encoded response to an IPC request.
+
+    ``number`` is the request's type (see ``RequestId``). For a failure, pass a positive ``errno``.
+    """
     return _RESPONSE_HEADER.pack(number, _RESPONSE_HEADER.size + len(payload), -errno) + payload
 
 

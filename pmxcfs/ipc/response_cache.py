@@ -92,8 +92,8 @@ class ResponseCache:
     def find(self, number: int, client: Client, request: bytes) -> bytes | None:
         """Return the cached response to a request; None if the daemon has to answer it.
 
-        ``number`` is the id of the client's connection. After a miss, pass it to ``keep`` with the
-        daemon's response.
+        ``number`` is the id of the client's connection. After a cache miss, call
+        ``keep(number, answer)`` with the daemon's response.
         """
         if request[:1] not in _FIRST_BYTES:
             return None
@@ -109,10 +109,10 @@ class ResponseCache:
         return None
 
     def keep(self, number: int, answer: bytes) -> None:
-        """Cache the daemon's response to the request that ``find`` last missed on a connection.
+        """Cache the daemon's response after a cache miss in ``find``.
 
-        ``number`` is the connection's id. Nothing is cached if the daemon's data has changed since
-        that request.
+        ``number`` is the id of the client's connection, as passed to ``find``. Nothing is cached if
+        the daemon's data has changed since that call.
         """
         key, generation = self._pending.pop(number, (None, 0))
         if key is None or generation != self._numbers[_GENERATION]:

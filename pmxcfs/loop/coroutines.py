@@ -1,7 +1,7 @@
-"""Runs coroutines without a trio task: most requests never wait, and a task would cost more.
+"""Runs coroutines directly, to save the CPU time of starting a trio task for each.
 
-A ``CoroutineRunner`` drives a request's coroutine. If the coroutine waits, it is resumed when its
-``Future`` has a result.
+This suits the handlers of FUSE requests, most of which never wait. A ``CoroutineRunner`` runs one
+coroutine. If the coroutine awaits a ``Future``, it is resumed when the result arrives.
 """
 
 from collections.abc import Callable, Coroutine, Generator

@@ -9,9 +9,9 @@ callbacks. Everything else runs in trio tasks, and trio waits for their I/O in a
 Messages from other nodes are handled before any request, so a request sees all changes that have
 already arrived.
 
-The loop keeps trio's I/O thread alive, since the system may refuse to start another one later. This
-requires that trio's threads are used for nothing else: make blocking calls with
-``threads.in_thread``, not with trio's own functions for threads and processes.
+Make blocking calls with ``threads.in_thread``, not with trio's functions for threads and processes.
+Those could occupy the pooled thread in which trio waits for I/O. Trio would then need a new thread,
+and fail if the system is at its process limit.
 """
 
 import os
@@ -192,7 +192,7 @@ class _Loop(CallbackScheduler):
         self._outcome = outcome
 
     def add(self, descriptor: int, server: _ReadHandler) -> None:
-        """Register the callback to run whenever a file descriptor is readable."""
+        """Call ``server.serve()`` from now on whenever the file descriptor is readable."""
         self._servers[descriptor] = server
         self._poll.register(descriptor, select.EPOLLIN)
         if server.is_first:

@@ -49,8 +49,8 @@ class Priority:
     def share(self) -> None:
         """Yield the CPU to corosync if this thread has a raised priority and shares corosync's CPU.
 
-        Call this between any two events: if corosync is starved of CPU time for too long, the other
-        nodes drop this node from the cluster membership.
+        Call this in every iteration of the event loop. If corosync is starved of CPU time for too
+        long, the other nodes drop this node from the cluster membership.
         """
         if self._shares_processor and self._until_s:
             now_s = monotonic()

@@ -29,9 +29,10 @@ async def in_thread(
     abandon_on_cancel: bool = False,
     limiter: trio.CapacityLimiter | None = None,
 ) -> Result:
-    """Run a blocking call in a new thread, or in the reserve thread if none can be started.
+    """Run a blocking call in a new thread, and return its result.
 
-    If the reserve thread is busy too, wait until either kind is available.
+    If the system refuses to start a thread, use a spare one that was started in advance. If that is
+    busy, keep retrying.
 
     Args:
         abandon_on_cancel: whether to return at once when cancelled, while the thread continues.
@@ -84,7 +85,11 @@ class _ThreadCall:
 
 
 async def _start(work: Callable[[], None]) -> None:
-    """Start a thread as soon as the system allows it, or use the reserve thread."""
+    """Start ``work`` in a new thread.
+
+    If the system refuses, use the spare thread that was started in advance. If that is busy, sleep
+    and try again.
+    """
     reserve = reserve_of_run.get(None)
     is_logged = False
     while True:

@@ -26,7 +26,11 @@ def _is_unpacking(code: Path) -> bool:
 
 
 def installation_id(marker: Path = _CODE / "__init__.py") -> tuple[int, int] | None:
-    """Return a value that changes when a package replaces the program; None if it was removed."""
+    """Return a value that changes when a package upgrade replaces the program's files.
+
+    The value is the device and inode number of ``marker``, one of those files. Return None if that
+    file is missing.
+    """
     try:
         found = marker.stat()
     except OSError:

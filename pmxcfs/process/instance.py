@@ -55,8 +55,7 @@ def daemon_of(database: Path) -> Daemon | None:
     """Return the running daemon that uses a database, or None if there is none.
 
     The daemon is found by its flocks on the lock file and on the database's directory. So it is
-    found even if the lock file was removed. Testing a lock holds it for an instant; a daemon that
-    starts just then retries.
+    found even if the lock file was removed.
     """
     for path in _locks_of(_directories_of(database)):
         try:
@@ -64,6 +63,7 @@ def daemon_of(database: Path) -> Daemon | None:
         except OSError:
             continue
         try:
+            # This test holds the lock for an instant. A daemon that starts just then retries.
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             daemon = _daemon_holding(descriptor, path)
@@ -75,7 +75,7 @@ def daemon_of(database: Path) -> Daemon | None:
 
 
 def daemon_in(pid_file: Path) -> Daemon:
-    """Identify a daemon that is known to be running by its PID file, for an error message.
+    """Return the daemon whose pid is in a PID file, to name it in an error message.
 
     The result's ``pid`` is None (unknown) if the file does not name a process that we can see.
     """
@@ -231,7 +231,10 @@ def _is_at(descriptor: int, path: Path) -> bool:
 
 
 def _is_open_to_others(descriptor: int, directory: Path) -> bool:
-    """Whether anyone but root, or the owner of its directory, can open a file."""
+    """Whether untrusted users may be able to open the file behind ``descriptor``.
+
+    Only root and the owner of ``directory`` are trusted.
+    """
     found = os.fstat(descriptor)
     return bool(found.st_mode & 0o077) or found.st_uid not in (0, directory.stat().st_uid)
 
@@ -239,11 +242,12 @@ def _is_open_to_others(descriptor: int, directory: Path) -> bool:
 def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
     """Return the daemon that holds the flock on ``path``; None if no daemon holds it.
 
-    ``path`` is the daemon's state or run directory, or the lock file in it, open as ``descriptor``.
-    Any process of root or of that directory's owner counts as a daemon.
+    ``path`` is a lock file or a directory, and ``descriptor`` is our open descriptor for it. A lock
+    held by an unprivileged user does not count.
     """
     is_file = path.name == LOCK_NAME
     directory = path.parent if is_file else path
+    # Any process of root or of the directory's owner counts as a daemon.
     trusted = {0, directory.stat().st_uid}
     for pid in _holders_of(os.fstat(descriptor)):
         if _uids_of(pid) <= trusted:
@@ -298,13 +302,14 @@ def prepare_directories(options: Options, gid: int) -> None:
 
 
 def make_files_private(state_dir: Path) -> None:
-    """Make all files in a locked state directory readable only by root.
+    """Make all files in the daemon's state directory readable only by root.
 
-    SQLite gives its own files the mode of the database, so call this before opening the database.
+    Call this after locking the directory against other daemons, and before opening the database.
 
     Raises:
         StartError: a mode cannot be changed.
     """
+    # SQLite later creates its -wal and -shm files with the mode of the database file.
     try:
         for path in state_dir.iterdir():
             if path.is_file() and not path.is_symlink():
@@ -371,14 +376,14 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
-    """A context manager that writes the restart flag file on entry, and empties it on a clean exit.
+    """A context manager that creates the flag file which makes Proxmox's IPC clients retry.
 
-    While this file exists, Proxmox's IPC clients retry for 10 s instead of failing. It is created
-    in advance, so that clients also retry after a crash. ``pmxcfs-ctl`` recognises a clean stop by
-    the empty file.
+    If the daemon is down and this file exists, clients retry for 10 s instead of failing. So the
+    daemon creates it at startup and never removes it, which covers both restarts and crashes.
     """
     _set_flag(path, gid, b"running\n")
     yield
+    # pmxcfs-ctl recognises a clean stop by the empty file.
     _set_flag(path, gid, b"")
 
 

@@ -108,7 +108,10 @@ class _AcceptErrorHandler(logging.Handler):
     """Logs one line when a socket cannot accept clients, instead of trio's many tracebacks."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Log why a socket cannot accept clients: a lack of descriptors or memory."""
+        """Log a one-line warning in place of ``record``, trio's report of a failed ``accept()``.
+
+        Trio reports this when the daemon runs out of descriptors or memory.
+        """
         reason = record.exc_info[1] if record.exc_info else record.getMessage()
         get_logger("main").warning(
             "temporarily unable to accept connections on a listening socket", reason=str(reason)

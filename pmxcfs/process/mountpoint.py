@@ -52,14 +52,13 @@ def keep_reachable(mountpoint: Path) -> Iterator[Path]:
 
 
 def move_hidden_files(below: Path, mountpoint: Path, into: Path) -> None:
-    """Move all files that a mount hides into a new directory.
+    """Move all files that a mount hides into a new subdirectory of ``into``.
 
-    Files that cannot be moved stay hidden below the mount, and their names are logged.
+    Call this after mounting. Only root can read the subdirectory. Files that cannot be moved stay
+    hidden, and their names are logged.
 
     Args:
-        below: the underlying directory, from ``keep_reachable``. Once it is mounted over, no
-            program can add files to it.
-        into: the parent of the new directory. Only root can read the new directory.
+        below: a path to the directory underneath the mount, from ``keep_reachable``.
     """
     _make_mutable(below)
     names = sorted(os.listdir(below))  # noqa: PTH208  (only the names)
@@ -133,7 +132,7 @@ def _move(source: Path, target: Path) -> None:
 def _move_by_copying(source: Path, target: Path) -> None:
     """Move a file or directory to another file system, by copying and then removing it.
 
-    A file that is open for writing is not removed, because later writes to it would be lost.
+    If a file is open for writing, it is copied but not removed, and OSError is raised.
     """
     found = source.lstat()
     if stat.S_ISDIR(found.st_mode):
@@ -148,7 +147,7 @@ def _move_by_copying(source: Path, target: Path) -> None:
         shutil.copy2(source, target, follow_symlinks=False)
     else:
         os.mknod(target, found.st_mode, found.st_rdev)
-    if is_open:
+    if is_open:  # later writes would be lost if the file were removed
         raise OSError(EBUSY, "a program still has the file open for writing", source.name)
     source.unlink()
 

@@ -43,7 +43,10 @@ def raise_first(obstacles: Iterable[Advice]) -> None:
 
 
 def check_host(options: Options) -> Iterator[Advice]:
-    """Yield the host problems that prevent startup, except for an already running daemon."""
+    """Yield the problems on this host that prevent startup, such as a missing /dev/fuse.
+
+    This does not check whether another daemon is already running.
+    """
     if os.geteuid() != 0:
         yield Advice("not-root", "only root can start pmxcfs", (), ("sudo pmxcfs",))
         return
@@ -155,7 +158,7 @@ def group_id() -> int:
 async def own_address(
     options: Options, listed: str | None = None, *, is_removed: bool = False
 ) -> str | None:
-    """Return the IP address that this node announces to the other nodes; None if it has none.
+    """Return the IP address that this node announces to the other nodes.
 
     This is the first non-loopback address that the node's name resolves to.
 
@@ -164,7 +167,8 @@ async def own_address(
         is_removed: whether the node was removed from its cluster. ``listed`` is then ignored.
 
     Raises:
-        StartError: a cluster member that is named after its host has no address.
+        StartError: no address was found. If ``is_removed`` is set, or the node's name was given
+            with ``--nodename``, the result is None instead.
     """
     import trio  # imported here, so that the tools can run all other checks without it
 

@@ -44,7 +44,7 @@ class LogEntry:
     """An entry of the cluster log. Strings have no final NUL, and the message is escaped.
 
     Attributes:
-        uid: a sequence number assigned by the node, increasing within each second.
+        uid: a sequence number, not a user id. It orders a node's entries that have the same time.
         time_s: when it was logged, by the clock of that node.
         node_digest: the hash of the node's name.
         ident_digest: the hash of the user's name, to find a user's entries.

@@ -130,9 +130,8 @@ class ClusterStatus:
 
         Return whether the value consists of metrics that should be written to an RRD file.
 
-        If the sender is not in the configuration yet, a few of its values are buffered until it is
-        added, because values are sent only once. Metrics are sent periodically, so they are not
-        buffered.
+        If the sender is not in corosync's node list yet, its metrics are dropped. Its first
+        ``EARLY_KEYS_MAX`` other keys are buffered until it is listed, and the rest are dropped.
 
         Raises:
             ProtocolError: the value is not valid for its key.
@@ -150,6 +149,7 @@ class ClusterStatus:
         if name is not None:
             self._receive(node_id, name, update)
             return False
+        # Buffer the value, because it is sent only once. Metrics are sent periodically.
         early = self._early.setdefault(node_id, {})
         if update.key in early or len(early) < EARLY_KEYS_MAX:
             early[update.key] = update
@@ -179,9 +179,10 @@ class ClusterStatus:
         return [Update(key, value.data) for key, value in self.own_values.values.items()]
 
     def is_sent_at_sync(self, update: Update) -> bool:
-        """Whether this node sends the update's key to all nodes anyway after a membership change.
+        """Whether the update's key is among those that this node resends on a membership change.
 
-        It resends its IP address and its stored key-value pairs, but not metrics or removed keys.
+        Those are the keys of its IP address and of the values that it currently publishes. Metrics
+        and removed keys are not resent.
         """
         return update.key == IP_KEY or update.key in self.own_values.values
 

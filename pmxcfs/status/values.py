@@ -88,7 +88,12 @@ class _Sample:
 
 @value(frozen=True, slots=True)
 class MetricsDump:
-    """The metrics of all nodes as ``key:value`` lines. ``is_new`` is false for a cached text."""
+    """The metrics of all nodes, formatted for an IPC client.
+
+    Attributes:
+        text: ``key:value`` lines.
+        is_new: true if the text was just built; false if it is reused from a recent request.
+    """
 
     text: bytes
     is_new: bool
@@ -103,13 +108,14 @@ class Metrics:
         self._dumped_s: int | None = None
 
     def receive(self, key: bytes, value: bytes, now_s: int) -> None:
-        """Store a metrics sample from any node. ``key`` is passed without its ``rrd/`` prefix.
+        """Store a metrics sample from any node. It expires after ``SAMPLE_TTL_S`` seconds.
 
-        The value has numbers and words, separated by colons.
+        ``key`` has no ``rrd/`` prefix, as in ``pve2-vm/100``. ``value`` is a line of
+        colon-separated fields, such as uptime and CPU load.
 
         Raises:
-            ProtocolError: the value is empty, too long, or not NUL-terminated; or there are too
-                many unexpired samples.
+            ProtocolError: the value is too long or not NUL-terminated, or the key is new and
+                ``SAMPLES_MAX`` keys are already stored.
         """
         if not value.endswith(b"\0") or len(value) > METRICS_BYTES_MAX:
             raise ProtocolError(f"invalid metrics of {len(value)} bytes")
