@@ -75,8 +75,11 @@ def conf_state(
 ) -> ConfReport:
     """Build the part of the node's status report that describes corosync.conf.
 
-    It covers /etc/corosync/corosync.conf (``host``), and /etc/pve/corosync.conf (``tree_text``) if
-    that file exists.
+    Args:
+        tree_text: the content of /etc/pve/corosync.conf; None if it does not exist.
+        host: the facts about /etc/corosync/corosync.conf.
+        refused: the last rejected attempt to save a new /etc/pve/corosync.conf, if any.
+        other_cluster: the name of the cluster that corosync runs, if the daemon refuses to join it.
     """
     text, on_host = without_bom(tree_text or b""), settings_of(host.text or b"")
     in_tree = settings_of(text)

@@ -339,14 +339,17 @@ def _disk() -> Families:
 
 
 def gauges(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
-    """Build a Prometheus gauge with one series for each value of the label ``label``."""
+    """Build a Prometheus gauge with one series for each value of the label ``label``.
+
+    ``text`` is the metric's HELP line.
+    """
     return _with_samples(Gauge(name, text, labels=[label]), values)
 
 
 def counters(name: str, text: str, label: str, values: ValuesByLabel) -> Metric:
     """Build a Prometheus counter with one series for each value of the label ``label``.
 
-    The exported name is ``name`` plus ``_total``.
+    The exported name is ``name`` plus ``_total``. ``text`` is the metric's HELP line.
     """
     return _with_samples(Counter(name, text, labels=[label]), values)
 
@@ -358,14 +361,17 @@ def _with_samples(family: Gauge | Counter, values: ValuesByLabel) -> Metric:
 
 
 def histogram(name: str, text: str, durations: Durations) -> Metric:
-    """Return a histogram of durations in seconds."""
+    """Build a Prometheus histogram of durations in seconds. ``text`` is its HELP line."""
     family = HistogramMetricFamily(name, text)
     family.add_metric([], _buckets(durations), durations.total_ns / 1e9)
     return family
 
 
 def request_durations(name: str, text: str, requests: RequestCounts) -> Metric:
-    """Return a histogram of durations for each kind of request."""
+    """Build a Prometheus histogram of the durations of FUSE or IPC requests, by request type.
+
+    ``text`` is the metric's HELP line.
+    """
     family = HistogramMetricFamily(name, text, labels=["request"])
     for request, durations in requests.durations.items():
         family.add_metric([request], _buckets(durations), durations.total_ns / 1e9)
@@ -373,7 +379,10 @@ def request_durations(name: str, text: str, requests: RequestCounts) -> Metric:
 
 
 def request_errors(name: str, text: str, requests: RequestCounts) -> Metric:
-    """Return a counter of failed requests by kind and errno."""
+    """Build a Prometheus counter of failed FUSE or IPC requests, by request type and errno.
+
+    ``text`` is the metric's HELP line.
+    """
     family = Counter(name, text, labels=["request", "errno"])
     for (request, number), count in requests.errors.items():
         family.add_metric([request, errorcode.get(number, str(number))], count)

@@ -190,13 +190,13 @@ class DatabaseReport(TypedDict):
         state: "writable"; "waiting" while a write is delayed or being retried; "refusing" after the
             database was locked or full for too long; or "failed".
         reason: why it is not writable.
-        is_final: whether the database has failed permanently, so that it stores nothing until the
-            daemon is restarted.
+        is_final: the "failed" state as a flag. The database then stores nothing until the daemon is
+            restarted.
         answers: whether the disk responded within a second.
         rescued: the path of the file to which the in-memory copy of /etc/pve was saved when the
             database failed; None if there is no such file.
         was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
-            although backups of /etc/pve (``config.db.lost-DATE``) were in the same directory.
+            although "kept trees" (backups of /etc/pve) were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
         behind_because: the error that keeps the changes in the redo journal (``config.db-redo``)
             from being written to the database.
@@ -249,9 +249,10 @@ class LocksReport(TypedDict):
 class WaitReport(TypedDict):
     """Describes a part of the daemon that is currently blocked, and what it is waiting for.
 
-    ``who`` names the blocked part, such as "tree", "database" or "fsync". ``what`` explains the
-    wait in a sentence, and ``waits_for`` lists the nodes or services that cause it. ``callers``,
-    the number of blocked fsync calls, is only present for "fsync".
+    ``who`` names the blocked part, such as "database", "fsync" or "tree" (the replication of
+    /etc/pve). ``what`` explains the wait in a sentence, and ``waits_for`` lists the nodes or
+    services that cause it. ``callers``, the number of blocked fsync calls, is only present for
+    "fsync".
     """
 
     who: str
@@ -269,8 +270,9 @@ class QueueReport(TypedDict):
         callers: the requests of local programs that are waiting for the result of a change.
         callers_max: the limit for ``callers``.
         held_back: the local changes that will be sent once the nodes are in sync.
-        behind_database: the events and requests that are waiting for the database.
-        for_quorum: the process group events that are delayed until there is quorum.
+        behind_database: the inputs, such as corosync messages and local writes, that are queued
+            until config.db is writable.
+        for_quorum: the corosync CPG events that are delayed until there is quorum.
     """
 
     callers: int

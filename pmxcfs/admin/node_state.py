@@ -60,9 +60,10 @@ class DiskSnapshot:
     ``node_report.DatabaseReport`` describes the fields about the database itself.
 
     Attributes:
-        kept_trees: the paths of all backups of /etc/pve (the ``config.db.lost-DATE`` files).
-        lost_trees: details of a subset of ``kept_trees``: the backups that were saved because a
-            synchronisation replaced this node's files.
+        kept_trees: the paths of all backups of /etc/pve that the daemon has saved, for example
+            because its database failed.
+        lost_trees: details of those backups that hold local changes which were lost when this node
+            synchronised with the cluster.
         left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
             were not replayed because they did not match the database.
         found_below_mount: the directories to which the daemon has moved files that had been written

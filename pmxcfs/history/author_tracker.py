@@ -101,7 +101,10 @@ class AuthorTracker:
         self._by_process: dict[int, Caller] = {}
 
     def note(self, ticket: Ticket, process: int) -> None:
-        """Record which process requested a change, and start looking up its program and user."""
+        """Record which process requested a change, and start looking up its program and user.
+
+        ``ticket`` is the daemon's internal id for the request, and ``process`` is the PID.
+        """
         if len(self._by_ticket) >= TICKETS_MAX:  # these requests never led to a commit
             self._by_ticket.clear()
         self._by_ticket[ticket] = self._caller_of(process)

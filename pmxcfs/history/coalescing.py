@@ -32,10 +32,10 @@ class AppliedCommit:
 
     Attributes:
         time_s: when this node applied the batch, in UNIX seconds.
-        version: the tree's new version number; 0 if the batch does not set one.
-        changes: the changes to all entries except the root.
-        fork_version: None, unless the batch comes from a synchronisation that discards local
-            changes. Then it is a version that this node and the cluster had before they diverged.
+        version: the version number of /etc/pve after the batch; 0 if unchanged.
+        changes: the changes to files and directories.
+        fork_version: normally None. If the batch discards local changes after a split brain, this
+            is a version number of /etc/pve from before the split; 0 if unknown.
     """
 
     def __init__(self, commit: Commit, time_s: float) -> None:
@@ -47,6 +47,7 @@ class AppliedCommit:
         self.changes: list[Change] = []
         for change in commit.changes:
             entry = change.after or change.before
+            # The root entry only carries the tree's version, so it is left out of ``changes``.
             if entry is not None and entry.inode == ROOT_INODE:
                 self.version = entry.version
             elif entry is not None:
@@ -162,11 +163,13 @@ class StepCoalescer:
         return steps
 
     def last_unchanged_version(self, manifest: Mapping[bytes, bytes]) -> int:
-        """Return a database version that the current tree and the last recorded tree both had.
+        """Return the highest version among the files that have not changed since ``manifest``.
 
-        ``manifest`` describes the files as history.db last recorded them. The result is the highest
-        version of any file that has not changed since then, or 0 if there is no such file.
+        ``manifest`` describes the files as history.db last recorded them. Return 0 if every file
+        has changed.
         """
+        # A file's version is the tree's version at its last change. So the result is a version
+        # that both the current tree and the recorded one have passed through.
         stamps = set(manifest.values())
         files = (entry for entry in self.entries.values() if not entry.is_directory)
         return max((entry.version for entry in files if stamp_of(entry) in stamps), default=0)
@@ -193,7 +196,8 @@ class StepCoalescer:
         """Turn a change into pending history revisions (steps), and return them.
 
         A change that continues the saving of a file extends that file's pending revision. If the
-        change is a rename, ``replaced`` is the file that it overwrote.
+        change is a rename, ``replaced`` is the file that it overwrote. ``key`` is the change's
+        cluster-wide id, by which its author is looked up.
         """
         before, after = change.before, change.after
         earlier = self._unfinished.pop(change.inode, None)

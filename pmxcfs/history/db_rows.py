@@ -28,7 +28,10 @@ class Rows:
         self._digest_cache: dict[bytes, tuple[bytes, bytes, bool]] = {}
 
     def add(self, step: Step, author: str | None) -> None:
-        """Add the rows that store ``step`` as the next revision; ``author`` is encoded as JSON."""
+        """Add the rows that store one change (``step``), such as a saved file, as a new revision.
+
+        ``author`` is a JSON string that describes who made the change; None if that is unknown.
+        """
         self.last_id = number = self.last_id + 1
         after, action, path = step.after, step.action, step.path
         replaced = self._add_content(step.before, path, is_lost=action != "touch")

@@ -242,9 +242,8 @@ class HistoryStore:
             steps: the differences between the last recorded state and the current tree.
             version: the version of the current tree.
             time_s: when the gap ended.
-            fork: returns a tree version that the current tree and the last recorded one had in
-                common. That version is used to estimate when the gap began, if no better time is
-                known.
+            fork: returns the version number of /etc/pve at some point before the missed changes. It
+                is used to estimate when the gap began, if no better time is known.
             has_diverged: whether a synchronisation discarded this node's own changes to /etc/pve
                 during the gap, as after a split brain.
         """
@@ -298,20 +297,21 @@ class HistoryStore:
         self._connection.close(True)
 
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
-        """Return when the recording was interrupted: the last time the history was complete.
+        """Return when the recording was interrupted, in UNIX ms; None if that is unknown.
 
-        ``steps`` are the changes that were missed. Return None if the time is unknown, or if a
-        missed change has an earlier mtime, which shows that the stored time is wrong.
+        ``steps`` are the changes that were missed during the interruption.
         """
         files = (step.after for step in steps if step.after is not None and self._has_manifest)
         oldest_ms = min(((file.mtime + LATE_S) * 1000 for file in files), default=math.inf)
+        # history.db stores when it was last known to be complete. Such a time must be wrong if a
+        # missed change has an mtime before it.
         times = (self._state("in_sync_ms"), self._state("complete_ms"))
         return max((each for each in times if each and each <= oldest_ms), default=None)
 
     def _time_after(self, column: str, at_most: int) -> int:
-        """Return the time (UNIX ms) just after the last revision up to a tree version or timestamp.
+        """Find the last revision with ``column <= at_most``, and return its time plus 1 ms.
 
-        ``column`` is "version" or "time_ms", and ``at_most`` is the inclusive limit. If there is no
+        ``column`` is "version" (of /etc/pve) or "time_ms". The result is in UNIX ms. If there is no
         such revision, return the time at which the history begins.
         """
         # Only revisions recorded as they happened count, not those reconstructed after a gap.
@@ -423,10 +423,10 @@ class HistoryStore:
                 surplus_bytes -= cast("int", size)
 
     def _prune_revisions(self, surplus: int) -> None:
-        """Delete ``surplus`` revisions to save space.
+        """Delete ``surplus`` old revisions to save space.
 
-        If one file has well over twice that many, delete only old revisions of the most frequently
-        changed file. Otherwise delete the oldest revisions of the whole history.
+        Normally these are the oldest revisions of the whole history. But if the most often written
+        file has more than ``2 * surplus + 2`` revisions, they are all taken from that file.
         """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"

@@ -126,7 +126,11 @@ class ChangeFeed:
 
     @contextmanager
     def watch(self, path: bytes, hides: Callable[[bytes], bool]) -> Iterator[Watcher]:
-        """Register and yield a Watcher for a path; unregister it when the ``with`` block ends."""
+        """Yield a Watcher that receives the changes at or below ``path`` during a ``with`` block.
+
+        ``hides`` returns true for paths that the watching client must not see, such as those in
+        priv/.
+        """
         watcher = Watcher(path, hides)
         self._watchers.append(watcher)
         self.authors.is_enabled = True

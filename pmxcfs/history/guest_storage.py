@@ -32,7 +32,7 @@ class Disk(NamedTuple):
 
 
 class Storage(NamedTuple):
-    """The disks (by volume id) and the snapshot names in a guest's configuration."""
+    """What one guest keeps on storage: the disks (by volume id) and snapshots in its config."""
 
     disks: dict[str, Disk]
     snapshots: list[str]
@@ -44,7 +44,7 @@ class Storage(NamedTuple):
 
 
 def storage_of(text: bytes) -> Storage:
-    """Parse a guest's configuration. CD-ROMs are left out, as they hold no data of the guest."""
+    """Return the disks and snapshots that a guest's configuration lists. CD-ROMs don't count."""
     disks = {}
     for key, value in _DISK_LINE.findall(settings_of(text)):
         options = {}
@@ -52,6 +52,7 @@ def storage_of(text: bytes) -> Storage:
             name, has_name, setting = option.partition("=")
             options[name if has_name else "volume"] = setting if has_name else name
         volume = options.get("file") or options.get("volume")
+        # A CD-ROM holds no data of the guest.
         if volume and options.get("media") != "cdrom":
             disks[volume] = Disk(key.decode().removesuffix(":"), volume, options.get("size"))
     return Storage(disks, [name.decode(errors="replace") for name in _SNAPSHOT.findall(text)])

@@ -1,8 +1,8 @@
 """Finds the last action (the changes of one command) on some paths, for ``undo PATH``.
 
-If it is unambiguous what undoing that action means, ``undo PATH`` returns all the paths to their
-state just before the action. Otherwise the operator has to choose a point in the history. An older
-action is never undone instead.
+``undo PATH`` returns all the paths to their state just before that action. Sometimes the action is
+unclear, for example because two commands overlapped. Then the operator has to choose a point in the
+history.
 
 Source: docs/protocol/history.md, "The last action".
 """
@@ -90,6 +90,7 @@ def start_of_last_action(
         is_exact: whether ``--exact`` was given, which asks for the exact state before the last
             action.
     """
+    # If the last action is ambiguous, an older action is never undone in its place.
     action = actions[-1]
     if ambiguity := _ambiguity_of(timeline, action, actions[-2] if actions[1:] else None):
         return ambiguity
@@ -120,10 +121,11 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return the revision from which to undo only the end of one command's changes.
+    """Return the revision at which a command's last step begins, so that it can be undone alone.
 
-    For example, if a command wrote a file and then removed it, return the removal. Undoing from
-    there brings the file back. Return None if no content that the command wrote would come back.
+    The last step is usually the final change, or a final run of removals. For example, if a command
+    wrote a file and then removed it, return the removal. Return None if undoing the step would
+    bring back nothing that the command wrote.
 
     ``action`` has the command's changes, and ``scopes`` the files and directories to undo.
     """

@@ -100,8 +100,8 @@ class TargetState(NamedTuple):
 
     Attributes:
         undone: the path's changes after the target, oldest first; there is at least one.
-        gap: a change that cannot be dated as before or after the target, which makes ``state``
-            unknown; otherwise None. Typically it was made while the history was not recording.
+        gap: normally None. If a gap in the recording makes ``state`` unknown, this is the revision
+            whose time is uncertain: it may have been made before or after the target.
     """
 
     path: bytes
@@ -120,7 +120,7 @@ class Timeline:
 
     Args:
         revisions: the revisions from history.db, oldest first.
-        content_of: returns the content with a digest, or None if it is not kept.
+        content_of: looks up a file's content by its SHA-256; returns None if it is not stored.
         begins_ms: the earliest moment that the history covers.
 
     Attributes:
@@ -197,8 +197,8 @@ class Timeline:
     def gaps_hiding_changes(self, target: Target) -> list[Revision]:
         """Return the interruptions of the recording that make a rollback to ``target`` uncertain.
 
-        An interruption counts if the target's time lies within it. A later interruption counts if
-        the history does not say which files changed during it.
+        There are two kinds: an interruption that spans the target's time, and one after the target
+        for which the changed files are unknown.
         """
         match target:
             case SinceTime(moment_ms):
@@ -352,22 +352,30 @@ def is_same(one: State, other: State) -> bool:
 
 
 def is_replaced_by(removal: Revision, rename: Revision) -> bool:
-    """Whether ``removal`` only records that ``rename`` overwrote the file at its destination."""
+    """Whether two revisions are the two halves of one rename over an existing file.
+
+    ``mv a b`` is recorded as the deletion of the old b (``removal``), followed by ``rename``.
+    """
     is_pair = (removal.action, removal.path) == ("delete", rename.target)
     return is_pair and removal.version == rename.version
 
 
 def _state(digest: bytes | None) -> State:
-    """Convert a digest column of history.db to a file's content digest, DIRECTORY or UNKNOWN."""
+    """Interpret a value from a digest column of history.db.
+
+    NULL means ``DIRECTORY``, and all zeros mean ``UNKNOWN`` content. Any other value is the SHA-256
+    of a file, and is returned unchanged.
+    """
     if digest is None:
         return DIRECTORY
     return UNKNOWN if digest == UNKNOWN_DIGEST else digest
 
 
 def _may_resume(revision: Revision, previous: Transition) -> bool:
-    """Whether a revision may continue saving a file, rather than begin a new save.
+    """Whether ``revision`` could be a further write of a slow save that began earlier.
 
-    ``previous`` is the file's preceding change.
+    An append could be, but a write that first truncates the file starts a new save. ``previous`` is
+    the file's preceding change.
     """
     return revision.is_in_place and previous.after is not ABSENT and not is_swap_file(revision.path)
 

@@ -101,7 +101,12 @@ class UndoStep:
 
     @property
     def verb(self) -> str:
-        """The first word of this step's output line: skip, leave, remove, restore or revert."""
+        """The first word of this step's output line.
+
+        "restore" brings back a deleted path, "revert" resets an existing one, and "remove" deletes
+        one. "skip" means that an editor's swap file is ignored, and "leave" that the step is
+        refused for any other reason.
+        """
         if self.refusal:
             return "skip" if self.refusal.cause is Cause.SWAP_FILE else "leave"
         if self.goal.state is ABSENT:
@@ -293,10 +298,11 @@ class Planner:
     def _check_renumbered(
         self, step: UndoStep, named: set[bytes], steps: Mapping[bytes, UndoStep]
     ) -> Refusal | None:
-        """Refuse to restore a guest's configuration if it would share disks with its renamed copy.
+        """Refuse to restore a guest under its old VMID if two guests would then share disks.
 
-        This happens if the file was renamed to another VMID, and the undo leaves the renamed file
-        in place.
+        For example, 100.conf was renamed to 200.conf, and the undo would restore 100.conf but leave
+        200.conf in place. ``named`` has the paths given on the command line, and ``steps`` the
+        planned change for each path.
         """
         other = step.goal.undone[-1].revision.target
         if step.present is not ABSENT or other is None or not parse_guest_path(step.goal.path):
@@ -315,7 +321,8 @@ class Planner:
     def _guest_changes(self, goal: TargetState) -> list[Transition]:
         """Return a guest's configuration changes within the period being undone, oldest first.
 
-        Changes made while the guest was on another node are included.
+        ``goal`` gives the path of the configuration, and the oldest change to undo. Changes made
+        while the guest was on another node are included.
         """
         places = [goal.path, *self.timeline.other_paths_of_guest(goal.path)]
         changes = in_order(each for path in places for each in self.timeline.paths[path])
@@ -413,7 +420,15 @@ class Planner:
         goals: Mapping[bytes, TargetState],
         steps: Mapping[bytes, UndoStep],
     ) -> Refusal | None:
-        """Return why an undo must not remove a newly created path; None if it may."""
+        """Return why an undo must not remove a path; None if it may.
+
+        Args:
+            step: the planned removal. Its path did not exist at the time that the undo goes back
+                to.
+            request: the arguments of the undo command.
+            goals: the old state to restore, for each path that the undo covers.
+            steps: all planned changes of this undo, by path.
+        """
         origin = self._origin(step.goal, goals)
         there = None if origin is None else goals.get(origin)
         origin_existed = there is None or there.state is not ABSENT
@@ -433,8 +448,9 @@ class Planner:
         A temporary file that one command creates and renames into place counts as new.
 
         Args:
-            goal: the file's present path, and the changes to undo there.
-            goals: the state to restore for each path that the undo covers.
+            goal: what the undo must do for this file: its path, its old state and the changes
+                since.
+            goals: the same for every path that the undo covers.
         """
         path = goal.path
         arrival = next((each for each in reversed(goal.undone) if each.before is ABSENT), None)
@@ -467,7 +483,10 @@ def _is_same_type(path: bytes, other: bytes) -> bool:
 
 
 def _is_other_guest(old: bytes, latest: bytes, changes: Sequence[Transition]) -> bool:
-    """Whether a VMID was reused between two configurations, given the changes between them."""
+    """Whether the old and the latest configuration of one VMID belong to different guests.
+
+    ``changes`` are the file's changes from ``old`` to ``latest``.
+    """
     old_uuid, latest_uuid = UUID.findall(old)[:1], UUID.findall(latest)[:1]
     if old_uuid and latest_uuid:
         return bool(old_uuid != latest_uuid)

@@ -68,12 +68,14 @@ def last_proven(ours: Tree, theirs: Tree, at_most: int) -> int:
 
 
 def contradicts(ours: Tree, theirs: Tree) -> bool:
-    """Whether the entries prove that the tree ``theirs`` is not a later version of ``ours``.
+    """Whether ``theirs`` provably cannot be a later version of the file tree ``ours``.
 
-    An entry's inode number is the tree version at which it was created. So an entry of ``theirs``
-    whose inode number is at most our version must also exist in ``ours``. The two entries must be
-    equal, unless ``theirs`` changed the entry after our version.
+    For example, both trees have a file that was last changed at version 7, but with different
+    content.
     """
+    # An inode number is the tree version at which the entry was created. If ``theirs`` descended
+    # from ``ours``, each of its entries with an inode number up to our version would be in ``ours``
+    # too. The two would be equal, unless ``theirs`` changed the entry after our version.
     reached = ours.root.version
     return any(
         _contradicts(ours.get(entry.inode), entry, reached)
@@ -83,12 +85,12 @@ def contradicts(ours: Tree, theirs: Tree) -> bool:
 
 
 def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
-    """Whether one inode proves that their tree is not a later version of our tree.
+    """Compare one inode in two file trees, A and B; return true if B cannot descend from A.
 
     Args:
-        mine: the inode's entry in our tree; None if we have none.
-        theirs: its entry in their tree, created no later than version ``reached``.
-        reached: the version of our tree.
+        mine: the file or directory in A; None if A lacks it.
+        theirs: the same inode in B. It was created at or before version ``reached``.
+        reached: the version number that A has reached.
     """
     if mine is None or mine.type is not theirs.type:
         return True

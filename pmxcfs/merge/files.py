@@ -1,7 +1,10 @@
-"""Matches up the files of a three-way merge: merge base, kept (losing) tree and current tree.
+"""Matches up the files of three copies of /etc/pve, for a merge after a split brain.
 
-Guest configurations are matched by VMID, and all other files by path. A file that the kept tree has
-renamed is recognised by its inode number.
+The copies are the merge base, the backup of the side whose changes were discarded (``kept``), and
+the cluster's present files (``current``).
+
+Guest configurations are matched by VMID, and all other files by path. A file that has a new name in
+the backup is recognised by its inode number.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,13 +38,16 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """A file's versions in the merge base, the kept (losing) tree and the current tree.
+    """The three versions of one file, for a merge after a split brain.
 
-    A version is None if the file does not exist in that tree.
+    A version is None if the file does not exist there.
 
     Attributes:
-        is_base_known: whether ``base`` is the file as it was when the trees diverged. If not, it is
-            only the last version that both sides certainly had.
+        base: the file in the merge base.
+        kept: the file in the backup of the side whose changes were discarded.
+        current: the file in the cluster.
+        is_base_known: false if ``base`` may be out of date, because the file may have changed again
+            before the cluster split.
     """
 
     base: File | None
@@ -111,7 +117,11 @@ class ThreeTrees:
         )
 
     def differences(self) -> Iterator[Versions]:
-        """Yield each file that differs between the losing side's saved tree and the cluster's."""
+        """Yield the versions of each file that differs between the two sides of a split brain.
+
+        One side is the cluster's /etc/pve. The other is the backup of the side whose changes were
+        discarded.
+        """
         kept, current = self.kept.files, self.current.files
         renamed = self._renamed()
         for key in (kept.keys() | current.keys()) - set(renamed.values()):
@@ -140,13 +150,12 @@ class ThreeTrees:
         return None if late or not self.has_base or self._may_predate(key) else latest
 
     def _may_predate(self, key: int | bytes) -> bool:
-        """Whether a file that looks new may already have existed when the cluster split.
+        """Whether a file missing from the merge base may have existed when the cluster split.
 
-        The split happened between the times of two snapshots, and neither has the file. It may
-        still have existed in between. ``key`` is the file's path, or the VMID for a guest.
+        The merge base is estimated from two snapshots of /etc/pve, one before the split and one
+        after it. Both miss a file that was created and then renamed or removed between them.
+        ``key`` is the file's path, or the VMID for a guest.
         """
-        # The file may have been created after the first snapshot, and renamed or removed before
-        # the second.
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
             return False

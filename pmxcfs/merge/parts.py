@@ -22,10 +22,10 @@ class Part:
         meaning: the normalised content, which is the same for all equivalent spellings.
         defines: the object that the part defines, such as a storage or a user.
         names: the objects that the part refers to.
-        claims: resources, such as a VLAN tag, that any change to the part reserves. If changes on
-            both sides of the merge reserve the same resource, they conflict.
-        holds: resources, such as a guest's disks, that a change only reserves if it adds or removes
-            them. Changing a guest's memory reserves none of its disks.
+        claims: resources that the part uses exclusively, such as a VLAN tag. Two changes conflict
+            if they come from different sides of the merge, and their parts claim the same one.
+        holds: things that belong to the part, such as a guest's disks. Two changes conflict if they
+            come from different sides, and each adds or removes the same one.
     """
 
     label: bytes
@@ -53,7 +53,10 @@ class Format:
     combine: Callable[[bytes, Part, Part, Part], Part | None] = lambda *_: None
 
     def parse(self, path: bytes, content: bytes) -> dict[bytes, Part] | None:
-        """Return the parts of a file by their labels; None if it cannot be parsed."""
+        """Split a file into its sections or entries; return None if it cannot be parsed.
+
+        The keys of the result are their names, such as ``b"section local"`` in storage.cfg.
+        """
         try:
             parts = list(self.split(path, content))
         except ValueError:
@@ -63,13 +66,13 @@ class Format:
 
 
 def is_covered_by(part: Part | None, other: Part | None) -> bool:
-    """Whether ``other`` has the same meaning as ``part``, and all of its comments.
+    """Whether ``other`` equals ``part``, apart from formatting and extra comments in ``other``.
 
-    Both are versions of one section or entry of a file. ``other`` may have more comments, because
-    Proxmox VE drops comments when it writes a file.
+    Both are versions of one section or entry of a file.
     """
     if part is None or other is None:
         return part is other
+    # ``part`` may lack comments, because Proxmox VE drops them when it writes a file.
     return part.meaning == other.meaning and _comments(part) <= _comments(other)
 
 
@@ -128,9 +131,10 @@ def _section(path: bytes, text: bytes, lines: list[bytes]) -> Part:
 
 
 def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
-    """Merge two versions of a section setting by setting; return None on a conflict.
+    """Do a three-way merge of one section, setting by setting; return None on a conflict.
 
-    The settings changed in ``kept`` are applied to ``current``, whose layout is preserved.
+    ``base`` is the common ancestor, ``kept`` the version from this node's backup, and ``current``
+    the cluster's. The result has the layout of ``current``.
     """
     has_one_type = base.meaning[:1] == kept.meaning[:1] == current.meaning[:1] != ()
     if not has_one_type or _comments(kept) - _comments(base) - _comments(current):

@@ -96,7 +96,8 @@ class Conflict:
     """A change that cannot be merged automatically, and that the operator has to resolve.
 
     Attributes:
-        versions: the file's three versions; ``current`` is the cluster's file after the merge.
+        versions: the file in the merge base, on the losing side of the split brain, and in the
+            cluster. The cluster's version already includes the changes that can be merged.
         label: the name of the conflicting part; empty if the whole file conflicts.
         texts: the part's old text, and the text that the losing side gave it. The old text comes
             from the merge base, or from the cluster if the base is unknown.
@@ -119,13 +120,16 @@ class Conflict:
 class MergePlan:
     """The changes that a merge would make, and its conflicts, sorted by path.
 
+    After a split brain, the losing side's /etc/pve is saved as a backup. A merge applies the
+    changes in that backup to the cluster.
+
     Attributes:
         has_base: whether the merge base is known. If not, nothing is done.
         changes: the files to create, change, move or remove.
-        directories: the empty directories to create, which only the kept (losing) tree has.
+        directories: the empty directories to create, which only the backup has.
         emptied: directories to remove if they are empty afterwards, the deepest first.
-        conflicts: the kept tree's changes that are not applied, each with the reason.
-        ignored: HA state and temporary files that the kept tree has changed.
+        conflicts: the backup's changes that are not applied, each with the reason.
+        ignored: HA state and temporary files that were changed in the backup, but are never merged.
         superseded: the files of the authentication ticket key that are not merged, because both
             sides have rotated that key.
     """
@@ -141,13 +145,16 @@ class MergePlan:
 
 @dataclass(slots=True, eq=False)
 class _Difference:
-    """A part of a file that differs between merge base, kept (losing) tree and current tree.
+    """A section, entry or whole file that differs between the two sides of a split brain.
+
+    ``base`` is its version in the merge base, ``kept`` in the losing side's backup, and ``current``
+    in the cluster.
 
     Attributes:
-        is_step: whether this is a change to merge: the kept tree has changed the part, and the
-            cluster lacks that change.
-        reason: why the change is not merged; None if nothing prevents merging it.
-        combined: the part with the changes of both sides, if they are independent.
+        is_step: whether the losing side changed it, and the cluster lacks that change. Each such
+            change is a candidate step of the merge.
+        reason: why that step cannot be taken; None if it can.
+        combined: a version with the changes of both sides, if they are independent.
     """
 
     versions: Versions
@@ -168,11 +175,10 @@ class _Difference:
         return next(part.label for part in (self.kept, self.current, self.base) if part)
 
     def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
-        """Return the resources that conflict if changes on both sides of the merge touch them.
+        """Return the resources that one side's change claims, such as a VLAN tag or an added disk.
 
-        Examples are a vnet's VLAN tag, which no second vnet may have, and a disk that was added to
-        or removed from a guest. ``side`` is one side's version of the section or entry, or None if
-        that side removed it.
+        If both sides of the merge claim the same resource, their changes conflict. ``side`` is the
+        section or entry as one side has it; None if that side removed it.
         """
         before, after = self.base or _NO_PART, side or _NO_PART
         return after.claims | (before.holds ^ after.holds)
@@ -183,8 +189,8 @@ class _FilePlan:
     """The merge plan for one file: its three versions, and the parts in which they differ.
 
     Attributes:
-        whole: a ready-made result, used if none of the changes conflicts. A value equal to
-            ``versions.current`` means that there is no ready-made result.
+        whole: the complete file to write if nothing conflicts. For example, if only one side edited
+            the file, this is that side's file.
     """
 
     versions: Versions
@@ -196,6 +202,7 @@ class _FilePlan:
     def result(self) -> File | None:
         """Return the file as it will be after the merge; None if it will not exist."""
         versions, steps = self.versions, [each for each in self.differences if each.is_step]
+        # ``whole`` equals the cluster's file if no complete result was worked out in advance.
         if self.whole != versions.current and all(step.is_taken for step in steps):
             return self.whole
         # Assemble the result from the cluster's parts and the changes that can be merged.
@@ -324,7 +331,11 @@ def _plan_by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
 
 
 def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
-    """Plan the merge of a file that is not split into parts."""
+    """Plan the merge of a file as a whole, rather than section by section.
+
+    ``versions`` is this one file as each of the three ``trees`` has it: the merge base, the losing
+    side of the split brain, and the cluster.
+    """
     base, kept, current = versions.base, versions.kept, versions.current
     outcome: File | Reason | None
     if not versions.is_base_known:
@@ -394,7 +405,11 @@ def _is_path_available(versions: Versions, trees: ThreeTrees) -> bool:
 
 
 def _is_free(path: bytes, trees: ThreeTrees) -> bool:
-    """Whether the cluster has nothing at a path, and has not removed a directory above it."""
+    """Whether a merge may create a new file or directory at ``path`` in the cluster.
+
+    The path must be unused. Also, the merge must not bring back a parent directory that the cluster
+    has removed since the two sides diverged.
+    """
     tree, known = trees.current.tree, trees.possible_base_directories
     return tree.find(path) is None and all(
         entry.is_directory if (entry := tree.find(parent)) else parent not in known
@@ -426,7 +441,8 @@ def _parents(path: bytes) -> Iterator[bytes]:
 def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> None:
     """Set ``reason`` on each change that must not be merged.
 
-    These are changes that conflict with other changes, or that the ``removals`` mode excludes.
+    A change is held back if it conflicts with another change. ``removals`` can hold back more:
+    ``LEAVE`` skips file deletions, and ``ONLY`` skips changes unrelated to a deletion.
     """
     steps = [each for each in differences if each.is_step]
     renewed = {
@@ -467,8 +483,8 @@ def _propagate_conflicts(
 
     Args:
         differences: the sections and entries that differ. A blocked one gets its ``reason`` set.
-        naming: the reason to set if a change refers to an object that is in conflict, such as a
-            permission for a user who cannot be merged.
+        naming: the reason to set if a change names an object that is in conflict. For example, a
+            new permission names a user whom the cluster has removed.
         removing: the reason to set if a change removes or replaces an object that would still be in
             use, such as the storage of a guest whose removal is not merged.
     """
@@ -510,10 +526,10 @@ def _is_disputed(each: _Difference) -> bool:
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether an object was added, removed or replaced, rather than just edited.
+    """Whether an object exists on only one side of the merge, rather than just being edited.
 
-    The object is a guest, or a section or entry of a file. Only a guest can count as replaced: the
-    two sides of the merge then have different guests with the same VMID.
+    The object is a guest, or a section or entry of a file. The result is also true if the two sides
+    have different guests with the same VMID.
     """
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:

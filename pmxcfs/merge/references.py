@@ -122,7 +122,10 @@ def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
 
 
 def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
-    """Return the resources in these lines that need exclusive use, such as VLAN tags."""
+    """Return the resources that ``text`` uses and that must not be shared, such as VLAN tags.
+
+    ``text`` is the content of the file at ``path``, or one section of it.
+    """
     return _find_objects(_CLAIMED_IN.get(path, {}), text)
 
 
@@ -170,10 +173,10 @@ def held_by(file: File) -> frozenset[ObjectRef]:
 
 
 def _scope_of(firewall: File) -> bytes:
-    """Return the suffix `` in PATH`` that makes the names in a firewall file unique.
+    """Return the suffix that makes the alias, IP set and group names of a firewall file unique.
 
-    Each firewall file can define its own aliases, IP sets and groups. Names from cluster.fw get an
-    empty suffix, because every firewall can use them.
+    For example, the alias "web" in firewall/100.fw becomes "web in firewall/100.fw". The suffix is
+    empty for cluster.fw, because every firewall can use its names.
     """
     return b"" if firewall.path == b"firewall/cluster.fw" else b" in " + firewall.path
 

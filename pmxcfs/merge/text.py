@@ -63,7 +63,11 @@ def changed_lines(old: bytes, new: bytes) -> list[bytes]:
 
 
 def unified_diff(old: bytes, new: bytes) -> Iterator[bytes]:
-    """Yield the lines of a diff. A hunk begins with ``@@``, its line number and its section."""
+    """Yield the lines of a diff from ``old`` to ``new``.
+
+    A hunk header looks like ``@@ line 12, in dir: local``. It gives the line number in ``old``, and
+    the heading of the configuration section around that line, if there is one.
+    """
     before, after = old.splitlines(keepends=True), new.splitlines(keepends=True)
     if not before or not after:
         yield from _prefixed(b"-", before) + _prefixed(b"+", after)

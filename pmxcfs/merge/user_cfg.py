@@ -131,7 +131,11 @@ def _join(parts: Iterable[Part]) -> bytes:
 
 
 def _combine(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
-    """Merge both sides' changes to one user's line, field by field; None if they conflict."""
+    """Do a three-way merge of one user's line, field by field; return None on a conflict.
+
+    ``base`` is the common ancestor, ``kept`` the line from this node's backup, and ``current`` the
+    cluster's line.
+    """
     users = [part.meaning for part in (base, kept, current)]
     if current.meaning[0] != b"user" or max(map(len, users)) > 2 + len(_USER_FIELDS):
         return None

@@ -1,9 +1,8 @@
 """Maps metrics to RRD files, defines their columns, and creates and updates the files.
 
-Nodes of all versions publish the same kinds of metrics, newer ones with more columns. Metrics of
-every version are written to files with the same schema version: missing columns are padded, and
-extra ones dropped. Keys become file names, and values are passed to librrd, so anything that is not
-clearly valid is rejected.
+Different Proxmox VE releases publish different numbers of columns. The files always have the
+columns of release 9.0: missing ones are padded, and extra ones dropped. Keys become file names, and
+values are passed to librrd, so anything that is not clearly valid is rejected.
 
 Every new key creates a file of 1 to 1.5 MB on every node, which is never removed. So the number of
 files is limited; otherwise a client that keeps using new keys could fill the disks of all nodes.
