@@ -1,15 +1,16 @@
 """Identifies clusters, so that a joining node's files do not replace the cluster's files.
 
-When nodes synchronise, all adopt the copy of /etc/pve with the highest version, whichever node has
-it. Two rules keep a joining node's copy from being chosen:
+Each node's /etc/pve has a version, a counter that grows with every change. When nodes synchronise,
+the /etc/pve with the highest version replaces the others. Two rules keep a joining node from
+winning:
 
-- A node that starts with a new database and an existing /etc/corosync/corosync.conf counts as new.
-  Its copy gets the lowest version. It is read-only until it has received the cluster's files, or
-  all hosts in corosync.conf turn out to be new too. See ``pmxcfs.tree.join_placeholder``.
+- A node that starts with an empty database and an existing /etc/corosync/corosync.conf gets the
+  lowest version. The node is read-only until it has received the cluster's files, or all hosts in
+  corosync.conf turn out to have empty databases too. See ``pmxcfs.tree.join_placeholder``.
 - Before a node joins the process group, its /etc/pve/corosync.conf is compared with the
   configuration of the running corosync. If they describe different clusters, the node saves its
-  files as ``config.db.lost-DATE`` and starts over as a new node. This is skipped if corosync lists
-  only one host, since there is no other copy to overwrite.
+  files as ``config.db.lost-DATE`` and starts over empty. This is skipped if corosync lists only one
+  host, since there is no other copy to overwrite.
 
 The rules hold in whatever order corosync and the daemon are configured and started.
 
@@ -49,23 +50,18 @@ class Cluster:
         return frozenset(NodeId(host.node_id) for host in self.hosts)
 
     def is_different_from(self, other: "Cluster") -> bool:
-        """Whether ``other`` is a different cluster, rather than another version of this one.
+        """Whether ``other`` is a different cluster, rather than this one after an edit.
 
-        A cluster can be renamed or get new addresses, but not everything changes at once. The first
-        case that applies decides:
-
-        - Equal UUIDs: not different.
-        - Either is Debian's sample configuration: different, unless all hosts are identical.
-        - Unequal UUIDs or cluster names: different, unless some host has the same host name, id and
-          address in both.
-        - Otherwise: different, unless some host has the same id in both, and also the same host
-          name or address.
+        Equal UUIDs mean the same cluster. Otherwise the hosts decide: as a rule, two configurations
+        describe the same cluster if they have a host in common.
         """
         if self.uuid is not None and self.uuid == other.uuid:
             return False
-        if self.is_sample or other.is_sample:
+        if self.is_sample or other.is_sample:  # Debian's sample: all hosts must be identical
             return self.identities != other.identities
         are_uuids_known = self.uuid is not None and other.uuid is not None
+        # A cluster can be renamed or get new addresses, but not everything changes at once. So with
+        # another UUID or cluster name, some host must have kept its name, id and address.
         if are_uuids_known or self.name != other.name:
             return not self.identities & other.identities
         return not any(_is_same_host(ours, theirs) for ours in self.hosts for theirs in other.hosts)
@@ -174,9 +170,10 @@ def awaited_names(replica: Replica) -> list[str]:
 
 
 def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
-    """Whether this node should make the first change in a new cluster, which makes it writable.
+    """Whether this node should now declare a newly created cluster writable.
 
-    All of these conditions must hold:
+    New nodes are read-only while they wait for an existing /etc/pve to copy. This node ends that
+    wait if all of these conditions hold:
 
     - All nodes in /etc/pve/corosync.conf are connected and in sync.
     - All of them have new databases, so there is no older /etc/pve to wait for.

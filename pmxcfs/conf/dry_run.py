@@ -62,12 +62,13 @@ _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 
 
 @dataclass(frozen=True, slots=True)
 class DryRunResult:
-    """The result of testing a new corosync.conf with corosync. It passed if no field is set.
+    """The result of testing a new corosync.conf with corosync.
+
+    The test passed if all four text fields are None.
 
     Attributes:
         failure: corosync's error messages if it does not start with the new configuration.
-        is_inherited: whether the current configuration causes the same ``failure``, which is then
-            not due to the change.
+        is_inherited: a detail of ``failure``: whether the current configuration fails the same way.
         reload_refusal: corosync's error messages if it refuses to reload from the current
             configuration to the new one.
         danger: a description if corosync accepted the configuration, but then hung or crashed.

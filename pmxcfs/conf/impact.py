@@ -88,14 +88,13 @@ def needs_restart(old: Configuration, new: Configuration) -> list[str]:
 
 
 def awaits_restart(configuration: Configuration, running: Mapping[str, str]) -> list[str]:
-    """Return the names of the corosync.conf settings that take effect only after a restart.
+    """Return the names of settings in ``configuration`` that corosync needs a restart to pick up.
 
-    Only settings whose value differs from that in ``running`` are returned. ``running`` is the
-    configuration map (cmap) of the running corosync.
-
-    Settings that were deleted from the file are not detected, because a reload also deletes them
-    from the cmap.
+    They are found by comparing the file's values with ``running``, the configuration map (cmap) of
+    the running corosync. The list may be incomplete: not every such change shows in the cmap.
     """
+    # Settings that were deleted from the file are not detected, because a reload also deletes
+    # them from the cmap.
     found = []
     for path in _READ_AT_START:
         wanted = configuration.value(path)
@@ -139,9 +138,10 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
 
 
 def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
-    """Yield a warning if ``new`` gives a node a new address that its machine does not have.
+    """Yield a warning for each address that ``new`` adds to a node, but the node does not use.
 
-    ``view`` describes the running cluster. Only the nodes that are online in it are checked.
+    That means that none of the node's network interfaces has the address. Only nodes that are
+    online, according to ``view``, are checked.
     """
     for host in old.hosts:
         later = successor(host, new) if host.node_id in view.ring else None
@@ -153,7 +153,10 @@ def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) 
 def quorum_shortfall(
     old: Configuration, new: Configuration, view: ClusterView, lost: AbstractSet[Host]
 ) -> str | None:
-    """Return a message if a change would make the running nodes lose quorum, else None."""
+    """Return a message if a change would make the running nodes lose quorum, else None.
+
+    ``lost`` holds the hosts that are running now, but that the change would disconnect.
+    """
     present = [host for host in old.hosts if host.node_id in view.ring]
     staying = [later for host in present if host not in lost and (later := successor(host, new))]
     device = new.device_votes if view.device_votes else 0

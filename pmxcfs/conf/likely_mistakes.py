@@ -72,7 +72,11 @@ def ignored_lines(text: bytes) -> list[ConfProblem]:
 
 @lru_cache(maxsize=4)
 def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
-    """Return a corosync.conf's suspicious lines in order, as (problem, is_harmless) pairs."""
+    """Return a corosync.conf's questionable lines in order, as (problem, is_harmless) pairs.
+
+    A harmless line is merely ignored, like an obsolete option. The others are probably mistakes,
+    like a misspelt key.
+    """
     found = settings_of(text)
     mistakes = chain(_check_hosts(found), _check_quorum(found), _check_values(found))
     every = chain(((each, False) for each in mistakes), _check_sections(found), _check_keys(found))

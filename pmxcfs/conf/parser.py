@@ -255,7 +255,7 @@ def read(text: bytes) -> Configuration | ConfProblem:
 
 
 def settings_of(text: bytes) -> Configuration:
-    """Parse a corosync.conf; after a syntax error, return an empty configuration."""
+    """Parse a corosync.conf and return its settings; the result is empty on a syntax error."""
     found = read(without_bom(text))
     return found if isinstance(found, Configuration) else _build_configuration(Section("", 1))
 
@@ -265,9 +265,13 @@ def without_inherited(
 ) -> list[ConfProblem]:
     """Return the problems of a new corosync.conf, except those that the current one already has.
 
-    ``found`` are the problems of the new content ``text``, and ``known`` those of the current
-    content ``in_use``. Two problems match if they have the same description and their lines have
-    the same text.
+    Two problems match if they have the same description and their lines have the same text.
+
+    Args:
+        found: the problems of the new file.
+        text: the content of the new file.
+        known: the problems of the current file.
+        in_use: the content of the current file.
     """
 
     def match_key(problem: ConfProblem, lines: Sequence[bytes]) -> tuple[str, bytes]:

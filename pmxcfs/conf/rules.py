@@ -214,7 +214,10 @@ def _ip_version(address: str) -> int | None:
 
 
 def _check_address(setting: Setting, configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report a node's ringN_addr if it is malformed, unreachable, or of the wrong IP version."""
+    """Report a node's ringN_addr if it is malformed, or has the wrong IP version.
+
+    With several nodes, also report loopback, multicast and unspecified (0.0.0.0) addresses.
+    """
     value, address = excerpt(setting.value), ip_of(setting.value)
     default = "ipv4" if configuration.transport == "udp" else ""
     family = configuration.value("totem.ip_version") or default

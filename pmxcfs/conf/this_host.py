@@ -50,7 +50,10 @@ def read_conf(path: Path) -> bytes:
 
 
 def text_in_use(host_file: Path) -> bytes:
-    """Return the host's corosync.conf; empty if the file is missing or is only Debian's sample."""
+    """Return the content of ``host_file``, normally /etc/corosync/corosync.conf.
+
+    The result is empty if the file is missing or unreadable, or is only Debian's sample.
+    """
     text = read_conf(host_file)
     return b"" if settings_of(text).is_sample else text
 
@@ -68,7 +71,10 @@ def is_listed(text: bytes, *, may_resolve: bool = True) -> bool:
 
 
 def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
-    """Find the local host in a node list, by name or else by address; None if it is not listed."""
+    """Find the local host in a node list, by name or else by address; None if it is not listed.
+
+    With ``may_resolve=False``, no DNS lookups are made for addresses that are host names.
+    """
     name = os.uname().nodename
     for host in hosts:
         if name in (host.name, host.address):

@@ -31,9 +31,9 @@ class Refusal:
             was to be renamed to corosync.conf.
         problems: the reasons for the refusal, sorted by line number.
         time_s: the UNIX time of the refusal.
-        in_use: the pmxcfs file version (not the config_version) of the corosync.conf that stayed in
-            place; 0 if there was none.
-        is_anothers: whether the file was refused because it describes another cluster.
+        in_use: a number that identifies the corosync.conf that stayed in use; 0 if there was none.
+            It is pmxcfs's change counter at that file's last write, not the config_version.
+        is_anothers: short for "is another cluster's file": whether that was the reason to refuse.
     """
 
     path: str
@@ -81,21 +81,29 @@ class ConfValidator:
             self._refuse(path, found, in_use)
 
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
-        """Return the fatal problems of the new corosync.conf ``text`` that the current one lacks.
+        """Return the fatal problems that the new corosync.conf ``text`` would introduce.
 
-        The current one is /etc/corosync/corosync.conf. If that is missing or only Debian's sample,
-        ``present``, the content of /etc/pve/corosync.conf, is used instead.
+        Problems that /etc/corosync/corosync.conf already has are left out.
+
+        Args:
+            present: the content of /etc/pve/corosync.conf. It is the baseline instead if the file
+                in /etc/corosync is missing or only Debian's sample.
         """
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
-        """On a standalone node, refuse a new corosync.conf that belongs to an existing cluster.
+        """On a standalone node, refuse a new corosync.conf that lists another cluster's hosts.
 
-        Such a file would make the node join that cluster, and possibly overwrite the cluster's
-        files. Unlike ``check``, which validates only renames, this method is also called for direct
-        writes to corosync.conf. It takes the same arguments.
+        Such a file would make the node join that cluster, and possibly overwrite its files.
+
+        Args:
+            path: the file being written, relative to /etc/pve; recorded with a refusal.
+            text: the new content.
+            in_use: pmxcfs's version number of the current corosync.conf; recorded with a refusal.
+            present: the content of the current corosync.conf.
         """
+        # ``check`` validates only renames. This method is also called for direct writes.
         if not self.is_alone:
             return
         self._known_hosts = [*settings_of(present).hosts] or self._known_hosts

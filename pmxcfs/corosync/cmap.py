@@ -61,8 +61,8 @@ _INTEGER_TYPES = {
 class CmapHandle(Handle[bool]):
     """A connection to corosync's configuration map (cmap).
 
-    ``dispatch`` only shows that keys have changed, not which: two changes give ``[True, True]``.
-    Call ``read`` for the new values.
+    ``dispatch`` returns a list with one ``True`` for each change of a watched key. It does not say
+    which key has changed, so call ``read`` for the new values.
     """
 
     def __init__(self) -> None:
@@ -123,10 +123,11 @@ class CmapHandle(Handle[bool]):
 
 
 def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
-    """Build the cluster's name, nodes and votes from cmap keys; None if it has no name.
+    """Build the cluster's name, nodes and votes from cmap keys; None without a cluster name.
 
     A node is included if it has a non-zero id and a name (``name``, else ``ring0_addr``). If two
-    nodes have the same id, the later one wins. The version defaults to 0, and votes default to 1.
+    nodes have the same id, the later one wins. A node's ``quorum_votes`` defaults to 1, and
+    ``totem.config_version`` to 0.
     """
     name = values.get(CLUSTER_NAME_KEY)
     if not isinstance(name, str):
@@ -146,15 +147,16 @@ def cluster_info(values: Mapping[str, Value]) -> ClusterInfo | None:
 def _other_votes(values: Mapping[str, Value], node_votes: Sequence[int]) -> int:
     """Return how many of the cluster's votes belong to no node, such as a quorum device's.
 
-    A quorum device without configured votes gets N - 1 votes in a cluster of N nodes. If
-    ``expected_votes`` exceeds the sum of all votes, the excess counts too. A lower
-    ``expected_votes`` is ignored, since it would let both sides of a network partition have quorum.
+    ``values`` holds the cmap keys, and ``node_votes`` each node's votes. For example, three nodes
+    with one vote each and ``expected_votes: 5`` give 2.
     """
     device_votes, expected = values.get(DEVICE_VOTES_KEY), values.get(EXPECTED_VOTES_KEY)
     if not values.get(DEVICE_MODEL_KEY):
         device_votes = 0
     elif not isinstance(device_votes, int):
-        device_votes = len(node_votes) - 1
+        device_votes = len(node_votes) - 1  # the default for a device without configured votes
+    # ``expected_votes`` can only raise the total. Lowering it would let both sides of a network
+    # partition have quorum.
     missing = expected - sum(node_votes) if isinstance(expected, int) else 0
     return max(device_votes, missing, 0)
 

@@ -83,13 +83,15 @@ class PublishResult(Enum):
 def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
     """Decide whether /etc/pve/corosync.conf should replace /etc/corosync/corosync.conf.
 
-    Return WRITTEN if it should, and otherwise the reason why not. Different content with the same
-    ``config_version`` does replace the host's file.
+    It should if it differs, is valid, and has an equal or higher ``config_version``. A lower
+    version is accepted only if corosync would not start with the file in /etc/corosync.
 
     Args:
         text: the content of /etc/pve/corosync.conf, empty if there is none.
-        host_text: the content of the file in /etc/corosync, or None if there is none. If corosync
-            would not start with that file, it is replaced regardless of its version.
+        host_text: the content of the file in /etc/corosync, or None if there is none.
+
+    Returns:
+        WRITTEN if the caller should write the file, and otherwise the reason why not.
 
     Source: docs/protocol/replication.md, "corosync".
     """

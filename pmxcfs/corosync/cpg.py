@@ -94,10 +94,10 @@ class CpgHandle(Handle[CpgEvent]):
         return False
 
     def multicast_some(self, messages: Sequence[bytes]) -> int:
-        """Send messages to the group until sending would block, and return how many were sent.
+        """Send as many of ``messages`` as possible, in order and without blocking; return how many.
 
-        A failed send raises nothing. To get its error, pass the first unsent message to
-        ``multicast_at_once``.
+        This also stops at a failed send, without raising. The caller should continue with
+        ``multicast_at_once``, which does raise if sending fails.
         """
         first = list(takewhile(lambda data: not self.needs_fragmenting(data), messages))
         if not first or not self._requests.acquire(blocking=False):

@@ -144,6 +144,7 @@ class CpgGroup(ServiceClient):
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Pass corosync's events to the ``sink`` callback until this process has left the group.
 
+        Then cancel ``membership``, the scope of the tasks that send and receive on this connection.
         Raise CorosyncError if the connection is lost.
         """
         take = partial(self._dispatch_events, handle, membership, callback_scheduler())
@@ -152,10 +153,13 @@ class CpgGroup(ServiceClient):
     def _dispatch_events(
         self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
     ) -> bool:
-        """Pass new corosync events to the ``sink`` callback; return false after leaving the group.
+        """Pass new corosync events to the ``sink`` callback; return whether to keep receiving.
 
-        Corosync continues to deliver messages after it has confirmed the leave. Those messages must
-        not be applied.
+        Return false if an event shows that this process has left the group.
+
+        Args:
+            membership: the scope of this connection's tasks, which is cancelled in that case.
+            loop: the event loop, whose scheduling priority is raised when events arrive.
         """
         events = handle.dispatch()
         if events:
@@ -169,6 +173,8 @@ class CpgGroup(ServiceClient):
                 if event.sender == handle.me:
                     self._sender.note_delivered()
             elif not self._handle_membership_change(event, handle):
+                # Corosync continues to deliver messages after it has confirmed the leave. Those
+                # messages must not be applied.
                 self._sink(events[: index + 1])
                 membership.cancel()  # at once, so that no other task requests a second leave
                 return False

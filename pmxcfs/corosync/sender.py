@@ -90,7 +90,10 @@ class Outbox:
             self._bytes_in_flight -= self.sizes_in_flight.popleft()
 
     def drain(self) -> list[bytes]:
-        """Empty the queue and return its messages; queued iterators are discarded, not expanded."""
+        """Empty the queue, and return the messages that were in it.
+
+        Messages that ``put_all`` queued lazily are left out if they have not been generated yet.
+        """
         waiting = [data for data in self.waiting if isinstance(data, bytes)]
         self.waiting.clear()
         return waiting
@@ -207,9 +210,10 @@ class Sender:
         )
 
     def take_refused(self) -> list[bytes]:
-        """Remove and return the unsent messages that were not yet passed to ``on_failure``.
+        """Close the sender, and return the messages that it will now never send.
 
-        Call this when the connection has ended. It also closes the sender.
+        These are the queued messages, and earlier failures not yet reported to ``on_failure``. Call
+        this when the connection has ended.
         """
         self.close()
         self._outbox.clear_in_flight()
@@ -217,7 +221,10 @@ class Sender:
         return refused
 
     async def report_refusals(self) -> None:
-        """Pass failed messages to ``on_failure``, until cancelled."""
+        """Pass the messages that could not be sent to ``on_failure``, until cancelled.
+
+        Either corosync refused them, or this sender did because the daemon was not in the group.
+        """
         while True:
             await self._refusals.wait()
             self._refusals = trio.Event()

@@ -101,12 +101,11 @@ class Admission:
             await trio.sleep(RETRY_S)
 
     async def run(self) -> None:
-        """Initialise a newly created cluster when necessary; run until cancelled.
+        """Make a new cluster writable once all its nodes have joined; run until cancelled.
 
-        A node that has never been in sync with its cluster is read-only until it has copied
-        /etc/pve from another node. If all configured nodes are new, there is nothing to copy. So
-        once they are all present, one of them makes a first change (``Driver.bootstrap``), which
-        makes them writable.
+        A new node refuses writes from programs until it has copied /etc/pve from another node. If
+        all configured nodes are new, there is nothing to copy. This task detects that case, and
+        ends the wait on all nodes with ``Driver.bootstrap``.
         """
         replica = self._driver.replica
         while True:

@@ -3,12 +3,9 @@
 Each waiting FUSE request uses memory and one of a limited number of request slots. Reads must
 always work, so writes are refused before they occupy all slots.
 
-A program takes a lock by creating a directory below ``priv/lock``, and releases it by removing the
-directory. If corosync stops delivering messages, either call can fail with an unknown outcome. A
-lock that was created after its caller got an error, or that was not removed, would block everybody
-until it expires. So it is removed as soon as possible with an ``Unlock`` message, as expired locks
-are. That message carries the lock's checksum, so a lock that was taken or refreshed in the meantime
-is not affected.
+A lock is a directory below ``priv/lock``. If corosync hangs, a lock can be left without an owner:
+its ``mkdir`` times out but takes effect later, or its ``rmdir`` fails. Such a lock would block
+everybody until it expires, so the daemon removes it as soon as possible.
 """
 
 from collections.abc import Callable
@@ -31,14 +28,16 @@ SubmitOperation = Callable[[Operation, Callable[[int], None]], object]
 class OrphanedLocks:
     """Removes lock directories in ``priv/lock`` that a failed ``mkdir`` or ``rmdir`` left behind.
 
-    For example, a ``mkdir`` times out but takes effect later, so nobody knows they hold the lock.
+    For example, a ``mkdir`` times out but takes effect later. The program saw an error, so it will
+    never release the lock.
 
     Args:
-        begin: submits an operation for replication, as ``Driver.begin`` does.
+        begin: a function that sends an operation to the cluster, and passes the result to a
+            callback.
 
     Attributes:
-        kept: the locks awaiting removal, by path. Their ``rmdir`` was refused, because the cluster
-            was not accepting changes.
+        kept: the ownerless locks that are kept for now, by path. ``remove`` deletes them once the
+            cluster accepts changes again.
     """
 
     def __init__(self, replica: Replica, begin: SubmitOperation) -> None:
@@ -47,10 +46,10 @@ class OrphanedLocks:
         self.kept: dict[bytes, Entry] = {}
 
     def on_abandoned_result(self, operation: Operation) -> Callable[[int], None] | None:
-        """Return a cleanup callback if ``operation`` is the ``mkdir`` of a lock; otherwise None.
+        """Return the handler for the late result of an operation whose caller has stopped waiting.
 
-        The caller of ``mkdir`` has stopped waiting, but the operation may still succeed. Pass its
-        result to the callback, which then releases the unwanted lock.
+        Only the ``mkdir`` of a lock needs one: if it succeeds after all, the handler releases the
+        unwanted lock. For any other operation, return None.
         """
         if not (isinstance(operation, Mkdir) and is_lock_path(operation.path)):
             return None
@@ -65,14 +64,17 @@ class OrphanedLocks:
         return remove
 
     def on_refused(self, operation: Operation) -> None:
-        """Remember a lock whose ``rmdir`` failed on a read-only node, to remove the lock later."""
+        """If the refused ``operation`` is the ``rmdir`` of a lock, note the lock for later removal.
+
+        Any other operation is ignored.
+        """
         if isinstance(operation, Delete) and is_lock_path(operation.path):
             entry = self._replica.memdb.tree.find(operation.path)
             if entry is not None and entry.is_directory:
                 self.kept[operation.path] = entry
 
     def remove(self) -> None:
-        """Ask the cluster to remove the lock directories whose ``rmdir`` was refused earlier.
+        """Ask the cluster to remove the lock directories that were left without an owner.
 
         If a lock has a new owner by now, it stays. Call this only while changes are accepted.
         """
@@ -81,4 +83,6 @@ class OrphanedLocks:
             self._release(path, entry)
 
     def _release(self, path: bytes, lock: Entry) -> None:
+        # Expired locks are removed with the same message. It carries the checksum of the lock's
+        # entry, so a lock that was taken or refreshed in the meantime is not affected.
         self._begin(Unlock(path, entry_checksum(lock)), lambda result: None)

@@ -54,16 +54,17 @@ class Batch:
 
 
 class Committer:
-    """Writes the replica's tree changes to the database, and handles write errors.
+    """Writes changes to /etc/pve to the database, and handles write errors.
 
-    An *effect* is a command from the replica, such as "send this message" or "answer this caller".
-    All methods return the effects that the driver must execute now, in order.
+    The replication state machine (``Replica``) does no I/O. It returns commands (*effects*), such
+    as "store this change" or "answer this caller". This class does the storing. Its methods return
+    the commands that can be executed now, in order.
 
     Attributes:
-        waiting: the batch of effects whose changes could not be stored yet, or None.
-        may_join: an event that is set while this node may try to join the process group. It is
-            unset while changes are refused because of a temporary database error.
-        failed: an event that is set once the storage has failed permanently.
+        waiting: the changes that could not be stored yet, with their commands; or None.
+        may_join: a ``trio.Event`` that is set while this node may join the process group. It is
+            unset while a temporary database error keeps the node from accepting any changes.
+        failed: a ``trio.Event`` that is set once the storage has failed permanently.
         refusal: the storage error that is causing changes to be refused; None if they are accepted.
         durations: how long it took to store each batch.
     """
@@ -111,10 +112,13 @@ class Committer:
         return effects
 
     def retry(self) -> list[Effect]:
-        """Try again to store the changes that are waiting; return the commands to execute now.
+        """Try the database again after a temporary error, and resume normal work if it is writable.
 
-        If changes are being refused after a temporary error, accept them again if the database has
-        become writable.
+        Changes that were held back by the error are stored. If new changes were being refused, they
+        are accepted from now on.
+
+        Returns:
+            The I/O commands that the caller must now execute, such as replies to local programs.
         """
         # ``Writer.run`` writes the database in the background, and triggers this after an attempt.
         try:
@@ -170,9 +174,10 @@ class Committer:
         return self._failed(batch.effects if batch is not None else [], error)
 
     def _write(self, effects: list[Effect], changes: list[Change]) -> None:
-        """Store the changes, and any update of the tree's version history (``config.db.past``).
+        """Store ``changes``, and the extra data that the commands in ``effects`` ask to store.
 
-        If the changes replace a diverged tree, first save a copy of that tree.
+        A ``KeepTree`` command saves a backup of /etc/pve before the changes replace it.
+        A ``StorePast`` command updates ``config.db.past``, the record of earlier cluster syncs.
         """
         messages: list[AppliedMessage | None] = []
         before = after = b""
@@ -185,9 +190,9 @@ class Committer:
                 self._storage.keep(effect)
             elif isinstance(effect, StorePast):
                 before, after = (before, effect.record) if is_copied else (effect.record, after)
-        # The history is normally stored first. That of a tree copied from another node is stored
-        # last: otherwise, a crash in between would leave a history with changes that the stored
-        # tree never had.
+        # The tree's version history (``config.db.past``) is normally stored first. That of a tree
+        # copied from another node is stored last: otherwise, a crash in between would leave a
+        # history with changes that the stored tree never had.
         self._store_past(before)
         began_ns = perf_counter_ns()
         self._storage.commit(changes, messages)
@@ -200,9 +205,10 @@ class Committer:
             self._past_record = record
 
     def _reapply_waiting(self) -> list[Effect]:
-        """Reapply in memory the changes that waited for the database, which has now stored them.
+        """Redo the in-memory changes that were rolled back because the database write had failed.
 
-        Return the commands (effects) that were held back with them, such as replies to callers.
+        Call this once the write has succeeded. Return the I/O commands that were held back with the
+        changes, such as replies to callers.
         """
         batch, self.waiting = self.waiting, None
         assert batch is not None
@@ -230,15 +236,16 @@ class Committer:
         return self._refused(effects, self._replica.on_disk_failed(self._clock()))
 
     def _refused(self, effects: list[Effect], consequences: list[Effect]) -> list[Effect]:
-        """Return the commands (effects) to execute after a batch of changes could not be stored.
+        """Return the I/O commands to execute after a batch of changes could not be stored.
 
         Args:
-            effects: the commands of the failed batch. Replies to callers are changed to EIO.
-                Commands to leave the process group are kept. All others are dropped.
-            consequences: the replica's commands in reaction to the error; they are appended.
+            effects: the commands that would have run on success. Each reply to a caller becomes
+                EIO. A ``LeaveGroup`` command is kept. All others are dropped.
+            consequences: further commands, which are appended unchanged.
         """
         # Dropping outgoing messages is harmless: in a cluster, this node is about to leave the
         # group, and a standalone node sends no messages together with changes.
         answers = [Answer(effect.ticket, -EIO) for effect in effects if isinstance(effect, Answer)]
         leaving = [effect for effect in effects if isinstance(effect, LeaveGroup)]
+        # ``consequences`` is the replica's reaction to the storage error.
         return [*answers, *leaving, *consequences]

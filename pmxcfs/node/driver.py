@@ -133,20 +133,23 @@ _Request = tuple[Ticket, Operation]
 
 
 class Driver:
-    """Connects a replica to its database, its process group and its local callers.
+    """Does the I/O for ``Replica``, the state machine that replicates /etc/pve on this node.
+
+    It connects the state machine to the database, the process group and local programs.
 
     Args:
         steady_clock: a monotonic clock in seconds, for the ages of locks.
         sync_disk: flushes the storage; returns once all committed changes would survive a power
             failure.
-        fsync_wait_s: how long ``fsync`` waits for a majority of the nodes; 0 if it never does.
+        fsync_wait_s: the timeout for ``fsync`` to hear from a majority of the nodes. With 0,
+            ``fsync`` only waits for the local disk.
 
     Attributes:
         committer: stores the changes, and knows whether the database is writable.
         conf_validator: validates each new corosync.conf that a local program writes.
         fsyncs: lets callers wait until acknowledged changes are on disk.
         caller_count: how many local callers are waiting for their operations to be replicated.
-        wiring: the components that execute the effects; it must be set before the first event.
+        wiring: the process group, kernel cache and callbacks to use. Set it before the first event.
     """
 
     def __init__(
@@ -240,7 +243,9 @@ class Driver:
         return -EIO
 
     async def submit(self, operation: Operation) -> int:
-        """Replicate an operation; return its result (bytes written) once it has been delivered.
+        """Replicate a file operation, wait until this node has applied it, and return its result.
+
+        The result is what the system call would return: for a write, the number of bytes.
 
         Raises:
             OperationError: EACCES without quorum. EBUSY if the group could not accept the change,
@@ -322,7 +327,7 @@ class Driver:
         self._pump(self.committer.retry)
 
     def stop_waiting(self) -> None:
-        """Fail the changes that are waiting for the database with EIO.
+        """Give up on the changes that could not be stored yet; their callers get EIO.
 
         New changes are refused until ``retry`` finds that the database is writable again.
         """
@@ -362,21 +367,22 @@ class Driver:
         )
 
     def bootstrap(self) -> None:
-        """Make a new cluster writable, by setting the mtime of /etc/pve/corosync.conf.
+        """Make a newly created cluster writable.
 
-        A node with a new database refuses writes until it has received the cluster's files. In a
-        new cluster, no node has those yet. The new mtime marks the current files as the
-        cluster's.
+        A node with a new database refuses writes from programs until its /etc/pve is first changed,
+        normally by copying another node's files. In a new cluster there is nothing to copy. So the
+        daemon itself sends a dummy change to all nodes: it sets the mtime of corosync.conf.
         """
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
-        """Process the queued events and local requests, and execute the resulting I/O commands.
+        """Pass the queued events and local requests to the state machine, and do the resulting I/O.
 
-        ``begin`` is an optional step to run before the queue, such as retrying a failed database
-        write. It returns I/O commands too.
+        If the database cannot store a change yet, later events and requests stay queued.
 
-        Processing stops early if a batch of changes has to wait for the database.
+        Args:
+            begin: a function to call first, such as the retry of a database write. The commands
+                that it returns, such as "answer this caller", are executed.
         """
         if self._is_pumping:
             return
@@ -408,19 +414,21 @@ class Driver:
             self.fsyncs.majority.on_progress()
 
     def read_clocks(self) -> None:
-        """Update the cached wall-clock time and the lock expiry clock; time out overdue callers.
+        """Read the current time, and update everything that depends on it.
 
-        The events of one batch all use this cached time.
+        That is the cached wall-clock time, the ages of the locks in ``priv/lock``, and the timeouts
+        of local programs that wait for a write.
         """
+        # The events that ``_pump`` processes together all use this cached time.
         now_s = self._clock()
         self._now_s = int(now_s)
         self.replica.memdb.locks.follow(self._steady_clock(), now_s)
         self.end_overdue()
 
     def _perform(self, effects: Sequence[Effect]) -> None:
-        """Execute the replica's effects (send, answer, invalidate) once their changes are stored.
+        """Execute the state machine's commands: send messages, answer callers, invalidate caches.
 
-        This uses ``isinstance`` because ``match`` is slow when compiled with mypyc.
+        Any file changes in ``effects`` must already be stored.
         """
         wiring = self.wiring
         group, cache = wiring.group, wiring.cache
@@ -428,6 +436,7 @@ class Driver:
             wiring.on_change()
         has_changes = False
         for effect in effects:
+            # ``isinstance`` is used because ``match`` is slow when compiled with mypyc.
             if isinstance(effect, Commit):
                 has_changes = True
                 if cache is not None and not effect.is_copy:

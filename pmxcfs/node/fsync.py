@@ -142,16 +142,16 @@ class FsyncDriver:
     Args:
         sync_local_disk: returns when all earlier commits are durable on this node; raises
             OperationError if they may not be.
-        multicast: sends a message to the fsync process group. It must not call ``feed`` itself; the
-            group's events are passed to ``feed`` later.
+        multicast: sends a message to the fsync process group. It must not call back into this
+            object.
         wait_s_max: how long an ``fsync`` call waits for other nodes before it fails with EIO.
 
     Attributes:
         waits: a histogram of the durations of ``fsync`` calls, including the local disk sync.
         results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
             ``failed``.
-        on_ping: called before this daemon answers a ping. Daemons ping the group to find out which
-            members still respond.
+        on_ping: an optional callback, run when a daemon pings the group to see who still responds.
+            It is used to send this node's time, so that the nodes can compare their clocks.
     """
 
     def __init__(
@@ -179,7 +179,10 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
+        """Which disks a successful ``fsync`` currently covers: a majority's, or only this node's.
+
+        ``Guarantee.NOTHING`` means that ``fsync`` cannot succeed for now, as without quorum.
+        """
         return self._node.guarantee
 
     @property
@@ -189,10 +192,10 @@ class FsyncDriver:
 
     @property
     def stalled_s(self) -> float | None:
-        """How many seconds corosync has been silent since this node sent a ping to the group.
+        """How many seconds corosync has been hanging; None if it is not known to hang.
 
-        None if corosync has delivered any event since the ping, or if the silence is still shorter
-        than ``STALL_S``.
+        This node tests corosync by sending a ping to the process group. Corosync counts as hanging
+        if it then delivers nothing for at least ``STALL_S`` seconds.
         """
         if self._undelivered_since_s is None:
             return None
@@ -388,18 +391,18 @@ class Fsyncs:
 
     Args:
         sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
-        wait_s_max: how long a caller waits for other nodes; 0 if it never does.
+        wait_s_max: the timeout for other nodes to confirm. With 0, only the local disk is synced.
         is_settled: returns whether the database has all changes, and the group is in sync.
         multicast: sends a message to the process group used for ``fsync``.
         on_wait: called before a caller waits for other nodes.
         on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
-        majority: waits until a majority of the nodes has the changes on disk; None if ``fsync``
-            only waits for the local disk.
-        dropped_at_s: when (by trio's clock) this node lost acknowledged changes by adopting another
-            node's copy of /etc/pve, or None. The next ``fsync`` reports the loss with EIO, unless
-            the loss is older than ``DROPPED_S_MAX`` seconds.
+        majority: the ``FsyncDriver`` that collects the other nodes' confirmations; None if only the
+            local disk is synced.
+        dropped_at_s: when (by trio's clock) acknowledged writes were lost, or None. That can happen
+            after a network partition, when the cluster's /etc/pve replaces this node's. The next
+            ``fsync`` within ``DROPPED_S_MAX`` seconds fails with EIO.
     """
 
     def __init__(
@@ -430,7 +433,10 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """What ``fsync`` guarantees now: durability on a majority of nodes, locally, or none."""
+        """Which disks a successful ``fsync`` currently covers: a majority's, or only this node's.
+
+        ``Guarantee.NOTHING`` means that ``fsync`` cannot succeed for now, as without quorum.
+        """
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
@@ -440,7 +446,8 @@ class Fsyncs:
 
         Raises:
             OperationError: EIO if the local database has failed, no majority has confirmed in time,
-                or a synchronisation has dropped acknowledged changes.
+                or acknowledged changes were lost because the cluster's /etc/pve replaced this
+                node's.
         """
         dropped_at_s, self.dropped_at_s = self.dropped_at_s, None
         if dropped_at_s is not None and trio.current_time() - dropped_at_s < DROPPED_S_MAX:
@@ -468,11 +475,11 @@ class Fsyncs:
 
 
 def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait | None:
-    """Return the status of the pending ``fsync`` calls; None if there are none.
+    """Return how many ``fsync`` calls are waiting, and for what; None if no call is waiting.
 
     Args:
-        durable: tracks the calls if ``fsync`` waits for other nodes; None if it never does.
-        syncs: tracks the calls that wait for the local disk; only used if ``durable`` is None.
+        durable: the source of the answer if ``fsync`` is set up to wait for other nodes; else None.
+        syncs: the source otherwise. It knows the calls that wait for the local disk.
     """
     if durable is not None:
         return durable.waiting

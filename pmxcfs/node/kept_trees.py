@@ -44,10 +44,13 @@ LAST_JOBS_S_MAX = 10.0
 async def run_kept_trees(
     driver: Driver, status: StatusDriver, kept_trees: KeptTrees
 ) -> AsyncIterator[Callable[[MergeEffect], None]]:
-    """Run the background task that stores the data needed to merge diverged trees.
+    """Context manager: run the background task that prepares for merging after a split brain.
 
-    Yields a function that queues a ``MergeEffect`` for that task. The task also tells the other
-    nodes which of this node's ``config.db.lost-DATE`` files have not been merged yet.
+    Yields a function that queues a job for the task, such as writing a snapshot of /etc/pve.
+
+    When a split brain ends, a losing node saves its /etc/pve as a *kept tree*, the file
+    ``config.db.lost-DATE``. The task tells the other nodes about this node's kept trees, until an
+    operator has merged them back.
     """
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica
@@ -97,10 +100,12 @@ async def run_kept_trees(
 
 
 def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
-    """Write, sync or delete the files needed to merge diverged trees later; blocks on disk I/O.
+    """Do one disk job that prepares for a three-way merge after a split brain; may block.
 
-    ``job`` says which files. For a ``KeepTree`` job, ``Writer`` has already saved the tree itself.
+    Depending on ``job``, this writes a snapshot of /etc/pve as a merge base, deletes obsolete
+    snapshots, or flushes the version history (``config.db.past``) to disk.
     """
+    # A ``KeepTree`` job needs nothing here: ``Writer`` has already saved the tree.
     match job:
         case StorePast():
             kept_trees.past.sync()
@@ -111,13 +116,21 @@ def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:
-    """Return the checksums of the ``config.db.lost-DATE`` snapshots that any node has merged."""
+    """Return the checksums of the split-brain backups that have been merged back into /etc/pve.
+
+    A node makes such a backup (``config.db.lost-DATE``) before the cluster's files replace its own.
+    The checksums are read from the replicated file ``priv/merged-trees``, so they cover all nodes.
+    """
     entry = replica.memdb.tree.find(MERGED_TREES)
     return frozenset(() if entry is None else entry.data.decode(errors="replace").split())
 
 
 def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[str]:
-    """Return the names of the other nodes that report an unmerged ``config.db.lost-DATE`` file."""
+    """Return the names of the other nodes that have changes left over from a split brain.
+
+    Such a node has saved its old file tree as ``config.db.lost-DATE``, and nobody has merged that
+    back into /etc/pve yet (``pmxcfs-ctl merge``).
+    """
     known = status.node.status
     pid_of = {member.node_id: str(member.pid) for member in replica.members}
     names = []

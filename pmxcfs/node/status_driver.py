@@ -27,7 +27,9 @@ class StatusDriver:
     """Does the I/O for this node's status values and cluster log, and for their replication.
 
     Attributes:
-        wiring: the status process group (None on a standalone node), and the change callback.
+        wiring: the links to the rest of the daemon. ``wiring.group`` is the process group to send
+            to (None on a standalone node). ``wiring.on_change`` is called whenever the status may
+            have changed.
         device_votes: the votes cast by corosync's quorum device; None without a device.
     """
 
@@ -80,11 +82,9 @@ class StatusDriver:
         )
 
     def send_time(self) -> None:
-        """Send a timestamped message, so that other nodes can compare their clocks with ours.
-
-        Every status message has a timestamp, so this one just repeats the node's IP address. An
-        idle node sends no other messages unless pvestatd is running.
-        """
+        """Send a timestamped message, so that other nodes can compare their clocks with ours."""
+        # Every status message has a timestamp, but without pvestatd an idle node sends none. Any
+        # message will do, so publish the node's IP address again.
         address = self.node.status.own_address()
         if address is not None and self.node.mode is Mode.SYNCED:
             self.publish(address.key, address.value)

@@ -99,7 +99,13 @@ def load(database: Database, options: Options) -> Memdb:
 
 
 def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
-    """Import the host's corosync.conf, and return the changes; raise StartError if that fails."""
+    """Copy the host's corosync.conf into ``memdb``, the in-memory /etc/pve of a new database.
+
+    Return the resulting changes to ``memdb``, which the caller must write to the database.
+
+    Raises:
+        StartError: the file cannot be read or copied.
+    """
     # With a leading slash, as in the C daemon, so that the change counters are not incremented.
     path, time_s = b"/" + COROSYNC_CONF, now_s()
     try:
@@ -161,9 +167,9 @@ def open_journal(
 async def run_storage(
     stored: OpenStorage, driver: Driver, syncs: SharedSync
 ) -> AsyncIterator[None]:
-    """Run the background tasks that write the database and sync the journal during the block.
+    """Context manager: run the tasks that write ``config.db`` and sync the daemon's redo log.
 
-    If the database fails or its file is removed, the in-memory tree is saved to a separate file.
+    If the database fails or its file is removed, the in-memory /etc/pve is saved to a rescue file.
     """
     storage = stored.storage
     if isinstance(storage.trouble, FullDiskError):  # unlike a lock, a full disk will not clear soon
@@ -228,9 +234,10 @@ async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
 
 
 async def _keep(stored: OpenStorage, driver: Driver) -> None:
-    """Save the in-memory tree to a rescue file, unless that has been done already.
+    """Keep /etc/pve from being lost after a database failure, by saving it to a rescue file.
 
-    If the database file was removed or replaced, also stop writing to it.
+    The contents come from memory (``driver.replica``), and are saved only once. If ``config.db``
+    was removed or replaced, all further database writes are then disabled.
     """
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())

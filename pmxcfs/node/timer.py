@@ -1,7 +1,7 @@
-"""Sends timer ticks to the protocol state machines, which need them to detect timeouts.
+"""Clocks and periodic tasks, including the ticks that state machines need to detect timeouts.
 
-Periodic tasks are aligned to multiples of their periods and so run together, so that an idle daemon
-rarely wakes up.
+A task with a 10 s period runs when the clock reaches a multiple of 10 s. Such tasks therefore run
+together, and an idle daemon rarely wakes up.
 """
 
 import time
