@@ -1,7 +1,7 @@
 """Remote access to the nodes: a login shell, and an inventory for Ansible.
 
-Machines run an ssh server. For other nodes, Ansible's ssh connection runs this module in place of
-ssh, so that playbooks need no plugin: `python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD`.
+Only nodes that boot an OS image run an ssh server. To reach other nodes without a plugin, Ansible
+runs this module in place of ssh: `python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD`.
 """
 
 import json

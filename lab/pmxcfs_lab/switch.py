@@ -1,11 +1,10 @@
 """A userspace Ethernet switch that drops, delays and corrupts frames, reproducibly from a seed.
 
+It also starts and ends network faults on a schedule, with a precision of one Ethernet frame. An
+example is "wait 50 ms, forward three more frames, then cut the link".
+
 `python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
-
-A fault can be scheduled between two particular frames, as in "after 50 ms and three more frames".
-That is written as the timestamp 5003: five ticks of 10 ms, times 1000, plus three. The code calls
-such a timestamp a frame number. If fewer frames arrive, the fault starts with the next tick.
 """
 
 import fcntl
@@ -34,10 +33,10 @@ FRAMES_PER_TICK = 1000
 
 
 def frame_at(virtual_s: float, frames_later: int = 0) -> int:
-    """Convert seconds since the start of the fault schedule to a timestamp of the switch.
+    """Encode the moment "after `virtual_s` seconds and `frames_later` more frames" as an integer.
 
-    A timestamp is the number of 10 ms ticks times 1000, plus a count of Ethernet frames within the
-    tick. For example, `frame_at(0.05, 3)` is 5003: "after 50 ms and three more frames".
+    The switch schedules faults with these timestamps. Every 10 ms count as 1000, and every further
+    Ethernet frame counts as 1. For example, `frame_at(0.05, 3)` is 5003.
     """
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
@@ -147,8 +146,9 @@ class Switch:
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
         """Return the scheduled fault starts and ends that have happened so far, oldest first.
 
-        The first `since` events are skipped. Each item is the event's description
-        (`TimetableEntry.note`), plus its time and frame number.
+        The first `since` events are skipped. Each event is a dict such as `{"event": "inject",
+        "fault": {...}, "virtual_t": 0.05, "frame": 5003}`. The last two values say when it was due:
+        here, 0.05 s and 3 Ethernet frames after the schedule began.
         """
         return self._fired[since:]
 
@@ -198,6 +198,8 @@ class Switch:
         """
         now_s = self._clock()
         tick = int((now_s - self._began_s) * TICKS_PER_S)
+        # Each new tick advances the timestamp. So an event that waits for three more frames
+        # happens at the next tick, even if those frames never arrive.
         self._next_frame = max(self._next_frame, tick * FRAMES_PER_TICK)
         self._fire()
         while self._waiting and self._waiting[0][0] <= now_s:
@@ -210,9 +212,10 @@ class Switch:
     def now(self) -> Mapping[str, float]:
         """Return the switch's clock and traffic counters.
 
-        "virtual_t" is the time in seconds since the fault schedule began, and "frame" is that time
-        as an integer timestamp. "sent" and "lost" count the Ethernet frames that the nodes have
-        sent, and that faults have dropped.
+        - "virtual_t": the seconds since the switch started, or last loaded a fault schedule
+        - "frame": a finer clock, on which 5003 means "50 ms and then 3 Ethernet frames"
+        - "sent": how many Ethernet frames the nodes have sent
+        - "lost": how many Ethernet frames were dropped by faults
         """
         return {**self._moment(self._next_frame), "sent": self.sent, "lost": self.lost}
 

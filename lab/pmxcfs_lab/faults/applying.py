@@ -29,8 +29,10 @@ class Active:
     def inject(self, fault: Fault) -> None:
         """Inject a fault.
 
-        Raises LabError if the lab does not support the fault, if the lab is not healthy before its
-        first fault, or if a service exits on a node that the fault should not affect.
+        If no other fault is active, first wait until all nodes are quorate and in sync.
+
+        Raises LabError if that wait times out, if the lab does not support the fault, or if a
+        service exits on a node that the fault should not affect.
         """
         active = self.faults()
         reason = fault.available(self._lab)

@@ -56,7 +56,7 @@ class Fault:
         return ()
 
     def available(self, lab: Lab) -> str | None:
-        """Return a message that says why this lab does not support this fault, or None."""
+        """Check if this fault is possible in `lab`. Return None if so, else an error message."""
         named = {name for field in NODE_FIELDS for name in _flatten(getattr(self, field, ()))}
         for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
             return f"There is no {unknown} in this lab."
@@ -67,7 +67,10 @@ class Fault:
         raise NotImplementedError
 
     def heal(self, lab: Lab) -> None:
-        """End the fault and restart services, without waiting for the cluster to recover."""
+        """End the fault, and restart any daemons that it has stopped.
+
+        This does not wait for the cluster to recover.
+        """
         raise NotImplementedError
 
 

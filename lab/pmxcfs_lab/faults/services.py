@@ -133,9 +133,10 @@ class RestartAll(Fault):
 class StandaloneEdit(NodeFault):
     """A node leaves the cluster and runs standalone (`-l`), and files are written on that node.
 
-    Healing stops the standalone daemon and starts the node in cluster mode. This fault is never
-    generated at random: if the node has made more changes than the other nodes, its /etc/pve
-    replaces theirs (docs/guarantees.md).
+    Healing restarts the node in cluster mode. If it has made more changes than the other nodes, its
+    /etc/pve then replaces theirs (docs/guarantees.md).
+
+    Random fault schedules never include this fault.
     """
 
     name = "edit_alone"

@@ -16,9 +16,10 @@ VOTES_WITHIN_S = 30.0
 class ForcedQuorum(Fault):
     """A network partition with quorum forced on each side, which causes a split brain.
 
-    On healing, one side's /etc/pve replaces that of the other sides, and `pmxcfs-ctl merge` is run
-    on all nodes to recover the discarded changes. This fault is never generated at random, because
-    conflicting changes remain lost.
+    On healing, one side's /etc/pve replaces that of the other sides. `pmxcfs-ctl merge` then runs
+    on all nodes. It recovers the discarded changes, except those that conflict.
+
+    Random fault schedules never include this fault.
     """
 
     name = "forced_quorum"

@@ -94,15 +94,16 @@ def _why_unsupported(way: SequenceName, plan: Plan) -> str | None:
 class _FailureSequences:
     """The variants of the `StaleWinner` fault, one method each.
 
-    Each variant makes the node `stale` miss changes, but still reach the highest /etc/pve version.
-    `others` are all remaining nodes. `helpers` are just enough of them to form a majority together
-    with `stale`.
+    In each variant, the node `stale` misses changes made on the remaining nodes, `others`. It also
+    makes many writes of its own, which give its /etc/pve the highest version. It therefore wins the
+    next synchronisation, and the changes that it missed are discarded.
     """
 
     def __init__(self, lab: Lab, stale: str) -> None:
         self.lab = lab
         self.stale = stale
         self.others = [name for name in lab.plan.names if name != stale]
+        # Just enough nodes to give `stale` a quorum with their votes.
         self.helpers = self.others[: len(lab.plan.names) // 2]
 
     def forced_quorum(self) -> None:
@@ -151,11 +152,11 @@ class _FailureSequences:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """Simulate a power failure of all nodes, in which the disks lose different amounts of data.
+        """Cut the power of all nodes, so that an outdated node later wins the synchronisation.
 
-        The disk of the node `self.stale` happens to have stored its latest writes, while the other
-        disks lose them. The other nodes then restart and make new changes. `self.stale` misses
-        those, because it stays down until the fault is healed.
+        Only the disk of the node `self.stale` keeps the last 500 writes, so it has the highest
+        /etc/pve version. That node stays down, while the others restart and make a few new changes.
+        When it returns, its higher version wins, and those new changes are discarded.
         """
         self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)
@@ -164,7 +165,11 @@ class _FailureSequences:
         self._start_the_others()
 
     def _write_without_fsync(self) -> None:
-        """Raise the version of /etc/pve with 500 writes on the node `self.stale`, without fsync."""
+        """Write 500 times to /etc/pve on the node `self.stale`, without fsync.
+
+        Each write raises the version of /etc/pve. The node needs a high version to win a later
+        synchronisation, despite the changes that it is going to miss.
+        """
         # Flush earlier changes, or the power failure that the caller simulates next could also
         # erase the corosync.conf of a newly created cluster.
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
@@ -180,12 +185,10 @@ class _FailureSequences:
         self._let_clients_write(self.others)
 
     def _let_clients_write(self, nodes: Sequence[str]) -> None:
-        """Give the test clients time to write on `nodes`, then write and fsync /etc/pve/synced.
-
-        Writing that file ensures that /etc/pve changes even in a lab without clients.
-        """
+        """Let the test clients make changes on `nodes`, which the node `self.stale` will miss."""
         self.lab.wait(nodes, busy=True)
         time.sleep(CLIENT_WRITES_S)
+        # Make one fsynced change ourselves, so that there is one to miss even without clients.
         self.lab.run(nodes[-1], "sh", "-c", "date >/etc/pve/synced && sync /etc/pve/synced")
 
     def _overtake_tree_version(self, nodes: Sequence[str]) -> None:

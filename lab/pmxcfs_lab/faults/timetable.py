@@ -1,7 +1,7 @@
-"""Schedules the start and end of faults so that a test run can be repeated exactly.
+"""Schedules the start and end of faults, so that a test run can be repeated with equal timing.
 
-The lab's userspace Ethernet switch numbers the frames that it forwards, and these numbers serve as
-the clock (see `pmxcfs_lab.switch`). Each start or end is scheduled for a frame number.
+The lab's userspace Ethernet switch executes the schedule, because it sees all traffic. It can thus
+time a fault between two packets, as in "wait 50 ms, then let three more Ethernet frames pass".
 
 The switch itself starts and ends network faults. For other faults, such as killing a daemon, it
 only reports that they are due, and the caller acts on the report.
@@ -34,17 +34,16 @@ EVENT_POLL_S = 0.02
 class Timed:
     """A scheduled injection or healing of a fault."""
 
-    moment: int  # the event happens just before the frame with this number
+    moment: int  # when the event is due, as a timestamp from `frame_at`
     event: Literal["inject", "heal"]
     fault: Fault
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Return the timestamp at which the lab's Ethernet switch should start or end a fault.
+    """Pick a random moment to start or end a fault, just after `virtual_s` seconds of a test run.
 
-    The timestamp means "`virtual_s` seconds into the timetable, and then a few Ethernet frames
-    later". The number of frames is random, so that faults hit different points of a message
-    exchange.
+    The random delay is a number of Ethernet frames to let pass first, so that faults hit different
+    points of a message exchange. `frame_at` encodes the seconds and that number as one integer.
     """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
@@ -63,14 +62,14 @@ def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
 
 
 def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
-    """Return the events of the current fault timetable that have come due, oldest first.
+    """Return the scheduled fault starts and ends that have come due, oldest first.
 
     `since` is the number of events to skip. Each event is a dict with these keys:
 
     - "event": "inject" or "heal"
     - "fault": the fault as JSON
-    - "virtual_t": when it was due, in seconds from the start of the timetable
-    - "frame": the same time as a timestamp of the lab's Ethernet switch (see `switch.frame_at`)
+    - "virtual_t": when it was due, in seconds from the start of the schedule
+    - "frame": a more precise due time, where 5003 means "after 50 ms and 3 more Ethernet frames"
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes

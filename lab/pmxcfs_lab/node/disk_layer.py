@@ -1,7 +1,7 @@
 """Disk fault injection: a pass-through FUSE file system that tracks unsynced writes.
 
 `python -m pmxcfs_lab.node.disk_layer` mounts it over the folder of a node's database, and serves it
-in the background until it is unmounted. Its control socket is next to the agent's.
+in the background until it is unmounted. The lab requests faults through the Unix socket disk.sock.
 """
 
 # ruff: noqa: D102  (libfuse documents the operations)
@@ -235,9 +235,9 @@ class DiskLayer:
             raise OSError(errno.ENOSPC, "the disk is full")
 
     def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> UnsyncedWrites:
-        """Save the synced content of the sectors that are about to be overwritten.
+        """Save the sectors that a write will change, so a simulated power cut can restore them.
 
-        Return the file's rollback data, which includes the saved sectors.
+        Return the record of everything that was saved for this file since its last fsync.
         """
         found = os.fstat(descriptor)
         new = UnsyncedWrites(found.st_size, shortest=found.st_size)

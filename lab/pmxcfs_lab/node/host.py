@@ -40,10 +40,10 @@ def shareable(paths: Iterable[str]) -> list[str]:
 
 
 def key_folders() -> list[Path]:
-    """Create any missing .ssh folders in the host's home directories, and return all of them.
+    """Return the .ssh folders of the host's users, which each node must hide behind a mount.
 
-    Each node must hide these folders behind a private mount. If it did not, `pvecm updatecerts` on
-    the node would replace the host's authorized_keys, and lock the administrator out.
+    Otherwise `pvecm updatecerts` on a node would replace the host's authorized_keys, and lock the
+    administrator out. Missing folders are created first, because a mount needs a mount point.
     """
     homes = {Path(user.pw_dir) for user in pwd.getpwall()}
     folders = []

@@ -27,9 +27,10 @@ def pid_files(folder: Path, node: str) -> list[Path]:
 
 
 def main() -> None:
-    """Run the command that boots a machine, and wait until the machine shuts down.
+    """Boot a node, wait until it shuts down, and boot it again if the shutdown was a reboot.
 
-    If the shutdown was a reboot, replace this process with `pmxcfs-lab boot` for the same node.
+    The command line is `LAB NODE FOLDER COMMAND...`. COMMAND boots the node, and FOLDER receives
+    this process's PID file.
     """
     lab, node, folder, *argv = sys.argv[1:]
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended

@@ -46,10 +46,11 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
         daemon: the JSON object from the daemon's status socket, or None.
         mount: {"quorate": bool, "members": {name: {"online": 0 or 1, ...}}}; None if not mounted.
         tree: {path: entry} as in `tree_entries`; None if not mounted, or without with_tree.
-        hangs: whether the mount timed out. A thread then remains blocked until the process exits.
+        hangs: whether reading from /etc/pve timed out.
     """
     deadline_s = time.monotonic() + MOUNT_WITHIN_S[with_tree]
     answers: list[dict[str, object] | None] = []
+    # If /etc/pve hangs, this thread remains blocked until the process exits.
     asking = threading.Thread(target=lambda: answers.append(mount_status()), daemon=True)
     asking.start()
     corosync, daemon = corosync_answers(), daemon_status()

@@ -67,7 +67,7 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
 
 @contextmanager
 def _recording_errors(path: Path) -> Iterator[None]:
-    """Catch a LabError in the `with` block, and write it to `path` in place of the diagnostics."""
+    """Run a `with` block that creates the file `path`; on LabError, write the error there."""
     try:
         yield
     except LabError as error:

@@ -280,7 +280,10 @@ class VagrantLab(Lab):
         return done.stdout
 
     def _start_agent(self, plan: Plan, node: NodePlan) -> None:
-        """Start a machine's agent, and give it the node's settings."""
+        """Start the agent in a node's VM: the process that runs corosync and pmxcfs for the lab.
+
+        The agent is told which pmxcfs executable and options to use.
+        """
         if node.binary is not None:
             program = Path(node.binary).read_bytes()
             self.run(node.name, "sh", "-c", PUT, "sh", node.binary, stdin=program)

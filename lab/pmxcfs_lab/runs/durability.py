@@ -3,9 +3,10 @@
 Each change falls into one of three classes:
 
 - It must survive. This is the normal case for a change that has reached a majority of the nodes.
-- It may be discarded, but must then be in a backup that every node's status reports. This applies
-  if the change's node was partitioned. It also applies, even with a majority, if an outdated node
-  won a synchronisation because its files had the highest version.
+- It may vanish from /etc/pve, but must remain in a backup. A node makes such a backup when a
+  synchronisation replaces its files, and `pmxcfs-ctl status` must report it on every node. This
+  applies if the change's node was partitioned, or if a node that missed the change won the
+  synchronisation.
 - It may be lost completely. This applies if it was not fsynced before a power failure, or if it was
   made through the C daemon.
 
@@ -70,10 +71,11 @@ class LossRules:
         ]
 
     def must_survive(self, call: Call) -> bool:
-        """Whether a call's change must still be in the cluster after the run, even without fsync.
+        """Whether a call's change must still be in the cluster after the run.
 
-        That is the case if the change reached a majority of the nodes, and no later fault, such as
-        a power failure, destroyed the unsynced data of all nodes.
+        That is the case if the change reached a majority of the nodes, and no later fault caused
+        data loss on all nodes at once, as a cluster-wide power failure does. This method ignores
+        fsync.
         """
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         return is_after_outages and self.has_majority(call)
@@ -81,11 +83,12 @@ class LossRules:
     def is_exclusive(self, call: Call) -> bool:
         """Whether the cluster guarantees that no other client gets this call's lock or VMID.
 
-        There is no guarantee if all nodes lose their unsynced data after the call. Apart from that,
-        it always holds if the call's node was connected to a majority.
+        The result is True, except in these cases:
 
-        Without a majority, it only holds if there was no split brain, and the node does not run the
-        C daemon.
+        - After the call, a fault such as a power failure destroyed the non-fsynced data of all
+          nodes.
+        - The call's node was cut off from the majority during a split brain.
+        - The call's node was cut off from the majority, and runs the C daemon.
         """
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
@@ -102,10 +105,11 @@ class LossRules:
         return not any(self._disconnections_around(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
-        """Whether an outdated node's files may replace a call's change, even after fsync.
+        """Whether a node that missed a call's change may overwrite it later, even after fsync.
 
-        In a synchronisation, all nodes copy the files of the node with the highest version. After
-        some faults, that node lacks changes that the majority has acknowledged.
+        In a synchronisation, all nodes copy the files of the node with the highest version. A node
+        that missed changes can still reach that version through writes of its own. The faults
+        `stale_winner` and `mute` can cause this, so the result is True for calls made around them.
         """
         return any(
             span.kind in ("stale_winner", "mute")
@@ -183,7 +187,7 @@ def _disconnections_of(recording: Recording, node: str) -> Iterator[Disconnectio
     ]
 
     def back_at(away_s: float) -> float:
-        """Return when the node was first observed healthy after `away_s`."""
+        """Return the first time after the time `away_s` at which `node` was observed healthy."""
         return next(
             (t for t, is_healthy in samples if t > away_s and is_healthy), recording.final.t
         )
@@ -205,7 +209,12 @@ def _disconnections_of(recording: Recording, node: str) -> Iterator[Disconnectio
 
 
 def _cuts_off(span: FaultInterval, node: str, names: Sequence[str]) -> bool:
-    """Whether a fault can make a node lose changes that have not reached the other nodes yet."""
+    """Whether the fault `span` may disconnect `node` from the majority of the cluster.
+
+    `names` lists all nodes of the cluster.
+    """
+    # A disconnected node can lose changes that have not reached the other nodes yet. While
+    # corosync keeps running, it still delivers the changes that pmxcfs has sent.
     if _is_pmxcfs_only(span):
         return False
     if span.kind in PARTITIONS:

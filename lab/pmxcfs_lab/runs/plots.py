@@ -208,9 +208,8 @@ def _overview(x: models.Range1d, slices: models.ColumnDataSource, end: float) ->
 def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style: Style) -> None:
     """Draw a horizontal bar on a timeline for each time interval in `parts`.
 
-    `fields` names at least two attributes of the intervals, which the tooltip shows. With ("title",
-    "details"), each title gets its own row, and bars that are wide enough are labelled with their
-    details.
+    `fields` names attributes of the intervals. The first one selects the bar's row. The second one
+    is the bar's label, shown if it fits. The tooltip shows all of them.
     """
     columns = {field: [getattr(part, field) for part in parts] for field in fields}
     row, text, *_ = fields
@@ -290,10 +289,11 @@ def _call_source(calls: Sequence[Call]) -> models.ColumnDataSource:
 def _scatter(plot: figure, source: models.ColumnDataSource, y: str) -> None:
     """Draw a marker for each client call, with a colour and shape that show its outcome.
 
-    In the browser, the report's JavaScript function `chosenCalls` selects which markers are
-    visible.
+    The x axis is the call's start time. `y` names the column of `source` for the y axis: "client",
+    or "ms" for the call's duration.
     """
     marks: list[DataRenderer] = []
+    # `chosenCalls` in page.js hides the calls that do not match the report's filter form.
     chosen = models.CustomJSFilter(code="return chosenCalls(source)")
     for outcome, (colour, mark) in OUTCOMES.items():
         if outcome in source.data["outcome"]:

@@ -123,7 +123,8 @@ class FaultInterval(Interval):
 def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[FaultInterval]:
     """Return the interval of each fault, in chronological order.
 
-    A fault that the lab could not inject has a duration of zero.
+    A fault that was never healed lasts until `end_s`, the end of the run. A fault that the lab
+    could not inject has a duration of zero.
     """
     spans: list[FaultInterval] = []
     for event in events:

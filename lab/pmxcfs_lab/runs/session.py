@@ -54,9 +54,10 @@ class ClusterFiles:
         return Path(f"/proc/self/fd/{self._root}", path)
 
     def is_there(self) -> bool:
-        """Open the /etc/pve mount unless it is already open, and return whether it is open now.
+        """Open /etc/pve if pmxcfs is mounted there, and return whether this object now has it open.
 
-        Paths below the mount can only be built after this has returned True.
+        The directory's file descriptor is kept for later calls. Until this method has returned
+        True, `self / "some/file"` raises OSError.
         """
         if self._root is None:
             with suppress(OSError):
@@ -162,12 +163,13 @@ class Session:
         value: str | None = None,
         shows: Callable[[Result], str] | None = None,
     ) -> Result | OSError:
-        """Call `work`, and record its start and outcome in the run's history of calls.
+        """Run the file operation `work`, and record its start and outcome in the client's log.
 
-        `value` is text to record with the call, such as what it writes. `shows` turns the result
-        into text to record instead, such as what it has read.
+        `name` and `path` label the log entry, such as "read" and the file's path. A write passes
+        its content as `value`. A read passes `shows`, a function that turns the result into text to
+        log.
 
-        Return the result of `work`. If it raises an OSError, return that error instead.
+        Return the result of `work`, or the OSError that it raised.
         """
         event = {"id": self.number, "call": name, "path": path}
         self.number += 1

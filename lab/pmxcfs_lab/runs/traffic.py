@@ -71,9 +71,10 @@ class Traffic:
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
-        """Return the paths that this workload's client writes, so that other clients can read them.
+        """Return the paths of the files that one client of this workload writes.
 
-        `folder` is the client's own folder, relative to /etc/pve.
+        The lab gives this list to the other clients, which may read those files. `folder` is the
+        directory that the client writes in, relative to /etc/pve.
         """
         return []
 
@@ -166,8 +167,8 @@ def _size(found: bytes) -> str:
 class Locks(Traffic):
     """A workload in which three clients compete for the same locks, and hold each one briefly.
 
-    If a lock is already taken, the client asks the daemons to expire it. The daemons grant that
-    request once the lock is 120 s old.
+    A client that finds a lock taken sends pmxcfs an unlock request (mtime 0), in case the holder
+    has crashed. pmxcfs only grants that request once the lock is 120 s old.
     """
 
     every_s: float = 0.15
@@ -311,7 +312,11 @@ class Claims(Traffic):
                 number += 1
 
     def _is_taken(self, session: Session, number: int) -> bool:
-        """Try to acquire the lock or VMID with this number; return whether it was already taken."""
+        """Try to claim `number`, and return True if that failed because it was already claimed.
+
+        With `self.of_guests`, the claim creates a guest with that VMID. Otherwise it acquires a
+        lock named after the number, such as `row-1000`.
+        """
         if self.of_guests:
             path = f"nodes/{session.order.node}/qemu-server/{number}.conf"
             made = session.call("create", path, lambda: (session.mount / path).open("xb").close())
@@ -423,10 +428,11 @@ def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str
 
 
 def main() -> None:
-    """Run a workload client with the JSON settings given as the only argument.
+    """Run a workload client, or print key-value status data, as the command line requests.
 
-    If the first argument is `values`, print digests of entries in pmxcfs's key-value status store
-    instead.
+    - `ORDER`: run a client with these settings, given as JSON.
+    - `values KEY... -- NODE...`: print digests of what these nodes have stored under these keys in
+      pmxcfs's key-value status store.
     """
     match sys.argv[1:]:
         case ["values", *words]:

@@ -1,6 +1,8 @@
-"""Validators for file content: durability, monotonic reads, and completeness of a merge.
+"""Checks that a test run lost no file writes, and that reads never went back to older content.
 
-Every file has a single writer, which numbers its updates.
+It also checks that `pmxcfs-ctl merge` restores the writes of all sides after a split brain.
+
+Each test file is written by only one client, which numbers its writes.
 """
 
 import hashlib
@@ -79,10 +81,10 @@ def survival(recording: Recording, finding: Finding) -> None:
 
 
 def _is_missing(updates: Sequence[Call], found: Sequence[str | None]) -> bool:
-    """Whether any node's final copy of a file lacks the last acknowledged write.
+    """Whether any node ended the run with outdated or wrong content in a file.
 
-    `found` holds the file's digest on each node. A copy is fine if it matches that write, or an
-    unacknowledged write that followed it.
+    `updates` are all writes to the file, oldest first. `found` holds the file's final digest on
+    each node. The content is correct if it comes from the last acknowledged write or any later one.
     """
     done = [number for number, call in enumerate(updates) if call.is_ok]
     return bool(done) and not {_digest(call) for call in updates[done[-1] :]}.issuperset(found)

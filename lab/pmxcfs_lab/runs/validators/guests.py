@@ -62,7 +62,7 @@ def guests(recording: Recording, finding: Finding) -> None:
 def _must_take_effect(call: Call, durability: LossRules) -> bool:
     """Whether a successful create, migrate or destroy of a guest must be visible on all nodes.
 
-    The result is False if one of the test run's faults was allowed to discard the change.
+    The result is False if an injected fault, such as a power failure, could have undone the change.
     """
     # Create and migrate are only acknowledged once the other nodes have them, like taking a lock.
     # Destroy is acknowledged earlier, like an ordinary file change.
@@ -76,10 +76,12 @@ def _vmid(path: str) -> str:
 
 
 def _first_violation(calls: Sequence[Call], sure: Collection[int]) -> Call | None:
-    """Return the first call on one VMID whose success fits no sequential order, or else None.
+    """Check that the create, migrate and destroy calls on one VMID are linearizable.
 
-    `sure` holds the ids of the calls that must have taken effect. Each other call may or may not
-    have taken effect.
+    Return the first call that cannot have succeeded in any order of the calls, or else None. An
+    example is a second successful create, with no destroy in between.
+
+    `sure` holds the ids of the calls that must have taken effect. The others may or may not have.
     """
     moments = [(call.began_s, 0, call.id, call) for call in calls]
     for call in calls:

@@ -37,8 +37,8 @@ class Hold(Interval):
 def holds_of(recording: Recording, durability: LossRules) -> Mapping[str, list[Hold]]:
     """Return the intervals in which clients held each lock, by path, in chronological order.
 
-    `durability` tells whether an unlock reached a majority of the nodes. Only then is the interval
-    marked as released.
+    An interval's `is_released` is True if the client's unlock succeeded and, according to
+    `durability`, reached a majority of the nodes. Otherwise the lock may remain until it expires.
     """
     found: list[Hold] = []
     taken: dict[tuple[str, str], Call] = {}
@@ -90,12 +90,14 @@ def progress(recording: Recording, finding: Finding) -> None:
 
 
 def _due_s(left_s: float, recording: Recording) -> float:
-    """Return the time by which another client must acquire a lock abandoned at time `left_s`.
+    """Return the time by which an abandoned lock must have expired and gone to a waiting client.
 
-    A fault extends the deadline, because a restarted daemon starts the lock's expiry timer again.
+    `left_s` is the time at which the lock was abandoned. The deadline is FREE_WITHIN_S later. Any
+    fault during that wait moves the deadline to FREE_WITHIN_S after the fault's end.
     """
     due_s = left_s + FREE_WITHIN_S
     for span in recording.spans:
+        # The fault may restart a daemon, which then starts the lock's expiry timer again.
         if left_s < span.ended_s and span.began_s < due_s:
             due_s = max(due_s, span.ended_s + FREE_WITHIN_S)
     return due_s

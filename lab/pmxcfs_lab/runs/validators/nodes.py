@@ -84,6 +84,7 @@ def _publishes_values(recording: Recording, node: str) -> bool:
 
 def keeping(recording: Recording, finding: Finding) -> None:
     """Changes that a synchronisation discards are backed up, and plain restarts discard nothing."""
+    # If the run's only faults were daemon restarts, no node may have a backup of discarded changes.
     if recording.spans and all(map(_is_restart, recording.spans)):
         for name, seen in recording.final.nodes.items():
             finding.examined += 1
@@ -107,10 +108,10 @@ def keeping(recording: Recording, finding: Finding) -> None:
 
 
 def _is_restart(span: FaultInterval) -> bool:
-    """Whether a fault only takes daemons down in a way that must not discard any change.
+    """Whether a fault amounts to a daemon restart, after which no change may be missing.
 
-    That is true of a clean stop of any daemon, and of a cluster-wide restart of pmxcfs. It is also
-    true of killing pmxcfs while corosync keeps running.
+    Three faults count, since the lab starts the daemons again afterwards: a clean stop of any
+    daemon, a cluster-wide restart of pmxcfs, and killing pmxcfs while corosync keeps running.
     """
     is_killed = span.kind == "kill" and span.fault.get("service") == "pmxcfs"
     return is_killed or span.kind in ("stop", "restart_all")
