@@ -38,10 +38,10 @@ def wait_while(
     hint: str = LOOK,
     every_s: float = POLL_S,
 ) -> None:
-    """Poll the function `reason` until it returns None.
+    """Poll the function `reason` until it returns None, for at most `within_s` seconds.
 
-    While the wait must go on, `reason` returns a text that says why. After `within_s` seconds, a
-    LabError is raised with `complaint` followed by the last such text.
+    Until then, `reason` returns a text such as "node2 is down". A timeout raises a LabError with
+    `complaint`, the last such text, and `hint`, which tells the user what to do next.
     """
     deadline_s = time.monotonic() + within_s
     while (why := reason()) is not None:

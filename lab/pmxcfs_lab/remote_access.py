@@ -1,7 +1,9 @@
 """Remote access to the nodes: a login shell, and an inventory for Ansible.
 
-Only nodes that boot an OS image run an ssh server. To reach other nodes without a plugin, Ansible
-runs this module in place of ssh: `python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD`.
+Only nodes that boot an OS image run an ssh server. For nodes without an ssh server, Ansible runs
+this module in place of the ssh program, so it needs no connection plugin:
+
+    python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD
 """
 
 import json

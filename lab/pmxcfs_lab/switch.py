@@ -146,9 +146,12 @@ class Switch:
     def fired(self, since: int = 0) -> list[dict[str, Any]]:
         """Return the scheduled fault starts and ends that have happened so far, oldest first.
 
-        The first `since` events are skipped. Each event is a dict such as `{"event": "inject",
-        "fault": {...}, "virtual_t": 0.05, "frame": 5003}`. The last two values say when it was due:
-        here, 0.05 s and 3 Ethernet frames after the schedule began.
+        The first `since` events are skipped. Each event is a dict with these keys:
+
+        - "event": "inject" or "heal"
+        - "fault": the fault as JSON
+        - "virtual_t": when it was due, in seconds from the start of the schedule
+        - "frame": the same time as an integer: 1000 per 10 ms, plus 1 per further Ethernet frame
         """
         return self._fired[since:]
 
@@ -213,7 +216,7 @@ class Switch:
         """Return the switch's clock and traffic counters.
 
         - "virtual_t": the seconds since the switch started, or last loaded a fault schedule
-        - "frame": a finer clock, on which 5003 means "50 ms and then 3 Ethernet frames"
+        - "frame": a timestamp that advances by 1000 every 10 ms, and by 1 per frame in between
         - "sent": how many Ethernet frames the nodes have sent
         - "lost": how many Ethernet frames were dropped by faults
         """

@@ -56,7 +56,10 @@ class Fault:
         return ()
 
     def available(self, lab: Lab) -> str | None:
-        """Check if this fault is possible in `lab`. Return None if so, else an error message."""
+        """Return the reason why this fault cannot be injected in `lab`, or None if it can.
+
+        Despite the method's name, the result is not a boolean: None means "available".
+        """
         named = {name for field in NODE_FIELDS for name in _flatten(getattr(self, field, ()))}
         for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
             return f"There is no {unknown} in this lab."

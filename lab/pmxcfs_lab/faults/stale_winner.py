@@ -152,11 +152,14 @@ class _FailureSequences:
         self._start_the_others()
 
     def power_of_all(self) -> None:
-        """Cut the power of all nodes, so that an outdated node later wins the synchronisation.
+        """Cut the power of all nodes, so that the cluster later discards acknowledged changes.
 
-        Only the disk of the node `self.stale` keeps the last 500 writes, so it has the highest
-        /etc/pve version. That node stays down, while the others restart and make a few new changes.
-        When it returns, its higher version wins, and those new changes are discarded.
+        1. The node `self.stale` writes to /etc/pve 500 times without fsync.
+        2. The power fails. Only that node's disk keeps those writes.
+        3. The other nodes restart without that node, and make a few new changes.
+
+        When `self.stale` returns, it has the highest /etc/pve version. All nodes therefore copy its
+        files, which lack the changes from step 3.
         """
         self._write_without_fsync()
         on_all(self.lab.plan.names, self.lab.kill)

@@ -40,16 +40,20 @@ class Timed:
 
 
 def draw_moment(chance: Random, virtual_s: float) -> int:
-    """Pick a random moment to start or end a fault, just after `virtual_s` seconds of a test run.
+    """Return a random timestamp at which to start or end a fault, just after `virtual_s` seconds.
 
-    The random delay is a number of Ethernet frames to let pass first, so that faults hit different
-    points of a message exchange. `frame_at` encodes the seconds and that number as one integer.
+    The timestamp means "wait `virtual_s` seconds, then let N Ethernet frames pass", encoded as one
+    integer. N is random, so that faults hit different points of a message exchange.
     """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
 
 def is_applied_by_switch(fault: Fault) -> bool:
-    """Return whether this is a network fault, which the lab's switch applies by itself."""
+    """Return whether `fault` only affects network links, as packet loss does.
+
+    The lab's Ethernet switch starts and ends all such faults on schedule. The caller must start and
+    end the other faults.
+    """
     return isinstance(fault, LinkFault)
 
 
@@ -69,7 +73,8 @@ def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
     - "event": "inject" or "heal"
     - "fault": the fault as JSON
     - "virtual_t": when it was due, in seconds from the start of the schedule
-    - "frame": a more precise due time, where 5003 means "after 50 ms and 3 more Ethernet frames"
+    - "frame": the same time as an integer: 1000 per 10 ms, plus 1 for each Ethernet frame that the
+      lab's switch had to let pass after that time
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes

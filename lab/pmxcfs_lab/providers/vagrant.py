@@ -107,10 +107,10 @@ EXIT_STATUS_WRAPPER = '"$@"; exit $?'
 
 
 class VagrantLab(Lab):
-    """A lab of virtual machines. The host uses the first IP address in their subnet."""
+    """A lab whose nodes are virtual machines, managed by Vagrant."""
 
     provider = "vagrant"
-    offset = 10
+    offset = 10  # node addresses start at .11, since the host has .1 in their subnet
     python = "/usr/lib/pmxcfs/bin/python"
     path = SYSTEM_PATH
 

@@ -71,24 +71,24 @@ class LossRules:
         ]
 
     def must_survive(self, call: Call) -> bool:
-        """Whether a call's change must still be in the cluster after the run.
+        """Whether the write `call` must still be in the cluster after the run, even without fsync.
 
-        That is the case if the change reached a majority of the nodes, and no later fault caused
-        data loss on all nodes at once, as a cluster-wide power failure does. This method ignores
-        fsync.
+        That is the case if the write reached a majority of the nodes, and no later fault caused
+        data loss on all nodes at once, as a cluster-wide power failure does.
         """
+        # The `survival` validator checks the stronger guarantee for fsynced writes.
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         return is_after_outages and self.has_majority(call)
 
     def is_exclusive(self, call: Call) -> bool:
-        """Whether the cluster guarantees that no other client gets this call's lock or VMID.
+        """Whether the lock or VMID that a client acquired is guaranteed to be granted only once.
 
-        The result is True, except in these cases:
+        `call` is the client's recorded request to take the lock or to create the guest. The result
+        is True, except in these cases:
 
-        - After the call, a fault such as a power failure destroyed the non-fsynced data of all
-          nodes.
-        - The call's node was cut off from the majority during a split brain.
-        - The call's node was cut off from the majority, and runs the C daemon.
+        - A later fault, such as a power failure, destroyed the non-fsynced data of all nodes.
+        - The client's node was cut off from the majority during a split brain.
+        - The client's node was cut off from the majority, and runs the C daemon.
         """
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
@@ -105,11 +105,11 @@ class LossRules:
         return not any(self._disconnections_around(call))
 
     def may_lose_to_a_stale_tree(self, call: Call) -> bool:
-        """Whether a node that missed a call's change may overwrite it later, even after fsync.
+        """Whether the write `call` may be undone by a node that missed it, even after fsync.
 
         In a synchronisation, all nodes copy the files of the node with the highest version. A node
-        that missed changes can still reach that version through writes of its own. The faults
-        `stale_winner` and `mute` can cause this, so the result is True for calls made around them.
+        that missed the write can still have the highest version, if it made many writes of its own.
+        The result is True if a fault that can cause this was active at about the time of the write.
         """
         return any(
             span.kind in ("stale_winner", "mute")
@@ -147,9 +147,9 @@ class LossRules:
         return next((sample.t for sample in samples if not sample.up.get("pmxcfs", True)), began_s)
 
     def earliest_loss_s(self, call: Call) -> float:
-        """Return the earliest time at which a fault may have made a node discard a call's change.
+        """Return the earliest time at which a fault could have undone the write `call`.
 
-        The result is infinite if there was no such fault.
+        The result is infinite if no fault could have undone it.
         """
         cuts = (cut.kept_until_s for cut in self._disconnections_around(call))
         outages = (outage_s for outage_s in self._outages if outage_s >= call.ended_s)
@@ -236,10 +236,11 @@ def _is_pmxcfs_only(span: FaultInterval) -> bool:
 
 
 def _is_healthy(sample: Observation, names: Sequence[str]) -> bool:
-    """Whether an observation shows a node as quorate, in sync, and connected to a majority.
+    """Whether a status sample shows a node as quorate, in sync, and connected to a majority.
 
-    The majority is counted in pmxcfs daemons that the node lists as members, not in corosync votes.
+    `names` lists all nodes of the cluster.
     """
+    # For the majority, count the pmxcfs daemons that the node lists as members, not corosync votes.
     has_majority = not sample.members or 2 * len(sample.members) > len(names)
     is_synced = sample.sync in (None, "synced") and sample.up.get("pmxcfs", True)
     return sample.quorate is True and has_majority and is_synced

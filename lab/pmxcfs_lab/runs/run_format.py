@@ -287,7 +287,10 @@ def _decode(text: bytes, record: type[Record], where: str) -> Record:
 
 
 def fault_events(folder: Path) -> list[FaultEvent]:
-    """Return the fault events without their measured times, so that two runs can be compared."""
+    """Return a run's fault events in a form that can be compared with those of another run.
+
+    Each event keeps its scheduled time. Its actual time `t` varies between runs, and is set to 0.
+    """
     return [replace(event, t=0.0) for event in read_faults(folder)]
 
 

@@ -36,13 +36,13 @@ PAUSE_WITHOUT_MOUNT_S = 0.2
 
 
 class ClusterFiles:
-    """Builds paths below /etc/pve for a client: `mount / "lab/file"` returns a `Path`.
+    """Builds paths below /etc/pve for a test client.
 
-    The `/` operator raises OSError if pmxcfs is not mounted.
+    If `files` is an instance, `files / "lab/file"` returns a `Path` for /etc/pve/lab/file. It
+    raises OSError until `files.is_there()` has found pmxcfs mounted.
 
-    While the daemon is not running, /etc/pve is an ordinary folder. The returned paths therefore
-    start at an open file descriptor of the mount (/proc/self/fd/N), so that no client accidentally
-    writes to the folder underneath the mount.
+    The path starts at an open file descriptor of the FUSE mount (/proc/self/fd/N). So if pmxcfs is
+    unmounted, a client cannot accidentally write to the ordinary folder /etc/pve underneath.
     """
 
     def __init__(self) -> None:

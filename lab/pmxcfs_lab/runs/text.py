@@ -22,9 +22,9 @@ def token(client: str, number: int, lines: int) -> str:
 
 
 def content(text: str) -> bytes:
-    """Return the test file content for an identifier of the form CLIENT.CALL.LINES.
+    """Return the content of a test file: the identifier `text`, repeated once per line.
 
-    The content is that identifier, repeated on LINES lines.
+    The identifier ends with the number of lines. For example, "updates-node2.17.40" gives 40 lines.
     """
     return f"{text}\n".encode() * int(text.rpartition(".")[2])
 
@@ -35,9 +35,10 @@ def number(text: str) -> int:
 
 
 def recognised(found: bytes) -> str:
-    """Return the identifier that a test file repeats on each line, if the file is intact.
+    """Return the identifier that a test file repeats on each line. `found` is the file's content.
 
-    If the content is truncated or corrupt, return "torn" followed by the start of its first line.
+    If the file is truncated or corrupt, return "torn LINE" instead. LINE is the file's first line,
+    cut to 60 characters.
     """
     first = found.partition(b"\n")[0].decode(errors="replace")
     try:

@@ -71,10 +71,9 @@ class Traffic:
         return self.on or names
 
     def shared(self, folder: str) -> list[str]:
-        """Return the paths of the files that one client of this workload writes.
+        """Return the paths of the files that a client shares with other clients, for them to read.
 
-        The lab gives this list to the other clients, which may read those files. `folder` is the
-        directory that the client writes in, relative to /etc/pve.
+        The client in question is the one that writes in `folder`, a path relative to /etc/pve.
         """
         return []
 
@@ -298,12 +297,12 @@ class Guests(Traffic):
 class Claims(Traffic):
     """Clients on all nodes race to acquire consecutively numbered locks or VMIDs.
 
-    No lock or VMID is ever released. So if the cluster grants one to two clients, that is always a
-    violation, no matter how much time lies between their requests.
+    No lock or VMID is ever released. So it is always a violation if two clients get the same lock
+    or VMID, no matter how much time lies between their requests.
     """
 
     every_s: float = 0.3
-    of_guests: bool = False
+    of_guests: bool = False  # acquire VMIDs by creating guests, instead of acquiring locks
 
     def run(self, session: Session) -> None:
         number = 1000
@@ -312,11 +311,7 @@ class Claims(Traffic):
                 number += 1
 
     def _is_taken(self, session: Session, number: int) -> bool:
-        """Try to claim `number`, and return True if that failed because it was already claimed.
-
-        With `self.of_guests`, the claim creates a guest with that VMID. Otherwise it acquires a
-        lock named after the number, such as `row-1000`.
-        """
+        """Try to acquire the lock or VMID `number`, and return True if it was already taken."""
         if self.of_guests:
             path = f"nodes/{session.order.node}/qemu-server/{number}.conf"
             made = session.call("create", path, lambda: (session.mount / path).open("xb").close())
@@ -428,11 +423,11 @@ def values(keys: Sequence[str], nodes: Sequence[str]) -> dict[str, dict[str, str
 
 
 def main() -> None:
-    """Run a workload client, or print key-value status data, as the command line requests.
+    """Run one of two commands, depending on the command line arguments.
 
-    - `ORDER`: run a client with these settings, given as JSON.
-    - `values KEY... -- NODE...`: print digests of what these nodes have stored under these keys in
-      pmxcfs's key-value status store.
+    - `JSON`: run a workload client. The single argument holds the client's settings.
+    - `values KEY... -- NODE...`: for each NODE and KEY, print a digest of the value in pmxcfs's
+      key-value status store.
     """
     match sys.argv[1:]:
         case ["values", *words]:

@@ -158,11 +158,11 @@ def monotony(recording: Recording, finding: Finding) -> None:
         )
 
     def is_uncertain(read: Call) -> bool:
-        """Whether a read may return partial content without violating the invariant.
+        """Whether a read is allowed to return a partly written file.
 
-        A file update consists of several messages, and a partition can cut it off halfway. So
-        partial content is allowed if the latest update was still unacknowledged, and its node may
-        have been cut off from the majority.
+        Updating a file takes several corosync messages, and a partition can interrupt them. So a
+        partial file is allowed if its latest update was still unacknowledged, and the writer's node
+        may have been cut off from the majority.
         """
         begun = [call for call in updates if call.path == read.path]
         last = next((call for call in reversed(begun) if call.began_s <= read.ended_s), None)

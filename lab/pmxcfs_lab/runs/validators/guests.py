@@ -60,9 +60,10 @@ def guests(recording: Recording, finding: Finding) -> None:
 
 
 def _must_take_effect(call: Call, durability: LossRules) -> bool:
-    """Whether a successful create, migrate or destroy of a guest must be visible on all nodes.
+    """Whether all nodes must see the result of `call`, which created, moved or destroyed a guest.
 
     The result is False if an injected fault, such as a power failure, could have undone the change.
+    `durability` knows the run's faults, and makes that decision.
     """
     # Create and migrate are only acknowledged once the other nodes have them, like taking a lock.
     # Destroy is acknowledged earlier, like an ordinary file change.

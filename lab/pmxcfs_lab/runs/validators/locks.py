@@ -90,10 +90,10 @@ def progress(recording: Recording, finding: Finding) -> None:
 
 
 def _due_s(left_s: float, recording: Recording) -> float:
-    """Return the time by which an abandoned lock must have expired and gone to a waiting client.
+    """Return the deadline for another client to acquire a lock that was abandoned at `left_s`.
 
-    `left_s` is the time at which the lock was abandoned. The deadline is FREE_WITHIN_S later. Any
-    fault during that wait moves the deadline to FREE_WITHIN_S after the fault's end.
+    The deadline allows for the lock's expiry time plus a margin. If a fault is active before the
+    deadline, that whole period starts again when the fault ends.
     """
     due_s = left_s + FREE_WITHIN_S
     for span in recording.spans:

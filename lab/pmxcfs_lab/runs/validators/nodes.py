@@ -108,11 +108,12 @@ def keeping(recording: Recording, finding: Finding) -> None:
 
 
 def _is_restart(span: FaultInterval) -> bool:
-    """Whether a fault amounts to a daemon restart, after which no change may be missing.
+    """Whether a fault merely restarts daemons, and therefore must not lose any change.
 
-    Three faults count, since the lab starts the daemons again afterwards: a clean stop of any
-    daemon, a cluster-wide restart of pmxcfs, and killing pmxcfs while corosync keeps running.
+    That is true for a clean stop of any daemon, a cluster-wide restart of pmxcfs, and killing
+    pmxcfs while corosync keeps running.
     """
+    # A stop or kill amounts to a restart, since the lab starts the daemon again afterwards.
     is_killed = span.kind == "kill" and span.fault.get("service") == "pmxcfs"
     return is_killed or span.kind in ("stop", "restart_all")
 

@@ -1,6 +1,8 @@
 """Checks consistency under a lock: each holder sees the changes of the previous holder.
 
-Each read and each change of a ``Turns`` client is recorded with a digest of the whole folder.
+Test clients take turns to lock, read and change a shared folder. They record a digest of that
+folder's content with each read and each change. This module compares those digests.
+
 Source: docs/guarantees.md, "Consistency under a lock".
 """
 
@@ -50,7 +52,10 @@ def turns(recording: Recording, finding: Finding) -> None:
 
 
 def _runs_this_release(recording: Recording, call: Call) -> bool:
-    """Whether a call's node ran the pmxcfs under test, not the C daemon or an older version."""
+    """Whether the pmxcfs under test served the client request `call`.
+
+    The result is False if the client's node ran the C daemon or an older release instead.
+    """
     is_replaced = any(
         span.kind == "other_binary" and span.affects(call.node) and span.began_s <= call.ended_s
         for span in recording.spans
