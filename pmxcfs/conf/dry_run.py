@@ -64,14 +64,14 @@ _SIOCSIFFLAGS, _SIOCSIFADDR, _SIOCSIFNETMASK, _IFF_UP = 0x8914, 0x8916, 0x891C, 
 class DryRunResult:
     """The result of testing a new corosync.conf with corosync.
 
-    The test passed if all four text fields are None.
+    The test passed if every attribute except ``is_inherited`` is None.
 
     Attributes:
         failure: corosync's error messages if it does not start with the new configuration.
-        is_inherited: a detail of ``failure``: whether the current configuration fails the same way.
+        is_inherited: whether the current configuration also fails to start, in the same way.
         reload_refusal: corosync's error messages if it refuses to reload from the current
             configuration to the new one.
-        danger: a description if corosync accepted the configuration, but then hung or crashed.
+        danger: an error message if corosync accepted the configuration, but then hung or crashed.
         obstacle: why the dry run could not be performed on this host.
     """
 

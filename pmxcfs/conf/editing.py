@@ -44,7 +44,7 @@ def template(name: str, uuid: str) -> str:
 
 
 def encode(text: str) -> bytes:
-    """Encode a configuration as UTF-8, restoring any bytes that were not valid UTF-8."""
+    """Convert corosync.conf text back to bytes, as UTF-8 with ``surrogateescape``."""
     return text.encode(errors="surrogateescape")
 
 

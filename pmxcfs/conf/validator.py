@@ -31,9 +31,9 @@ class Refusal:
             was to be renamed to corosync.conf.
         problems: the reasons for the refusal, sorted by line number.
         time_s: the UNIX time of the refusal.
-        in_use: a number that identifies the corosync.conf that stayed in use; 0 if there was none.
-            It is pmxcfs's change counter at that file's last write, not the config_version.
-        is_anothers: short for "is another cluster's file": whether that was the reason to refuse.
+        in_use: the version of the corosync.conf that stayed in use; 0 if there was none. This is
+            the ``version`` column of its row in config.db, not its config_version.
+        is_anothers: whether the file was refused because it belongs to another cluster.
     """
 
     path: str
@@ -83,11 +83,11 @@ class ConfValidator:
     def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
         """Return the fatal problems that the new corosync.conf ``text`` would introduce.
 
-        Problems that /etc/corosync/corosync.conf already has are left out.
+        Problems that the current file, /etc/corosync/corosync.conf, already has are left out.
 
         Args:
-            present: the content of /etc/pve/corosync.conf. It is the baseline instead if the file
-                in /etc/corosync is missing or only Debian's sample.
+            present: the content of /etc/pve/corosync.conf. It counts as the current file when
+                /etc/corosync has none, or has only Debian's sample.
         """
         text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
@@ -100,8 +100,9 @@ class ConfValidator:
         Args:
             path: the file being written, relative to /etc/pve; recorded with a refusal.
             text: the new content.
-            in_use: pmxcfs's version number of the current corosync.conf; recorded with a refusal.
-            present: the content of the current corosync.conf.
+            in_use: the ``version`` column in config.db of the corosync.conf that is now in use;
+                recorded with a refusal.
+            present: the content of that same file.
         """
         # ``check`` validates only renames. This method is also called for direct writes.
         if not self.is_alone:

@@ -96,8 +96,8 @@ class CpgHandle(Handle[CpgEvent]):
     def multicast_some(self, messages: Sequence[bytes]) -> int:
         """Send as many of ``messages`` as possible, in order and without blocking; return how many.
 
-        This also stops at a failed send, without raising. The caller should continue with
-        ``multicast_at_once``, which does raise if sending fails.
+        A failed send raises nothing: the count is just short. To get the error, retry the first
+        unsent message with ``multicast_at_once``.
         """
         first = list(takewhile(lambda data: not self.needs_fragmenting(data), messages))
         if not first or not self._requests.acquire(blocking=False):

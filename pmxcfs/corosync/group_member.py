@@ -155,11 +155,8 @@ class CpgGroup(ServiceClient):
     ) -> bool:
         """Pass new corosync events to the ``sink`` callback; return whether to keep receiving.
 
-        Return false if an event shows that this process has left the group.
-
-        Args:
-            membership: the scope of this connection's tasks, which is cancelled in that case.
-            loop: the event loop, whose scheduling priority is raised when events arrive.
+        If an event shows that this process has left the group, cancel ``membership`` (the scope of
+        this connection's tasks) and return false.
         """
         events = handle.dispatch()
         if events:

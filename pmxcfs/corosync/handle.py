@@ -274,7 +274,7 @@ def call_with_late_warning(
 async def close_with_timeout(handle: Handle[Any], within_s: float) -> bool:
     """Close a corosync connection, even if this task is cancelled.
 
-    If closing takes longer than ``within_s`` seconds, abort the connection and return false.
+    Return whether it closed within ``within_s`` seconds. If it did not, the connection is aborted.
     """
     with trio.move_on_after(within_s, shield=True):
         await in_worker(handle.close)

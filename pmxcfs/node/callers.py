@@ -36,8 +36,7 @@ class OrphanedLocks:
             callback.
 
     Attributes:
-        kept: the ownerless locks that are kept for now, by path. ``remove`` deletes them once the
-            cluster accepts changes again.
+        kept: the lock directories that are waiting for the next call of ``remove``, by path.
     """
 
     def __init__(self, replica: Replica, begin: SubmitOperation) -> None:

@@ -54,7 +54,7 @@ class Batch:
 
 
 class Committer:
-    """Writes changes to /etc/pve to the database, and handles write errors.
+    """Stores /etc/pve changes in the database, and handles write errors.
 
     The replication state machine (``Replica``) does no I/O. It returns commands (*effects*), such
     as "store this change" or "answer this caller". This class does the storing. Its methods return
@@ -177,7 +177,8 @@ class Committer:
         """Store ``changes``, and the extra data that the commands in ``effects`` ask to store.
 
         A ``KeepTree`` command saves a backup of /etc/pve before the changes replace it.
-        A ``StorePast`` command updates ``config.db.past``, the record of earlier cluster syncs.
+        A ``StorePast`` command updates ``config.db.past``. That file holds the version history of
+        /etc/pve, which is used to detect a split brain.
         """
         messages: list[AppliedMessage | None] = []
         before = after = b""
@@ -205,10 +206,10 @@ class Committer:
             self._past_record = record
 
     def _reapply_waiting(self) -> list[Effect]:
-        """Redo the in-memory changes that were rolled back because the database write had failed.
+        """Reapply changes in memory, after a retry has stored them in the database.
 
-        Call this once the write has succeeded. Return the I/O commands that were held back with the
-        changes, such as replies to callers.
+        They were rolled back when the first attempt failed. Return the I/O commands that were held
+        back with them, such as replies to callers.
         """
         batch, self.waiting = self.waiting, None
         assert batch is not None
@@ -241,11 +242,10 @@ class Committer:
         Args:
             effects: the commands that would have run on success. Each reply to a caller becomes
                 EIO. A ``LeaveGroup`` command is kept. All others are dropped.
-            consequences: further commands, which are appended unchanged.
+            consequences: the commands that the storage error itself causes; appended unchanged.
         """
         # Dropping outgoing messages is harmless: in a cluster, this node is about to leave the
         # group, and a standalone node sends no messages together with changes.
         answers = [Answer(effect.ticket, -EIO) for effect in effects if isinstance(effect, Answer)]
         leaving = [effect for effect in effects if isinstance(effect, LeaveGroup)]
-        # ``consequences`` is the replica's reaction to the storage error.
         return [*answers, *leaving, *consequences]

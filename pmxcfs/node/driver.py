@@ -1,11 +1,11 @@
-"""Runs the replica, the state machine that replicates the tree, and does its I/O.
+"""Does the I/O for the state machine that replicates /etc/pve (``Replica``).
 
-The driver passes events to the replica, and executes in order the commands (effects) that it
-returns, such as sending a message or storing a change.
+The driver passes corosync events and requests from local programs to the state machine. That
+returns commands (effects), such as "send this message" or "store this change". The driver executes
+them in order.
 
-The driver is synchronous: an event from the group, the quorum service or a local caller is
-processed at once, with everything that follows from it. Only local callers wait, for their answers.
-While the database refuses writes, events and callers are queued, and reads still work.
+Each event or request is processed at once, without yielding to the event loop. While the database
+refuses writes, they are queued instead, and reads still work.
 
 ``Wiring`` says where the effects go. For storage and its errors, see ``pmxcfs.node.committer``.
 """
@@ -369,9 +369,9 @@ class Driver:
     def bootstrap(self) -> None:
         """Make a newly created cluster writable.
 
-        A node with a new database refuses writes from programs until its /etc/pve is first changed,
-        normally by copying another node's files. In a new cluster there is nothing to copy. So the
-        daemon itself sends a dummy change to all nodes: it sets the mtime of corosync.conf.
+        A new node is read-only until it receives data from the cluster. If all nodes are new, none
+        has data to send. This method ends the wait by sending a dummy change to all nodes: it sets
+        the mtime of corosync.conf.
         """
         self._pump(lambda: self.replica.bootstrap(int(self._clock())))
 
@@ -381,8 +381,8 @@ class Driver:
         If the database cannot store a change yet, later events and requests stay queued.
 
         Args:
-            begin: a function to call first, such as the retry of a database write. The commands
-                that it returns, such as "answer this caller", are executed.
+            begin: an optional step to run before the queue. It returns the I/O to do for that step,
+                such as messages to send or replies to local programs.
         """
         if self._is_pumping:
             return
@@ -414,10 +414,9 @@ class Driver:
             self.fsyncs.majority.on_progress()
 
     def read_clocks(self) -> None:
-        """Read the current time, and update everything that depends on it.
+        """Refresh the cached wall-clock time and the ages of the locks in ``priv/lock``.
 
-        That is the cached wall-clock time, the ages of the locks in ``priv/lock``, and the timeouts
-        of local programs that wait for a write.
+        Also time out local programs that have waited too long for a write.
         """
         # The events that ``_pump`` processes together all use this cached time.
         now_s = self._clock()

@@ -478,8 +478,9 @@ def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait |
     """Return how many ``fsync`` calls are waiting, and for what; None if no call is waiting.
 
     Args:
-        durable: the source of the answer if ``fsync`` is set up to wait for other nodes; else None.
-        syncs: the source otherwise. It knows the calls that wait for the local disk.
+        durable: tracks the calls that wait until their data is durable on other nodes too. None if
+            ``fsync`` is set up to wait only for the local disk.
+        syncs: tracks the calls that wait for the local disk. Used only if ``durable`` is None.
     """
     if durable is not None:
         return durable.waiting

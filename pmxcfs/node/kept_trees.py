@@ -3,8 +3,7 @@
 If a node's /etc/pve has diverged and is replaced with the cluster's copy, the old contents are
 saved as ``config.db.lost-DATE``. Such a file is called a *kept tree*.
 
-Each daemon tells the other nodes the checksums of its kept trees that are not merged yet. It adds
-its process id, so that they can ignore a report from before its last restart.
+Each daemon sends the other nodes the checksums of its kept trees that are not merged yet.
 
 For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 """
@@ -61,6 +60,7 @@ async def run_kept_trees(
         kept = await in_thread(kept_trees.unmerged, abandon_on_cancel=True)
         unmerged = sorted(set(kept) - merged_checksums(replica))[:PUBLISHED_MAX]
         if unmerged != published:
+            # The process id lets other nodes ignore a value from before this daemon's restart.
             text = f"{os.getpid()} {' '.join(unmerged)}\0" if unmerged else ""
             status.publish(UNMERGED_KEY, text.encode())
         return unmerged

@@ -69,8 +69,8 @@ class StatusDriver:
         The update is sent to the other nodes later, by ``send_pending``.
 
         Raises:
-            OperationError: EFBIG if the value is too long, ENOMEM if the value is invalid for this
-                key or exceeds a storage limit.
+            OperationError: EFBIG if this one value is too long. ENOMEM if the status store is full.
+                A malformed value also gives ENOMEM, for compatibility with the C daemon.
         """
         self._queue_effects(self.node.publish(key, value, self._clock()))
 

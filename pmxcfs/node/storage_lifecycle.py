@@ -193,8 +193,8 @@ async def _watch(
 ) -> None:
     """Watch ``config.db`` and its redo log, to notice quickly if another program touches them.
 
-    After each change, the database writer checks whether the files were removed, replaced or
-    written by another program.
+    On each inotify event for these files, ask the database writer to check whether another program
+    has removed, replaced or modified them.
     """
     path = stored.path
     try:

@@ -331,7 +331,7 @@ class TreeApplication(Application):
         ]
 
     def reset_for_join(self, corosync_conf: bytes, now_s: int) -> list[Effect]:
-        """Save the tree to a file, and start a new one with ``corosync_conf`` to join a cluster."""
+        """Prepare to join a cluster: back up /etc/pve, then leave only ``corosync_conf`` in it."""
         old = self.memdb.tree
         tree, changes = reset_for_join(old, corosync_conf)
         self.memdb.replace(tree, now_s)

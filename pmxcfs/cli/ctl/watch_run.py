@@ -122,9 +122,10 @@ class PendingChanges:
         return self._is_connected and self._paths == set()
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Block until the daemon is connected and a watched file may have changed.
+        """Block until a watched file may have changed, and this client is connected to pmxcfs.
 
-        If the background thread that reads the events has failed, its exception is raised here.
+        After ``timeout_s`` seconds, return anyway. If the background thread that reads the events
+        has failed, raise its exception.
         """
         with self._changed:
             self._changed.wait_for(

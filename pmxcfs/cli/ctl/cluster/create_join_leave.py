@@ -72,7 +72,11 @@ def create(cluster: str, address: str | None) -> None:
 
 
 def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
-    """Join the cluster that issued an invitation. The cluster's /etc/pve replaces this host's."""
+    """Join the cluster that issued an invitation. The cluster's /etc/pve replaces this host's.
+
+    ``is_forced`` skips the check that the cluster's corosync packets reach this host. It also skips
+    the wait for hosts that were invited earlier.
+    """
     cluster, me = parse(invitation.conf), host_name()
     node = cluster.host(invitation.node)
     assert node is not None, "the invitation's corosync.conf must list the invited host"
@@ -252,14 +256,14 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
     If so, the host has a config.db, and a corosync.conf that came from this join.
 
     Args:
-        invited_to: the text of the corosync.conf of the cluster to join.
-        first_text: the text that ``cluster join`` writes to this host's corosync.conf.
+        invited_to: the cluster's corosync.conf, as given in the invitation.
+        first_text: the same text with config_version 0. A joining host starts with this file.
     """
     text = host.conf_text()
     if not (STATE_DIR / DATABASE_NAME).exists() or not _is_same_cluster(text, invited_to):
         return False
-    # first_text is invited_to with config_version 0. Any other file older than the invitation is
-    # left over from an earlier membership in the cluster, and would make corosync exit.
+    # Apart from first_text, a file older than the invitation is left over from an earlier
+    # membership in the cluster, and would make corosync exit.
     return text == first_text or parse(text).version >= parse(invited_to).version
 
 

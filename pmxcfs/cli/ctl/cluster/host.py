@@ -222,7 +222,10 @@ def refuses_writes(found: NodeReport) -> bool:
 
 
 def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S) -> None:
-    """Wait until this node is a writable cluster member; fail early if corosync has exited."""
+    """Wait until this node is a writable cluster member; fail early if corosync has exited.
+
+    ``advice`` is a hint for the operator, which is appended to the error message if the wait fails.
+    """
 
     def is_member() -> bool:
         found = status()

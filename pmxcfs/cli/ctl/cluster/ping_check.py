@@ -28,13 +28,15 @@ TURN_S_MAX = 25.0
 def wait_for_turn(cluster: Configuration, own: Host) -> None:
     """Wait until the hosts that were invited to the cluster before this one have started corosync.
 
-    Their copies of corosync.conf do not list this host. If this host started first, they could no
-    longer join. A host counts as started once its corosync (knet) pings arrive here. After a
-    timeout, the function returns anyway.
+    A host counts as started once its corosync (knet) pings arrive here. If an invited host stays
+    silent for ``TURN_S_MAX`` seconds, stop waiting for it.
 
     Raises:
-        CommandError: no pings arrive, or some come from an address that is not in ``cluster``.
+        CommandError: not even the existing cluster nodes ping this host, or a ping comes from an
+            address that is not in ``cluster``.
     """
+    # The order matters: the corosync.conf of a host that was invited earlier does not list this
+    # host. Its corosync cannot join once the cluster has a member that it does not know.
     others = [each for each in cluster.hosts if each != own]
     earlier = {each for each in others if each.is_invited and each.node_id < own.node_id}
     known = {str(ip): each for each in others for name in each.addresses for ip in resolve(name)}

@@ -213,7 +213,7 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
 def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Advice]:
     """Report that corosync delivers messages late, or not at all.
 
-    ``write`` says what writes to /etc/pve are waiting for, and how long; None if none is waiting.
+    ``write`` gives the cause and duration of a blocked write to /etc/pve; None if there is none.
     """
     commands = ("corosync-cfgtool -s", "journalctl -u corosync -n 50")
     if query := next((each for each in status["waits"] if each["who"] == "query"), None):

@@ -372,7 +372,8 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
 def _change_line(change: Mapping[str, Any], number: int) -> str:
     """Format a change, given as a JSON object, as one line of ``history`` or ``watch`` output.
 
-    ``number`` identifies the change, and is printed in the column after the time.
+    ``number`` is printed after the time: the revision number for ``history``, or the version
+    counter of /etc/pve for ``watch``.
     """
     node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
     names = printable(change["path"].encode())

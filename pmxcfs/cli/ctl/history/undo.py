@@ -278,12 +278,12 @@ def _ambiguity_error(reason: Ambiguity) -> CommandError:
 
 
 def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
-    """Whether this step is skipped in a way that leaves the undo incomplete (exit status 1).
+    """Whether this step is skipped, and the undo must therefore exit with status 1.
 
-    Two kinds of skipped steps are harmless: changing an editor's swap file, and deleting a path
-    that was created after the rollback point. But a skipped deletion does count for a file in
-    ``scopes``, the paths given on the command line.
+    ``scopes`` are the paths given on the command line.
     """
+    # It is no failure to skip an editor's swap file. Nor is it one to keep a path that was created
+    # after the rollback point, unless it is a file that the user has named explicitly.
     if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
         return False
     is_named_file = step.goal.path in scopes and step.present is not DIRECTORY

@@ -77,8 +77,8 @@ class Report:
 
         Return whether the history reliably covers that time or revision.
 
-        ``steady_ms`` is the UNIX time since which the system clock is known not to have jumped
-        forward. A rollback to an earlier time may get a warning about the clock.
+        ``steady_ms`` is the UNIX time of the daemon's start or of the clock's last forward jump,
+        whichever is later. It is used to warn that revision timestamps may be wrong.
         """
         timeline, target = self._timeline, request.target
         if isinstance(target, SinceTime):
@@ -115,8 +115,8 @@ class Report:
                 f"This node's clock was set back after revision {corrected.number}, so all "
                 "revisions up to that one are treated as older than the requested time."
             )
-            # The clock may have been set forward again since the requested time. steady_ms is the
-            # time of the daemon's start or of the last forward jump, whichever is later.
+            # The clock may have been set forward again since the requested time. That can only be
+            # ruled out from steady_ms on.
             if target_ms < steady_ms:
                 is_known = False
                 echo(
@@ -197,9 +197,9 @@ class Report:
             echo(f"\nFor earlier changes: {self._command_line('history', [], paths[:1])}")
 
     def _with_moved_guests(self, request: Request) -> list[bytes]:
-        """Return the paths to undo, plus the paths of the same guests' files on other nodes.
+        """Return the paths to undo, adding every other path that a guest config among them has had.
 
-        A guest's configuration file changes its path whenever the guest moves to another node.
+        For example, ``nodes/a/lxc/100.conf`` adds ``nodes/b/lxc/100.conf`` if guest 100 was on b.
         """
         paths = request.paths
         return [

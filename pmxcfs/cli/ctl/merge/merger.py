@@ -180,16 +180,16 @@ class Merger:
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the database backup ``path``.
 
-        The daemon has saved them as files next to the backup. If they are unreadable or out of
-        date, print the reason and return an empty list.
+        The daemon has saved them as files next to the backup. If they cannot be used, print the
+        reason and return an empty list.
 
-        ``removals`` is ``Removals.ONLY`` if this backup has been merged before, and only its file
-        deletions are left to apply. The ancestors then never count as out of date.
+        ``removals`` is the merge's mode for deleted files: whether to apply the backup's deletions.
         """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # An earlier merge has given the cluster changes from this side of the partition, so the
-            # stored base is out of date. With Removals.ONLY, that merge was of this very backup.
+            # stored base is out of date. Removals.ONLY is exempt: the earlier merge was of this
+            # very backup, and only its deletions are left to apply.
             out.print(
                 "Another saved database from this node's side of the partition has already been "
                 "merged, so the merge base (the last state that both sides shared) is out of "
@@ -207,12 +207,12 @@ class Merger:
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
         """Finish the merge of the saved database ``path``: save its conflicts, and mark it merged.
 
-        The mark clears the warning about unmerged changes on all nodes.
+        The warning about its unmerged changes then disappears on all nodes.
 
         Args:
             guests: the VMIDs in use, so that free ones can be suggested for conflicting guests.
-            is_first: whether this database is merged for the first time. Only then are VMIDs
-                suggested, and the merge recorded in /etc/pve.
+            is_first: False for a second run, which applies the file deletions that the first
+                merge left out. No VMIDs are suggested then.
         """
         directory, metadata = _conflict_directory(path), read_metadata(path)
         vmids = apply.free_vmids(guests, self.mountpoint)
@@ -222,6 +222,7 @@ class Merger:
             self._save_conflicts(plan, directory, offered)
         if is_first and any(each.is_removal for each in plan.conflicts):
             (directory / _REMOVALS_MARKER).touch(0o600)
+        # The record is in /etc/pve, for all nodes to see. The mark is in a file beside ``path``.
         if is_first and metadata is not None:
             apply.record_merged(
                 metadata.checksum, branch_of(path), offered.values(), self.mountpoint
