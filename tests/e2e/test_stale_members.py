@@ -47,7 +47,7 @@ def haunt(lab, nodes, folder):
         _start_doomed(lab, nodes["node1"], preload, arm)
         arm.touch()
         lab.heal()
-        is_successful = _is_haunted(nodes["node2"])
+        is_successful = _is_haunted(nodes["node2"], doomed=nodes["node1"])
         arm.unlink()
         if is_successful:
             return
@@ -75,12 +75,14 @@ def _start_doomed(lab, node, preload, arm):
     eventually(has_joined, within_s=20)
 
 
-def _is_haunted(node):
+def _is_haunted(node, *, doomed):
     deadline_s = time.monotonic() + HAUNTED_WITHIN_S
     while time.monotonic() < deadline_s:
+        # Until the doomed corosync has died, a process of node 1 may just be leaving or joining.
+        has_died = doomed.run("pidof corosync").rc == 1
         in_group = GHOST in node.run("corosync-cpgtool").stdout
         ring = node.run("corosync-quorumtool -s -i").stdout
-        if in_group and not re.search(r"10\.97\.\d+\.1\b", ring):
+        if has_died and in_group and not re.search(r"10\.97\.\d+\.1\b", ring):
             return True
         time.sleep(0.5)
     return False
