@@ -188,10 +188,10 @@ async def _build_and_serve(
 
 
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
-    """Give the two replication components their corosync groups and cache invalidation callbacks.
+    """Wire up the components that replicate the files and the cluster status.
 
-    One component replicates the files, the other the cluster status. ``store_for_merge`` saves
-    copies of the file tree, which are used to merge diverged changes after a split brain.
+    Each gets its corosync group and its callbacks. The callback ``store_for_merge`` handles
+    requests to save data that is needed to merge the files after a split brain.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -221,7 +221,7 @@ def _cluster(
     Args:
         driver: replicates the files of /etc/pve.
         status: replicates the status values and the cluster log.
-        feed: reports file changes. The other nodes are told who made each local change.
+        feed: provides the ``announcer``, which tells the other nodes who changed a file here.
     """
     if driver.replica.is_standalone:
         return None
@@ -331,11 +331,10 @@ async def _serve(
 
 
 def _note_in_sync(components: Components) -> None:
-    """At shutdown, record in ``history.db`` that this node is up to date at the current time.
+    """At shutdown, record that the change history (``history.db``) is complete up to now.
 
-    That database logs file changes for ``pmxcfs-ctl undo``. Changes found at the next start are
-    then known to be newer than this time. A cluster node only records the time if it is in sync
-    with a majority.
+    The history then knows that any changes it misses while the daemon is down were made after this
+    time. A cluster node only records the time if it is in sync with a majority.
     """
     driver = components.driver
     # Without a majority, another network partition may already have accepted changes.

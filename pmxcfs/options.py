@@ -180,8 +180,8 @@ class _Version(argparse.Action):
 def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     """Parse the arguments. Exit after --help, or on a usage error.
 
-    As a systemd service, the daemon ignores unknown options and invalid values instead. An upgrade
-    or downgrade must not leave the node without its file system.
+    With ``is_service`` (started by systemd), unknown options and invalid values are ignored. They
+    may be left over from another release, and must not keep the daemon from starting.
     """
     ignored: list[str] = []
     if is_service:

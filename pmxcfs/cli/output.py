@@ -100,7 +100,10 @@ def version_option(program: str) -> Any:  # noqa: ANN401  # Typer types options 
 
 
 def new_program(name: str, about: str) -> typer.Typer:
-    """Return a Typer application that has ``--help`` and ``--version``, but no subcommands."""
+    """Return a Typer application with ``--help`` and ``--version``; the caller adds the commands.
+
+    ``about`` is the program's description in the ``--help`` output.
+    """
     app = typer.Typer(
         name=name,
         help=about,

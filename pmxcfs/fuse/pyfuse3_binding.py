@@ -308,10 +308,10 @@ class _Handlers(pyfuse3.Operations):
 
 
 def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
-    """Return the mtime that a SETATTR request should set, in seconds.
+    """Return the mtime that a SETATTR request should set, in whole seconds.
 
-    ``wanted`` has the requested time, and ``shown`` the current attributes. The kernel's clock lags
-    slightly, so this corrects a ``touch`` that would move a directory's mtime backwards.
+    This is the time in ``wanted``, rounded down. If that time is less than half a second before a
+    directory's current mtime (in ``shown``), the directory keeps its mtime.
     """
     mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
     # For ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the daemon's.

@@ -67,7 +67,10 @@ class ReadTimeout(trio.abc.Instrument):
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Disarm the timer during a request handler, so as not to interrupt its system calls."""
+        """Turn off the timeout for reading ``/dev/fuse`` while a request handler runs.
+
+        The timeout is delivered as a signal, which would interrupt the handler's system calls.
+        """
         worker = trio.lowlevel.current_task()
         self._disarm()
         self._in_handler.add(worker)
@@ -77,7 +80,10 @@ class ReadTimeout(trio.abc.Instrument):
             self._in_handler.remove(worker)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Arm the timer if the task that trio is about to run may read ``/dev/fuse``."""
+        """Start a timeout if the task that trio is about to run may block reading ``/dev/fuse``.
+
+        When the timeout expires, a signal interrupts the read.
+        """
         nursery = task.parent_nursery
         is_worker = nursery is not None and nursery.parent_task is self._main
         if is_worker and task not in self._in_handler:

@@ -46,7 +46,8 @@ class _PendingRequest:
 
     Attributes:
         cancel: aborts the wait, so that the request fails with EINTR.
-        interrupted: the caller's thread id and the time of the interrupt; None if there was none.
+        interrupted: (thread id, time) once the kernel has reported that the calling thread got a
+            signal (FUSE_INTERRUPT); None until then.
     """
 
     def __init__(self, cancel: Callable[[], None]) -> None:

@@ -1,6 +1,7 @@
-"""Logs the location of an existing guest when a program tries to reuse its VMID.
+"""Logs which node has the existing guest when a program tries to reuse its VMID.
 
-The program only gets EEXIST, which ``cp`` reports as "File exists" for a file that does not exist.
+For example, creating ``nodes/a/lxc/100.conf`` fails with EEXIST if guest 100 is on node b. That
+error alone does not tell the user where the conflict is.
 """
 
 from time import monotonic

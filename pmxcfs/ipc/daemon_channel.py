@@ -66,7 +66,10 @@ class DaemonChannel(Channel):
             self._has_unsent.set()
 
     def _receive_and_answer(self) -> bool:
-        """Read and answer IPC requests; return false if any remain queued, or at EOF."""
+        """Read IPC requests from the socket and answer them; return whether to keep reading.
+
+        Reading stops at EOF. It also pauses if some requests could not be answered yet.
+        """
         requests = self.receive()
         if requests is None:
             self._is_open = False

@@ -44,9 +44,10 @@ _NAMES = {int(request): request.name.lower() for request in RequestId}
 
 
 class Handlers:
-    """Answers IPC requests from this node's in-memory state, and counts them in ``requests``.
+    """Executes IPC requests, such as reading a file, publishing a status value or logging.
 
-    Clients in the group ``group_gid`` may only read.
+    Clients whose gid is ``group_gid`` (www-data) cannot publish, log or read private files. The
+    attribute ``requests`` has statistics about the requests served.
     """
 
     def __init__(

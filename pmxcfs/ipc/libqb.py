@@ -220,8 +220,8 @@ class LibqbServer:
         """Add a descriptor to the poll set, or update its events; a callback for libqb.
 
         When ``fd`` is ready, the loop calls libqb's ``function`` with ``context``. ``priority`` is
-        ignored. Return 0, or -EMFILE to reject a new client's socket because too many clients have
-        not authenticated yet.
+        ignored. Return 0 on success. Return -EMFILE to reject a new client if the limit on
+        unauthenticated connections is reached.
         """
         connection = self._by_pointer.get(context)
         watch = _Watch(events & ~select.POLLNVAL, context, function, connection)

@@ -106,8 +106,7 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
     """Return the requested properties that a configuration sets, in the order of ``names``.
 
     Sections that begin with ``[`` contain snapshots and pending changes, and are ignored. If a
-    property is repeated, the later line wins. As in the C daemon, the search ends after
-    ``len(names)`` repeats.
+    property is repeated, the later line normally wins.
     """
     if config.startswith(b"["):
         return []
@@ -119,6 +118,8 @@ def properties_of(config: bytes, names: Sequence[bytes]) -> Properties:
         if value := _value(rest):
             repeats += names.count(name) if name in values else 0
             values[name] = value
+            # As in the C daemon, stop once values have been overwritten ``len(names)`` times.
+            # Any further lines are ignored.
             if repeats >= len(names):
                 break
     return [(name, values[name]) for name in names if name in values]

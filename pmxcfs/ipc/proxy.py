@@ -63,7 +63,10 @@ class IpcProxy:
         self._ready: list[tuple[int, bytes]] = []
 
     def run(self) -> None:
-        """Serve until the daemon closes the connection; raise OSError if ``name`` is in use."""
+        """Serve IPC clients until the daemon closes its connection to this proxy.
+
+        Raise OSError if another process already uses the libqb service name.
+        """
         self._server.open()
         try:
             confine()

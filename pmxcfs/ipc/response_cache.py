@@ -92,8 +92,8 @@ class ResponseCache:
     def find(self, number: int, client: Client, request: bytes) -> bytes | None:
         """Return the cached response to a request; None if the daemon has to answer it.
 
-        ``number`` is the id of the client's connection. After a cache miss, call
-        ``keep(number, answer)`` with the daemon's response.
+        On a miss, the request is remembered under ``number``, the id of the client's connection.
+        Call ``keep(number, answer)`` later to cache the daemon's response to it.
         """
         if request[:1] not in _FIRST_BYTES:
             return None

@@ -10,9 +10,11 @@ Messages from other nodes are handled before any request, so a request sees all 
 already arrived.
 
 Make blocking calls with ``threads.in_thread``, not with trio's functions for threads and processes.
-Those could occupy the pooled thread in which trio waits for I/O. Trio would then need a new thread,
-and fail if the system is at its process limit.
+Those can make the event loop fail when the system is at its process limit.
 """
+
+# Why trio's functions are unsafe: trio takes a thread from its thread cache for each wait for I/O.
+# Between two waits, such a function could take that thread. The next wait then needs a new one.
 
 import os
 import select
@@ -159,7 +161,8 @@ class _Loop(CallbackScheduler):
     def call_from_thread(self, call: Callable[[], object]) -> None:
         """Run ``call`` in the event loop's thread; trio uses this from its I/O thread.
 
-        This method blocks until the loop has run all queued callbacks.
+        Block until the loop has run ``call`` and has no other callbacks left to run. This keeps
+        trio from stopping its I/O thread as idle.
         """
         # Blocking keeps the I/O thread from counting as idle while the loop is stalled, for example
         # by a slow disk. trio stops a thread after ten idle seconds, and would fail if the system

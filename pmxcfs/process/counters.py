@@ -64,9 +64,8 @@ class MessageCounts:
         sent: our messages that corosync has accepted.
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
-        given_back: messages that could not be sent, and were reported as failed.
-        waiting: messages in the send queue, which corosync has not accepted yet. A state transfer
-            to other nodes counts as one, however many messages it has.
+        given_back: messages that could not be sent, and were returned to the code that sent them.
+        waiting: the length of the send queue. An item is one message, or a whole state transfer.
         under_way: messages in flight: accepted, but not yet delivered.
     """
 

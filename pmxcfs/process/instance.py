@@ -162,10 +162,10 @@ def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack
 
 
 def _lock(path: Path, opened: ExitStack) -> Daemon | None:
-    """Try to flock a lock file or a directory, without waiting.
+    """Try to flock a lock file or a directory, without waiting; closing ``opened`` unlocks it.
 
-    Return the other daemon that holds the lock, or None if no daemon does. A lock taken here is
-    released when ``opened`` is closed.
+    Return the other daemon if one holds the lock. None means that the caller may proceed: the lock
+    was taken, or it is a directory that cannot be locked (for example, a user holds its lock).
     """
     is_file = path.name == LOCK_NAME
     descriptor = _open(path, opened, is_file=is_file)
@@ -250,6 +250,7 @@ def _daemon_holding(descriptor: int, path: Path) -> Daemon | None:
     # Any process of root or of the directory's owner counts as a daemon.
     trusted = {0, directory.stat().st_uid}
     for pid in _holders_of(os.fstat(descriptor)):
+        # All uids must be trusted, to exclude an ordinary user who runs a setuid-root program.
         if _uids_of(pid) <= trusted:
             return Daemon(pid)
     # The holder may be unidentifiable: it runs in a container, or has inherited the lock from a
@@ -274,10 +275,7 @@ def _holders_of(wanted: os.stat_result) -> list[int]:
 
 
 def _uids_of(pid: int) -> set[int]:
-    """Return the set of a process's real, effective and saved uids; {-1} if it has exited.
-
-    All three are needed to recognise an ordinary user who runs a setuid-root program.
-    """
+    """Return the set of a process's real, effective and saved uids; {-1} if it has exited."""
     with suppress(OSError):
         # A process chooses its own name, which may be any bytes.
         for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n"):
@@ -376,10 +374,10 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
-    """A context manager that creates the flag file which makes Proxmox's IPC clients retry.
+    """Create the flag file that makes Proxmox's IPC clients retry for 10 s if the daemon is down.
 
-    If the daemon is down and this file exists, clients retry for 10 s instead of failing. So the
-    daemon creates it at startup and never removes it, which covers both restarts and crashes.
+    The daemon runs inside this ``with`` block. On entry, "running" is written to the file. A clean
+    exit empties the file but leaves it in place, so that clients wait during a restart.
     """
     _set_flag(path, gid, b"running\n")
     yield

@@ -73,13 +73,14 @@ def set_debug(is_on: bool) -> None:
 
 
 def configure(*, debug: bool, is_foreground: bool = True, is_json: bool = False) -> None:
-    """Configure the log of this process.
+    """Configure where this process logs to, and in which format.
+
+    Lines go to standard error, as plain text by default. If standard error is connected to the
+    systemd journal, plain text is sent through the journal's own socket instead.
 
     Args:
-        is_foreground: if true, log only to standard error. If false, log to the systemd journal or
-            syslog as well. In both cases, if standard error is connected to the journal, text lines
-            are sent directly to the journal instead.
-        is_json: log a JSON object per line to standard error.
+        is_foreground: if false, always log to the journal (or syslog) as well.
+        is_json: write each line to standard error as a JSON object, instead of plain text.
     """
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_AcceptErrorHandler()], False

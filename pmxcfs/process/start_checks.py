@@ -37,7 +37,10 @@ _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
 def raise_first(obstacles: Iterable[Advice]) -> None:
-    """Raise StartError for the first problem, with the commands that fix it."""
+    """Raise StartError for the first of ``obstacles``; do nothing if there are none.
+
+    Each ``Advice`` describes a problem that prevents the start, and the commands that fix it.
+    """
     for obstacle in obstacles:
         raise StartError(str(obstacle))
 
@@ -93,7 +96,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     """Yield any problems with the mount point that would prevent the daemon from starting.
 
     The check does not block, even if a FUSE mount on that directory hangs. If another daemon serves
-    the mount point, the advice names its process id, which is read from ``pid_file``.
+    the mount point, the problem's description includes its pid, read from ``pid_file``.
     """
     mount = mount_on(mountpoint)
     if mount is None:
@@ -158,17 +161,17 @@ def group_id() -> int:
 async def own_address(
     options: Options, listed: str | None = None, *, is_removed: bool = False
 ) -> str | None:
-    """Return the IP address that this node announces to the other nodes.
+    """Return the IP address that this node announces to the other nodes, or None if it has none.
 
     This is the first non-loopback address that the node's name resolves to.
 
     Args:
-        listed: the node's address in corosync.conf, used if the name has no such address.
+        listed: the node's address in corosync.conf, used as a fallback.
         is_removed: whether the node was removed from its cluster. ``listed`` is then ignored.
 
     Raises:
-        StartError: no address was found. If ``is_removed`` is set, or the node's name was given
-            with ``--nodename``, the result is None instead.
+        StartError: the node needs an address, but has none. It needs one unless it was removed, or
+            its name comes from ``--nodename`` and so may not be a host name.
     """
     import trio  # imported here, so that the tools can run all other checks without it
 

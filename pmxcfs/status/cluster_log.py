@@ -103,7 +103,7 @@ class ClusterLog:
         return entry
 
     def note_time(self, now_s: int) -> None:
-        """Record the current time, so that a merge can detect entries dated far in the future."""
+        """Record the current time, which is used to detect log entries dated far in the future."""
         self._now_s = now_s
 
     def receive(self, payload: bytes, now_s: int) -> None:
@@ -175,12 +175,12 @@ class ClusterLog:
     def _latest_plausible_s(self, node_digest: int) -> int:
         """Return the latest plausible timestamp for a log entry of the node with this name hash.
 
-        A later timestamp means that the node's clock is far ahead. The limit is based on both the
-        local clock and the entries of the other nodes, because the local clock may be behind after
-        a boot.
+        The limit is the current time plus ``AHEAD_S_MAX``. If a different node has logged an entry
+        dated after the current time, the newest such date replaces the current time.
         """
         if self._now_s <= 0:
             return _U32
+        # The local clock alone is not enough: it may be behind after a boot.
         others_s = [latest_s for node, latest_s in self._latest_s.items() if node != node_digest]
         return max([self._now_s, *others_s]) + AHEAD_S_MAX
 

@@ -158,9 +158,11 @@ class ClusterStatus:
     def publish(self, key: bytes, value: bytes, now_s: int) -> Update:
         """Store a key-value pair that this node publishes; return the update for the other nodes.
 
+        ``now_s`` is the current time. It is recorded if the value is a sample of RRD metrics.
+
         Raises:
-            OperationError: EFBIG if the value is too long. ENOMEM, as in the C daemon, if the value
-                is invalid for its key or there are too many values.
+            OperationError: EFBIG if the value is too long. ENOMEM, as in the C daemon, if there are
+                too many values, or a value that is parsed (such as the node's IP) is malformed.
         """
         if len(value) > VALUE_BYTES_MAX:
             raise OperationError(EFBIG)

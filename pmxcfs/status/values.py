@@ -148,10 +148,10 @@ class Metrics:
 
 
 class StatusSubtype(IntEnum):
-    """The kinds of messages sent to the status process group. Subtype 2 does not exist."""
+    """The type of a message in the status process group: a key-value update, or a log entry."""
 
     UPDATE = 1
-    LOG = 3
+    LOG = 3  # 2 is reserved, and never sent
 
 
 @value(frozen=True, slots=True)
