@@ -87,7 +87,8 @@ class Claims:
     ) -> None:
         """Start tracking a local operation that has just acquired a lock or a VMID.
 
-        Other operations are ignored. ``era`` is the number of synchronisations so far.
+        Other operations are ignored. ``era`` is a counter that every synchronisation increments. It
+        is stored to detect a later synchronisation, which could undo the acquisition.
         """
         path, entry = claimed_path(operation, changes), changes[0].after
         if path is not None and entry is not None:
@@ -127,7 +128,8 @@ class Claims:
         """Reply to the callers whose lock or VMID acquisition has now reached the other nodes.
 
         Call this when corosync delivers this node's ECHO, a marker message that confirms everything
-        sent before it. ``echoed`` is the (number of synchronisations, tree version) at sending.
+        sent before it. ``echoed`` is that ECHO's logical timestamp. Callers that wait for a later
+        ECHO are not answered yet.
 
         A caller gets EIO if a synchronisation has since removed or replaced its lock directory or
         guest configuration in ``tree``.
@@ -144,9 +146,11 @@ class Claims:
         return effects
 
     def note_send_failed(self) -> None:
-        """Mark lock and VMID acquisitions as unconfirmable, because sending a message failed.
+        """Record a failed send, so that ``fail`` will reject unconfirmed lock and VMID requests.
 
-        This affects those that wait for a confirming ECHO message, which may be the failed one.
+        A request is confirmed by the delivery of a marker message (ECHO) sent after it. The failed
+        message may have been that marker. Requests whose marker is still to be sent are not
+        affected.
         """
         for claim in self.pending.values():
             claim.is_lost |= claim.echo_at is not None

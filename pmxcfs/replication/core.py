@@ -62,8 +62,7 @@ class MessageChain:
         era: how often the chain was restarted. Positions from before and after a restart cannot be
             compared.
         replacements: how many synchronisations have replaced this member's tree with the leader's.
-        agreement: the seed of the chain: an id of the last synchronisation and of the leader's
-            state, which is equal on all members.
+        agreement: the seed of the hash. A synchronisation gives all members the same seed.
         is_open: whether the chain is valid: true from the end of a synchronisation until the group
             is no longer in sync.
         is_wanted: whether hashing is enabled. Only cluster-wide ``fsync`` needs the hash, so this
@@ -298,10 +297,11 @@ class Core:
     Attributes:
         members: the group's current members; empty before the first membership change.
         leader: the leader of the last synchronisation, whose state all others copied.
-        agreement: an id of the last synchronisation and of the leader's state; equal on all
-            members.
+        agreement: identifies the result of the last synchronisation: its ``epoch``, followed by a
+            hash of the leader's state. All members compute the same value.
         steps: the number of protocol events processed, by which a stall is detected.
-        epoch: the id of the current synchronisation; None before the first membership change.
+        epoch: the id that tags the messages of a synchronisation. It changes when a new one starts,
+            and is None before the first membership change.
         repeated: the sequence numbers of this member's messages that were resent and have not been
             delivered since.
         effects: the effects collected while processing the current event, to be returned to the

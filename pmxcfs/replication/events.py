@@ -194,10 +194,9 @@ class RemoveLock(Effect):
 
 @value(frozen=True, slots=True)
 class ChangesDropped(Effect):
-    """Make the next ``fsync`` fail, because a synchronisation has discarded local changes.
+    """Make the next ``fsync`` fail, because a synchronisation has discarded local changes."""
 
-    This also applies if only changes to temporary files were discarded.
-    """
+    # Unlike ``KeepTree``, this is also issued if only changes to temporary files were discarded.
 
 
 @value(frozen=True, slots=True)
@@ -241,7 +240,9 @@ class KeepTree(Effect):
 
 @value(frozen=True, slots=True)
 class StoreCommonTree(Effect):
-    """Store a snapshot of the tree because nodes have left, as the base for a later merge.
+    """Store a snapshot of the last tree that this node had in common with nodes that have left.
+
+    If both sides then make changes, the snapshot provides the base for a three-way merge.
 
     Attributes:
         nodes: the ids of the absent nodes. The id 0 stands for all nodes that have never been in
@@ -249,7 +250,8 @@ class StoreCommonTree(Effect):
         entries: all files and directories, as they were when the nodes left.
         undos: an undo log for rolling the snapshot back, in case the nodes missed the changes made
             just before they left.
-        era: the id of the period that begins now and lasts until the next membership change.
+        era: the id of the segment of the tree's version history that starts at this snapshot. A
+            merge uses it to check that the snapshot is an ancestor of the tree being merged.
     """
 
     nodes: frozenset[NodeId]
@@ -260,9 +262,10 @@ class StoreCommonTree(Effect):
 
 @value(frozen=True, slots=True)
 class DropCommonTrees(Effect):
-    """Delete the merge base snapshots stored for ``nodes``, which are in sync again.
+    """Delete the snapshots of the tree that were taken when ``nodes`` left the group.
 
-    With ``are_all``, delete the snapshots of all nodes.
+    These "common trees" were kept in case a split brain had to be merged. The nodes have now caught
+    up. If ``are_all`` is true, ignore ``nodes`` and delete every snapshot.
     """
 
     nodes: frozenset[NodeId]

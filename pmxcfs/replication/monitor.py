@@ -5,8 +5,8 @@ delivered before quorum is reported would be rejected, which forces a synchronis
 cluster. So events are queued, in order, until quorum is reported or a timeout expires. Nothing is
 applied without quorum.
 
-If the last membership change only removed members, no quorum is expected. Messages that arrive
-without quorum are then rejected at once.
+Members that leave cannot bring quorum. So if the last membership change only removed members, a
+message that arrives without quorum is rejected at once, instead of being queued.
 
 A group can list members that no longer exist. If a node's corosync joins the ring and dies at once,
 its processes can stay in the group forever (corosync pull request 828). They never send their
@@ -239,8 +239,8 @@ class QuorumDelay:
     def take(self, event: GroupEvent, *, needs_quorum: bool) -> bool:
         """Accept an incoming event: return true if it can be processed now, or else queue it.
 
-        The caller sets ``needs_quorum`` if there is no quorum and the event could apply a change.
-        Such an event is normally queued. So are the events after it, to preserve their order.
+        ``needs_quorum`` means that the event could apply a change, but quorum is still missing.
+        Such an event is queued if quorum may yet be reported. Later events queue up behind it.
         """
         if isinstance(event, Connected | Disconnected):
             self.events.clear()  # the connection to which they belong is gone
@@ -328,8 +328,7 @@ class Monitor:
 
     Events that arrive before corosync has reported quorum are delayed.
 
-    The monitor needs regular ``TimePassed`` events. Without them it delays nothing, and never times
-    out.
+    Send the monitor regular ``TimePassed`` events: they drive its timeouts.
 
     Args:
         handle: processes an event when it is due.

@@ -268,9 +268,9 @@ class Replica:
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:
-        """Reset the tree's version history to ``record``, the last one that was stored.
+        """Reset the tree's version history (``Past``) after a database write has failed.
 
-        Call this after a database write has failed.
+        ``record`` is the serialised history, as it was last stored on disk.
         """
         if self.application.past is not None:
             self.application.restore_past(record)
@@ -323,13 +323,13 @@ class Replica:
         return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
 
     def bootstrap(self, now_s: int) -> list[Effect]:
-        """Make a new cluster writable, although none of its nodes has any data yet.
+        """Make a newly created cluster writable.
 
-        A new node refuses writes from programs until its tree changes, normally by copying the
-        cluster's data. If all nodes are new, there is nothing to copy. So the daemon itself sends a
-        dummy change: it sets the mtime of corosync.conf.
+        A new node is read-only until it has received a tree or a change from the cluster. If all
+        nodes are new, they would wait forever. So this sends a dummy change, which sets the mtime
+        of corosync.conf.
 
-        Call this on one node only, and only if no absent node has existing cluster data.
+        Call this on one node only. Do not call it if an offline node has the cluster's real data.
         """
         if not self.may_bootstrap:
             return []
@@ -340,7 +340,8 @@ class Replica:
         return self.application.publication(notify=True)
 
     def _process_event(self, event: HandledEvent, now_s: int) -> list[Effect]:
-        """Process a group, quorum or verification event, after any delay by the monitor."""
+        """Handle a process group event, a quorum change, or the timer for comparing checksums."""
+        # Group events come through ``Monitor``, which may have queued them to wait for quorum.
         if isinstance(event, QuorumChanged):
             self.application.is_quorate = event.quorate
             return []
@@ -373,7 +374,11 @@ class Replica:
         return past.end_era(others, saw_end=True)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Update derived state after an event, and send queued operations."""
+        """Finish handling an event: update the node's status, and send queued operations.
+
+        The status includes whether the node is writable and whether it is in sync. ``effects`` are
+        the event's I/O requests so far. Return the final list of requests.
+        """
         if self.is_newcomer and not is_placeholder(self.memdb.tree):
             self.is_newcomer = False
         effects = [*effects, *self._update_startup_wait(now_s)]

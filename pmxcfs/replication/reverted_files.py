@@ -77,8 +77,8 @@ class RevertedFiles:
     def begin(self, tree: Tree, changes: Iterable[Change], now_s: int) -> None:
         """Start tracking the files whose local writes a synchronisation has just rolled back.
 
-        ``tree`` is the new tree, and ``changes`` lead to it from the old one. ``now_s`` is a
-        monotonic clock.
+        ``tree`` is the tree after the synchronisation, and ``changes`` is what that has changed.
+        ``now_s`` is the monotonic time in seconds; tracking expires a minute later.
         """
         locally_replaced = set(self._locally_replaced)
         self.files = {
@@ -99,10 +99,11 @@ class RevertedFiles:
         self._may_have_messages_in_flight = bool(self.files)
 
     def end(self) -> None:
-        """Stop checking delivered operations for whether they corrupt a rolled-back file.
+        """Stop looking for file corruption caused by this node's in-flight operations.
 
-        Only an operation that was sent before the rollback can do that. Call this once all such
-        operations have been delivered.
+        A write or rename can corrupt a file if a synchronisation reverts that file while the
+        operation is in flight. Call this once all operations sent before the synchronisation have
+        been delivered.
         """
         self._may_have_messages_in_flight = False
 
@@ -110,14 +111,12 @@ class RevertedFiles:
         """Check a local operation before it is sent; return true if it must be refused.
 
         A write or rename is refused if it needs content that a synchronisation has discarded. An
-        example is renaming a temporary file whose content was lost. A rename is refused only once,
-        so that a program can still do it deliberately.
-
-        As a side effect, this node stops restoring lost content to the files that a write or rename
-        names, because that could overwrite newer data.
+        example is renaming a temporary file whose content was lost. Only the first attempt to
+        rename that file is refused.
         """
         if self.rewrites and isinstance(operation, Rename | Write):
-            # A repair would overwrite what this operation is about to write.
+            # Side effect: stop restoring lost content to this operation's files. Such a repair
+            # would overwrite what the operation is about to write.
             self._cancel_rewrites(tree, operation)
         if self.files and now_s - self._synchronised_s > SAVE_PAUSE_S_MAX:
             self.files = {}
@@ -128,6 +127,7 @@ class RevertedFiles:
         if file is None or not _depends_on_lost_content(operation, file):
             return False
         if isinstance(operation, Rename):
+            # Refuse only once, so that a program can still rename the file on purpose.
             del self.files[file.now.inode]
         return True
 
@@ -160,15 +160,16 @@ class RevertedFiles:
         return has_damaged, writes
 
     def unfinished(self, tree: Tree) -> list[Write]:
-        """Return the writes that resume restoring lost file content after a membership change.
+        """Return the writes that restart the file repairs which a membership change interrupted.
 
-        A synchronisation has discarded that content, but this node still has it in memory. The
-        result has one empty write per file, which serves as a barrier. When corosync delivers it,
-        this node sends the content, unless the file has changed meanwhile.
+        A repair writes back content that a synchronisation has discarded. Its first step is an
+        empty write, to check that no other node has changed the file. The result has one such write
+        per file.
         """
         self.rewrites = {
             inode: item for inode, item in self.rewrites.items() if tree.get(inode) is not None
         }
+        # When corosync delivers a probe, ``_continue_repair`` supplies the content from memory.
         return [_probe(tree.path_of(inode)) for inode in self.rewrites]
 
     def _still_reverted(self, entry: Entry) -> _Reverted | None:

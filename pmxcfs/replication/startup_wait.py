@@ -56,8 +56,8 @@ class StartupWait:
     def note_in_sync(self) -> None:
         """Record that this daemon is in sync with the group, even if it is the only member.
 
-        If its read-only period after startup is over, the daemon now counts as writable. It then
-        does not have to wait for its peers again when it rejoins the group.
+        If the startup wait is already over, this call prevents it from being repeated when the
+        daemon rejoins the group.
         """
         # The wait can also time out while the daemon is not in sync. That does not count as having
         # been writable.

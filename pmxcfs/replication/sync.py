@@ -1,9 +1,9 @@
 """Synchronisation after a change of membership, and the hourly verification.
 
-The coordinator, which is the node with the lowest id, starts an epoch, and all members send their
-states. From these, each member derives the same result: whose state all others copy (the leader),
-and who already has it (is in sync). The leader sends the others what they lack. Application
-messages are queued meanwhile, and then applied in the same order everywhere.
+The node with the lowest id is the *coordinator*. It starts a synchronisation by asking all members
+to send their states. From these, each member picks the same *leader*: the member whose state the
+others will copy. The leader sends them what they lack. Application messages are queued meanwhile,
+and then applied in the same order everywhere.
 
 For a verification the coordinator sends a request. Every member computes its checksum when the
 request is delivered, and compares it with the coordinator's.
@@ -172,18 +172,18 @@ class DeliveryQueue:
             self.apply_held(self._after_updates.popleft(), now_s)
 
     def drop_after_updates(self) -> None:
-        """Drop the messages that were to be applied after this node had copied the leader's state.
+        """Drop the queued messages that are waiting for the leader's updates to be applied.
 
-        Call this when the copy is interrupted.
+        Call this when a membership change interrupts the synchronisation.
         """
         self._size_bytes -= sum(map(_size_bytes, self._after_updates))
         self._after_updates.clear()
 
     def mark_own_uncertain(self) -> None:
-        """Mark this node's queued messages as unsafe to resend, because members have just left.
+        """Mark this node's queued messages as unsafe to resend. Call this when members have left.
 
-        These messages were delivered to the whole group, but this node has not applied them yet.
-        The members that left may have applied them, so a resend could apply them twice.
+        Queued messages are normally resent when a member joins. But a member that left may have
+        applied them already. If it returns and its tree is copied, a resend would apply them twice.
         """
         if not self._core.application.is_idempotent:
             self._uncertain |= {held.count for held in self._held if held.sender == self._core.me}
@@ -191,7 +191,8 @@ class DeliveryQueue:
     def resend_own(self) -> None:
         """Resend this node's queued messages so that new members get them, and clear the queue.
 
-        A message is dropped instead if a member that has left may have applied it already.
+        Messages marked as unsafe to resend (``mark_own_uncertain``) are dropped instead, and their
+        callers get EBUSY.
         """
         for message in self._take_held():
             self._size_bytes -= _size_bytes(message)

@@ -166,11 +166,12 @@ class TreeApplication(Application):
         return result, effects
 
     def _truncate_message(self, operation: Write) -> list[Effect]:
-        """Return the effects that truncate a file to size 0, if it has a size but no content.
+        """Return a request to truncate the file that ``operation`` wrote, if that file is invalid.
 
-        A C daemon bug creates such a file when truncate() extends an empty one. Reading it then
-        crashes the C daemon. For any other file, there are no effects.
+        Invalid means that its size field is nonzero, but it stores no bytes. A C daemon bug causes
+        this when truncate() extends an empty file. For a valid file, return an empty list.
         """
+        # Such a truncate() arrives as a write with an offset and no data.
         entry = self.memdb.tree.find(operation.path)
         if entry is None or not entry.size or entry.data:
             return []
@@ -192,13 +193,13 @@ class TreeApplication(Application):
 
     @property
     def is_echo_due(self) -> bool:
-        """Whether to send an ECHO, a marker message that has two purposes.
+        """Whether this node should now multicast an ECHO, a marker message that needs no reply.
 
-        Its delivery proves to this node that the others have received all earlier changes. So one
-        is due while that proof is missing.
+        An ECHO is needed after a local change, or after a node has joined. When corosync delivers
+        it back to this node, the other nodes are known to have all earlier changes.
 
-        Its arrival shows the others that this node is in sync. So one is also due after this node
-        has copied the leader's tree.
+        An ECHO is also needed after copying the leader's tree, to tell the others that this node
+        has caught up.
         """
         version = self.memdb.tree.root.version
         is_unconfirmed = self.past is not None and self.past.absences.is_unconfirmed(version)
@@ -381,11 +382,11 @@ class TreeApplication(Application):
         return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
-        """Called when this node is in sync again: return messages that resume file repairs.
+        """Called when this node is in sync again: return the writes that it must now send.
 
-        A file needs repair if, for example, a write of "ab" was lost by copying the leader's tree,
-        but the following append of "cd" was applied. This node keeps "abcd" in memory and writes it
-        back. A membership change can interrupt such a repair.
+        Usually there are none. But a synchronisation can discard part of a file that was being
+        saved, and this node then writes the content back. If a membership change has interrupted
+        that, these writes restart it.
         """
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]
@@ -414,7 +415,7 @@ def _nodes_of(members: Iterable[Member]) -> frozenset[NodeId]:
 
 
 def _updates_of(entries: Iterable[Entry | None]) -> Iterator[bytes]:
-    """Yield messages with the current state of these entries, for members that lack them."""
+    """Yield the payload of an UPDATE message for each entry, skipping any None."""
     for entry in entries:
         if entry is not None:
             yield encode_update(entry)

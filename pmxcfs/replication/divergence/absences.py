@@ -24,14 +24,14 @@ class Absences:
 
     Attributes:
         in_sync: the other nodes that are in sync.
-        left: the version range of each node that has left, or whose return is not confirmed yet.
-            ``Fork(40, 42)`` means that the node had certainly received version 40, and left when
-            this node was at version 42.
+        left: for each node that has left, the bounds of its version, as a ``Fork(lower, upper)``.
+            For example, it had certainly received version 40, and left when this node was at 42.
         confirmed: the version that the nodes in sync have certainly received.
     """
 
     def __init__(self, left: Mapping[NodeId, Fork], version: int) -> None:
         self.in_sync: AbstractSet[NodeId] = frozenset()
+        # A node that rejoins stays in here until ``confirm`` records that it has the tree.
         self.left = dict(left)
         self.confirmed = version
         self._has_unconfirmed_rejoin = False
@@ -65,10 +65,10 @@ class Absences:
         self.in_sync = self.in_sync & nodes
 
     def note_agreement(self, nodes: AbstractSet[NodeId]) -> None:
-        """Record that ``nodes`` have agreed with this node on one tree, in a synchronisation.
+        """Set ``in_sync`` to ``nodes``, the other members of a synchronisation that just ended.
 
-        They become the new ``in_sync`` set. ``confirm`` later records that the tree has reached
-        them.
+        The last updates may still be on their way to a node that has rejoined. So its record in
+        ``left`` is kept until the next call of ``confirm``.
         """
         for node_id in nodes - self.in_sync:
             self.left.setdefault(node_id, self.left[OTHERS])

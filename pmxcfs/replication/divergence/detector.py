@@ -64,12 +64,13 @@ class _ForkEstimate:
     """Two estimates of the version range in which the local tree diverged from the leader's.
 
     Attributes:
-        for_base: the most likely range; None if there is no reliable guess. The trees at its first
-            and last version serve as bases for a three-way merge.
+        for_base: the most likely range, used to find the base for a three-way merge; None if there
+            is no reliable guess.
         at_risk: a cautious range, which may start earlier. Any local change after its start may be
             missing from the leader's tree.
     """
 
+    # The trees at both ends of this range are stored as candidates for the merge base.
     for_base: Fork | None
     at_risk: Fork
 
@@ -149,11 +150,12 @@ class Past:
     def begin_era(self, agreement: bytes, tree: Tree, changes: Sequence[Change]) -> list[Effect]:
         """Start a new era: a period of the version history that lasts until the membership changes.
 
-        Call this at the first change after a synchronisation, before ``note_change``. ``agreement``
-        is the id of that synchronisation. ``tree`` already contains ``changes``.
+        Call this for the first operation that changes the tree after a synchronisation, before
+        ``note_change``. ``changes`` is what the operation did, and ``tree`` is the result.
+        ``agreement`` is the synchronisation's id.
 
-        The returned effects store the history. If nodes have just left, they also store a snapshot
-        of the tree without ``changes``, as the base for a later three-way merge.
+        The returned effects store the history. If nodes have left since the previous change, they
+        also store a snapshot of the tree before the operation, as the base for a later merge.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)

@@ -47,8 +47,8 @@ class Era:
     It covers the tree versions from ``began_at`` to ``ended_at``.
 
     Attributes:
-        saw_end: whether the node applied everything that corosync delivered in this era. If the
-            node stopped or crashed earlier, it has merely missed the remaining changes.
+        saw_end: whether the node that recorded this era took part in it to the end. If not (after a
+            crash, for example), other nodes may have further changes in the same era.
         fingerprints: cheap checksums of the last tree states, ending with the state at
             ``ended_at``.
     """
@@ -75,7 +75,7 @@ class Era:
 class Lineage:
     """The version history of a tree, as a list of *eras*: periods between membership changes.
 
-    The list has gaps where a program other than this daemon has changed the tree.
+    The list has gaps where the C daemon was running instead, or config.db was edited directly.
 
     Attributes:
         eras: the eras that have ended, oldest first. Eras without a change are left out.
@@ -217,9 +217,9 @@ def _fork_by_eras(ours: Sequence[Era], theirs: Sequence[Era], version: int) -> t
 def _compare(one: Era, other: Era) -> tuple[int, int | None]:
     """Compare two nodes' records of the same period between two membership changes.
 
-    Return the tree versions ``(certain, possible)``. The trees were identical up to ``certain``,
-    and differ after ``possible``. If the records show no divergence, ``possible`` is None: for
-    example, if one node applied the same changes but stopped earlier.
+    Return ``(lower, upper)``: the last tree version that both nodes shared lies in this range.
+    ``upper`` is None if the records show no divergence, for example if one node applied the same
+    changes but stopped earlier.
     """
     shorter, longer = (one, other) if one.ended_at <= other.ended_at else (other, one)
     for version in range(shorter.ended_at, shorter.began_at, -1):
@@ -242,15 +242,14 @@ def fingerprint_of(tree: Tree) -> int:
 
 
 def _share_of(entry: Entry | None) -> int:
-    """Return an entry's contribution to the tree's checksum (fingerprint).
-
-    Only the metadata and the end of the content are hashed, to keep writes fast.
-    """
+    """Return an entry's contribution to the tree's checksum (fingerprint)."""
     if entry is None or entry.inode == ROOT_INODE:
         return 0
     fields = _ENTRY.pack(
         entry.inode, entry.parent, entry.version, entry.writer, entry.mtime, entry.size
     )
+    # To keep writes fast, hash only a sample of the content: its end. Every write also
+    # changes the entry's version, which is among the hashed fields.
     return crc32(fields + entry.name + entry.data[-_SAMPLE_BYTES:])
 
 

@@ -96,11 +96,11 @@ class GuaranteeTracker:
 
     @property
     def is_changing(self) -> bool:
-        """Whether ``fsync`` is about to stop waiting for other nodes.
+        """Whether the countdown is running after which ``fsync`` only waits for the local disk.
 
-        That is the case while the cluster has quorum, but the online nodes that support
-        cluster-wide ``fsync`` lack a majority of the votes. After ``FALLBACK_DELAY_S``, ``fsync``
-        only waits for the local disk.
+        It starts when the cluster has quorum, but too few nodes can confirm an ``fsync`` to form a
+        majority. For example, nodes that run the C daemon never confirm one. The countdown lasts
+        ``FALLBACK_DELAY_S``.
         """
         return self._lacks_majority and self._minority_s < FALLBACK_DELAY_S
 

@@ -77,7 +77,11 @@ class SyncDisk(Effect):
 
 @value(frozen=True, slots=True)
 class SyncPoint:
-    """The position in the message order up to which one disk sync makes changes durable."""
+    """Says how many of the group's messages had been applied when a disk sync started.
+
+    Once that disk sync is done, the changes from the first ``position`` messages are durable. The
+    count restarts whenever the members resynchronise, and ``era`` is the number of restarts.
+    """
 
     era: int
     position: int
@@ -89,9 +93,8 @@ class FsyncProtocol:
     Args:
         chain: the running hash of the messages applied to the tree. It is updated in place.
         is_settled: returns whether the database has all changes, and the group is in sync.
-        tree_nodes: returns the nodes in the process group that replicates /etc/pve. A node whose
-            disk fails leaves that group, but stays in the group used for ``fsync``. ``fsync`` does
-            not wait for it.
+        tree_nodes: returns the nodes that currently replicate /etc/pve. It is used to decide
+            whether enough nodes are available for a majority.
 
     Attributes:
         ping: pings the other daemons, and records which of them answered.
@@ -264,17 +267,16 @@ class FsyncProtocol:
         return effects
 
     def _has_all_messages(self) -> bool:
-        """Whether the group is in sync, and all applied changes have been written to the database.
+        """Whether this node is up to date, and its database has every change applied so far.
 
-        They need not have been synced to disk yet.
+        The database writes may still be in the page cache.
         """
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:
-        """Catch up with a new synchronisation, if there has been one since the last call.
+        """Forget how many messages each node has on disk, if message counting has restarted.
 
-        Each synchronisation starts an *era*, in which messages are counted from 0 again. So this
-        resets the count of messages that each node has on disk.
+        Counting restarts from 0 after each membership change, which begins a new *era*.
         """
         if self._era != self._chain.era:
             self._era = self._chain.era
@@ -283,19 +285,18 @@ class FsyncProtocol:
             self._durable_position = self._asked_position = -1
 
     def _assign_positions(self) -> list[Effect]:
-        """Record for each new ``fsync`` call how many messages must be on disk before it returns.
+        """Set how many messages must be on disk before each pending ``fsync`` call may return.
 
-        A call must wait for all messages applied so far. Message counting restarts at each
-        synchronisation, so the number is then recorded again for calls that are still pending.
-
-        Return EIO replies for the calls during which a synchronisation has replaced the local tree,
-        since their changes may be lost.
+        Also fail a call if the local tree was replaced with the leader's while it waited, since its
+        changes may be lost. Return the EIO replies for those calls.
         """
         chain, lost = self._chain, []
         for ticket, waiter in self._waiters.items():
             if waiter.replacements != chain.replacements:
                 lost.append(ticket)
             elif waiter.era != chain.era:
+                # A new call waits for all messages applied so far. A synchronisation restarts the
+                # message count, so a call that is still pending then gets a new position too.
                 waiter.era, waiter.position = chain.era, chain.position
         if lost:
             log.warning(
@@ -314,6 +315,8 @@ class FsyncProtocol:
 
     def _note_present(self) -> None:
         here = frozenset(member.node_id for member in self._members)
+        # A node whose disk fails leaves the tree group, but stays in the fsync group. It must not
+        # count as present, or ``fsync`` would wait for it.
         in_tree = self._tree_nodes()
         is_member = self._me is not None and self._me.node_id in in_tree
         self._guarantees.present = here & in_tree if is_member else here
