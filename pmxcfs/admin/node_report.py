@@ -190,16 +190,16 @@ class DatabaseReport(TypedDict):
         state: "writable"; "waiting" while a write is delayed or being retried; "refusing" after the
             database was locked or full for too long; or "failed".
         reason: why it is not writable.
-        is_final: the "failed" state as a flag. The database then stores nothing until the daemon is
-            restarted.
+        is_final: whether the database has failed for good: it stores nothing until the daemon is
+            restarted. ``state`` is then "failed".
         answers: whether the disk responded within a second.
         rescued: the path of the file to which the in-memory copy of /etc/pve was saved when the
             database failed; None if there is no such file.
         was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
             although "kept trees" (backups of /etc/pve) were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
-        behind_because: the error that keeps the changes in the redo journal (``config.db-redo``)
-            from being written to the database.
+        behind_because: why the database lags behind /etc/pve: the error with which writes to it
+            keep failing. Meanwhile, the changes wait in a log file, ``config.db-redo``.
     """
 
     path: str

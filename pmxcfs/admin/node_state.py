@@ -92,8 +92,10 @@ def status_report(
 ) -> NodeReport:
     """Return this node's status report.
 
-    ``answers`` indicates for each node whether its daemon answered the ping that the caller has
-    just sent. The paths of held locks are only included with ``include_private``.
+    Args:
+        files: the results of checks on the local disk, such as its free space.
+        answers: for each node, whether its daemon answered the caller's ping.
+        include_private: whether to include the paths of held locks.
     """
     driver, status, process = components.driver, components.status, components.process
     driver.read_clocks()
@@ -156,11 +158,12 @@ def status_report(
 
 
 def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> bool:
-    """Whether a small write would succeed now, rather than fail or block.
+    """Whether a small write to /etc/pve would succeed now, rather than fail or block.
 
-    Writability is decided only here: ``pmxcfs-ctl status``, ``pmxcfs-ctl explain``, the metrics and
-    the alerts all use this result.
+    ``files`` holds the results of checks on the local disk, such as whether /etc/pve is mounted.
     """
+    # Writability is decided only here: ``pmxcfs-ctl status``, ``pmxcfs-ctl explain``, the metrics
+    # and the alerts all use this result.
     replica = components.driver.replica
     return (
         replica.refusal is None

@@ -81,7 +81,12 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
     """Look up the program and user of the process with PID ``number``, in up to three stages.
 
     Each stage yields an Author. The first stage never blocks. The second reads the command line,
-    and the third looks up the account name; both can block. ``processes`` is the path of /proc.
+    and the third looks up the account name; both can block.
+
+    Args:
+        processes: the path of /proc.
+        identity: the process's name, session id and start time, as read earlier from
+            /proc/PID/stat; empty if the process was not visible.
     """
     if not identity:
         yield Author(None if number else "a process in another container")
@@ -170,11 +175,10 @@ _WORDS_MAX = 3
 
 
 def program_of(line: bytes, name: str) -> tuple[str, str | None]:
-    """Return a process's program name, and the Proxmox VE user if the process title names one.
+    """Return a short label for a process, and the Proxmox VE user if its process title names one.
 
-    Command line arguments are left out, since they may contain passwords. For an interpreter, the
-    script's name is returned. For Proxmox VE commands only, up to three leading arguments are kept
-    if they are known to be harmless, as in ``qm set 100``.
+    The label is the name of the program or script. A Proxmox VE command also gets up to three
+    harmless arguments, as in ``qm set 100``. Other arguments are omitted: they may be passwords.
 
     Args:
         line: the process's command line, with a NUL after each word.

@@ -32,7 +32,7 @@ class AppliedCommit:
 
     Attributes:
         time_s: when this node applied the batch, in UNIX seconds.
-        version: the version number of /etc/pve after the batch; 0 if unchanged.
+        version: the version number that the batch gives /etc/pve; 0 if it does not set one.
         changes: the changes to files and directories.
         fork_version: normally None. If the batch discards local changes after a split brain, this
             is a version number of /etc/pve from before the split; 0 if unknown.
@@ -82,14 +82,16 @@ class Step:
 
 
 class StepCoalescer:
-    """Combines commits into steps, each of which becomes one revision in the history.
+    """Combines low-level changes to /etc/pve into *steps*, each one revision in the history.
 
-    It applies the commits to a private copy of the tree, in which it looks up paths.
+    For example, truncating a file and then writing it is one step. The changes are also applied to
+    a private copy of /etc/pve, in which paths are looked up.
 
     Attributes:
-        entries: the entries of the copy, by inode; ``version`` is the copy's tree version.
-        authors: the author of each change, by the change's id, for those announced so far.
-        time_s: the time of the last commit that was applied, not counting synchronisations.
+        entries: the files and directories of the copy, by inode.
+        version: the version number of the copy.
+        authors: the program and user that made each change, if known yet, by the change's id.
+        time_s: the time of the last change. Copying another node's /etc/pve does not update it.
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
@@ -163,13 +165,13 @@ class StepCoalescer:
         return steps
 
     def last_unchanged_version(self, manifest: Mapping[bytes, bytes]) -> int:
-        """Return the highest version among the files that have not changed since ``manifest``.
+        """Return a version of /etc/pve that both its current and its recorded state went through.
 
-        ``manifest`` describes the files as history.db last recorded them. Return 0 if every file
-        has changed.
+        ``manifest`` is the recorded state: the files as history.db last saw them. Return 0 if none
+        of those files is unchanged.
         """
-        # A file's version is the tree's version at its last change. So the result is a version
-        # that both the current tree and the recorded one have passed through.
+        # A file's version is the tree's version at its last change. So both trees went through the
+        # version of each file that is the same in both. Take the highest.
         stamps = set(manifest.values())
         files = (entry for entry in self.entries.values() if not entry.is_directory)
         return max((entry.version for entry in files if stamp_of(entry) in stamps), default=0)

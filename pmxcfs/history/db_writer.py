@@ -201,10 +201,10 @@ class HistoryStore:
             self._set_state(steady_ms=int(time_s * 1000))
 
     def limit_times(self, latest_s: float) -> None:
-        """Correct for a clock that was set back: nothing stored so far happened after ``latest_s``.
+        """Cap the timestamps recorded so far at ``latest_s``, in case the clock was set back.
 
-        If history.db has later timestamps, this limit is stored, and readers apply it to the
-        existing revisions.
+        The revisions are not rewritten. The cap is stored in history.db, and readers clamp the
+        times of these revisions to it.
         """
         if not self._has_free_space():
             return
@@ -242,8 +242,8 @@ class HistoryStore:
             steps: the differences between the last recorded state and the current tree.
             version: the version of the current tree.
             time_s: when the gap ended.
-            fork: returns the version number of /etc/pve at some point before the missed changes. It
-                is used to estimate when the gap began, if no better time is known.
+            fork: returns the last version of /etc/pve known to be common to the recorded state and
+                the current tree. If the gap's start is unknown, the time of that version is used.
             has_diverged: whether a synchronisation discarded this node's own changes to /etc/pve
                 during the gap, as after a split brain.
         """
@@ -309,10 +309,11 @@ class HistoryStore:
         return max((each for each in times if each and each <= oldest_ms), default=None)
 
     def _time_after(self, column: str, at_most: int) -> int:
-        """Find the last revision with ``column <= at_most``, and return its time plus 1 ms.
+        """Return the first moment after the last revision with ``column <= at_most``, in UNIX ms.
 
-        ``column`` is "version" (of /etc/pve) or "time_ms". The result is in UNIX ms. If there is no
-        such revision, return the time at which the history begins.
+        That is the earliest time at which a later change can have been made. ``column`` is
+        "version" (of /etc/pve) or "time_ms". If no revision matches, return the time at which the
+        history begins.
         """
         # Only revisions recorded as they happened count, not those reconstructed after a gap.
         found: int | None = self._execute(_LAST_TIME.format(column), (at_most,)).get
@@ -425,8 +426,9 @@ class HistoryStore:
     def _prune_revisions(self, surplus: int) -> None:
         """Delete ``surplus`` old revisions to save space.
 
-        Normally these are the oldest revisions of the whole history. But if the most often written
-        file has more than ``2 * surplus + 2`` revisions, they are all taken from that file.
+        Normally the oldest revisions of the whole history are deleted. But if the most often
+        written file can spare that many and still keep over half of its revisions, only that file
+        loses any.
         """
         path, count, first = self._execute(_BUSIEST).get or (b"", 0, 0)
         nth = "SELECT id FROM changes {} ORDER BY id LIMIT 1 OFFSET ?"

@@ -113,7 +113,10 @@ def destroyed(old: Storage) -> Iterator[str]:
 
 
 def rolled_back(old: Storage) -> Iterator[str]:
-    """Yield warnings about the disks of a guest that has since been rolled back to a snapshot."""
+    """Yield warnings that undo cannot reverse the snapshot rollback of a guest's disks.
+
+    ``old`` lists the disks in the guest's configuration from before the rollback.
+    """
     for disk in old.disks.values():
         if disk.is_attached:
             yield f"{disk} stays rolled back: data written after the snapshot is not restored"

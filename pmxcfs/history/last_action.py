@@ -121,22 +121,21 @@ def start_of_last_action(
 
 
 def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> Revision | None:
-    """Return the revision at which a command's last step begins, so that it can be undone alone.
+    """Return the revision at which the last step of a command begins, to undo only that step.
 
-    The last step is usually the final change, or a final run of removals. For example, if a command
-    wrote a file and then removed it, return the removal. Return None if undoing the step would
-    bring back nothing that the command wrote.
+    For example, if a command wrote a file and then removed it, return the removal: undoing it
+    recovers the file. Return None if there is no such intermediate content to recover.
 
     ``action`` has the command's changes, and ``scopes`` the files and directories to undo.
     """
-    # The final phase begins where the command last resumed writing a file after a long pause.
+    # The last step begins where the command last resumed writing a file after a long pause.
     # Without such a pause, it is the trailing run of removals, or else just the last change.
     if resumptions := _resumptions(timeline, action):
         start = resumptions[-1]
     else:
         removals = list(takewhile(lambda each: each.after is ABSENT, reversed(action.changes)))
         start = removals[-1].revision if removals else action.last
-    # Undoing only this phase is useful if it restores content that the action itself had written.
+    # Undoing only this step is useful if it restores content that the action itself had written.
     written = {each.path for each in action.changes if each.revision.number < start.number}
     for goal in timeline.goals(scopes, BeforeRevision(start.number)):
         is_own = goal.path in written

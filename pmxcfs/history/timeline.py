@@ -100,8 +100,8 @@ class TargetState(NamedTuple):
 
     Attributes:
         undone: the path's changes after the target, oldest first; there is at least one.
-        gap: normally None. If a gap in the recording makes ``state`` unknown, this is the revision
-            whose time is uncertain: it may have been made before or after the target.
+        gap: normally None. If recording was interrupted, a change is only noticed later, and may
+            really predate the target. ``gap`` is then that change, and ``state`` is unknown.
     """
 
     path: bytes
@@ -372,10 +372,10 @@ def _state(digest: bytes | None) -> State:
 
 
 def _may_resume(revision: Revision, previous: Transition) -> bool:
-    """Whether ``revision`` could be a further write of a slow save that began earlier.
+    """Whether ``revision`` could come from a program that still had the file open after a pause.
 
-    An append could be, but a write that first truncates the file starts a new save. ``previous`` is
-    the file's preceding change.
+    An example is ``(echo a; sleep 60; echo b) > file``: the second write continues the first. A
+    write that truncates the file never counts. ``previous`` is the file's preceding change.
     """
     return revision.is_in_place and previous.after is not ABSENT and not is_swap_file(revision.path)
 

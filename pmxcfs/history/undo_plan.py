@@ -390,8 +390,10 @@ class Planner:
     def _may_have_changed_storage(self, change: Transition) -> bool:
         """Whether a change to a guest's configuration may have changed its real disks or snapshots.
 
-        That is assumed if Proxmox VE or an unknown program made the change, and the disks or
-        snapshots listed in the configuration differ afterwards, or cannot be compared.
+        Both of these must hold:
+
+        - The change was made by Proxmox VE, or by an unknown program.
+        - It altered the listed disks or snapshots, or the new content is empty or unknown.
         """
         author = change.revision.author
         is_move = change.before is ABSENT and change.revision.target is not None
@@ -401,14 +403,15 @@ class Planner:
         return not after or storage_of(before) != storage_of(after)
 
     def _latest_text(self, step: UndoStep) -> bytes:
-        """Return the current content of the file to undo, or its last content if it was removed.
+        """Return the current content of the file to undo.
 
-        For a removed file, contents with a ``lock:`` line are skipped, because they are
-        intermediate states of a Proxmox VE task.
+        If the file was removed, search its undone revisions from newest to oldest, and return the
+        first content without a ``lock:`` line; empty if there is none.
         """
         if step.text:
             return step.text
         texts = (self.timeline.text_of(change.before) for change in reversed(step.goal.undone))
+        # A content with a ``lock:`` line is only an intermediate state of a Proxmox VE task.
         return next((text for text in texts if text and not lock_of(text)), b"")
 
     # Paths that did not exist at the target
@@ -448,8 +451,7 @@ class Planner:
         A temporary file that one command creates and renames into place counts as new.
 
         Args:
-            goal: what the undo must do for this file: its path, its old state and the changes
-                since.
+            goal: the file's path, the state to restore, and the changes to undo.
             goals: the same for every path that the undo covers.
         """
         path = goal.path

@@ -30,8 +30,8 @@ def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
     """Return the paths whose local changes would be lost if ``theirs`` replaced ``ours``.
 
     Local changes are entries created, written, moved or removed in ``ours`` since the trees
-    diverged at ``fork``. A change is not lost if ``theirs`` has the same content at that path, or
-    has a new file where ``ours`` removed an old one.
+    diverged at ``fork``. A write is lost unless ``theirs`` has the same content at that path. A
+    removal is lost if ``theirs`` still has the very file that was removed (the same inode).
     """
     lost: list[bytes] = []
     if fork.certain >= ours.root.version:
@@ -85,12 +85,15 @@ def contradicts(ours: Tree, theirs: Tree) -> bool:
 
 
 def _contradicts(mine: Entry | None, theirs: Entry, reached: int) -> bool:
-    """Compare one inode in two file trees, A and B; return true if B cannot descend from A.
+    """Whether one inode proves that their file tree is not a later version of my tree.
+
+    It does if the two entries differ in a way that no later change can explain. Only call this for
+    an inode that is old enough to be in my tree: one created at or before version ``reached``.
 
     Args:
-        mine: the file or directory in A; None if A lacks it.
-        theirs: the same inode in B. It was created at or before version ``reached``.
-        reached: the version number that A has reached.
+        mine: the file or directory in my tree; None if it is missing.
+        theirs: the same inode in their tree.
+        reached: the version number of my tree.
     """
     if mine is None or mine.type is not theirs.type:
         return True

@@ -57,7 +57,7 @@ class Versions:
 
     @property
     def path(self) -> bytes:
-        """The file's path in the cluster or, failing that, in another input of the merge."""
+        """The file's path in the cluster; if absent there, in the backup, then the merge base."""
         file = self.current or self.kept or self.base
         assert file is not None, "a file must be in one of the three trees"
         return file.path
@@ -152,10 +152,12 @@ class ThreeTrees:
     def _may_predate(self, key: int | bytes) -> bool:
         """Whether a file missing from the merge base may have existed when the cluster split.
 
-        The merge base is estimated from two snapshots of /etc/pve, one before the split and one
-        after it. Both miss a file that was created and then renamed or removed between them.
-        ``key`` is the file's path, or the VMID for a guest.
+        The exact moment of the split may be unknown. The base is then only known to lie between two
+        snapshots of /etc/pve, and a short-lived file can be missing from both. ``key`` is the
+        file's path, or the VMID for a guest.
         """
+        # Both snapshots miss a file that was created after the first, and renamed or removed before
+        # the second.
         first, last = self._earliest.tree.root.version, self._latest.tree.root.version
         if first == last:
             return False

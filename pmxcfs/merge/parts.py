@@ -87,12 +87,13 @@ _UNORDERED: Final = (b"content", b"content-dirs", b"nodes", b"exitnodes", b"reso
 def has_sections(path: bytes, content: bytes) -> bool:
     """Whether a file consists of sections with indented settings, like ``storage.cfg``.
 
-    A section header without settings looks like a ``key: value`` line. So known files are
-    recognised by their path, and others only if a section has a setting.
+    This is true for the Proxmox VE files that are known to have this format. Any other ``.cfg`` or
+    ``.conf`` file must contain a section header followed by an indented setting.
     """
     if not path.endswith((b".cfg", b".conf")):
         return False
     is_known = path in DEFINED_IN or path.startswith((b"ha/", b"sdn/"))
+    # A header alone proves nothing, because it looks like a ``key: value`` line.
     return is_known or _SECTION_WITH_SETTING.search(content) is not None
 
 

@@ -96,11 +96,11 @@ class Conflict:
     """A change that cannot be merged automatically, and that the operator has to resolve.
 
     Attributes:
-        versions: the file in the merge base, on the losing side of the split brain, and in the
-            cluster. The cluster's version already includes the changes that can be merged.
-        label: the name of the conflicting part; empty if the whole file conflicts.
-        texts: the part's old text, and the text that the losing side gave it. The old text comes
-            from the merge base, or from the cluster if the base is unknown.
+        versions: the file in the merge base, on the losing side of the split brain, and as the
+            cluster will have it after the merge.
+        label: the name of the conflicting section or entry; empty if the whole file conflicts.
+        texts: its old text, and the text that the losing side gave it. The old text comes from the
+            merge base, or from the cluster if the base is unknown.
         thing: the object that ``reason`` mentions, such as a user or a storage.
     """
 
@@ -151,9 +151,9 @@ class _Difference:
     in the cluster.
 
     Attributes:
-        is_step: whether the losing side changed it, and the cluster lacks that change. Each such
-            change is a candidate step of the merge.
-        reason: why that step cannot be taken; None if it can.
+        is_step: whether there is something to merge: a change by the losing side that the cluster
+            lacks.
+        reason: why that change cannot be merged; None if it can.
         combined: a version with the changes of both sides, if they are independent.
     """
 
@@ -186,11 +186,13 @@ class _Difference:
 
 @dataclass(frozen=True, slots=True)
 class _FilePlan:
-    """The merge plan for one file: its three versions, and the parts in which they differ.
+    """The plan for merging one file from the losing side of a split brain into the cluster.
 
     Attributes:
-        whole: the complete file to write if nothing conflicts. For example, if only one side edited
-            the file, this is that side's file.
+        versions: the file in the merge base, on the losing side, and in the cluster.
+        differences: the sections or entries in which the two sides differ.
+        whole: the complete file to write if nothing conflicts. It is the cluster's unchanged file
+            if the result has to be assembled from ``differences``.
     """
 
     versions: Versions
@@ -374,7 +376,9 @@ def _conflict_reason(kept: object, current: object, otherwise: Reason) -> Reason
 def _merge_moved_guest(base: File | None, kept: File, current: File) -> File | Reason:
     """Merge a guest that one side moved to another node and the other side reconfigured.
 
-    Return the merged configuration file, or the reason for a conflict.
+    The arguments are its configuration file in the merge base, on the losing side of the split
+    brain (``kept``), and in the cluster (``current``). Either side may be the one that moved it.
+    Return the merged file, or the reason for a conflict.
     """
     if base is None:
         return Reason.NUMBER
@@ -420,7 +424,12 @@ def _is_free(path: bytes, trees: ThreeTrees) -> bool:
 def _directories(
     trees: ThreeTrees, changes: Sequence[MergeChange], removals: Removals
 ) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-    """Return the empty directories that a merge creates, and those that it removes if empty."""
+    """Return the directories that a merge should create, and those that it should remove.
+
+    The first are empty directories that the losing side of the split brain created. The second are
+    those that it removed; the caller removes them only if they end up empty. ``removals`` is the
+    merge's option for whether to carry over deletions.
+    """
     base, kept = trees.base_directories, trees.kept.directories.keys()
     filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
     made = [path for path in kept - base - filled if _is_free(path, trees)]
@@ -441,8 +450,9 @@ def _parents(path: bytes) -> Iterator[bytes]:
 def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> None:
     """Set ``reason`` on each change that must not be merged.
 
-    A change is held back if it conflicts with another change. ``removals`` can hold back more:
-    ``LEAVE`` skips file deletions, and ``ONLY`` skips changes unrelated to a deletion.
+    A change is held back if it conflicts with another change, or if the mode ``removals`` excludes
+    it. ``LEAVE`` excludes file deletions. ``ONLY`` allows just deletions and the changes that
+    depend on them.
     """
     steps = [each for each in differences if each.is_step]
     renewed = {
@@ -513,10 +523,10 @@ def _propagate_conflicts(
 
 
 def _is_disputed(each: _Difference) -> bool:
-    """Whether an unmerged difference must block changes that refer to the object it defines.
+    """Whether it is unsafe to merge references to an object on which the two sides disagree.
 
-    For example, if the cluster has removed a user, a new permission for that user must not be
-    merged.
+    ``each`` is an unmerged difference in the definition of that object, such as a user's line in
+    ``user.cfg``. If the cluster has removed the user, a new permission for it must not be merged.
     """
     # A reference is unsafe if the object may be missing on one side, or if its name may mean
     # another object there. For a guest, any unmerged change to its configuration is enough.
@@ -526,10 +536,10 @@ def _is_disputed(each: _Difference) -> bool:
 
 
 def _is_replaced(each: _Difference) -> bool:
-    """Whether an object exists on only one side of the merge, rather than just being edited.
+    """Whether an object was added, removed or replaced on one side of the merge, not just edited.
 
-    The object is a guest, or a section or entry of a file. The result is also true if the two sides
-    have different guests with the same VMID.
+    The object is a guest, or a section or entry of a file. A guest was replaced if the two sides
+    use its VMID for different guests.
     """
     kept, current = each.versions.kept, each.versions.current
     if current is not None and current.guest is not None:

@@ -112,7 +112,11 @@ def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
 
 
 def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
-    """Return all names by which a configuration may refer to an object, such as a storage."""
+    """Return the forms in which a reference to an object can be found in a configuration.
+
+    For example, the storage ``nfs1`` can appear as a reference to a storage, or just as the word
+    ``nfs1`` in some setting. The word for the CPU model ``fast`` is ``custom-fast``.
+    """
     if thing is None:
         return set()
     kind, name = thing

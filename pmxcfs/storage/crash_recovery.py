@@ -56,10 +56,10 @@ def read_log(database: Path, suffix: str = SUFFIX) -> bytes:
 
 
 def last_number(database: Path, mark: int) -> int:
-    """Return the highest sequence number given to a buffer of the database's journal so far.
+    """Return the highest sequence number that the database's journal has used so far.
 
-    This is the maximum of the numbers in the journal file and ``mark``, the buffer number stored in
-    the database header.
+    The journal (``config.db-redo``) is written in numbered batches. ``mark`` is the sequence number
+    stored in the database header. It also counts as used.
     """
     return max([mark, *(half.number for half in halves_in(read_log(database)))])
 
@@ -88,19 +88,20 @@ def has_foreign_log(database: Path) -> bool:
 
 
 def _read_wal(database: Path) -> bytes:
-    """Return a database's write-ahead log; empty if the log only changes the first page.
+    """Return a database's SQLite WAL, or empty bytes if the WAL has no rows to recover.
 
-    Such a log contains no rows. It only updates the journal position in the database header.
+    That is the case if it only changes page 1, which holds the database header.
     """
+    # A WAL with only page 1 just updates the mark in ``user_version``.
     log = read_log(database, "-wal")
     return b"" if {_number_at(0, frame) for frame in _frames_in(log)} == {1} else log
 
 
 def _marks_in(log: bytes) -> set[int]:
-    """Return the values of ``user_version`` that the database of this SQLite WAL can have.
+    """Return the ``user_version`` values by which to recognise the database of this SQLite WAL.
 
-    The daemon stores a sequence number, the *mark*, in that header field. The result has every mark
-    that the WAL writes, and the mark from before the WAL began. It is empty if the WAL writes none.
+    The daemon uses that header field as a sequence number (the *mark*). If the WAL takes it from 5
+    to 6 to 7, return {5, 6, 7}. If the WAL never sets it, nothing is known: return an empty set.
     """
     # Page 1 has the current position in ``user_version``, the previous one in ``application_id``.
     pages = [frame[_FRAME_HEADER_BYTES:] for frame in _frames_in(log) if _number_at(0, frame) == 1]
@@ -180,9 +181,13 @@ def _log_fields(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
 
 @dataclass(slots=True)
 class Replay:
-    """The result of a journal replay: the recovered changes, and the number of messages applied.
+    """The result of replaying the journal after a crash.
 
-    The messages in ``left_out`` no longer apply, because another program has changed the database.
+    Attributes:
+        changes: the recovered changes.
+        count: the number of journal messages that were replayed.
+        left_out: the messages that could not be replayed, for example because another program has
+            changed the database.
     """
 
     changes: list[Change]

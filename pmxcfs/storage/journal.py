@@ -88,10 +88,11 @@ def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
 
 
 def _oldest_mark(halves: Sequence[Half]) -> int:
-    """Return the oldest journal position from which this journal can bring a database up to date.
+    """Return the lowest mark that a database may have for this journal to bring it up to date.
 
-    A database at an earlier position is an old copy.
+    A database's *mark* is the sequence number of the first journal buffer (half) that it lacks.
     """
+    # A database with a mark below the result is an old copy, such as a restored backup.
     last = halves[-1]
     if last.is_first:
         return last.number
@@ -219,11 +220,11 @@ class Journal:
         return self._end - self._start > HALF_BYTES // 2
 
     def turn(self) -> int:
-        """Stop appending to the current journal buffer; return the next buffer's sequence number.
+        """Switch to the other of the journal's two buffers, and return its new sequence number.
 
-        The caller must write that number to the database, together with all changes so far.
-        Appending continues in the second buffer, if the database already has that buffer's old
-        changes. Otherwise ``append`` refuses changes until ``release`` is called.
+        The caller must write that number to the database, together with all changes so far. If the
+        other buffer still holds changes that the database lacks, ``append`` refuses new changes
+        until ``release`` is called.
         """
         self._number += 1
         can_go_on = self.is_open and self._is_other_free
@@ -302,7 +303,7 @@ class Journal:
                 self._path.unlink()
 
     def _begin(self, *, is_first: bool) -> bool:
-        """Make the inactive one of the journal's two buffers active; false if the disk is full.
+        """Switch to the other of the journal's two buffers. Return false if the disk is full.
 
         Set ``is_first`` if the database has all earlier changes. This buffer is then the first that
         crash recovery has to replay.

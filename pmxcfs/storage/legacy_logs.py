@@ -42,7 +42,11 @@ def is_of_this_boot(content: bytes) -> bool:
 
 
 def messages_in(content: bytes) -> list[AppliedMessage]:
-    """Return the messages in a redo log, without stale records left over from its earlier use."""
+    """Return the messages in the redo log of an earlier release, oldest first.
+
+    That release overwrote the file from the start without truncating it. Old messages that remain
+    after the new ones are left out.
+    """
     log = memoryview(content)
     # The log begins either with the machine's boot id, or directly with the first record.
     found = list(records_in(log[_BOOT_ID_BYTES:])) or list(records_in(log))

@@ -158,7 +158,10 @@ _DECLARATION_WORDS = COLUMNS.keys() | {
 
 
 def pages_without_rows(page_bytes: int) -> int:
-    """Return the maximum page count of an empty database whose page size is ``page_bytes``."""
+    """Return how many pages, at most, a database occupies if its table has never had a row.
+
+    ``page_bytes`` is the database's page size.
+    """
     # The pages hold the schema and the empty table.
     return 2 if page_bytes > PAGE_BYTES_MIN else 3  # the smallest pages are too small for a schema
 

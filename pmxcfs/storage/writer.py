@@ -120,9 +120,10 @@ class Writer:
         )
 
     def withdraw(self) -> None:
-        """Cancel changes that ``commit`` queued for the database because journalling failed.
+        """Cancel the changes that are waiting to be written directly to the database.
 
-        Call this when giving up on waiting for that database write.
+        ``commit`` queues changes that way if it cannot append them to the journal. Call this to
+        give up instead of retrying ``commit``.
         """
         self._waiting = self._stored = self._to_keep = None
 
@@ -144,7 +145,10 @@ class Writer:
         self._kept_trees.past.store(record)
 
     def sync(self) -> None:
-        """Sync all stored changes, so that they survive a power failure. May run in a thread."""
+        """Fsync the journal, so that all committed changes survive a power failure.
+
+        This may be called from a worker thread.
+        """
         self._kept_trees.past.sync()
         self.journal.sync()
 
@@ -278,7 +282,10 @@ class Writer:
         return transaction
 
     def _write(self, transaction: _Transaction) -> None:
-        """Commit a transaction, checkpoint the database and prepare the journal, in a thread."""
+        """Commit a transaction, checkpoint the database, and create the journal if missing.
+
+        This blocks, so ``run`` calls it in a worker thread.
+        """
         database = self._database
         database.check()
         self._kept_trees.past.sync()
@@ -292,11 +299,13 @@ class Writer:
         self.journal.prepare()
 
     def _finish_waiting(self, transaction: _Transaction) -> None:
-        """Mark the changes that bypassed the journal as stored, if ``transaction`` wrote them.
+        """If ``transaction`` wrote changes that a caller is waiting for, mark them as written.
+
+        A caller has to wait for the database if its changes could not be appended to the journal.
 
         Raises:
-            TemporaryStorageError: they were cancelled while they were being written. Another
-                transaction is scheduled to undo them.
+            TemporaryStorageError: the caller gave up (``withdraw``) during the write. Another
+                transaction is scheduled to undo the changes.
         """
         stored = transaction.waiting
         if stored is None or not transaction.is_done:

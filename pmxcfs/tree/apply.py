@@ -1,8 +1,8 @@
 """Validates and applies each file operation; all nodes must do this in exactly the same way.
 
-Every function takes the Workspace and its operation, and returns a result of zero or more. It
-raises OperationError before it changes anything. The order of the checks is part of the protocol,
-since the first one that fails determines the result.
+Every function takes the Workspace and its operation. On success it returns 0, or the number of
+bytes for a write. If a check fails, it raises OperationError and changes nothing. The order of the
+checks is part of the protocol, since the first one that fails determines the error.
 
 Source: docs/protocol/filesystem.md, "Operations" and "Locks".
 """
@@ -107,7 +107,10 @@ class ChangeCounters:
             self.count_of[path] = (self.count_of[path] + 1) % 2**32
 
     def bump_all(self) -> None:
-        """Increment all counters, because the tree was loaded or replaced."""
+        """Increment every file's change counter, so that readers of ``.version`` reload the files.
+
+        Call this when the whole tree was loaded or replaced, since any file may have changed.
+        """
         for path in OBSERVED_PATHS:
             self.bump(path)
 
@@ -328,7 +331,10 @@ def _check_source(work: Workspace, source: Entry, operation: Rename) -> None:
 
 
 def _would_conflict(work: Workspace, operation: Rename) -> bool:
-    """Whether the target's VMID belongs to a different guest than the file being renamed."""
+    """Whether a rename would create a guest configuration with a VMID that another guest has.
+
+    Moving ``100.conf`` to another node is no conflict, since it stays the same guest.
+    """
     target = parse_guest_path(operation.target)
     if target is None or not work.guests.conflicts_with(target):
         return False

@@ -17,6 +17,9 @@ def settings_of(text: bytes) -> bytes:
 
 
 def lock_of(text: bytes) -> str | None:
-    """Return the lock that a task, such as a backup, holds on the guest."""
+    """Return the value of the ``lock:`` line in the guest configuration ``text``, such as "backup".
+
+    Return None if there is no such line, or if the guest is only suspended.
+    """
     found = _LOCK.search(settings_of(text))
     return None if found is None else found[1].decode(errors="replace")

@@ -152,7 +152,8 @@ class TreeUpdate:
         """Decode an entry received in a synchronisation, and append it to ``entries``.
 
         Raises:
-            ProtocolError: the payload is malformed, or the leader has sent too much.
+            ProtocolError: the payload is malformed, or the entries received so far total more than
+                ``UPDATES_BYTES_MAX``.
         """
         self._size_bytes += _ENTRY_OVERHEAD_BYTES + len(payload)
         if self._size_bytes > UPDATES_BYTES_MAX:

@@ -1,10 +1,11 @@
 """The initial (placeholder) tree of a node that has never synchronised with its cluster.
 
 In a synchronisation, the tree with the highest version replaces the others as a whole; the latest
-mtime breaks a tie. The tree of such a node (a *newcomer*) must always lose. So it has the lowest
-version that a tree with a corosync.conf can have, and mtime 0 until its first change. No separate
-flag is needed: version and mtime are stored in the database, and C daemons compare them in the same
-way.
+mtime breaks a tie. A placeholder must lose against every real tree. So it has mtime 0, and the
+lowest version that a tree with a corosync.conf can have. C daemons compare trees in the same way.
+
+These two values, which are stored in the database, also identify a placeholder. Its first change
+makes it an ordinary tree.
 
 Source: docs/protocol/replication.md, "Newcomers".
 """

@@ -68,7 +68,8 @@ class Memdb:
         Args:
             operation: its values must fit into a message: offset and mtime are unsigned 32-bit.
             writer: the node id of the member that sent the operation; 0 in standalone mode.
-            time: that member's clock, seconds since 1970.
+            time: that member's clock, in seconds since 1970. It becomes the mtime.
+            now_s: this node's own clock, in seconds. It is only used to measure the age of locks.
         """
         work = self._work
         work.version, work.changes = self.tree.root.version + 1, []

@@ -153,11 +153,9 @@ class Tree:
         self.redo([Change(change.after, change.before) for change in combine_changes(changes)])
 
     def redo(self, changes: Sequence[Change]) -> None:
-        """Reapply changes that were undone, given in the order in which they were made.
-
-        All old names are removed before the first new one is added, since a synchronisation may
-        have exchanged the names of entries.
-        """
+        """Reapply changes that were undone, given in the order in which they were made."""
+        # Remove all old entries before adding any new one: two entries may have exchanged their
+        # names in a synchronisation.
         net = combine_changes(changes)
         for change in net:
             if change.before is not None and change.inode != ROOT_INODE:

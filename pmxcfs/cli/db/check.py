@@ -203,11 +203,10 @@ def _check_limits(found: Examination) -> None:
 
 
 def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Return the start of a warning if this copy of the database may lack the latest changes.
+    """Return why this copy of a database may lack the latest changes; None if nothing suggests it.
 
-    For example: "the database was copied from a running or crashed daemon without its journal
-    (config.db-redo), so it". The caller appends "may lack changes". A database restored from an SQL
-    dump gets a similar text. For any other database, return None.
+    There are two causes: it was copied without the daemon's journal, or restored from an SQL dump.
+    The text is an unfinished sentence, which the caller completes with "may lack changes".
     """
     # A clean shutdown resets the journal position in the database header to 0.
     if mark_in(copy):

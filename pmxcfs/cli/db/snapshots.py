@@ -239,9 +239,10 @@ def files_of(database: Path) -> list[Path]:
 
 @contextmanager
 def private_connection(copy: Path) -> Iterator[apsw.Connection]:
-    """Open a temporary copy of a database, and checkpoint its write-ahead log.
+    """Open the database ``copy`` for writing, and checkpoint its write-ahead log.
 
-    SQLite's errors are raised as StorageError.
+    This modifies the file, so pass a private copy, never the daemon's own database. SQLite's errors
+    are raised as StorageError.
     """
     with _connection(copy, apsw.SQLITE_OPEN_READWRITE) as connection:
         _merge_log(connection)

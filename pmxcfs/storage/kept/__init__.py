@@ -8,13 +8,15 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 **Terms.**
 
-- *Kept tree*: that copy, a complete database named ``config.db.lost-DATE``. A tree is also
-  kept if it belongs to another cluster, or if its database has failed; those are not merged.
+- *Kept tree*: a backup of a node's tree, as a complete database named ``config.db.lost-DATE``. A
+  tree is also kept if it belongs to another cluster, or if its database has failed; those are not
+  merged.
 - *Fork*: the version at which two trees diverged. Sometimes only a range is known.
 - *Merge base*: the tree at the fork, stored as ``config.db.lost-DATE-base``.
 - *Common tree*: a snapshot taken when nodes have left, from which a merge base can be built later.
-- *Era*: the changes from a synchronisation until the next membership change. A tree's *lineage* is
-  its sequence of eras.
+- *Era*: a period between two membership changes. It is only recorded once the tree changes in it. A
+  tree's *lineage* is its sequence of eras.
+- *Undo record*: the state of an entry before a change, with which a tree can be rolled back.
 - ``Past``: the class that tracks the lineage and the absent nodes. It does no I/O, but returns
   *effects*: requests such as ``KeepTree``, which its caller executes.
 
@@ -22,7 +24,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 1. Nodes leave. ``Past.end_era`` records the version at which they left, and ``PastFile`` persists
    that with the lineage.
-2. At the next change, ``Past.begin_era`` requests a common tree for them, which
+2. At the next write, ``Past.begin_era`` requests a common tree for them, which
    ``CommonTreeFiles.store`` writes. It is deleted once they have caught up
    (``Past.note_caught_up``).
 3. The nodes reconnect and exchange their lineages. On a node whose tree loses, ``Past.note_copy``

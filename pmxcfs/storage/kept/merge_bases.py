@@ -207,10 +207,10 @@ class CommonTreeFiles:
             )
 
     def drop(self, nodes: Iterable[NodeId], *, are_all: bool) -> None:
-        """Delete the /etc/pve snapshots taken when ``nodes`` left. Those nodes have caught up.
+        """Delete the /etc/pve snapshots taken when ``nodes`` left; call it once they are in sync.
 
-        A snapshot stays if another absent node still needs it. Set ``are_all`` to delete the
-        snapshots of all nodes instead, for example once the whole cluster has caught up.
+        A snapshot that is shared with a node outside ``nodes`` stays. ``are_all`` means "all
+        nodes": every snapshot is deleted, and ``nodes`` is ignored.
         """
         with suppress(OSError):
             stored = self._stored()
@@ -220,15 +220,16 @@ class CommonTreeFiles:
             self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Try to build the merge base (common ancestor) of a saved tree, and store it beside it.
+        """Complete a backup of /etc/pve by adding a file with its merge base, if possible.
 
-        If the saved tree has nothing to merge compared with that base, it is marked as merged.
+        The merge base is the common ancestor of the backup and the cluster's /etc/pve. If the
+        backup has nothing to merge, it is marked as merged.
 
         Args:
-            kept: the path of the saved tree, ``config.db.lost-DATE``.
-            entries: the content of the saved tree.
-            loss: the version at which the saved tree diverged from the cluster's tree, and the
-                records to undo the saved tree's last changes.
+            kept: the path of the backup, ``config.db.lost-DATE``.
+            entries: the content of the backup.
+            loss: the version at which the backup diverged from the cluster, and the records to undo
+                the backup's last changes.
         """
         fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
@@ -281,9 +282,13 @@ class CommonTreeFiles:
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
         """Return possible merge bases from the snapshots written by an older pmxcfs release.
 
-        Only snapshots taken when the nodes in ``loss.winners`` left the cluster are considered.
-        Return the oldest and the newest, if their versions enclose ``fork``: the version at which
-        this node diverged from those nodes. Otherwise return an empty list.
+        The result is the oldest and the newest snapshot. It is empty if ``fork`` is not between
+        them.
+
+        Args:
+            fork: the version at which this node's /etc/pve diverged from the cluster's.
+            loss: names the nodes whose /etc/pve replaced this node's. Only snapshots taken when
+                those nodes left are considered.
         """
         # These snapshots have no undo records, so they cannot be rolled back to the fork itself.
         names = {_OTHERS, *map(str, loss.winners)}
@@ -368,10 +373,11 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 
 
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
-    """Encode the records that roll back a snapshot's last changes, for its ``.undo`` file.
+    """Encode an ``.undo`` file, with which a snapshot of /etc/pve can be rolled back a few changes.
 
-    The output starts with ``era``, an 8-byte id of the branch of history that the snapshot is on.
-    One record per change follows: tree version, inode, size of the old entry, old entry.
+    The file starts with ``era``, the 8-byte id of the period between two membership changes in
+    which the snapshot was taken. One record per change follows: tree version, inode, size of the
+    old entry, old entry.
     """
     parts = [era]
     for undo in undos:

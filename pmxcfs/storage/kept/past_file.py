@@ -1,11 +1,13 @@
-"""The file ``config.db.past``, which is used to find the version at which two trees diverged.
+"""The file ``config.db.past``, used after a split brain to find where this node diverged.
 
-It holds one record: the tree's version history, and the version at which each absent node left (see
-``replication/divergence/detector.py``). The record is replaced after membership changes.
+It holds one record: which versions /etc/pve went through between membership changes, and the
+version at which each absent node left (see ``replication/divergence/detector.py``). The record is
+replaced after membership changes.
 
-Writes to /etc/pve must not wait for this file to be synced. So it is written in place, and synced
-later, just before the journal or the database. The file has two slots, so that a power failure
-cannot destroy the last synced record. The valid slot with the higher sequence number is current.
+Writes to /etc/pve must not wait for an fsync of this file. So it is written in place, and its fsync
+is put off until the journal or the database needs one too. The file has two slots, so that a power
+failure cannot destroy the last synced record. The valid slot with the higher sequence number is
+current.
 
 Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
 That file is read once, after an upgrade.
@@ -134,7 +136,8 @@ class PastFile:
     def _give_up(self, error: OSError) -> None:
         """Remove ``config.db.past`` after a write error, and log a warning.
 
-        After a restart, an outdated file would give a wrong answer to where two trees diverged.
+        The file is used to find where this node's /etc/pve diverged from the cluster's in a split
+        brain. An outdated file would mislead the daemon after a restart.
         """
         with suppress(OSError):
             self._path.unlink()

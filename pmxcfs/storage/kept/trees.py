@@ -37,16 +37,17 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 
 
 class KeptTrees:
-    """Manages the kept trees: saved copies of /etc/pve from before it was replaced or lost.
+    """Manages the *kept trees*: backups of this node's /etc/pve, named ``config.db.lost-DATE``.
 
-    They are the files ``config.db.lost-DATE`` in the database's directory.
+    One is saved before the cluster's /etc/pve overwrites local changes, or when the database fails.
 
     Attributes:
-        rescued: the path where the in-memory tree was saved after the database failed.
-        was_new_beside_kept: whether the daemon started with an empty database although kept trees
-            exist, which suggests that the previous database was lost.
-        common: the snapshots taken when other nodes left, from which merge bases are built.
-        past: ``config.db.past``, the record used to find where two trees diverged.
+        rescued: the path of the backup that was saved after the database failed.
+        was_new_beside_kept: whether the database was new at startup, but had backups beside it.
+            This suggests that the previous database was lost.
+        common: snapshots of the state that this node last had in common with nodes that left. Merge
+            bases are built from them.
+        past: ``config.db.past``, used to find where this node diverged from the cluster.
     """
 
     def __init__(self, database: Path) -> None:
