@@ -182,8 +182,8 @@ def _nodes(values: Mapping[str, Value]) -> Iterator[ClusterNode]:
 class ClusterMapWatch(ServiceClient):
     """Watches corosync's configuration map, and reports the cluster's name, nodes and votes.
 
-    The callback ``sink`` receives these values after each connection to corosync and after each
-    change. While corosync is unavailable, the last reported values stay valid.
+    The callback ``sink`` receives these values when they are first read, and whenever they change.
+    While corosync is unavailable, the last reported values stay valid.
     """
 
     def __init__(self, sink: Callable[[ClusterInfo], None]) -> None:

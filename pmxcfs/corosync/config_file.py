@@ -84,7 +84,8 @@ def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
     """Decide whether /etc/pve/corosync.conf should replace /etc/corosync/corosync.conf.
 
     It should if it differs, is valid, and has an equal or higher ``config_version``. A lower
-    version is accepted only if corosync would not start with the file in /etc/corosync.
+    version is accepted only if corosync would not start with the file in /etc/corosync. A version
+    that is missing or 0 is never accepted.
 
     Args:
         text: the content of /etc/pve/corosync.conf, empty if there is none.

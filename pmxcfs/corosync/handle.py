@@ -248,7 +248,10 @@ async def request_with_timeout(
     *arguments: *Arguments,
     within_s: float = ANSWER_S_MAX,
 ) -> Result:
-    """Run a corosync request in a thread. On timeout, disconnect and raise CorosyncError."""
+    """Run a corosync request in a thread.
+
+    On timeout, abort the connection and raise CorosyncError. The handle must still be closed.
+    """
     with trio.move_on_after(within_s):
         return await in_worker(request, *arguments)
     handle.abort()

@@ -114,7 +114,10 @@ class ServiceClient:
                 self._log.warning("corosync is not responding, aborting the connection")
 
     def note_left(self) -> None:
-        """Record that this node is leaving the process group; repeated leaves delay rejoining."""
+        """Record that this node is leaving the process group.
+
+        If it leaves again within ``BACKOFF_RESET_S`` seconds, it waits longer before it rejoins.
+        """
         now_s = trio.current_time()
         is_repeated = self._left_at_s is not None and now_s - self._left_at_s < BACKOFF_RESET_S
         self._leaves = self._leaves + 1 if is_repeated else 1

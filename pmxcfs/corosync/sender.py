@@ -223,7 +223,8 @@ class Sender:
     async def report_refusals(self) -> None:
         """Pass the messages that could not be sent to ``on_failure``, until cancelled.
 
-        Either corosync refused them, or this sender did because the daemon was not in the group.
+        A message fails if corosync rejects it, or accepts nothing for ``STALL_S_MAX`` seconds. It
+        also fails if the daemon is not in the group, or leaves while the message is queued.
         """
         while True:
             await self._refusals.wait()

@@ -104,7 +104,7 @@ class Admission:
         """Make a new cluster writable once all its nodes have joined; run until cancelled.
 
         A new node refuses writes from programs until it has copied /etc/pve from another node. If
-        all configured nodes are new, there is nothing to copy. This task detects that case, and
+        all configured nodes are new, there is nothing to copy. The node with the lowest id then
         ends the wait on all nodes with ``Driver.bootstrap``.
         """
         replica = self._driver.replica
@@ -122,7 +122,10 @@ class Admission:
             self._became_newcomer = trio.Event()
 
     async def _query_running_cluster(self) -> Cluster | None:
-        """Return the cluster that the running corosync belongs to; None if it does not respond."""
+        """Return the cluster that the running corosync belongs to.
+
+        Return None if corosync does not respond, or if its configuration lists no hosts.
+        """
         handle = CmapHandle()
         try:
             await request_with_timeout(handle, handle.open)

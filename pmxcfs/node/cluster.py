@@ -85,9 +85,10 @@ class ClusterConnection:
 
     @property
     def other_cluster(self) -> str | None:
-        """The name of corosync's cluster if /etc/pve belongs to a different one; otherwise None.
+        """The name of corosync's cluster, if this node is kept from joining it; otherwise None.
 
-        While the two clusters differ, this node stays out of the group that replicates /etc/pve.
+        The node then stays out of the group that replicates /etc/pve, because its /etc/pve belongs
+        to a different cluster.
         """
         return self._admission.other_cluster
 

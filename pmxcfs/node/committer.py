@@ -112,10 +112,11 @@ class Committer:
         return effects
 
     def retry(self) -> list[Effect]:
-        """Try the database again after a temporary error, and resume normal work if it is writable.
+        """Check the result of the last database write, and resume normal work if it succeeded.
 
-        Changes that were held back by the error are stored. If new changes were being refused, they
-        are accepted from now on.
+        Changes that were waiting for that write become visible. If new changes were being refused
+        after a temporary error, they are accepted from now on. After more than ``FAILURES_MAX``
+        failed writes, the waiting changes fail with EIO.
 
         Returns:
             The I/O commands that the caller must now execute, such as replies to local programs.

@@ -4,8 +4,8 @@ The driver passes corosync events and requests from local programs to the state 
 returns commands (effects), such as "send this message" or "store this change". The driver executes
 them in order.
 
-Each event or request is processed at once, without yielding to the event loop. While the database
-refuses writes, they are queued instead, and reads still work.
+Each event or request is processed at once, without yielding to the event loop. While a change is
+waiting for the database, they are queued instead, and reads still work.
 
 ``Wiring`` says where the effects go. For storage and its errors, see ``pmxcfs.node.committer``.
 """
@@ -91,7 +91,11 @@ class ConfPublisher(Protocol):
         """Queue ``text`` as the host's corosync.conf; with ``notify``, make corosync reload it."""
 
     def in_effect(self) -> Future[None]:
-        """Return a future that is done once the last queued corosync.conf is in use or rejected."""
+        """Return a future that is done once the last queued corosync.conf has been handled.
+
+        Handled means either rejected, or written to the host and, if requested, reloaded by
+        corosync. If that takes too long, the future is done after a timeout.
+        """
 
 
 @value(frozen=True, slots=True)
@@ -348,7 +352,7 @@ class Driver:
         )
 
     def publish_corosync_conf(self) -> None:
-        """Queue /etc/pve/corosync.conf to be copied to /etc/corosync; called at startup."""
+        """Queue /etc/pve/corosync.conf for copying to /etc/corosync, when a cluster node starts."""
         self._perform(self.replica.publication())
 
     def reset_for_join(self, corosync_conf: bytes) -> None:
@@ -414,9 +418,10 @@ class Driver:
             self.fsyncs.majority.on_progress()
 
     def read_clocks(self) -> None:
-        """Refresh the cached wall-clock time and the ages of the locks in ``priv/lock``.
+        """Refresh the cached wall-clock time, and time out local changes that are overdue.
 
-        Also time out local programs that have waited too long for a write.
+        Also track jumps of the wall clock, so that setting the time does not change the ages of the
+        locks in ``priv/lock``.
         """
         # The events that ``_pump`` processes together all use this cached time.
         now_s = self._clock()

@@ -1,5 +1,8 @@
 """Implements ``fsync`` on /etc/pve: waits until a majority of the nodes has the changes on disk.
 
+It only waits for the local disk on a standalone node, or if the daemon is configured that way. It
+also falls back to that if the cluster has quorum, but too few nodes can confirm to form a majority.
+
 ``Fsyncs.wait`` is the entry point. ``SharedSync`` flushes this node's disk. ``FsyncDriver`` asks
 the other nodes to flush theirs, and answers their requests; the protocol is in
 ``pmxcfs.replication.fsync``.
@@ -151,7 +154,8 @@ class FsyncDriver:
         results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
             ``failed``.
         on_ping: an optional callback, run when a daemon pings the group to see who still responds.
-            It is used to send this node's time, so that the nodes can compare their clocks.
+            It is used to send this node's time, so that the nodes can compare their clocks. It runs
+            before the ping is answered.
     """
 
     def __init__(
@@ -179,9 +183,11 @@ class FsyncDriver:
 
     @property
     def guarantee(self) -> Guarantee:
-        """Which disks a successful ``fsync`` currently covers: a majority's, or only this node's.
+        """The durability that ``fsync`` can currently guarantee.
 
-        ``Guarantee.NOTHING`` means that ``fsync`` cannot succeed for now, as without quorum.
+        With ``MAJORITY``, it returns once a majority of the nodes has the changes on disk. With
+        ``THIS_NODE``, it returns once the local disk has them. With ``NOTHING``, it cannot succeed
+        for now, for example because there is no quorum.
         """
         return self._node.guarantee
 
@@ -247,6 +253,8 @@ class FsyncDriver:
 
     async def wait(self) -> None:
         """Wait until a majority of the nodes has written all of this node's changes to disk.
+
+        While ``guarantee`` is ``THIS_NODE``, wait only for the local disk.
 
         Raises:
             OperationError: EIO if the local disk has failed, or no majority has confirmed in time.
@@ -398,11 +406,12 @@ class Fsyncs:
         on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
-        majority: the ``FsyncDriver`` that collects the other nodes' confirmations; None if only the
-            local disk is synced.
-        dropped_at_s: when (by trio's clock) acknowledged writes were lost, or None. That can happen
-            after a network partition, when the cluster's /etc/pve replaces this node's. The next
-            ``fsync`` within ``DROPPED_S_MAX`` seconds fails with EIO.
+        majority: the ``FsyncDriver`` that collects the other nodes' confirmations; None on a
+            standalone node, or if ``wait_s_max`` is 0.
+        dropped_at_s: when (by trio's clock) acknowledged writes were lost. That can happen after a
+            network partition, when the cluster's /etc/pve replaces this node's. The next ``fsync``
+            fails with EIO if it comes within ``DROPPED_S_MAX`` seconds. None if no such loss
+            remains to be reported.
     """
 
     def __init__(
@@ -433,16 +442,19 @@ class Fsyncs:
 
     @property
     def guarantee(self) -> Guarantee:
-        """Which disks a successful ``fsync`` currently covers: a majority's, or only this node's.
+        """The durability that ``fsync`` can currently guarantee.
 
-        ``Guarantee.NOTHING`` means that ``fsync`` cannot succeed for now, as without quorum.
+        With ``MAJORITY``, it returns once a majority of the nodes has the changes on disk. With
+        ``THIS_NODE``, it returns once the local disk has them. With ``NOTHING``, it cannot succeed
+        for now, for example because there is no quorum.
         """
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
         """Wait until all acknowledged changes would survive a power failure.
 
-        In a cluster they are then on a majority of the disks, and otherwise on this node's disk.
+        In a cluster they are then normally on the disks of a majority of the nodes. If
+        ``guarantee`` is ``THIS_NODE``, as on a standalone node, only the local disk is waited for.
 
         Raises:
             OperationError: EIO if the local database has failed, no majority has confirmed in time,
@@ -463,7 +475,11 @@ class Fsyncs:
             await self.majority.wait()
 
     async def _wait_for_local_disk(self) -> None:
-        """Wait until all changes are on the local disk; raise OperationError on a disk failure."""
+        """Wait until all changes are on the local disk.
+
+        Raises:
+            OperationError: EIO if the sync fails or times out, or the database has failed.
+        """
         try:
             await self._sync_disk()
         except TemporaryStorageError:
@@ -478,8 +494,8 @@ def fsync_wait_of(durable: FsyncDriver | None, syncs: SharedSync) -> FsyncWait |
     """Return how many ``fsync`` calls are waiting, and for what; None if no call is waiting.
 
     Args:
-        durable: tracks the calls that wait until their data is durable on other nodes too. None if
-            ``fsync`` is set up to wait only for the local disk.
+        durable: tracks the calls that wait until their data is durable on other nodes too. None on
+            a standalone node, or if ``fsync`` is set up to wait only for the local disk.
         syncs: tracks the calls that wait for the local disk. Used only if ``durable`` is None.
     """
     if durable is not None:

@@ -49,7 +49,7 @@ async def run_kept_trees(
 
     When a split brain ends, a losing node saves its /etc/pve as a *kept tree*, the file
     ``config.db.lost-DATE``. The task tells the other nodes about this node's kept trees, until an
-    operator has merged them back.
+    operator has merged, dismissed or deleted them.
     """
     put, take = trio.open_memory_channel[MergeEffect](math.inf)
     replica = driver.replica

@@ -30,7 +30,8 @@ class StatusDriver:
         wiring: the links to the rest of the daemon. ``wiring.group`` is the process group to send
             to (None on a standalone node). ``wiring.on_change`` is called whenever the status may
             have changed.
-        device_votes: the votes cast by corosync's quorum device; None without a device.
+        device_votes: the votes cast by corosync's quorum device; None if they are unknown, or there
+            is no device.
     """
 
     def __init__(
@@ -69,8 +70,8 @@ class StatusDriver:
         The update is sent to the other nodes later, by ``send_pending``.
 
         Raises:
-            OperationError: EFBIG if this one value is too long. ENOMEM if the status store is full.
-                A malformed value also gives ENOMEM, for compatibility with the C daemon.
+            OperationError: EFBIG if this one value is too long. ENOMEM if it would exceed a limit
+                of the status store. A malformed value also gives ENOMEM, as in the C daemon.
         """
         self._queue_effects(self.node.publish(key, value, self._clock()))
 

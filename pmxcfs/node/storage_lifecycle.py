@@ -101,7 +101,8 @@ def load(database: Database, options: Options) -> Memdb:
 def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
     """Copy the host's corosync.conf into ``memdb``, the in-memory /etc/pve of a new database.
 
-    Return the resulting changes to ``memdb``, which the caller must write to the database.
+    Return the resulting changes to ``memdb``, which the caller must write to the database. There
+    are none if the file is only the sample that Debian installs.
 
     Raises:
         StartError: the file cannot be read or copied.
@@ -226,7 +227,10 @@ async def _file_error(stored: OpenStorage) -> StorageError | None:
 
 
 async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
-    """If the database fails, save the in-memory tree to a file so that it survives a restart."""
+    """If the database fails, save the in-memory tree to a file, since a restart may lose it.
+
+    The daemon does not load that file: an operator must restore it with ``pmxcfs-db restore``.
+    """
     await driver.committer.failed.wait()
     while stored.kept_trees.rescued is None:
         await _keep(stored, driver)
@@ -236,8 +240,8 @@ async def _keep_tree_on_failure(stored: OpenStorage, driver: Driver) -> None:
 async def _keep(stored: OpenStorage, driver: Driver) -> None:
     """Keep /etc/pve from being lost after a database failure, by saving it to a rescue file.
 
-    The contents come from memory (``driver.replica``), and are saved only once. If ``config.db``
-    was removed or replaced, all further database writes are then disabled.
+    The contents come from memory (``driver.replica``), and are saved only once. If saving has
+    succeeded and ``config.db`` was removed or replaced, all further database writes are disabled.
     """
     if stored.kept_trees.rescued is None:
         entries = tuple(driver.replica.memdb.tree.entries())
