@@ -1,7 +1,7 @@
 """Remote access to the nodes: a login shell, and an inventory for Ansible.
 
-Only nodes that boot an OS image run an ssh server. For nodes without an ssh server, Ansible runs
-this module in place of the ssh program, so it needs no connection plugin:
+Nodes created with `up --image` are reached through their ssh server. For all other nodes, Ansible
+runs this module in place of the ssh program, so it needs no connection plugin:
 
     python -m pmxcfs_lab.remote_access LAB OPTIONS... NODE CMD
 """

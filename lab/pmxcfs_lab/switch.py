@@ -37,6 +37,9 @@ def frame_at(virtual_s: float, frames_later: int = 0) -> int:
 
     The switch schedules faults with these timestamps. Every 10 ms count as 1000, and every further
     Ethernet frame counts as 1. For example, `frame_at(0.05, 3)` is 5003.
+
+    If the frames do not arrive within 10 ms, the fault is due anyway. So it also starts on time on
+    an idle network.
     """
     return round(virtual_s * TICKS_PER_S) * FRAMES_PER_TICK + frames_later
 
@@ -216,7 +219,8 @@ class Switch:
         """Return the switch's clock and traffic counters.
 
         - "virtual_t": the seconds since the switch started, or last loaded a fault schedule
-        - "frame": a timestamp that advances by 1000 every 10 ms, and by 1 per frame in between
+        - "frame": a timestamp that jumps to the next multiple of 1000 every 10 ms, and advances by
+          1 per Ethernet frame in between
         - "sent": how many Ethernet frames the nodes have sent
         - "lost": how many Ethernet frames were dropped by faults
         """

@@ -136,7 +136,7 @@ class StandaloneEdit(NodeFault):
     Healing restarts the node in cluster mode. If it has made more changes than the other nodes, its
     /etc/pve then replaces theirs (docs/guarantees.md).
 
-    Random fault schedules never include this fault.
+    Because of that possible loss, random fault schedules never include this fault.
     """
 
     name = "edit_alone"

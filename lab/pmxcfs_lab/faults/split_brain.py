@@ -19,7 +19,7 @@ class ForcedQuorum(Fault):
     On healing, one side's /etc/pve replaces that of the other sides. `pmxcfs-ctl merge` then runs
     on all nodes. It recovers the discarded changes, except those that conflict.
 
-    Random fault schedules never include this fault.
+    Random fault schedules never include this fault, because conflicting changes remain lost.
     """
 
     name = "forced_quorum"

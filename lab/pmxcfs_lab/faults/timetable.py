@@ -42,8 +42,9 @@ class Timed:
 def draw_moment(chance: Random, virtual_s: float) -> int:
     """Return a random timestamp at which to start or end a fault, just after `virtual_s` seconds.
 
-    The timestamp means "wait `virtual_s` seconds, then let N Ethernet frames pass", encoded as one
-    integer. N is random, so that faults hit different points of a message exchange.
+    The timestamp means "wait `virtual_s` seconds from the start of the schedule, then let up to N
+    Ethernet frames pass", encoded as one integer. N is random, so that faults hit different points
+    of a message exchange.
     """
     return frame_at(virtual_s, chance.randint(0, FRAMES_LATER_MAX))
 
@@ -75,6 +76,8 @@ def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
     - "virtual_t": when it was due, in seconds from the start of the schedule
     - "frame": the same time as an integer: 1000 per 10 ms, plus 1 for each Ethernet frame that the
       lab's switch had to let pass after that time
+
+    For a given timetable, the complete list is identical in every run.
     """
     notes: list[dict[str, Any]] = lab.switch().ask("fired", since=since)
     return notes

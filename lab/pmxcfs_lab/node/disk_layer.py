@@ -224,7 +224,7 @@ class DiskLayer:
         """Apply the simulated disk faults to a call on `path`: delay it, or raise EIO or ENOSPC.
 
         `grows` says that the call needs more disk space, and so fails on a full disk. SQLite's
-        shared-memory file (-shm) is exempt from all faults.
+        shared-memory file (-shm) is exempt from these delays and errors.
         """
         if path.endswith(SHM_SUFFIX):
             return
@@ -235,7 +235,9 @@ class DiskLayer:
             raise OSError(errno.ENOSPC, "the disk is full")
 
     def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> UnsyncedWrites:
-        """Save the sectors that a write will change, so a simulated power cut can restore them.
+        """Save the sectors that a write or truncation will change, for a simulated power cut.
+
+        The power cut restores their content as of the last fsync.
 
         Return the record of everything that was saved for this file since its last fsync.
         """

@@ -40,10 +40,10 @@ def shareable(paths: Iterable[str]) -> list[str]:
 
 
 def key_folders() -> list[Path]:
-    """Return the .ssh folders of the host's users, which each node must hide behind a mount.
+    """Return the .ssh folders of root and of users in /home, which each node must hide.
 
     Otherwise `pvecm updatecerts` on a node would replace the host's authorized_keys, and lock the
-    administrator out. Missing folders are created first, because a mount needs a mount point.
+    administrator out. A node hides each folder behind a mount, so missing folders are created.
     """
     homes = {Path(user.pw_dir) for user in pwd.getpwall()}
     folders = []

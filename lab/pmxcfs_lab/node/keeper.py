@@ -40,7 +40,7 @@ def main() -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.closerange(3, pid_file_fd)
     os.closerange(pid_file_fd + 1, os.sysconf("SC_OPEN_MAX"))
-    if machine.wait() == -signal.SIGHUP:
+    if machine.wait() == -signal.SIGHUP:  # a reboot: replace this process with `pmxcfs-lab boot`
         os.set_inheritable(pid_file_fd, True)
         words = ["--lab", lab, "--provider", "namespaces", "boot", node]
         os.execv(sys.executable, [sys.executable, "-m", "pmxcfs_lab", *words])

@@ -67,7 +67,7 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
 
 @contextmanager
 def _recording_errors(path: Path) -> Iterator[None]:
-    """Run a `with` block that creates the file `path`; on LabError, write the error there."""
+    """Suppress a LabError in the `with` block, and write its message to the file `path`."""
     try:
         yield
     except LabError as error:

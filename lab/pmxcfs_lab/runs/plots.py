@@ -209,7 +209,7 @@ def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style:
     """Draw a horizontal bar on a timeline for each time interval in `parts`.
 
     `fields` names attributes of the intervals. The first one selects the bar's row. The second one
-    is the bar's label, shown if it fits. The tooltip shows all of them.
+    is the bar's label, shown if it fits without zooming in. The tooltip shows all of them.
     """
     columns = {field: [getattr(part, field) for part in parts] for field in fields}
     row, text, *_ = fields

@@ -295,7 +295,10 @@ def fault_events(folder: Path) -> list[FaultEvent]:
 
 
 def differences(first: Path, second: Path) -> Iterator[str]:
-    """Compare the injected faults and the results of two runs; yield a line per difference."""
+    """Compare the fault events and the verdicts (such as "ok" or "violated") of two runs.
+
+    Yield one line for the first fault event that differs, and one if the verdicts differ.
+    """
     for one, other in zip_longest(fault_events(first), fault_events(second)):
         if one != other:
             yield f"the faults differ: {one}, then {other}"

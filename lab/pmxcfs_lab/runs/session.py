@@ -163,11 +163,12 @@ class Session:
         value: str | None = None,
         shows: Callable[[Result], str] | None = None,
     ) -> Result | OSError:
-        """Run the file operation `work`, and record its start and outcome in the client's log.
+        """Run `work`, a file operation or IPC request, and record its start and outcome.
 
-        `name` and `path` label the log entry, such as "read" and the file's path. A write passes
-        its content as `value`. A read passes `shows`, a function that turns the result into text to
-        log.
+        The records go to standard output, from which the lab builds the run's history of calls.
+        `name` and `path` label them, such as "read" and the file's path. A write passes its
+        content's identifier as `value`, and a guest migration its target path. A read passes
+        `shows`, a function that turns the result into text to record.
 
         Return the result of `work`, or the OSError that it raised.
         """

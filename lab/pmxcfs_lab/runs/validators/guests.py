@@ -63,9 +63,9 @@ def _must_take_effect(call: Call, durability: LossRules) -> bool:
     """Whether all nodes must see the result of `call`, which created, moved or destroyed a guest.
 
     The result is False if an injected fault, such as a power failure, could have undone the change.
-    `durability` knows the run's faults, and makes that decision.
+    `call` must have succeeded. `durability` knows the run's faults, and makes that decision.
     """
-    # Create and migrate are only acknowledged once the other nodes have them, like taking a lock.
+    # Like taking a lock, create and migrate only return after another rotation of corosync's token.
     # Destroy is acknowledged earlier, like an ordinary file change.
     return (
         durability.must_survive(call) if call.name == "destroy" else durability.is_exclusive(call)

@@ -71,7 +71,10 @@ def equality(recording: Recording, finding: Finding) -> None:
 
 
 def _publishes_values(recording: Recording, node: str) -> bool:
-    """Whether a node has written to the key-value status store since its pmxcfs last started."""
+    """Whether a node has written to the key-value status store since its pmxcfs last started.
+
+    The result is also True if that start time is unknown.
+    """
     since_unix_s = recording.final.nodes[node].daemon_since_unix_s
     if since_unix_s is None:
         return True

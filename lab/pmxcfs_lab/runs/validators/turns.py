@@ -54,7 +54,8 @@ def turns(recording: Recording, finding: Finding) -> None:
 def _runs_this_release(recording: Recording, call: Call) -> bool:
     """Whether the pmxcfs under test served the client request `call`.
 
-    The result is False if the client's node ran the C daemon or an older release instead.
+    The result is False if the client's node was given another executable, such as the C daemon or
+    an older release. It stays False after an `other_binary` fault on that node has been healed.
     """
     is_replaced = any(
         span.kind == "other_binary" and span.affects(call.node) and span.began_s <= call.ended_s
