@@ -124,9 +124,11 @@ def without_node(text: str, name: str) -> str:
 
 
 def with_votes(text: str, name: str, votes: int) -> str:
-    """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``."""
-    # ``pmxcfs-ctl cluster invite`` adds a node with ``invited: yes`` and no vote. The line means
-    # that the node's vote is still to be set, so remove it.
+    """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``.
+
+    This also removes the node's line ``invited: yes``, with which ``pmxcfs-ctl cluster invite``
+    marks a node that has not joined yet.
+    """
     marks = {each.line for each in _section_of(text, name).settings if each.key == "invited"}
     text = "\n".join(line for at, line in enumerate(text.split("\n"), start=1) if at not in marks)
     section = _section_of(text, name)

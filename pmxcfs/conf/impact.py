@@ -138,10 +138,10 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
 
 
 def unused_addresses(old: Configuration, new: Configuration, view: ClusterView) -> Iterator[str]:
-    """Yield a warning for each address that ``new`` adds to a node, but the node does not use.
+    """Yield a warning for each address that ``new`` adds to a node that certainly lacks it.
 
-    That means that none of the node's network interfaces has the address. Only nodes that are
-    online, according to ``view``, are checked.
+    Only nodes that are online, according to ``view``, are checked. Other nodes' addresses are
+    probed over the network, and there is no warning if the result is unclear.
     """
     for host in old.hosts:
         later = successor(host, new) if host.node_id in view.ring else None

@@ -90,7 +90,10 @@ def own_host(hosts: Sequence[Host], *, may_resolve: bool = True) -> Host | None:
 
 
 def another_node(host_file: Path) -> str | None:
-    """Return the name of the first node in a corosync.conf that is not this host, or None."""
+    """Return the name of the first node in a corosync.conf that is not this host, or None.
+
+    Debian's sample file counts as listing no nodes.
+    """
     hosts = settings_of(text_in_use(host_file)).hosts
     own = own_host(hosts, may_resolve=False)
     return next((host.name for host in hosts if host != own), None)

@@ -339,8 +339,8 @@ def _connection_to(
 ) -> Iterator[apsw.Connection]:
     """Yield a new connection, which stays open unless the ``with`` block fails.
 
-    Errors are converted to a StorageError. Its subclass tells whether the database is damaged, the
-    disk is full, or a retry can help.
+    SQLite and OS errors are converted to a StorageError. Its subclass tells whether the database is
+    damaged, the disk is full, or a retry can help.
     """
     connection = None
     try:

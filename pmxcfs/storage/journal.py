@@ -249,9 +249,9 @@ class Journal:
     def prepare(self) -> None:
         """Create the journal file and reserve disk space for it; may run in a thread.
 
-        A failure is only logged, and the next call tries again. After a success, further calls
-        check that the file still exists. A deleted file is recreated, but not while the journal is
-        accepting changes (``is_open``).
+        A failure is only logged, and the next call tries again. Without a file, the journal refuses
+        changes. After a success, further calls check that the file is still in place. A deleted or
+        replaced file is recreated, but not while the journal is accepting changes (``is_open``).
         """
         self.was_in_place = self._is_in_place()
         if self.was_in_place or self.is_open:

@@ -61,7 +61,7 @@ def has_foreign_log(path: Path) -> bool:
 
     When an earlier release began a log, it stored checksums of the database in ``config.db-base``.
     Return true if the database has changed since then in a way that the log does not explain.
-    Return false if ``config.db-base`` is missing.
+    Return false if ``config.db-base`` is missing or damaged, or was written for another log.
     """
     try:
         base, log = Path(f"{path}{BASE_SUFFIX}").read_bytes(), Path(f"{path}-wal").read_bytes()

@@ -180,7 +180,8 @@ def harden(connection: apsw.Connection) -> None:
 def schema_faults(connection: apsw.Connection) -> list[str]:
     """Return the problems in a database's schema, without reading any row.
 
-    A zero-byte file is a new database, and has no problems. Any other must have the table ``tree``.
+    A zero-byte file is a new database, and has no problems. Any other must have the table ``tree``,
+    and nothing else except SQLite's statistics tables.
     """
     if not connection.pragma("page_count"):
         # SQLite treats a file of one byte as empty.

@@ -176,7 +176,8 @@ class Writer:
         """Write the queued changes to the database in batches, until cancelled.
 
         ``on_attempt`` is called after a write has succeeded or failed temporarily, so that a
-        waiting ``commit`` can be retried. ``on_failure`` is called if the database has failed
+        waiting ``commit`` can be retried. It is skipped after a successful write that did not yet
+        include the waiting changes. ``on_failure`` is called if the database has failed
         permanently.
         """
         while True:

@@ -1,8 +1,9 @@
 """Validates and applies each file operation; all nodes must do this in exactly the same way.
 
 Every function takes the Workspace and its operation. On success it returns 0, or the number of
-bytes for a write. If a check fails, it raises OperationError and changes nothing. The order of the
-checks is part of the protocol, since the first one that fails determines the error.
+bytes for a write. If a check fails, it raises OperationError and changes nothing, with one
+exception (see ``rename``). The order of the checks is part of the protocol, since the first one
+that fails determines the error.
 
 Source: docs/protocol/filesystem.md, "Operations" and "Locks".
 """
@@ -107,9 +108,10 @@ class ChangeCounters:
             self.count_of[path] = (self.count_of[path] + 1) % 2**32
 
     def bump_all(self) -> None:
-        """Increment every file's change counter, so that readers of ``.version`` reload the files.
+        """Increment the change counters of all files in ``OBSERVED_PATHS``.
 
-        Call this when the whole tree was loaded or replaced, since any file may have changed.
+        Call this when the tree was loaded, replaced or rolled back, since any file may have
+        changed. Readers of ``.version`` then reload these files.
         """
         for path in OBSERVED_PATHS:
             self.bump(path)

@@ -1,7 +1,8 @@
 """Entries (files and directories) of the tree, changes to entries, and path helpers.
 
-Paths are bytes relative to the root. Lookups ignore leading, trailing and doubled slashes. Tests
-for special paths, such as ``is_lock_path``, do not: ``priv//lock/a`` is not a lock.
+Paths are bytes relative to the root. Lookups ignore leading, trailing and doubled slashes, and so
+does ``is_private``. Other tests for special paths compare the exact bytes: ``is_lock_path`` is
+false for ``priv//lock/a``.
 """
 
 from collections.abc import Iterable

@@ -220,9 +220,9 @@ def _entries_of(tree: Tree, leader: Index, updates: Sequence[Entry]) -> Iterable
 def _without_padding(entry: Entry, digest: Digest | None) -> Entry:
     """Make a sparse file sparse again, after another node has sent it filled with zeros.
 
-    A sparse file (``truncate -s 100 new-file``) has a size, but empty ``data``. ``digest`` is the
-    hash of the sender's entry, and shows whether the file was sparse there. If it was not, return
-    ``entry`` unchanged.
+    A sparse file has a size, but empty ``data``. It results from ``truncate -s 100 new-file`` on a
+    node that runs the C daemon. ``digest`` is the hash of the sender's entry, and shows whether the
+    file was sparse there. If it was not, return ``entry`` unchanged.
     """
     if entry.size and digest is not None and not any(entry.data):
         hollow = replace(entry, data=b"")

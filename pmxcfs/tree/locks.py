@@ -20,7 +20,8 @@ _LockTimer = tuple[Entry, int]
 class LockTable:
     """The expiry timers of the cluster locks. A timer restarts when its lock's entry changes.
 
-    The methods take the current wall-clock time in seconds as ``now_s``.
+    The methods take the current wall-clock time in seconds as ``now_s``. Call ``follow``
+    regularly, or setting that clock will change the ages of locks.
 
     Source: docs/protocol/filesystem.md, "Locks".
     """

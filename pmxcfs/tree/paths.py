@@ -55,7 +55,7 @@ def is_ha_state(path: bytes) -> bool:
 
 
 def is_recorded(path: bytes) -> bool:
-    """Whether changes to this path are recorded for ``pmxcfs-ctl undo``: not locks or HA state."""
+    """Whether changes to this path are recorded in the history: all but locks and HA state."""
     return not is_lock_path(path) and not is_ha_state(path)
 
 

@@ -68,7 +68,8 @@ class Memdb:
         Args:
             operation: its values must fit into a message: offset and mtime are unsigned 32-bit.
             writer: the node id of the member that sent the operation; 0 in standalone mode.
-            time: that member's clock, in seconds since 1970. It becomes the mtime.
+            time: that member's clock, in seconds since 1970. It becomes the mtime, unless the
+                operation sets one explicitly.
             now_s: this node's own clock, in seconds. It is only used to measure the age of locks.
         """
         work = self._work
@@ -188,7 +189,8 @@ def replay_messages(
 
     Each message records the version, writer and mtime that the tree's root had before it. Replay
     stops at the first message that does not match the current root. Messages are never skipped: if
-    the first one was already applied, nothing is replayed.
+    the first one was already applied, nothing is replayed. So the tree must contain either none of
+    the messages or all of them.
 
     Raises:
         ProtocolError: a message is malformed.

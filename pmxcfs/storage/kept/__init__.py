@@ -24,7 +24,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 1. Nodes leave. ``Past.end_era`` records the version at which they left, and ``PastFile`` persists
    that with the lineage.
-2. At the next write, ``Past.begin_era`` requests a common tree for them, which
+2. At the next change to the tree, ``Past.begin_era`` requests a common tree for them, which
    ``CommonTreeFiles.store`` writes. It is deleted once they have caught up
    (``Past.note_caught_up``).
 3. The nodes reconnect and exchange their lineages. On a node whose tree loses, ``Past.note_copy``
@@ -34,7 +34,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
    undo records.
 5. The node announces its unmerged trees to the cluster, and an operator runs the merge.
 
-**The code** is in four packages.
+**The code** is in four packages, one for each import layer that it needs.
 
 ``replication/divergence/`` decides whether a tree is kept, and finds the fork (no I/O):
 

@@ -1,9 +1,10 @@
 """Stores the files needed for a three-way merge after a split brain, beside the database.
 
-When nodes leave, this node stores a snapshot of its tree (the contents of /etc/pve). For example,
-``config.db.common-812-2+3`` is version 812, stored when nodes 2 and 3 left. They may have missed
-the last changes, so ``config.db.common-812.undo`` holds the records to roll those changes back.
-Both files are deleted once these nodes are known to have caught up.
+At the first change after nodes have left, this node stores a snapshot of its tree (the contents of
+/etc/pve) from before that change. For example, ``config.db.common-812-2+3`` is version 812, at
+which nodes 2 and 3 left. They may have missed the last changes, so ``config.db.common-812.undo``
+holds the records to roll those changes back. Both files are deleted once these nodes are known to
+have caught up.
 
 If both sides have made changes and the other side's tree wins, this node's tree is saved as
 ``config.db.lost-DATE``. The *merge base* is the last tree that both sides had in common. It is
@@ -282,13 +283,13 @@ class CommonTreeFiles:
     def _legacy_bases(self, fork: Fork, loss: Loss) -> list[tuple[Entry, ...]]:
         """Return possible merge bases from the snapshots written by an older pmxcfs release.
 
-        The result is the oldest and the newest snapshot. It is empty if ``fork`` is not between
-        them.
+        The result is the oldest and the newest snapshot, or the only one. It is empty if the lower
+        bound of ``fork`` is not between their versions.
 
         Args:
             fork: the version at which this node's /etc/pve diverged from the cluster's.
-            loss: names the nodes whose /etc/pve replaced this node's. Only snapshots taken when
-                those nodes left are considered.
+            loss: names the nodes whose /etc/pve replaced this node's. Only snapshots stored for
+                those nodes, or for nodes that were never in sync with this one, are considered.
         """
         # These snapshots have no undo records, so they cannot be rolled back to the fork itself.
         names = {_OTHERS, *map(str, loss.winners)}
@@ -375,9 +376,9 @@ def _root_of(entries: Iterable[Entry]) -> Entry:
 def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
     """Encode an ``.undo`` file, with which a snapshot of /etc/pve can be rolled back a few changes.
 
-    The file starts with ``era``, the 8-byte id of the period between two membership changes in
-    which the snapshot was taken. One record per change follows: tree version, inode, size of the
-    old entry, old entry.
+    The file starts with ``era``, the 8-byte id of the period of the tree's history that begins at
+    the snapshot. One record per change follows: tree version, inode, size of the old entry, old
+    entry.
     """
     parts = [era]
     for undo in undos:

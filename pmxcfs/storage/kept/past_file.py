@@ -137,7 +137,8 @@ class PastFile:
         """Remove ``config.db.past`` after a write error, and log a warning.
 
         The file is used to find where this node's /etc/pve diverged from the cluster's in a split
-        brain. An outdated file would mislead the daemon after a restart.
+        brain. After a restart, an outdated file would assign later changes to the wrong period of
+        the version history.
         """
         with suppress(OSError):
             self._path.unlink()

@@ -39,7 +39,8 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 class KeptTrees:
     """Manages the *kept trees*: backups of this node's /etc/pve, named ``config.db.lost-DATE``.
 
-    One is saved before the cluster's /etc/pve overwrites local changes, or when the database fails.
+    One is saved before the cluster's /etc/pve overwrites local changes, before the node discards
+    its files to join a different cluster, or when the database fails.
 
     Attributes:
         rescued: the path of the backup that was saved after the database failed.
