@@ -205,7 +205,8 @@ def _check_limits(found: Examination) -> None:
 def _incomplete_copy_warning(copy: Path) -> str | None:
     """Return why this copy of a database may lack the latest changes; None if nothing suggests it.
 
-    There are two causes: it was copied without the daemon's journal, or restored from an SQL dump.
+    Two causes are detected. The database of a running or crashed daemon was copied without its
+    journal (config.db-redo). Or it was restored from an SQL dump, possibly of a running daemon.
     The text is an unfinished sentence, which the caller completes with "may lack changes".
     """
     # A clean shutdown resets the journal position in the database header to 0.

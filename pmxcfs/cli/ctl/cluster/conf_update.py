@@ -233,9 +233,9 @@ def _revert(text: str) -> None:
 
 
 def remove_vote(name: str) -> None:
-    """Set a node's votes to 0 in corosync.conf. Call this before deleting the node from that file.
+    """Set a node's votes to 0 in corosync.conf, before an online node is deleted from that file.
 
-    Deleting the node alone would not lower corosync's expected votes.
+    Without this step, the remaining nodes would still expect the vote of the removed node.
 
     Raises:
         CommandError: the cluster would lose quorum without the node's votes.

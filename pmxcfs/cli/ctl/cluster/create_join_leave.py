@@ -170,8 +170,9 @@ def leave(*, assume_yes: bool) -> None:
 def _remove_from_node_list(text: str, me: str, *, assume_yes: bool) -> None:
     """Remove this host (``me``) from corosync.conf, and wait until the other nodes disconnect it.
 
-    ``text`` is the current corosync.conf. The operator is asked before the removal, unless
-    ``assume_yes`` is set. Without quorum, this only prints the command to run on another node.
+    ``text`` is the current corosync.conf. If it lists this host and others, the operator is asked
+    first, unless ``assume_yes`` is set. Without quorum, the operator is asked too, but nothing is
+    removed or awaited. The command to run on another node is printed instead.
     """
     is_listed = parse(text).host(me) is not None and len(parse(text).hosts) > 1
     found = host.status()
@@ -253,7 +254,8 @@ def _with_vote(text: str, name: str) -> str:
 def _is_already_configured(invited_to: str, first_text: str) -> bool:
     """Whether an earlier, interrupted ``cluster join`` has already set this host up.
 
-    If so, the host has a config.db, and a corosync.conf that came from this join.
+    This is assumed if the host has a config.db, and a corosync.conf for the cluster that it is
+    joining. That file must equal ``first_text``, or be at least as new as ``invited_to``.
 
     Args:
         invited_to: the cluster's corosync.conf, as given in the invitation.

@@ -218,8 +218,8 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
 def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
     """Dry-run this host's corosync with a new corosync.conf, and add any problems to ``review``.
 
-    ``after`` is the new configuration, and ``in_use`` the current one. The dry run also tests
-    whether corosync can switch from the current to the new one by a reload.
+    ``after`` is the new configuration, and ``in_use`` the current one. Unless ``in_use`` is empty,
+    the dry run also tests whether corosync can switch to the new one by a reload.
     """
     trial = dry_run(after, in_use)
     if trial.obstacle:
@@ -379,8 +379,8 @@ def _offline_hosts(text: str, present: set[int]) -> list[Host]:
 def _print_restarts(text: str, present: set[int]) -> None:
     """Print the commands that restart corosync on all hosts with the new corosync.conf ``text``.
 
-    ``present`` holds the ids of the online nodes. For the other nodes, an scp command that copies
-    the file to them is printed first.
+    ``present`` holds the ids of the nodes that receive the file through pmxcfs. For the other
+    nodes, an scp command that copies the file to them is printed first.
     """
     out.print(
         "To activate the new configuration, run these commands. Nodes may be read-only until "

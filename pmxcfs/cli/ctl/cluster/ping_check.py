@@ -29,7 +29,8 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     """Wait until the hosts that were invited to the cluster before this one have started corosync.
 
     A host counts as started once its corosync (knet) pings arrive here. If an invited host stays
-    silent for ``TURN_S_MAX`` seconds, stop waiting for it.
+    silent for ``TURN_S_MAX`` seconds, stop waiting for it. If pings cannot be observed, for example
+    with a transport other than knet/UDP, return without waiting or checking anything.
 
     Raises:
         CommandError: not even the existing cluster nodes ping this host, or a ping comes from an

@@ -486,7 +486,7 @@ def _sample_conf_advice() -> Advice:
 def _missing_conf_advice(status: NodeReport) -> Advice:
     """Report that /etc/pve/corosync.conf is missing, although /etc/corosync has a corosync.conf.
 
-    As a result, pmxcfs either runs in local mode already, or will do so after its next restart.
+    As a result, pmxcfs either runs standalone already, or will do so after its next restart.
     """
     restore = f"cp {HOST_CONF} {TREE_CONF}"
     if status["mode"] == "cluster":

@@ -208,12 +208,12 @@ def parse_since(text: str) -> int:
 def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
     """Convert a path from the command line into a path relative to the root of /etc/pve.
 
-    A relative path starts at the working directory if that is inside the mount, and otherwise at
-    /etc/pve. Symbolic links such as ``local`` are resolved without accessing the mount, which may
-    be absent or hang.
+    A relative path starts at the working directory if the result lies inside the mount, and
+    otherwise at /etc/pve. Symbolic links such as ``local`` are resolved without accessing the
+    mount, which may be absent or hang.
 
     ``found`` is the open history database, if any. With it, a relative path that names no present
-    or past file is also tried from /etc/pve.
+    or past file is also tried from /etc/pve, unless it begins with ".".
     """
     try:
         here = Path.cwd()
@@ -325,8 +325,9 @@ def format_author(person: str | None, program: str | None) -> str:
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
     """Return the version of a file that ``diff`` uses as the old side by default.
 
-    This is the version before the last command or task that changed the file. If the history has no
-    differing version to compare with, the latest one is returned, so that the diff is empty.
+    This is the version before the last command or task that changed the file. If that command
+    created the file and then edited it, the version before the last edit is used. If the history
+    has no differing version to compare with, the latest one is returned, so that the diff is empty.
     """
     present = timeline.paths[path][-1].after
     for action in reversed(actions_on(timeline, [path])):

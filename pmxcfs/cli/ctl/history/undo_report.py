@@ -180,7 +180,10 @@ class Report:
                 )
 
     def choices(self, request: Request) -> None:
-        """List the latest groups of changes (actions), each with a command that rolls it back."""
+        """List the latest groups of changes (actions) on the requested paths.
+
+        Each comes with a command that rolls back to just before it, which undoes later actions too.
+        """
         timeline, paths = self._timeline, request.paths
         actions = actions_on(timeline, self._with_moved_guests(request))
         echo("The last actions, newest first. Each command rolls back to just before its action:")

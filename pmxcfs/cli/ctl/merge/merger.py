@@ -122,7 +122,7 @@ class Merger:
 
         ``path`` is the saved database that holds these changes. ``removals`` says whether files
         that this node deleted during the split are deleted in the cluster too. Return True if no
-        conflicts or unapplied changes remain.
+        conflicts or unapplied changes remain, or if the operator has dismissed them.
         """
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
