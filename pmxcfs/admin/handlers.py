@@ -138,14 +138,14 @@ class AdminHandlers:
         return state
 
     def _correct_for_clock_step(self, moment_s: int, present_s: int) -> int:
-        """Return the UNIX time of a past event, shifted by any jump of the system clock since.
+        """Return the UNIX time of a past event, corrected if the system clock has jumped since.
 
-        ``moment_s`` is the clock's reading at the event, and ``present_s`` its reading now. If the
-        clock was set back an hour, the result is an hour before ``moment_s``.
+        ``moment_s`` is the clock's reading at the event, and ``present_s`` its reading now. A jump
+        is only detected if ``moment_s`` now lies in the future, or before the daemon's start. Then
+        ``moment_s`` is shifted by as much as the clock has jumped since the daemon started.
         """
         began_s, began_steady_s = self._start_times
         ran_s = int(steady_s()) - began_steady_s
-        # A jump is only detected if ``moment_s`` lies in the future, or before the daemon's start.
         if 0 <= present_s - moment_s <= ran_s + START_S_MAX:
             return moment_s
         return moment_s + present_s - began_s - ran_s

@@ -60,8 +60,8 @@ class DiskSnapshot:
     ``node_report.DatabaseReport`` describes the fields about the database itself.
 
     Attributes:
-        kept_trees: the paths of all backups of /etc/pve that the daemon has saved, for example
-            because its database failed.
+        kept_trees: the paths of all backups of /etc/pve in the database's directory. The daemon
+            saves one, for example, when its database fails.
         lost_trees: details of those backups that hold local changes which were lost when this node
             synchronised with the cluster.
         left_out_journals: the paths of redo journals that a crashed daemon left behind, and that

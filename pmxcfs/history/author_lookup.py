@@ -179,6 +179,7 @@ def program_of(line: bytes, name: str) -> tuple[str, str | None]:
 
     The label is the name of the program or script. A Proxmox VE command also gets up to three
     harmless arguments, as in ``qm set 100``. Other arguments are omitted: they may be passwords.
+    Proxmox VE tasks and workers get labels like ``task qmstart 100`` and ``pvedaemon worker``.
 
     Args:
         line: the process's command line, with a NUL after each word.

@@ -34,8 +34,8 @@ class AppliedCommit:
         time_s: when this node applied the batch, in UNIX seconds.
         version: the version number that the batch gives /etc/pve; 0 if it does not set one.
         changes: the changes to files and directories.
-        fork_version: normally None. If the batch discards local changes after a split brain, this
-            is a version number of /etc/pve from before the split; 0 if unknown.
+        fork_version: normally None. If the batch discards local changes, as after a split brain,
+            this is a version number that the old and the new /etc/pve both had; 0 if unknown.
     """
 
     def __init__(self, commit: Commit, time_s: float) -> None:

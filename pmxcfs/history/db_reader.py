@@ -64,6 +64,8 @@ class Revision(NamedTuple):
     """One recorded change, which took place between ``since_ms`` and ``time_ms``.
 
     Attributes:
+        time_ms: the latest time at which the change may have been made, in UNIX milliseconds. It is
+            normally ``recorded_ms``, but is earlier if the clock turned out to have been ahead.
         since_ms: the earliest time at which the change may have been made; None in records from
             older pmxcfs versions, which did not store it.
         is_sync: whether the change was not seen when it was made, but found by comparing trees
@@ -71,9 +73,8 @@ class Revision(NamedTuple):
         digest: SHA-256 of the file's content after the change; None for a directory or a removal.
         replaced: SHA-256 of the content before; None if there was none.
         is_in_place: whether the change wrote to an existing file without truncating it first, as
-            ``>>`` does.
-        recorded_ms: the timestamp as it is stored. ``time_ms`` is the same, unless it was corrected
-            to an earlier time because the clock has since been set back.
+            ``>>`` does. Such a write may be the rest of an earlier, slow save.
+        recorded_ms: the timestamp stored in history.db, without any correction for a wrong clock.
     """
 
     number: int

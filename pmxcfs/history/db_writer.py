@@ -203,8 +203,8 @@ class HistoryStore:
     def limit_times(self, latest_s: float) -> None:
         """Cap the timestamps recorded so far at ``latest_s``, in case the clock was set back.
 
-        The revisions are not rewritten. The cap is stored in history.db, and readers clamp the
-        times of these revisions to it.
+        The revisions are not rewritten. If history.db has later timestamps, the cap is stored in
+        it, and readers clamp the times of the existing revisions to the cap.
         """
         if not self._has_free_space():
             return
@@ -243,9 +243,10 @@ class HistoryStore:
             version: the version of the current tree.
             time_s: when the gap ended.
             fork: returns the last version of /etc/pve known to be common to the recorded state and
-                the current tree. If the gap's start is unknown, the time of that version is used.
-            has_diverged: whether a synchronisation discarded this node's own changes to /etc/pve
-                during the gap, as after a split brain.
+                the current tree. The time of that version counts as the gap's start if the real
+                start is unknown, or if ``has_diverged`` is true.
+            has_diverged: whether changes that this node had already applied were discarded during
+                the gap, as after a split brain.
         """
         time_ms, known = int(time_s * 1000), self._state("version")
         with self._transaction(version=version, run_dir=self._run_dir):
@@ -299,7 +300,8 @@ class HistoryStore:
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
         """Return when the recording was interrupted, in UNIX ms; None if that is unknown.
 
-        ``steps`` are the changes that were missed during the interruption.
+        This is the last time at which the history is known to have been complete, so the real
+        interruption may be later. ``steps`` are the changes that were missed.
         """
         files = (step.after for step in steps if step.after is not None and self._has_manifest)
         oldest_ms = min(((file.mtime + LATE_S) * 1000 for file in files), default=math.inf)

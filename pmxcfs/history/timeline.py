@@ -100,8 +100,10 @@ class TargetState(NamedTuple):
 
     Attributes:
         undone: the path's changes after the target, oldest first; there is at least one.
-        gap: normally None. If recording was interrupted, a change is only noticed later, and may
-            really predate the target. ``gap`` is then that change, and ``state`` is unknown.
+        gap: normally None. Otherwise it is the change that makes ``state`` unknown, in one of two
+            ways. The change may really predate the target, typically because it was only noticed
+            after an interruption of the recording. Or it is the path's first change after the
+            target, and an interruption between the two left no list of the changed files.
     """
 
     path: bytes
@@ -245,8 +247,10 @@ class Timeline:
     def _goal(self, changes: list[Transition], target: Target) -> TargetState | None:
         """Return the state that an undo to ``target`` must restore for one path.
 
-        ``changes`` are all changes of the path, oldest first. Return None if there is nothing to
-        restore, for example because the path has not changed since the target.
+        ``changes`` are all changes of the path, oldest first. Return None if the path has not
+        changed since the target, or if a ``ToRevision`` target is not one of ``changes``. Also
+        return None if the path still exists and the target is older than the history, because the
+        old state is then unknown.
         """
         path = changes[0].path
         if isinstance(target, ToRevision):
@@ -276,7 +280,8 @@ class Timeline:
 
         ``changes[start:]`` are the path's changes that were recorded after ``target``. If the
         recording was interrupted, a change is only noticed later. So it may in fact have been made
-        before ``target``.
+        before ``target``. The state is also uncertain if an interruption lies between ``target``
+        and the first of these changes, and it is unknown which files changed during it.
         """
         first = changes[start].revision
         unlisted = (gap for gap in self.gaps_hiding_changes(target) if gap.since_ms is None)

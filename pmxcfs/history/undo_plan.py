@@ -241,8 +241,8 @@ class Planner:
     def _risks(self, step: UndoStep) -> Iterator[str]:
         """Yield the reasons why undoing a path's changes may do harm, worded for the operator.
 
-        Side effect: for corosync.conf, ``step.content`` gets a higher ``config_version``. Corosync
-        would not accept the restored file with its old number.
+        Side effect: for corosync.conf, ``step.content`` gets a higher ``config_version``, so that
+        it supersedes the latest file. This is skipped if the two have the same content.
         """
         path, wanted, undone, _ = step.goal
         people = {_person(each.revision) for each in undone if each.revision.action != "touch"}
@@ -390,7 +390,7 @@ class Planner:
     def _may_have_changed_storage(self, change: Transition) -> bool:
         """Whether a change to a guest's configuration may have changed its real disks or snapshots.
 
-        Both of these must hold:
+        Removing or moving the file never counts. For any other change, both of these must hold:
 
         - The change was made by Proxmox VE, or by an unknown program.
         - It altered the listed disks or snapshots, or the new content is empty or unknown.
@@ -405,8 +405,8 @@ class Planner:
     def _latest_text(self, step: UndoStep) -> bytes:
         """Return the current content of the file to undo.
 
-        If the file was removed, search its undone revisions from newest to oldest, and return the
-        first content without a ``lock:`` line; empty if there is none.
+        If the file is missing or empty, look at its content before each change to undo. Return the
+        newest one that is not empty and has no ``lock:`` line; empty if there is none.
         """
         if step.text:
             return step.text

@@ -11,7 +11,7 @@ merged only if it is certain, and everything else is reported as a conflict:
 1. The trees are split into *parts* that are meaningful by themselves: a guest, a section of
    ``storage.cfg``, a permission in ``user.cfg``, an option, or else a whole file.
 2. A part that the kept tree has changed is a *step*. A step conflicts if its base is unknown, or if
-   the cluster has changed the same part. Changes to independent settings or lines are combined.
+   the cluster has changed the same part, unless the two changed independent settings or lines.
 3. Parts depend on each other, so a step also conflicts in these cases:
 
    - It refers to something that would differ between the result and the kept tree. For example, it

@@ -31,7 +31,8 @@ def lost_paths(ours: Tree, theirs: Tree, fork: Fork) -> list[bytes]:
 
     Local changes are entries created, written, moved or removed in ``ours`` since the trees
     diverged at ``fork``. A write is lost unless ``theirs`` has the same content at that path. A
-    removal is lost if ``theirs`` still has the very file that was removed (the same inode).
+    removal is lost if ``theirs`` still has the very file that was removed (the same inode), at a
+    path where ``ours`` has nothing.
     """
     lost: list[bytes] = []
     if fork.certain >= ours.root.version:

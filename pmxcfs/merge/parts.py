@@ -45,7 +45,7 @@ class Format:
         split: yields the parts of a file, given its path and content; raises ValueError.
         join: returns the content of a file with these parts.
         combine: merges two edits of one part; returns None if they conflict. It takes the path and
-            three versions of the part: the merge base's, this node's and the cluster's.
+            three versions of the part: from the merge base, this node's backup and the cluster.
     """
 
     split: Callable[[bytes, bytes], Iterable[Part]]

@@ -16,7 +16,11 @@ _KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
 
 
 def is_merged(path: bytes) -> bool:
-    """Whether a merge handles this path. It skips locks, temporary files and HA status files."""
+    """Whether a merge may change this path.
+
+    It never changes corosync.conf, locks, temporary files, HA's state and command files, or the
+    list of merged backups.
+    """
     return not (_NEVER.fullmatch(path) or is_ha_state(path) or is_temporary_file(path))
 
 

@@ -411,8 +411,8 @@ def _is_path_available(versions: Versions, trees: ThreeTrees) -> bool:
 def _is_free(path: bytes, trees: ThreeTrees) -> bool:
     """Whether a merge may create a new file or directory at ``path`` in the cluster.
 
-    The path must be unused. Also, the merge must not bring back a parent directory that the cluster
-    has removed since the two sides diverged.
+    The path must be unused, and none of its parents may be a file. Also, the merge must not bring
+    back a parent directory that the cluster may have removed since the two sides diverged.
     """
     tree, known = trees.current.tree, trees.possible_base_directories
     return tree.find(path) is None and all(
@@ -427,8 +427,10 @@ def _directories(
     """Return the directories that a merge should create, and those that it should remove.
 
     The first are empty directories that the losing side of the split brain created. The second are
-    those that it removed; the caller removes them only if they end up empty. ``removals`` is the
-    merge's option for whether to carry over deletions.
+    those that it removed; the caller removes them only if they end up empty.
+
+    If ``removals`` is ``LEAVE``, only directories that the merge moves files out of are removed.
+    If it is ``ONLY``, none are created.
     """
     base, kept = trees.base_directories, trees.kept.directories.keys()
     filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
@@ -492,7 +494,8 @@ def _propagate_conflicts(
     """Block the changes that depend on an unmerged change; repeat until no more are found.
 
     Args:
-        differences: the sections and entries that differ. A blocked one gets its ``reason`` set.
+        differences: the sections, entries and whole files that differ. A blocked one gets its
+            ``reason`` set.
         naming: the reason to set if a change names an object that is in conflict. For example, a
             new permission names a user whom the cluster has removed.
         removing: the reason to set if a change removes or replaces an object that would still be in

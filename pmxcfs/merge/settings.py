@@ -13,7 +13,9 @@ Value = TypeVar("Value")
 
 
 def _groups(*, single: bytes, coupled: tuple[bytes, ...] = ()) -> dict[bytes, bytes]:
-    """Map each setting to its group of related settings, which are merged as one unit.
+    """Map each setting to its group of related settings.
+
+    It is a conflict if the two sides of a merge make different changes within one group.
 
     Args:
         single: space-separated settings that each form their own group, as in ``b"mtu nodes"``.

@@ -23,8 +23,8 @@ _Line = tuple[bytes, bytes]
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
     """Do a line-based three-way merge; return None for overlapping changes or non-text content.
 
-    ``kept`` is this node's version of the file, ``current`` is the cluster's, and ``base`` is their
-    common ancestor.
+    ``kept`` is the file in this node's backup, ``current`` is the cluster's, and ``base`` is their
+    common ancestor. The result is also None if a version has more than ``LINES_MAX`` lines.
     """
     if not all(map(is_text, (base, kept, current))):
         return None
@@ -66,7 +66,8 @@ def unified_diff(old: bytes, new: bytes) -> Iterator[bytes]:
     """Yield the lines of a diff from ``old`` to ``new``.
 
     A hunk header looks like ``@@ line 12, in dir: local``. It gives the line number in ``old``, and
-    the heading of the configuration section around that line, if there is one.
+    the heading of the configuration section around that line, if there is one. There are no hunks
+    if either text is empty, or has more than ``LINES_MAX`` lines.
     """
     before, after = old.splitlines(keepends=True), new.splitlines(keepends=True)
     if not before or not after:
