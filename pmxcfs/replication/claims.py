@@ -58,8 +58,9 @@ class _Claim:
 def claimed_path(operation: Operation, changes: Sequence[Change]) -> bytes | None:
     """Return the path of the lock or guest configuration (VMID) that an operation has acquired.
 
-    ``mkdir`` acquires a lock. A VMID is acquired by creating its configuration file, or by renaming
-    a file to that path if it does not exist yet. For any other operation, the result is None.
+    A lock is acquired by a ``mkdir`` below ``priv/lock``. A VMID is acquired by creating its
+    configuration file, or by renaming a file to that path if it does not exist yet. For any other
+    operation, the result is None.
     """
     if isinstance(operation, Mkdir):
         return operation.path if is_lock_path(operation.path) else None
@@ -131,8 +132,8 @@ class Claims:
         sent before it. ``echoed`` is that ECHO's logical timestamp. Callers that wait for a later
         ECHO are not answered yet.
 
-        A caller gets EIO if a synchronisation has since removed or replaced its lock directory or
-        guest configuration in ``tree``.
+        A caller gets EIO if there was a synchronisation in the meantime, and its lock directory or
+        guest configuration is now missing from ``tree`` or has changed.
         """
         effects: list[Effect] = []
         for ticket, claim in list(self.pending.items()):

@@ -297,8 +297,9 @@ class Core:
     Attributes:
         members: the group's current members; empty before the first membership change.
         leader: the leader of the last synchronisation, whose state all others copied.
-        agreement: identifies the result of the last synchronisation: its ``epoch``, followed by a
-            hash of the leader's state. All members compute the same value.
+        agreement: identifies the result of the last synchronisation with other members: its
+            ``epoch``, followed by a hash of the leader's state if there is a leader. All members
+            compute the same value.
         steps: the number of protocol events processed, by which a stall is detected.
         epoch: the id that tags the messages of a synchronisation. It changes when a new one starts,
             and is None before the first membership change.

@@ -87,9 +87,9 @@ class Multicast(Effect):
 class MulticastAll(Effect):
     """Multicast several messages in order; each is only created when sent, to save memory.
 
-    If corosync hangs or disconnects, the remaining messages are dropped without ``SendFailed``
-    events. To detect that, follow this effect with a plain ``Multicast``, whose failure is
-    reported.
+    If sending is aborted, for example on a disconnection, the messages not yet created are dropped
+    without ``SendFailed`` events. To detect that, follow this effect with a plain ``Multicast``,
+    which then fails too and is reported.
     """
 
     messages: Iterator[bytes]
@@ -265,7 +265,8 @@ class DropCommonTrees(Effect):
     """Delete the snapshots of the tree that were taken when ``nodes`` left the group.
 
     These "common trees" were kept in case a split brain had to be merged. The nodes have now caught
-    up. If ``are_all`` is true, ignore ``nodes`` and delete every snapshot.
+    up. A snapshot that another node still needs is kept. If ``are_all`` is true, ignore ``nodes``
+    and delete every snapshot.
     """
 
     nodes: frozenset[NodeId]

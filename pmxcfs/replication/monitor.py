@@ -328,7 +328,8 @@ class Monitor:
 
     Events that arrive before corosync has reported quorum are delayed.
 
-    Send the monitor regular ``TimePassed`` events: they drive its timeouts.
+    Send the monitor regular ``TimePassed`` events: they drive its timeouts. No event is delayed
+    before the first one.
 
     Args:
         handle: processes an event when it is due.
@@ -386,7 +387,11 @@ class Monitor:
 
     @property
     def culprits(self) -> list[str]:
-        """The names of the members that the group is waiting for."""
+        """The names of whoever is blocking the group; empty if it is not blocked.
+
+        These are the members that have yet to send a message of the synchronisation. The name is
+        "corosync" if no member is awaited, or "this node" if this node has yet to rejoin.
+        """
         wait = self._machine.waits_for
         return [] if wait is None else self._stalls.culprits(wait)
 

@@ -137,8 +137,8 @@ class Replica:
         The daemon is not ready if it has never been in sync with its cluster, or is still waiting
         for the other daemons (see ``StartupWait``). Always true on a standalone node.
 
-        While this is false, the files in /etc/pve have no write permission, and ``.members`` shows
-        ``"quorate": 0``.
+        While this is false, the replicated files in /etc/pve have no write permission, and
+        ``.members`` shows ``"quorate": 0``.
         """
         # For corosync's quorum alone, see ``application.is_quorate``.
         return self.startup_wait.is_complete and not self.is_newcomer

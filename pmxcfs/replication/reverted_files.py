@@ -134,10 +134,14 @@ class RevertedFiles:
     def note_own_operation(
         self, operation: Operation, changes: Sequence[Change]
     ) -> tuple[bool, list[Write]]:
-        """Check whether the local operation that was just applied has corrupted a file.
+        """Record a local operation that was just applied, and check whether it corrupted a file.
 
-        Example: it renamed ``f.tmp`` to ``f``, but a synchronisation had discarded the content of
-        ``f.tmp``. This node still has that content, and restores it to ``f``.
+        Call this for every local operation that changes the tree. The file versions that it has
+        replaced are remembered, to recognise a later rollback.
+
+        An operation corrupts a file if it needs content that a synchronisation discarded while the
+        operation was in flight. For example, it renames ``f.tmp`` to ``f``, but ``f.tmp`` is now
+        empty. This node still has the discarded content, and restores it to ``f``.
 
         Return ``(has_damaged, writes)``. If ``has_damaged`` is true, report the operation as
         failed. Send ``writes`` to the group: they start or continue restoring the content.

@@ -47,7 +47,7 @@ class StartupWait:
         """Restart the startup wait, in which the daemon is read-only until it has synchronised.
 
         Call this when the daemon joins the group. It does nothing if the daemon has already been
-        writable since it last gained quorum.
+        both writable and in sync since it last gained quorum.
         """
         if not self._has_been_writable:
             # Time outside the group must not count as waiting: no synchronisation was possible.

@@ -314,8 +314,12 @@ class Machine:
     def _send_failed(self, data: bytes) -> None:
         """Handle a message that could not be sent.
 
-        For an application message, the local caller gets EBUSY. If the failed send was a
-        retransmission, or a synchronisation depends on it, this node leaves the group instead.
+        For an application message, the local caller gets EBUSY. If it was a retransmission, this
+        node leaves the group instead.
+
+        For a control message, this node normally leaves the group. But a failed VERIFY_REQUEST only
+        cancels the checksum verification. The failure is only logged for UPDATE, for ECHO, for
+        WAITING unless states are being exchanged, and for messages of an earlier synchronisation.
         """
         core = self.core
         if core.me is None or core.mode.is_error:

@@ -45,7 +45,8 @@ class RecordMetrics(Effect):
 class StatusApplication(Application):
     """Replicates the nodes' status data (key-value pairs, metrics) and the cluster log.
 
-    It applies the other members' messages. When a member joins, it resends this node's status data.
+    It applies the other members' messages. In each synchronisation with other members, it merges
+    the cluster logs and resends this node's key-value pairs. Metrics are not resent.
     """
 
     is_idempotent = True

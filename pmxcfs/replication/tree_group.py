@@ -166,10 +166,11 @@ class TreeApplication(Application):
         return result, effects
 
     def _truncate_message(self, operation: Write) -> list[Effect]:
-        """Return a request to truncate the file that ``operation`` wrote, if that file is invalid.
+        """Return an empty write that resets the file of ``operation`` to size 0, if it is invalid.
 
         Invalid means that its size field is nonzero, but it stores no bytes. A C daemon bug causes
-        this when truncate() extends an empty file. For a valid file, return an empty list.
+        this when truncate() extends an empty file, and reading that file crashes the C daemon. For
+        a valid file, return an empty list.
         """
         # Such a truncate() arrives as a write with an offset and no data.
         entry = self.memdb.tree.find(operation.path)
@@ -195,8 +196,9 @@ class TreeApplication(Application):
     def is_echo_due(self) -> bool:
         """Whether this node should now multicast an ECHO, a marker message that needs no reply.
 
-        An ECHO is needed after a local change, or after a node has joined. When corosync delivers
-        it back to this node, the other nodes are known to have all earlier changes.
+        An ECHO is needed while it is unconfirmed that the other members have all changes: after a
+        local change, or after a node has joined. When corosync delivers it back to this node, they
+        are known to have all earlier changes.
 
         An ECHO is also needed after copying the leader's tree, to tell the others that this node
         has caught up.
@@ -279,8 +281,8 @@ class TreeApplication(Application):
         """Buffer a tree entry received from the leader until ``commit`` applies all of them.
 
         Raises:
-            ProtocolError: the payload is malformed, or the received entries exceed the size limit
-                of a tree.
+            ProtocolError: the payload is malformed, or the received entries total more than
+                ``UPDATES_BYTES_MAX``, which is well above the size limit of a tree.
         """
         self._updates.collect(payload)
 

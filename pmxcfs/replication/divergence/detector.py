@@ -154,8 +154,9 @@ class Past:
         ``note_change``. ``changes`` is what the operation did, and ``tree`` is the result.
         ``agreement`` is the synchronisation's id.
 
-        The returned effects store the history. If nodes have left since the previous change, they
-        also store a snapshot of the tree before the operation, as the base for a later merge.
+        The returned effects store the history. If nodes have left since the previous change and are
+        still absent, the effects also store a snapshot of the tree before the operation, as the
+        base for a later merge.
         """
         version, absences = self.lineage.version, self.absences
         name = self.lineage.begin(agreement)
@@ -226,7 +227,9 @@ class Past:
     def note_agreement(
         self, others: AbstractSet[NodeId], equal: AbstractSet[NodeId]
     ) -> list[Effect]:
-        """Record a completed synchronisation, and return requests to store the version history.
+        """Record a completed synchronisation, and return a request to store the version history.
+
+        Also return requests to delete the snapshots that were stored for merging with ``equal``.
 
         Args:
             others: all other nodes in the group. Some may still be copying the tree.

@@ -94,10 +94,10 @@ class Lineage:
         self._fingerprints: deque[int] = deque(maxlen=FINGERPRINTS_MAX)
 
     def begin(self, agreement: bytes) -> bytes:
-        """Start a new segment of the version history, and return its name.
+        """Start a new era (the changes until the next membership change), and return its name.
 
-        Call this before recording the first change after a synchronisation. The name is derived
-        from ``agreement``, which identifies that synchronisation.
+        Call this before recording the first change after a synchronisation. ``agreement`` is that
+        synchronisation's id. The name is a hash of it, so all members choose the same name.
         """
         self.current = name = blake2b(agreement, digest_size=8).digest()
         self._began_at = self.version
@@ -119,6 +119,7 @@ class Lineage:
         """End the current era (the changes since the last synchronisation), and add it to ``eras``.
 
         ``saw_end`` says whether this node applied every change that corosync delivered in the era.
+        Nothing is done if no era is in progress.
         """
         if self.current is not None:
             self.merge_eras(self.all_eras(saw_end=saw_end))
