@@ -190,8 +190,8 @@ async def _build_and_serve(
 def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
     """Wire up the components that replicate the files and the cluster status.
 
-    Each gets its corosync group and its callbacks. The callback ``store_for_merge`` handles
-    requests to save data that is needed to merge the files after a split brain.
+    Each gets its callbacks and, in a cluster, its corosync group. The callback ``store_for_merge``
+    handles requests to save data that is needed to merge the files after a split brain.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -216,7 +216,7 @@ def _connect(components: Components, store_for_merge: Callable[[MergeEffect], No
 def _cluster(
     options: Options, driver: Driver, status: StatusDriver, feed: ChangeFeed
 ) -> "ClusterConnection | None":
-    """Return the object that manages this node's corosync connections; None without a cluster.
+    """Return the object that manages this node's corosync connections; None if standalone.
 
     Args:
         driver: replicates the files of /etc/pve.
@@ -284,7 +284,10 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 async def _serve(
     components: Components, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
 ) -> None:
-    """Mount the file system, and answer FUSE, IPC and socket requests until the daemon stops."""
+    """Mount the file system, and answer FUSE, IPC and socket requests until the daemon stops.
+
+    At shutdown, the components are stopped in reverse order.
+    """
     options, replica = components.options, components.driver.replica
     answers, run_dir = AdminHandlers(components), options.run_dir
     control = ControlServer(answers.all())

@@ -46,8 +46,9 @@ _NAMES = {int(request): request.name.lower() for request in RequestId}
 class Handlers:
     """Executes IPC requests, such as reading a file, publishing a status value or logging.
 
-    Clients whose gid is ``group_gid`` (www-data) cannot publish, log or read private files. The
-    attribute ``requests`` has statistics about the requests served.
+    Answers come from this node's in-memory state. Clients whose gid is ``group_gid`` (www-data)
+    cannot publish, log or read private files. The attribute ``requests`` has statistics about the
+    requests served.
     """
 
     def __init__(

@@ -132,7 +132,7 @@ def _line_pattern(names: tuple[bytes, ...]) -> re.Pattern[bytes]:
 
 
 def _value(rest: bytes) -> bytes:
-    """Return the value of a ``name: value`` line, given the ``rest`` after the colon."""
+    """Return the stripped value of a ``name: value`` line, given the ``rest`` after the colon."""
     # As in the C daemon, a value ends at a NUL, and an all-blank value keeps its last character.
     return (rest.strip() or rest[-1:]).partition(b"\0")[0]
 

@@ -92,8 +92,8 @@ class ResponseCache:
     def find(self, number: int, client: Client, request: bytes) -> bytes | None:
         """Return the cached response to a request; None if the daemon has to answer it.
 
-        On a miss, the request is remembered under ``number``, the id of the client's connection.
-        Call ``keep(number, answer)`` later to cache the daemon's response to it.
+        On a miss, a cacheable request is remembered under ``number``, the id of the client's
+        connection. Call ``keep(number, answer)`` later to cache the daemon's response to it.
         """
         if request[:1] not in _FIRST_BYTES:
             return None
@@ -112,7 +112,8 @@ class ResponseCache:
         """Cache the daemon's response after a cache miss in ``find``.
 
         ``number`` is the id of the client's connection, as passed to ``find``. Nothing is cached if
-        the daemon's data has changed since that call.
+        the request is not cacheable, the daemon's data has changed since that call, or the cache
+        is full.
         """
         key, generation = self._pending.pop(number, (None, 0))
         if key is None or generation != self._numbers[_GENERATION]:

@@ -1,8 +1,8 @@
 """Gives the event loop corosync's scheduling priority while it replicates a write to /etc/pve.
 
-corosync normally runs at real-time priority. On a shared CPU it would preempt the loop after each
-token rotation, which slows down writes. Our other threads and child processes keep their normal
-priority.
+corosync runs at real-time priority, unless corosync.conf disables that. On a shared CPU it would
+preempt the loop after each token rotation, which slows down writes. Our other threads and child
+processes keep their normal priority.
 """
 
 import os

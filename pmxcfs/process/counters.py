@@ -65,7 +65,8 @@ class MessageCounts:
         delivered: delivered messages, including ours.
         retries: how often corosync returned TRY_AGAIN.
         given_back: messages that could not be sent, and were returned to the code that sent them.
-        waiting: the length of the send queue. An item is one message, or a whole state transfer.
+        waiting: the length of the send queue. All unsent updates of one synchronisation count as
+            a single item.
         under_way: messages in flight: accepted, but not yet delivered.
     """
 

@@ -141,8 +141,8 @@ def _wait_for_lock(path: Path, wait_s: float, holder_activity: str) -> ExitStack
     A directory lock held by an unprivileged user is ignored, so that users cannot block the start.
 
     Raises:
-        StartError: the wait timed out. The message says what the other daemon does, in the words of
-            ``holder_activity``, such as "serves /etc/pve".
+        StartError: the path cannot be opened or locked, or the wait timed out. After a timeout, the
+            message describes the other daemon with ``holder_activity``, such as "serves /etc/pve".
     """
     give_up_s = time.monotonic() + wait_s
     is_logged = False
@@ -376,8 +376,9 @@ def pid_file(path: Path) -> Iterator[Callable[[], None]]:
 def restart_flag(path: Path, gid: int) -> Iterator[None]:
     """Create the flag file that makes Proxmox's IPC clients retry for 10 s if the daemon is down.
 
-    The daemon runs inside this ``with`` block. On entry, "running" is written to the file. A clean
-    exit empties the file but leaves it in place, so that clients wait during a restart.
+    The daemon runs inside this ``with`` block. On entry, "running" is written to the file, so that
+    it already exists if the daemon crashes. A clean exit empties the file but leaves it in place,
+    so that clients also wait during a restart.
     """
     _set_flag(path, gid, b"running\n")
     yield

@@ -74,7 +74,7 @@ def _make_mutable(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         (flags,) = struct.unpack("i", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
-        # The package's prerm script sets it too, before a downgrade to the earliest builds.
+        # The package's prerm script sets it too: on removal, and before some downgrades.
         if flags & _IMMUTABLE:
             fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("i", flags & ~_IMMUTABLE))
     except OSError as error:

@@ -75,8 +75,9 @@ class ClusterLog:
     ) -> LogEntry:
         """Add a log entry from this node, and return the entry for sending to other nodes.
 
-        ``ident`` is the user's name, and ``tag`` the program's. The entry is dated ``now_s``, or
-        slightly later if the clock was just set back.
+        ``ident`` is the user's name, and ``tag`` the program's. The entry is dated ``now_s``. If
+        the clock was set back, it gets the time of this node's newest entry instead, unless that
+        is far in the future.
         """
         self._now_s = now_s
         # Other nodes ignore an entry that does not sort after this node's earlier entries.
@@ -175,8 +176,9 @@ class ClusterLog:
     def _latest_plausible_s(self, node_digest: int) -> int:
         """Return the latest plausible timestamp for a log entry of the node with this name hash.
 
-        The limit is the current time plus ``AHEAD_S_MAX``. If a different node has logged an entry
-        dated after the current time, the newest such date replaces the current time.
+        A later timestamp means that the node's clock is far ahead. The limit is the current time
+        plus ``AHEAD_S_MAX``. If a different node has logged an entry dated after the current time,
+        the newest such date replaces the current time.
         """
         if self._now_s <= 0:
             return _U32

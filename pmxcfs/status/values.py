@@ -115,7 +115,7 @@ class Metrics:
 
         Raises:
             ProtocolError: the value is too long or not NUL-terminated, or the key is new and
-                ``SAMPLES_MAX`` keys are already stored.
+                ``SAMPLES_MAX`` unexpired samples are already stored.
         """
         if not value.endswith(b"\0") or len(value) > METRICS_BYTES_MAX:
             raise ProtocolError(f"invalid metrics of {len(value)} bytes")
