@@ -1,4 +1,6 @@
-"""The subcommands of ``pmxcfs-ctl cluster`` can be killed at any time, and run again."""
+"""The subcommands of ``pmxcfs-ctl cluster`` survive kills, slow disks and dead hosts."""
+
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from pmxcfs_lab.eventually import eventually
@@ -109,3 +111,38 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     assert joined.exit_status == 0, joined.stdout
     eventually(lambda: is_well(cook, "node1", "node2"), within_s=WITHIN_S)
     assert cook.run("node2", "cat /etc/pve/greeting") == b"new\n"
+
+
+LOCK_DATABASE = """
+import os, sqlite3, time
+connection = sqlite3.connect("/var/lib/pve-cluster/config.db", isolation_level=None, timeout=30)
+connection.execute("BEGIN IMMEDIATE")
+open("/run/locked", "w").close()
+while os.path.exists("/run/locked"):
+    time.sleep(0.1)
+"""
+
+
+def test_join_waits_until_a_slow_disk_has_stored_the_files_of_the_cluster(make_lab):
+    cook = Cook(make_lab(2, options=Options(crypto=True)))
+    invitation = cook.run("node1", "pmxcfs-ctl cluster invite node2 10.97.0.2")
+    cook.run("node2", "systemctl stop pve-cluster corosync && rm /var/lib/pve-cluster/config.db*")
+    cook.run("node1", "systemctl stop pve-cluster")  # delays the synchronisation
+
+    def until(command):
+        eventually(lambda: cook.run("node2", command), within_s=WITHIN_S)
+
+    with ThreadPoolExecutor() as pool:
+        join = pool.submit(cook.shell, "node2", "pmxcfs-ctl cluster join --yes", invitation)
+        until("pmxcfs-ctl status | grep READ-ONLY")
+        lock = pool.submit(cook.shell, "node2", "python3 -", LOCK_DATABASE.encode())
+        try:
+            until("test -e /run/locked")
+            cook.run("node1", "systemctl start pve-cluster")
+            until("pmxcfs-ctl status | grep -i '^database *waiting'")
+            assert not join.done(), join.result().stdout
+        finally:
+            cook.run("node2", "rm -f /run/locked")
+    assert lock.result().exit_status == 0
+    assert join.result().exit_status == 0, join.result().stdout
+    assert b"= 0" not in cook.run("node2", "corosync-cmapctl -g totem.config_version")
