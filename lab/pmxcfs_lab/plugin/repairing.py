@@ -62,6 +62,7 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     on_all(names, lambda name: lab.kill(name, lab.unusual_services(name)))
     on_all(names, lab.start)
     lab.wait(within_s=within_s, give_up_on_exit=True)
+    lab.fenced(clear=True)
 
 
 def restore(lab: Lab, initial_state: Snapshot) -> None:
