@@ -26,7 +26,7 @@ IN_FLIGHT_S = 2.0
 NOTICED_AFTER_S = 8.0
 """The maximum delay between a network partition and its appearance in a node's status."""
 
-PARTITIONS = frozenset({"isolate", "halves", "partition", "mute"})
+PARTITIONS = frozenset({"isolate", "halves", "partition", "mute", "flap"})
 """Fault kinds that partition the network cleanly, so that a majority can continue."""
 
 PARTIAL_PARTITIONS = frozenset({"majority_ring", "bridge", "one_way_loss"})
@@ -34,7 +34,7 @@ PARTIAL_PARTITIONS = frozenset({"majority_ring", "bridge", "one_way_loss"})
 
 RING_PRESERVING = frozenset(
     {"link_quality", "lost_writes", "torn_writes", "bit_flips"}
-    | {"disk_full", "disk_errors", "disk_slow"}
+    | {"disk_full", "disk_errors", "disk_slow", "disk_stall", "slow_syncs"}
 )
 """Fault kinds during which corosync still delivers messages, or reports that it cannot."""
 

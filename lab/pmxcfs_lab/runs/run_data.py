@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from math import inf
 from pathlib import Path
 from typing import Any, Literal, TypeVar
@@ -85,6 +86,15 @@ class Interval:
     def overlaps(self, began_s: float, ended_s: float) -> bool:
         """Whether this interval overlaps the given one."""
         return self.began_s <= ended_s and began_s <= self.ended_s
+
+
+def renewal_gaps(attempts: Sequence[Call], end_s: float) -> dict[str, list[Interval]]:
+    """Return the intervals between each node's lock renewals, from its first attempt to `end_s`."""
+    gaps = {}
+    for node, calls in grouped(attempts, lambda call: call.node).items():
+        times = [calls[0].began_s, *sorted(call.ended_s for call in calls if call.is_ok)]
+        gaps[node] = [Interval(*pair) for pair in pairwise([*times, max(end_s, times[-1])])]
+    return gaps
 
 
 @dataclass(frozen=True, slots=True)

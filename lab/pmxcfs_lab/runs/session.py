@@ -154,6 +154,10 @@ class Session:
                 return False
         return True
 
+    def sleep(self, seconds: float) -> bool:
+        """Sleep for exactly this long, or until the run ends. Return whether it goes on."""
+        return not self._is_over.wait(seconds)
+
     def call(
         self,
         name: str,

@@ -25,11 +25,12 @@ from functools import partial
 from typing import Any
 
 from pmxcfs_lab.runs import cache_consistency, text
+from pmxcfs_lab.runs.renewing import Renewer
 from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
 
 BOUND_S = 45.0
 BOUNDS_S: Mapping[str, float] = {
-    **dict.fromkeys(("update", "turn-change"), 90.0),
+    **dict.fromkeys(("update", "turn-change", "ha-status"), 90.0),
     "fsync": 30.0,
     "view": 20.0,
     "ask": 20.0,
@@ -191,6 +192,17 @@ class Locks(Traffic):
         else:
             session.goes_on(self.hold_s)
             session.call("unlock", path, lambda: (mount / path).rmdir())
+
+
+@dataclass(frozen=True, slots=True)
+class Renewals(Traffic):
+    """Every node holds a lock of its own, and renews it as Proxmox HA does."""
+
+    every_s: float = 1.0  # HA renews every 10 s, which would hide short outages
+    watchdog: bool = False  # a machine is reset after 60 s without a renewal
+
+    def run(self, session: Session) -> None:
+        Renewer(session, self.every_s, feeds_watchdog=self.watchdog).run()
 
 
 @dataclass(frozen=True, slots=True)

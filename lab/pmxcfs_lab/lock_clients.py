@@ -1,0 +1,88 @@
+"""Runs clients that renew a lock as Proxmox HA does, and measures how long each one could not."""
+
+import secrets
+import time
+from collections.abc import Sequence
+from typing import Self
+
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import wait_while
+from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.provider import SETTLED_WITHIN_S
+from pmxcfs_lab.runs import clients
+from pmxcfs_lab.runs.renewing import RENEW
+from pmxcfs_lab.runs.run_data import Call, calls_of, renewal_gaps
+from pmxcfs_lab.runs.run_format import CallEvent
+from pmxcfs_lab.runs.traffic import Renewals, orders_of
+
+STOPPED_WITHIN_S = 5.0
+
+
+class LockClients:
+    """A context manager with one client on each of `nodes`, by default on all.
+
+    On entry, all clients have their locks. HA renews with `every_s=10`. With `watchdog`, a machine
+    is reset after 60 s without a renewal. Its client is not started again.
+    """
+
+    def __init__(
+        self, lab: Lab, nodes: Sequence[str] = (), *, every_s: float = 1.0, watchdog: bool = False
+    ) -> None:
+        if watchdog and not lab.plan.options.image:
+            raise LabError("Only machines have a watchdog.", "Start the lab with an image.")
+        self._lab = lab
+        self._nodes = self._named(nodes) or lab.plan.names
+        name = f"ha-{secrets.token_hex(3)}"  # the locks of earlier clients may not have expired
+        self._traffic = Renewals(every_s=every_s, watchdog=watchdog, on=self._nodes, name=name)
+        self._began_s = time.monotonic()
+        self._ended_s: float | None = None
+        self._events: list[CallEvent] = []
+        self._clients: list[clients.Client] = []
+
+    def __enter__(self) -> Self:
+        try:
+            for order in orders_of([self._traffic], self._nodes, seed=0):
+                clients.make_folders(self._lab, order.node, [order])
+                self._clients += [
+                    clients.start(self._lab, order, self._began_s, self._events.append)
+                ]
+            self.wait()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ended_s = self._now_s()
+        clients.stop(self._clients, STOPPED_WITHIN_S)
+
+    def wait(self, nodes: Sequence[str] = (), *, within_s: float = SETTLED_WITHIN_S) -> None:
+        """Wait until each of these nodes, by default all, has begun and completed a renewal."""
+        since_s, wanted = self._now_s(), set(self._named(nodes) or self._nodes)
+
+        def reason() -> str | None:
+            calls = self.attempts()
+            last = {call.node: call.errno or call.outcome for call in calls}
+            late = wanted - {call.node for call in calls if call.is_ok and call.began_s >= since_s}
+            states = [f"{node} (last attempt: {last.get(node)})" for node in sorted(late)]
+            return ", ".join(states) or None
+
+        wait_while(reason, within_s, "Some nodes did not renew their locks")
+
+    def attempts(self) -> list[Call]:
+        """Return all attempts to renew so far, with their times and errors."""
+        return calls_of([event for event in self._events if event.call == RENEW])
+
+    def longest_gaps(self) -> dict[str, float]:
+        """Return each node's longest time without a renewal in seconds, even if it still lasts."""
+        gaps = renewal_gaps(self.attempts(), self._ended_s or self._now_s())
+        return {
+            node: round(max(gap.ended_s - gap.began_s for gap in gaps[node]), 1)
+            for node in self._nodes
+        }
+
+    def _named(self, nodes: Sequence[str]) -> tuple[str, ...]:
+        return tuple(self._lab.plan.node(name).name for name in nodes)
+
+    def _now_s(self) -> float:
+        return time.monotonic() - self._began_s
