@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults import disks, links, services, split_brain, stale_winner
+from pmxcfs_lab.faults import disks, flapping, links, services, split_brain, stale_winner, stalls
 from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, Fault
 from pmxcfs_lab.plan import Plan, node_name
 
@@ -44,6 +44,11 @@ MORE_KINDS: tuple[type[Fault], ...] = (
     links.Mute,
     services.RestartAll,
     stale_winner.StaleWinner,
+    stalls.DiskStall,
+    stalls.SlowSyncs,
+    stalls.RootFreeze,
+    stalls.ColdCache,
+    flapping.Flap,
 )
 """Fault kinds that are only generated at random if a scenario names them. Add new kinds here."""
 

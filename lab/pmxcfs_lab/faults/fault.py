@@ -29,6 +29,7 @@ class Fault:
     nodes_min: ClassVar[int] = 1
     needs_corosync: ClassVar[bool] = False
     needs_disk: ClassVar[bool] = False
+    needs_root_disk: ClassVar[bool] = False
     """The requirements that a lab must meet for this kind of fault."""
 
     @classmethod
@@ -40,6 +41,8 @@ class Fault:
             return "The nodes of this lab run standalone, without corosync."
         if cls.needs_disk and not plan.options.disk:
             return "This fault needs simulated disks: start the lab with `--disk`."
+        if cls.needs_root_disk and not plan.options.root_disk:
+            return "This fault needs machines: start the lab with `--image debian --root-disk`."
         return None
 
     @classmethod

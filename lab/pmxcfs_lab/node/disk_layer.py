@@ -11,15 +11,19 @@ import os
 import socket
 import stat
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import wraps
 from pathlib import Path
 from random import Random
+from typing import Concatenate, ParamSpec, TypeVar
 
 from pmxcfs_lab import control
 from pmxcfs_lab.node.agent import FOLDER as AGENT
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
 
 FOLDER = "/var/lib/pve-cluster"
 SOCKET = "disk.sock"
@@ -50,6 +54,8 @@ class Failures:
     full: bool = False  # creating or growing a file fails with ENOSPC
     failing: tuple[str, ...] = ()  # which of "read", "write" and "fsync" fail with EIO
     delay_ms: float = 0.0  # delay added to each of these calls
+    sync_delay_s: float = 0.0  # delay added to each fsync
+    stalled: bool = False  # all changes, reads and fsyncs wait
 
 
 @dataclass(slots=True)
@@ -89,6 +95,19 @@ class UnsyncedWrites:
                     file.write(restored[: left - start])
 
 
+def _exclusive(
+    method: Callable[Concatenate["DiskLayer", Arguments], Result],
+) -> Callable[Concatenate["DiskLayer", Arguments], Result]:
+    """Make a method hold the layer's lock. Other calls only run while it waits for a fault."""
+
+    @wraps(method)
+    def locked(layer: "DiskLayer", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+        with layer.condition:
+            return method(layer, *args, **kwargs)
+
+    return locked
+
+
 class DiskLayer:
     """A FUSE file system that passes calls to a backing folder, and simulates disk failures.
 
@@ -104,16 +123,25 @@ class DiskLayer:
     def __init__(self, root: Path) -> None:
         self._root = root
         self.failures = Failures()
+        self.condition = threading.Condition()
         self._is_powered_off = False
         self._unsynced: dict[int, UnsyncedWrites] = {}  # by inode number
         self._changes: list[Callable[[], object]] = []  # undo functions for directory changes
 
+    @_exclusive
+    def fail(self, failures: Failures) -> None:
+        """Change the failure settings, also for the calls that are waiting."""
+        self.failures = failures
+        self.condition.notify_all()
+
+    @_exclusive
     def cut_power(self, seed: int, keep: float) -> None:
         """Simulate a power failure, after which all file system calls fail.
 
         `keep` is the fraction of unsynced data that survives.
         """
         self._is_powered_off = True
+        self.fail(Failures())
         chance = Random(seed)
         for path in sorted(path for path in self._root.rglob("*") if path.is_file()):
             if unsynced := self._unsynced.get(path.stat().st_ino):
@@ -136,13 +164,19 @@ class DiskLayer:
         shown = {name: getattr(found, name) for name in names}
         return shown | {name: getattr(found, f"{name}_ns") for name in times}
 
+    @_exclusive
     def chmod(self, path: str, mode: int) -> None:
+        self._wait_while_stalled()
         self._backing_path(path).chmod(stat.S_IMODE(mode))
 
+    @_exclusive
     def chown(self, path: str, uid: int, gid: int) -> None:
+        self._wait_while_stalled()
         os.chown(self._backing_path(path), uid, gid)
 
+    @_exclusive
     def utimens(self, path: str, times: tuple[int, int]) -> None:
+        self._wait_while_stalled()
         os.utime(self._backing_path(path), ns=times)
 
     def readdir(self, path: str, fh: int) -> list[str]:
@@ -154,14 +188,18 @@ class DiskLayer:
         shown = {name: getattr(found, name) for name in dir(found) if name.startswith("f_")}
         return {**shown, "f_bfree": 0, "f_bavail": 0} if self.failures.full else shown
 
+    @_exclusive
     def mkdir(self, path: str, mode: int) -> None:
         self._apply_failures("create", path, grows=True)
         self._backing_path(path).mkdir(mode)
         self._changes.append(self._backing_path(path).rmdir)
 
+    @_exclusive
     def rmdir(self, path: str) -> None:
+        self._wait_while_stalled()
         self._backing_path(path).rmdir()  # never rolled back
 
+    @_exclusive
     def create(self, path: str, mode: int) -> int:
         self._apply_failures("create", path, grows=True)
         descriptor = os.open(self._backing_path(path), os.O_CREAT | os.O_EXCL | os.O_RDWR, mode)
@@ -174,15 +212,18 @@ class DiskLayer:
     def release(self, path: str, fh: int) -> None:
         os.close(fh)
 
+    @_exclusive
     def read(self, path: str, size: int, offset: int, fh: int) -> bytes:
         self._apply_failures("read", path)
         return os.pread(fh, size, offset)
 
+    @_exclusive
     def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
         self._apply_failures("write", path, grows=offset + len(data) > os.fstat(fh).st_size)
         self._save_old_sectors(fh, offset, len(data))
         return os.pwrite(fh, data, offset)
 
+    @_exclusive
     def truncate(self, path: str, length: int, fh: int | None = None) -> None:
         now = self._backing_path(path).stat().st_size
         self._apply_failures("write", path, grows=length > now)
@@ -191,6 +232,7 @@ class DiskLayer:
             file.truncate(length)
             unsynced.shortest = min(unsynced.shortest, length)
 
+    @_exclusive
     def fsync(self, path: str, datasync: int, fh: int) -> None:
         self._apply_failures("fsync", path)
         self._unsynced.pop(self._backing_path(path).stat().st_ino, None)
@@ -198,12 +240,16 @@ class DiskLayer:
 
     fsyncdir = fsync
 
+    @_exclusive
     def unlink(self, path: str) -> None:
+        self._wait_while_stalled()
         place = self._backing_path(path)
         removed = self._hide(place)
         self._changes.append(lambda: removed.rename(place))
 
+    @_exclusive
     def rename(self, old: str, new: str) -> None:
+        self._wait_while_stalled()
         source, target = self._backing_path(old), self._backing_path(new)
         removed = self._hide(target) if target.exists() else None
         source.rename(target)
@@ -228,11 +274,19 @@ class DiskLayer:
         """
         if path.endswith(SHM_SUFFIX):
             return
-        time.sleep(self.failures.delay_ms / 1000)
+        self.condition.wait_for(lambda: not self.failures.delay_ms, self.failures.delay_ms / 1000)
+        if call == "fsync":
+            self.condition.wait_for(
+                lambda: not self.failures.sync_delay_s, self.failures.sync_delay_s
+            )
+        self._wait_while_stalled()
         if self._is_powered_off or call in self.failures.failing:
             raise OSError(errno.EIO, "simulated disk error")
         if self.failures.full and grows:
             raise OSError(errno.ENOSPC, "the disk is full")
+
+    def _wait_while_stalled(self) -> None:
+        self.condition.wait_for(lambda: not self.failures.stalled)
 
     def _save_old_sectors(self, descriptor: int, offset: int, length: int) -> UnsyncedWrites:
         """Save the sectors that a write or truncation will change, for a simulated power cut.
@@ -272,7 +326,7 @@ def answer(layer: DiskLayer, listener: socket.socket) -> None:
         if operation == "cut_power":
             layer.cut_power(**arguments)
         else:
-            layer.failures = Failures(**arguments)
+            layer.fail(replace(layer.failures, **arguments))
 
     while True:
         connection, _ = listener.accept()
@@ -289,7 +343,7 @@ def main() -> None:
     layer = DiskLayer(Path(f"/proc/self/fd/{behind}"))  # the backing folder, below the mount
     options = {"fsname": "lab-disk", "allow_other": True, "kernel_cache": True}
     timeouts = {"attr_timeout": CACHE_TIMEOUT_S, "entry_timeout": CACHE_TIMEOUT_S}
-    FUSE(layer, FOLDER, nothreads=True, **options, **timeouts)
+    FUSE(layer, FOLDER, **options, **timeouts)
 
 
 if __name__ == "__main__":

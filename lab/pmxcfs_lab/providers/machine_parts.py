@@ -6,15 +6,16 @@ import shlex
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-from pmxcfs_lab import machines
+from pmxcfs_lab import cgroups, machines
 from pmxcfs_lab.corosync_conf import hosts
 from pmxcfs_lab.node import boot, host
 from pmxcfs_lab.plan import Options, Plan
 from pmxcfs_lab.provider import BINDS, ProgressCallback
 from pmxcfs_lab.record import STATE_ROOT, Layout
+from pmxcfs_lab.root_disk import RootDisk
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
@@ -23,7 +24,7 @@ def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
     The lab's `options` determine which programs the image needs. For example, a lab with a quorum
     device needs corosync-qnetd.
     """
-    if _cgroup_root() is None:
+    if cgroups.root() is None:
         yield "cgroup2", "mount the cgroup2 file system on /sys/fs/cgroup"
     state = STATE_ROOT if STATE_ROOT.exists() else STATE_ROOT.parent
     if subprocess.check_output(["stat", "--file-system", "--format=%T", state]) == b"overlayfs\n":
@@ -61,12 +62,15 @@ def prepare(
     of the node to the descriptor of a listening socket on the host.
     """
     machines.make_secrets(layout.secrets)
-    remove_cgroup(layout, node)  # a cgroup with systemd's controllers cannot be entered
+    cgroups.remove(layout, node)  # a cgroup with systemd's controllers cannot be entered
     state = layout.node_state(node)
     state.chmod(0o700)  # its overlay may have setuid programs
     is_new = not (state / f"upper{boot.LAB_KEY}").exists()
     # Don't mount over /var/log: the image's packages have folders there.
     own = ["agent"] if plan.options.bare else [name for name in BINDS if name != "log"]
+    if plan.options.root_disk:
+        folders, own = {name: BINDS[name] for name in own if name != "agent"}, ["agent"]
+        is_new = RootDisk(layout, node).create(str(plan.options.image), folders)
     binds = {str(state / name): BINDS[name] for name in own} | {path: path for path in shared}
     for folder in host.key_folders() if shared else ():
         if any(folder.is_relative_to(path) for path in shared):
@@ -76,8 +80,9 @@ def prepare(
     binds |= {each.binary: each.binary for each in plan.nodes if each.binary}
     return boot.BootParameters(
         image=str(plan.options.image),
+        has_root_disk=plan.options.root_disk,
         state=str(state),
-        cgroup=str(_cgroup(layout, node)),
+        cgroup=str(cgroups.folder(layout, node)),
         secrets=str(layout.secrets) if is_new else None,
         files=_first_boot_files(plan, node) if is_new else {},
         binds=binds,
@@ -113,13 +118,6 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -
     return {port: one.fileno() for port, one in sockets.items()}
 
 
-def remove_cgroup(layout: Layout, node: str) -> None:
-    """Remove the cgroups of a powered-off machine."""
-    for folder, _, _ in os.walk(_cgroup(layout, node), topdown=False):
-        with suppress(OSError):
-            Path(folder).rmdir()
-
-
 def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
     files = {
         "/etc/hostname": f"{node}\n",
@@ -130,13 +128,3 @@ def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
     if plan.options.daemon:
         files["/etc/default/pmxcfs"] = f'DAEMON_OPTS="{shlex.join(plan.options.daemon)}"\n'
     return files
-
-
-def _cgroup(layout: Layout, node: str) -> Path:
-    return Path(_cgroup_root() or "/nonexistent", f"pmxcfs-lab.{layout.lab}.{node}")
-
-
-def _cgroup_root() -> str | None:
-    """Return where cgroup2 is mounted."""
-    mounts = (line.split() for line in Path("/proc/mounts").read_text().splitlines())
-    return next((fields[1] for fields in mounts if fields[2] == "cgroup2"), None)

@@ -28,7 +28,9 @@ from tests.unit.lab.fake_provider import PLAN
 
 FIVE = make_plan("lab", 5)
 MIXED = make_plan("lab", 3, {"node2": "/usr/bin/other"})
-SWITCHED = make_plan("lab", 5, options=Options(switch=True, disk=True))
+SWITCHED = make_plan(
+    "lab", 5, options=Options(switch=True, disk=True, image="/image", root_disk=True)
+)
 
 
 @pytest.fixture

@@ -1,0 +1,98 @@
+"""Faults in which a node's disk reports no error, but makes its callers wait."""
+
+from dataclasses import dataclass
+from random import Random
+from typing import Annotated, Self
+
+from msgspec import Meta
+
+from pmxcfs_lab.faults.disks import set_failures
+from pmxcfs_lab.faults.fault import NodeFault
+from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.plan import Plan
+
+WAIT_IF_KILLED = """
+for pid; do
+    while grep -qs '^ShdPnd:.*[13579bdf]..$' "/proc/$pid/status"; do sleep 0.05; done
+done
+"""
+"""Waits for the exit of those of the given processes that have a pending SIGKILL."""
+
+
+class _Stall(NodeFault):
+    """The base class of faults during which a killed daemon may be unable to exit."""
+
+    __slots__ = ()
+
+    def apply(self, lab: Lab, *, is_on: bool) -> None:
+        """Begin or end the waiting."""
+        raise NotImplementedError
+
+    def inject(self, lab: Lab) -> None:
+        lab.stall_marker(self.node, self.name).touch()
+        self.apply(lab, is_on=True)
+
+    def heal(self, lab: Lab) -> None:
+        """Let the disk continue, and start the daemons that were killed or stopped meanwhile."""
+        lab.stall_marker(self.node, self.name).unlink(missing_ok=True)
+        if self.node in lab.running():  # switching a machine off has ended the fault
+            self.apply(lab, is_on=False)
+            pids = [str(state["pid"]) for state in lab.services(self.node).values() if state["pid"]]
+            if not lab.is_stalled(self.node):
+                lab.run(self.node, "sh", "-c", WAIT_IF_KILLED, "sh", *pids)
+                lab.start(self.node)
+
+
+@dataclass(frozen=True, slots=True)
+class DiskStall(_Stall):
+    """Every change, fsync and uncached read in a node's state directory waits until healing."""
+
+    name = "disk_stall"
+    needs_disk = True
+
+    def apply(self, lab: Lab, *, is_on: bool) -> None:
+        set_failures(lab, self.node, stalled=is_on)
+
+
+@dataclass(frozen=True, slots=True)
+class SlowSyncs(_Stall):
+    """Every fsync in a node's state directory takes `delay_s`."""
+
+    name = "slow_syncs"
+    needs_disk = True
+    delay_s: Annotated[float, Meta(gt=0, le=3600)] = 15.0
+
+    @classmethod
+    def draw(cls, chance: Random, plan: Plan) -> Self | None:
+        return cls(chance.choice(plan.names), chance.choice((2.0, 5.0, 15.0)))
+
+    def apply(self, lab: Lab, *, is_on: bool) -> None:
+        set_failures(lab, self.node, sync_delay_s=self.delay_s if is_on else 0.0)
+
+
+@dataclass(frozen=True, slots=True)
+class RootFreeze(_Stall):
+    """A machine's whole root file system is frozen with fsfreeze: every change of it waits."""
+
+    name = "root_freeze"
+    needs_root_disk = True
+
+    def apply(self, lab: Lab, *, is_on: bool) -> None:
+        if is_on:
+            lab.root_disk(self.node).freeze()
+        else:
+            lab.root_disk(self.node).thaw()
+
+
+@dataclass(frozen=True, slots=True)
+class ColdCache(_Stall):
+    """A machine's page cache is evicted, and its disk serves only `reads_per_s` reads a second."""
+
+    name = "cold_cache"
+    needs_root_disk = True
+    reads_per_s: Annotated[int, Meta(ge=2, le=1_000_000)] = 10
+
+    def apply(self, lab: Lab, *, is_on: bool) -> None:
+        lab.root_disk(self.node).limit_reads(self.reads_per_s if is_on else None)
+        if is_on:
+            lab.root_disk(self.node).evict()
