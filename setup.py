@@ -40,7 +40,7 @@ COLD = {
     *("database", "legacy_logs", "crash_recovery", "schema", "storage_lifecycle"),
     *("merge_bases", "trees", "past_file"),
     *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
-    *("boost", "instance", "logging", "start_checks", "systemd"),
+    *("boost", "instance", "logging", "proxmox", "start_checks", "systemd"),
     "proxy",  # runs as a program
     *("__init__", "ffi_build"),
 }

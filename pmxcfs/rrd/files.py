@@ -1,7 +1,7 @@
 """Maps metrics to RRD files, defines their columns, and creates and updates the files.
 
-Different Proxmox VE releases publish different numbers of columns. The files always have the
-columns of release 9.0: missing ones are padded, and extra ones dropped. Keys become file names, and
+Different Proxmox VE releases publish different numbers of columns. The files have the columns of
+the installed release: missing ones are padded, and extra ones dropped. Keys become file names, and
 values are passed to librrd, so anything that is not clearly valid is rejected.
 
 Every new key creates a file of 1 to 1.5 MB on every node, which is never removed. So the number of
@@ -24,6 +24,9 @@ from pathlib import Path
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
+from pmxcfs.log import get_logger
+
+log = get_logger("status")
 
 STEP_S = 60
 HEARTBEAT_S = 120
@@ -33,6 +36,7 @@ FUTURE_S_MAX = 24 * 3600
 
 _CONSOLIDATIONS = ("AVERAGE", "MAX")
 _STEPS_AND_ROWS = ((1, 1440), (30, 1440), (360, 1440), (10080, 570))
+_STEPS_AND_ROWS_OF_8 = ((1, 70), (30, 70), (180, 70), (720, 70), (10080, 70))
 _UNKNOWN = "U"
 _NOW = "N"
 
@@ -87,12 +91,14 @@ class Schema:
         counters: the columns for which the rate of change is stored instead of the value.
         names: the number of names in a file's path below ``folder``: 1 for a node or guest, and 2
             for a storage (node name and storage name).
+        steps_and_rows: the resolution and the length of each archive.
     """
 
     folder: str
     columns: tuple[str, ...]
     counters: frozenset[str]
     names: int = 1
+    steps_and_rows: tuple[tuple[int, int], ...] = _STEPS_AND_ROWS
 
     def definition(self) -> list[str]:
         """Return the data sources and archives, as ``rrdtool create`` takes them."""
@@ -103,7 +109,7 @@ class Schema:
         archives = [
             f"RRA:{kind}:0.5:{steps}:{rows}"
             for kind in _CONSOLIDATIONS
-            for steps, rows in _STEPS_AND_ROWS
+            for steps, rows in self.steps_and_rows
         ]
         return sources + archives
 
@@ -131,6 +137,16 @@ GUEST = Schema(
     frozenset({"netin", "netout", "diskread", "diskwrite"}),
 )
 STORAGE = Schema("pve-storage-9.0", ("total", "used"), frozenset(), names=2)
+
+SCHEMAS_OF_8 = {
+    new.folder: Schema(folder, new.columns[:count], new.counters, new.names, _STEPS_AND_ROWS_OF_8)
+    for new, folder, count in (
+        (NODE, "pve2-node", 12),
+        (GUEST, "pve2-vm", 10),
+        (STORAGE, "pve2-storage", 2),
+    )
+}
+"""The files that Proxmox VE 8 reads, by the folder that replaces them in Proxmox VE 9."""
 
 
 @value(frozen=True, slots=True)
@@ -200,6 +216,13 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     return ArchiveUpdate(f"{form.schema.folder}/{names}", form.schema, fields)
 
 
+def for_release_8(update: ArchiveUpdate) -> ArchiveUpdate:
+    """Return the same sample for the file that Proxmox VE 8 reads, which has fewer columns."""
+    schema = SCHEMAS_OF_8[update.schema.folder]
+    text = ":".join(update.text.split(":")[: 1 + len(schema.columns)])
+    return ArchiveUpdate(f"{schema.folder}/{update.file.partition('/')[2]}", schema, text)
+
+
 class RrdFiles:
     """Creates and validates the RRD files below a base directory, which must already exist.
 
@@ -257,11 +280,31 @@ class RrdFiles:
                 _create(path, update, now_s)
             elif not path.is_file():
                 raise FileRefusedError("the path is not a regular file")
-            else:
-                _check_columns(path, update)
+            elif not _check_header(path, update):
+                self._reserve_file()
+                kept = path.replace(f"{path}.damaged")
+                log.warning("replacing a damaged RRD file with a new one", path=path, kept=kept)
+                _create(path, update, now_s)
         except OSError as error:
             raise FileRefusedError(str(error)) from error
         return path
+
+    def rewind(self, path: Path, last_s: int) -> Path:
+        """Rebuild an RRD file without its samples after ``last_s``; return the old file's new path.
+
+        Raise NoRoomError or FileRefusedError, and leave the file as it is, if that fails.
+        """
+        new, kept = Path(f"{path}.new"), Path(f"{path}.ahead")
+        try:
+            self._reserve_file()
+            sources = ("--template", str(path), "--source", str(path))
+            call_librrd("create", str(new), "--start", str(last_s), "--step", str(STEP_S), *sources)
+            kept.unlink(missing_ok=True)
+            kept.hardlink_to(path)
+            new.replace(path)
+        except OSError as error:
+            raise FileRefusedError(str(error)) from error
+        return kept
 
     def _reserve_file(self) -> None:
         """Count an RRD file that is about to be created, and enforce the limits for new files.
@@ -286,6 +329,12 @@ def refusal(sentence: str) -> FileRefusedError:
     """Convert an error message of librrd or rrdcached to an exception."""
     is_too_old = "illegal attempt to update using time" in sentence
     return TooOldError(sentence) if is_too_old else FileRefusedError(sentence)
+
+
+def times_of(error: TooOldError) -> tuple[int, int]:
+    """Return the time of a refused sample, and that of its file's last one; zeros if unknown."""
+    times = re.search(r"using time (\d+)\S* when last update time is (\d+)", str(error))
+    return (0, 0) if times is None else (int(times[1]), int(times[2]))
 
 
 @functools.lru_cache(4096)  # each key is published every ten seconds
@@ -350,21 +399,22 @@ def _ascii(text: bytes) -> str:
         raise ProtocolError("the metrics key or value is not ASCII") from None
 
 
-def _check_columns(path: Path, update: ArchiveUpdate) -> None:
-    """Refuse an existing RRD file whose number of columns does not match the schema.
+def _check_header(path: Path, update: ArchiveUpdate) -> bool:
+    """Return whether a file is an RRD file; refuse it if it has a different number of columns.
 
     rrdcached would accept values for such a file, and lose them when it writes them to disk.
     """
     with path.open("rb", buffering=0) as file:
         header = file.read(_HEADER.size)
     if len(header) < _HEADER.size or not header.startswith(_MAGIC):
-        raise FileRefusedError(f"{path} is damaged: remove it, and a new file will be created")
+        return False
     count, wanted = _HEADER.unpack(header)[-1], len(update.schema.columns)
     if count != wanted:
         raise FileRefusedError(
             f"{path} has {count} columns instead of {wanted}: move it aside, and a new file will "
             "be created"
         )
+    return True
 
 
 def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:

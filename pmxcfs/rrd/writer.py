@@ -20,7 +20,9 @@ from pathlib import Path
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
+from pmxcfs.process import proxmox
 from pmxcfs.rrd.files import (
+    FUTURE_S_MAX,
     DirectoryMissingError,
     FileRefusedError,
     NoRoomError,
@@ -28,7 +30,9 @@ from pmxcfs.rrd.files import (
     TooOldError,
     archive_update,
     call_librrd,
+    for_release_8,
     refusal,
+    times_of,
 )
 
 _BATCH, _END_OF_BATCH = b"BATCH\n", b".\n"
@@ -107,6 +111,12 @@ class Rrdcached:
         """
         with suppress(FileRefusedError):  # rrdcached does not know this file
             self._command("FLUSH", str(path))
+
+    def forget(self, path: Path) -> None:
+        """Make rrdcached, if it runs, flush a file and forget the time of its last sample."""
+        with suppress(FileRefusedError, NotRunningError):
+            self.flush(path)
+            self._command("FORGET", str(path))
 
     def _command(self, *words: str) -> None:
         self._deadline_s = time.monotonic() + ANSWER_S_MAX
@@ -209,6 +219,12 @@ COLLECT_S = 0.5
 because of the GIL.
 """
 
+SKEW_S_MAX = 300
+"""A sample that is only this much older than its file's last one is dropped without a warning."""
+
+REWIND_PERIOD_S = 3600.0
+"""The minimum time between two repairs of a file, in case two senders' clocks keep disagreeing."""
+
 BATCH_MAX = 64
 """The batch size for rrdcached, small enough that its responses fit into the socket buffer."""
 
@@ -232,6 +248,8 @@ class RrdWriter:
         self._files = RrdFiles(directory)
         self._rrdcached = Rrdcached(rrdcached)
         self._retry_at_s = 0.0
+        self._is_release_8 = False
+        self._rewound_s: dict[Path, float] = {}
         self._queue: deque[tuple[bytes, bytes, int]] = deque()
         self._lock = threading.Lock()
         self._has_values = threading.Event()
@@ -265,6 +283,7 @@ class RrdWriter:
         self._has_values.set()
 
     def _run(self) -> None:
+        self._is_release_8 = proxmox.is_release_8(proxmox.log_installed_version())
         while self._queue or not self._is_stopping.is_set():
             self._has_values.wait()
             self._is_stopping.wait(COLLECT_S)
@@ -279,6 +298,8 @@ class RrdWriter:
         for key, text, queued_s in values:
             with self._count_failures(key):
                 update = archive_update(key, text, queued_s)
+                if self._is_release_8:
+                    update = for_release_8(update)
                 updates.append((key, self._files.prepare(update, queued_s), update.text))
         is_backing_off = time.monotonic() < self._retry_at_s
         together = [] if is_backing_off else [(path, fields) for _, path, fields in updates]
@@ -290,7 +311,7 @@ class RrdWriter:
                 self._count_dropped()
             else:
                 with self._count_failures(key):
-                    self._write_sample(path, fields)
+                    self._write_or_rewind(path, fields)
                     self.written += 1
 
     @contextmanager
@@ -328,6 +349,34 @@ class RrdWriter:
         except Exception:
             log.exception("unexpected error while writing metrics", key=name)
             self.refused += 1
+
+    def _write_or_rewind(self, path: Path, text: str) -> None:
+        """Write one sample, and repair its file if a sample from the future blocks it."""
+        try:
+            self._write_sample(path, text)
+        except TooOldError as error:
+            sample_s, last_s = times_of(error)
+            ahead_s = last_s - sample_s
+            if ahead_s <= SKEW_S_MAX:
+                raise
+            # A wrong clock on the sender, or one that is far behind here, must not erase a graph.
+            is_plausible = abs(sample_s - self._clock()) <= SKEW_S_MAX and ahead_s <= FUTURE_S_MAX
+            is_due = time.monotonic() >= self._rewound_s.get(path, -math.inf) + REWIND_PERIOD_S
+            if not (is_plausible and is_due):
+                raise FileRefusedError(
+                    f"{path} has a sample dated {ahead_s} s after this one: check the clocks of "
+                    "all nodes. If they are right, move that file aside and restart rrdcached"
+                ) from error
+            self._rewound_s[path] = time.monotonic()
+            self._rrdcached.forget(path)
+            kept = self._files.rewind(path, sample_s - 1)
+            log.warning(
+                "removed samples dated in the future from an RRD file: check the nodes' clocks",
+                path=path,
+                ahead_s=ahead_s,
+                kept=kept,
+            )
+            self._write_sample(path, text)
 
     def _write_sample(self, path: Path, text: str) -> None:
         """Write one sample to its RRD file through rrdcached.

@@ -14,6 +14,7 @@ from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.rrd.writer import RrdWriter
 from tests.support.log_capture import capture_logs
+from tests.support.proxmox_version import install_pve_cluster
 
 NOW_S = 1_700_000_000
 STORAGE = b"pve-storage-9.0/n/s"
@@ -183,7 +184,7 @@ def test_late_value_does_not_affect_other_values(scene, rrdcached, logs, too_lat
     assert scene.counts == (60, 1, 0)
     rrdcached.write(scene.base / FILE)
     assert scene.minutes_known() >= 59
-    assert [line["log_level"] for line in logs] == ["debug"]
+    assert [line["log_level"] for line in logs] == ["warning" if too_late_s > 60 else "debug"]
 
 
 @pytest.mark.needs("rrdcached")
@@ -260,17 +261,55 @@ def test_file_with_another_schema_is_refused_and_left_unchanged(scene, rrdcached
 
 
 @pytest.mark.needs("rrdcached")
-def test_damaged_file_is_reported(scene, rrdcached, logs):
+@pytest.mark.parametrize("content", [b"", bytes(4096)], ids=["empty", "zeros"])
+def test_damaged_file_is_named_and_replaced(scene, rrdcached, logs, content):
     file = scene.base / FILE
     file.parent.mkdir(parents=True)
-    file.touch()  # an empty file, as after a power failure
+    file.write_bytes(content)  # as after a power failure
     scene.writer.start()
     scene.put()
-    assert scene.counts == (0, 1, 0)
-    assert f"{file} is damaged: remove it" in logs[0]["reason"]
-    file.unlink()
+    rrdcached.write(file)
+    assert scene.last_s() == NOW_S
+    assert logs[0]["path"] == file
+    assert logs[0]["kept"].read_bytes() == content
+
+
+@pytest.mark.needs("rrdcached")
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_sample_from_the_future_is_removed_and_the_graph_is_kept(scene, logs, request, is_cached):
+    rrdcached = request.getfixturevalue("rrdcached") if is_cached else None
+    scene.make(answer_s_max=WITHIN_S).start()
+    for age_s in (*range(1800, 0, -60), -7200, 0):
+        scene.put(age_s)
+    if rrdcached:
+        rrdcached.write(scene.base / FILE)
+    assert scene.last_s() == NOW_S
+    assert scene.minutes_known() >= 28
+    assert (logs[0]["path"], logs[0]["ahead_s"]) == (scene.base / FILE, 7200)
+    assert scene.last_s(logs[0]["kept"]) == NOW_S + 7200
+
+
+def test_a_sender_whose_clock_is_behind_is_named_and_erases_nothing(scene, logs):
+    scene.writer.start()
     scene.put()
-    assert scene.counts == (1, 1, 0)
+    scene.put(7200)
+    assert scene.last_s() == NOW_S
+    assert "7200 s after this one: check the clocks" in logs[0]["reason"]
+
+
+@pytest.mark.parametrize(
+    ("version", "folder", "columns"), [("8.1.3", "pve2-vm", 10), ("9.1.6", "pve-vm-9.0", 17)]
+)
+def test_samples_of_both_releases_go_into_the_files_of_the_installed_one(
+    scene, version, folder, columns
+):
+    install_pve_cluster(scene.monkeypatch, scene.base.parent, version)
+    scene.writer.start()
+    scene.put(key=b"pve2.3-vm/100", text=b"1:a:running:0:%d" % (NOW_S - 60) + b":1" * 10)
+    scene.put(key=b"pve-vm-9.0/100", text=b"1:a:running:0:%d" % NOW_S + b":2" * 17)
+    assert scene.counts == (2, 0, 0)
+    assert [path.name for path in scene.base.iterdir()] == [folder]
+    assert [*rrdtool.lastupdate(f"{scene.base}/{folder}/100")["ds"].values()] == [2] * columns
 
 
 @pytest.mark.needs("rrdcached")
@@ -412,7 +451,7 @@ def test_a_known_file_is_found_where_its_directory_has_moved(scene):
     assert (new / FILE).is_file()
 
 
-@pytest.mark.parametrize("make", [Path.mkdir, Path.touch])
+@pytest.mark.parametrize("make", [Path.mkdir, os.mkfifo])
 def test_non_rrd_file_is_left_unchanged(scene, logs, make):
     path = scene.base / FILE
     path.parent.mkdir(parents=True)
