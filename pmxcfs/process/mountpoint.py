@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from errno import EAGAIN, EBUSY, ECONNABORTED, ENOTCONN, EPERM, EXDEV
+from errno import EBUSY, ECONNABORTED, ENOTCONN, EPERM, EXDEV
 from pathlib import Path
 
 from pmxcfs.log import get_logger
@@ -132,7 +132,7 @@ def _move(source: Path, target: Path) -> None:
 def _move_by_copying(source: Path, target: Path) -> None:
     """Move a file or directory to another file system, by copying and then removing it.
 
-    If a file is open for writing, it is copied but not removed, and OSError is raised.
+    If a file may be open for writing, it is copied but not removed, and OSError is raised.
     """
     found = source.lstat()
     if stat.S_ISDIR(found.st_mode):
@@ -142,26 +142,27 @@ def _move_by_copying(source: Path, target: Path) -> None:
                 _move(child, target / child.name)
         source.rmdir()
         return
-    is_open = stat.S_ISREG(found.st_mode) and _is_open_for_writing(source)
+    is_open = stat.S_ISREG(found.st_mode) and _may_be_open_for_writing(source)
     if stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
         shutil.copy2(source, target, follow_symlinks=False)
     else:
         os.mknod(target, found.st_mode, found.st_rdev)
     if is_open:  # later writes would be lost if the file were removed
-        raise OSError(EBUSY, "a program still has the file open for writing", source.name)
+        raise OSError(EBUSY, "a program may still have the file open for writing", source.name)
     source.unlink()
 
 
-def _is_open_for_writing(path: Path) -> bool:
-    """Whether any process has the file at ``path`` open for writing."""
+def _may_be_open_for_writing(path: Path) -> bool:
+    """Return False only if it is certain that no process has a file open for writing."""
     with path.open("rb") as file:
         # Another open would break the lease with SIGIO, which ends a process. SIGURG is ignored.
         fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
         try:
-            # The kernel refuses a read lease with EAGAIN while the file is open for writing.
+            # The kernel refuses a read lease while the file is open for writing. It also does so
+            # if leases are disabled, or without CAP_LEASE for the file of another user.
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        except OSError as error:
-            return error.errno == EAGAIN
+        except OSError:
+            return True
     return False
 
 

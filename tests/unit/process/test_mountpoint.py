@@ -1,6 +1,8 @@
 """Files below the mount point are moved away at a start, also to another file system."""
 
 import os
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -45,3 +47,18 @@ def test_later_writes_to_an_open_file_are_not_lost(below, state):
     move_hidden_files(below, Path("/etc/pve"), state)
     assert "before after" in [path.read_text() for path in state.glob("*/directory/open")]
     assert not list(below.iterdir())
+
+
+@pytest.mark.needs("root")
+def test_an_open_file_of_another_user_is_not_lost_without_the_right_to_leases(below, state):
+    program = (
+        "import pathlib, sys; from pmxcfs.process.mountpoint import move_hidden_files; "
+        "move_hidden_files(*map(pathlib.Path, sys.argv[1:]))"
+    )
+    python = ["setpriv", "--bounding-set=-lease", "--inh-caps=-lease", sys.executable]
+    with (below / "open").open("wb", buffering=0) as file:
+        os.fchown(file.fileno(), 33, 33)
+        subprocess.run([*python, "-c", program, below, "/etc/pve", state], check=True)
+        file.write(b"after")
+    move_hidden_files(below, Path("/etc/pve"), state)
+    assert "after" in [path.read_text() for path in state.glob("*/open")]
