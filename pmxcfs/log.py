@@ -11,6 +11,8 @@ import sys
 from traceback import format_exception
 
 IDENTIFIER = "pmxcfs"
+NOTICE = logging.INFO + 5
+logging.addLevelName(NOTICE, "NOTICE")
 
 
 class Logger:
@@ -26,6 +28,10 @@ class Logger:
     def info(self, sentence: str, **facts: object) -> None:
         """Log a normal event."""
         self._log(logging.INFO, sentence, facts)
+
+    def notice(self, sentence: str, **facts: object) -> None:
+        """Log an event with the C daemon's phrase and priority, which scripts search for."""
+        self._log(NOTICE, sentence, facts)
 
     def warning(self, sentence: str, **facts: object) -> None:
         """Log something that an operator should look at."""

@@ -14,6 +14,7 @@ from pmxcfs._corosync import ffi, lib
 from pmxcfs.corosync.handle import Code, CorosyncError, Handle, callback_failed, callbacks, check
 from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.ids import NodeId, value
+from pmxcfs.log import get_logger
 
 if TYPE_CHECKING:
     from pmxcfs._corosync import CData
@@ -111,7 +112,7 @@ class QuorumWatch(ServiceClient):
     def _report(self, is_quorate: bool) -> None:
         if is_quorate != self._is_quorate:
             self._is_quorate = is_quorate
-            self._log.info("node has quorum" if is_quorate else "node lost quorum")
+            get_logger("status").notice("node has quorum" if is_quorate else "node lost quorum")
             self._sink(is_quorate)
 
 

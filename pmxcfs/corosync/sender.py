@@ -150,6 +150,7 @@ class Sender:
         self._handle: CpgHandle | None = None
         self._retry_s = RETRY_S_MIN
         self._progress_s = 0.0
+        self._logged_stall_s = 0
         self._wakeup = trio.Event()
         self._refusals = trio.Event()
 
@@ -337,8 +338,16 @@ class Sender:
                 with trio.move_on_after(self._retry_s):
                     await self._wakeup.wait()
                 self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
+                self._log_retry()
         if stall_timeout.cancelled_caught:
             self._fail_queued()
+
+    def _log_retry(self) -> None:
+        """Log each second for which corosync is busy. The C daemon counts ten retries in each."""
+        stall_s = int(trio.current_time() - self._progress_s)
+        if stall_s > self._logged_stall_s:
+            self._logged_stall_s = stall_s
+            self._log.notice(f"cpg_send_message retry {10 * stall_s}")
 
     def _note_sent(self, data: bytes) -> None:
         self._sent += 1
@@ -346,12 +355,13 @@ class Sender:
 
     def _note_progress(self) -> None:
         self._progress_s, self._retry_s = trio.current_time(), RETRY_S_MIN
+        self._logged_stall_s = 0
 
     def _fail_queued(self) -> None:
         """Report all queued messages as failed, because corosync has accepted none for too long."""
         waiting = self._outbox.drain()
         self._log.warning(
-            "corosync is not accepting messages: reporting all queued messages as failed",
+            "cpg_send_message failed: CS_ERR_TRY_AGAIN: corosync is not accepting messages",
             messages=len(waiting),
             waited_s=STALL_S_MAX,
         )
@@ -371,7 +381,9 @@ class Sender:
         self._is_open &= not is_lost
         failed = self._outbox.drain() if is_lost else [self._outbox.pop()]
         self._log.warning(
-            "could not send messages to the process group", messages=len(failed), error=str(error)
+            "cpg_send_message failed: could not send messages to the process group",
+            messages=len(failed),
+            error=str(error),
         )
         self._refuse(failed)
         return False

@@ -24,11 +24,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TextIO
 
-from pmxcfs.log import IDENTIFIER, get_logger
+from pmxcfs.log import IDENTIFIER, NOTICE, get_logger
 
 PRIORITIES = {
     logging.DEBUG: ("debug", 7),
     logging.INFO: ("info", 6),
+    NOTICE: ("notice", 5),
     logging.WARNING: ("warning", 4),
     logging.ERROR: ("error", 3),
     logging.CRITICAL: ("crit", 2),

@@ -401,7 +401,9 @@ class Verification:
                 f"the checksum of this node's /etc/pve differs from the one sent by {sender}"
             )
         else:
-            self._core.log.info("verified: the trees are equal", request_id=request_id)
+            self._core.log.notice(
+                "data verification successful: the trees are equal", request_id=request_id
+            )
 
 
 def _by_member_id(one: Member, other: Member) -> int:

@@ -262,7 +262,7 @@ def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nod
         let_hours_pass("accepting changes")
         lab.wait()
         assert "config.db.lost-" in run(node, f"ls {STATE}")
-        let_hours_pass("verified: the trees are equal")
+        let_hours_pass("notice: data verification successful")
     finally:
         end(lab, "node1", [Service.PMXCFS])
         run(node, f"umount {STATE}")

@@ -77,7 +77,7 @@ async def test_shutdown_is_not_reported_as_quorum_loss(handle, told):
             assert await told.next()
             nursery.cancel_scope.cancel()
     assert told.left() == 0
-    assert [entry["event"] for entry in logs] == ["node has quorum"]
+    assert logs == [{"event": "node has quorum", "log_level": "notice"}]
     with pytest.raises(CorosyncError, match="closed"):
         QuorumHandle.dispatch(handle)
 

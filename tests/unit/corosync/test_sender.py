@@ -9,6 +9,7 @@ from trio.testing import wait_all_tasks_blocked
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.sender import MESSAGES_IN_FLIGHT_MAX, STALL_S_MAX, Sender
 from pmxcfs.log import get_logger
+from tests.support.log_capture import capture_logs
 
 PIECE_BYTES = 100
 
@@ -164,6 +165,19 @@ async def test_messages_fail_if_corosync_stays_busy_until_the_timeout(rig, autoj
     rig.put(b"three")
     await wait_all_tasks_blocked()
     assert rig.cpg.taken == [b"three"]
+
+
+async def test_a_busy_corosync_is_logged_each_second_in_the_c_daemons_words(rig, autojump_clock):
+    rig.cpg.refusals = [Code.TRY_AGAIN] * 10_000
+    for _ in range(2):
+        with capture_logs() as logs:
+            rig.put(b"one")
+            await trio.sleep(STALL_S_MAX + 1)
+        assert logs[:9] == [
+            {"event": f"cpg_send_message retry {count}", "log_level": "notice"}
+            for count in range(10, 100, 10)
+        ]
+        assert logs[-1]["event"].startswith("cpg_send_message failed: CS_ERR_TRY_AGAIN")
 
 
 async def test_delivery_progress_resets_the_stall_timeout(rig, autojump_clock):
