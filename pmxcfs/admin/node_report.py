@@ -299,6 +299,18 @@ class ServiceReport(TypedDict):
     since_s: int | None
 
 
+class CompatibilityReport(TypedDict):
+    """The installed version of pve-cluster, and the signs of a newer Proxmox VE since the start.
+
+    ``unapplied_changes`` says, by sender, why its last such change could not be applied.
+    """
+
+    pve_cluster: str | None
+    unknown_requests: Sequence[int]
+    unapplied_changes: Mapping[str, str]
+    has_larger_files: bool
+
+
 class NodeReport(TypedDict):
     """The complete status report of a node, as the daemon sends it."""
 
@@ -317,6 +329,7 @@ class NodeReport(TypedDict):
     host_has_corosync_conf: bool
     corosync_conf: NotRequired[ConfReport]
     members: Sequence[MemberReport]
+    compatibility: NotRequired[CompatibilityReport]
     tree: TreeReport
     guests: NotRequired[Mapping[str, int]]
     database: DatabaseReport

@@ -12,6 +12,7 @@ from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import HostConf, conf_state
 from pmxcfs.admin.node_report import (
     ClusterReport,
+    CompatibilityReport,
     ConfReport,
     DatabaseReport,
     KeptTreeReport,
@@ -31,7 +32,7 @@ from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.virtual_files import sync_mode_name
+from pmxcfs.node.virtual_files import sync_mode_name, tree_sync_name
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -121,6 +122,7 @@ def status_report(
         "host_has_corosync_conf": files.conf.text is not None,
         "corosync_conf": conf,
         "members": [_member(node, replica, status, answers, now_s) for node in membership.nodes],
+        "compatibility": _compatibility(components, membership),
         "tree": _tree(replica),
         "guests": Counter(guest.node for guest in replica.memdb.guests),
         "database": _database(components, files, now_s),
@@ -189,11 +191,25 @@ def _stalled_s(components: Components) -> float | None:
 
 def _sync(replica: Replica, status: StatusDriver) -> SyncReport:
     return {
-        "mode": sync_mode_name(replica.mode),
+        "mode": tree_sync_name(replica),
         "since_s": replica.sync_change.since_s,
         "stuck": replica.monitor.is_stuck,
         "leader": replica.leader,
         "status_group": None if replica.is_standalone else sync_mode_name(status.node.mode),
+    }
+
+
+def _compatibility(components: Components, membership: ClusterMembers) -> CompatibilityReport:
+    replica = components.driver.replica
+    unapplied = replica.application.unapplied
+    return {
+        "pve_cluster": components.rrd.pve_cluster_version,
+        "unknown_requests": sorted(components.handlers.unknown_requests),
+        "unapplied_changes": {
+            node_name(node, replica, membership) or f"node {node}": reason
+            for node, reason in unapplied.reasons.items()
+        },
+        "has_larger_files": unapplied.has_larger_files,
     }
 
 

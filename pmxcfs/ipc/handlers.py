@@ -35,6 +35,9 @@ PRIORITY_MAX = 7
 LOG_ENTRIES = 50
 """How many cluster log entries are returned if the client does not specify a number."""
 
+UNKNOWN_REQUESTS_MAX = 16
+"""How many numbers of unknown requests are logged, and remembered for the status report."""
+
 VMID_MIN = 100
 TOKENS = b"priv/token.cfg"
 
@@ -60,6 +63,7 @@ class Handlers:
         now_s: Callable[[], int],
     ) -> None:
         self.requests = RequestCounts()
+        self.unknown_requests: set[int] = set()
         self._replica = replica
         self._driver = status
         self._status = status.node.status
@@ -105,6 +109,10 @@ class Handlers:
 
     def _answer(self, client: Client, number: int, payload: bytes) -> bytes:
         if number not in self._handlers:
+            unknown = self.unknown_requests
+            if number not in unknown and len(unknown) < UNKNOWN_REQUESTS_MAX:
+                unknown.add(number)
+                log.warning("refused an unknown IPC request: run pmxcfs-ctl explain", id=number)
             raise OperationError(ECHRNG)
         answer = self._handlers[number](client, payload)
         if len(answer) > client.buffer_bytes - protocol.RESPONSE_HEADER_BYTES:

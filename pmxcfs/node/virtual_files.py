@@ -161,7 +161,7 @@ def status_line(
         "pid": process.pid,
         "mode": "standalone" if replica.is_standalone else "cluster",
         "quorate": replica.is_quorate_and_ready,
-        "sync": sync_mode_name(replica.mode),
+        "sync": tree_sync_name(replica),
         "members": [
             {"node_id": member.node_id, "pid": member.pid, "name": name_of(member.node_id)}
             for member in replica.members
@@ -184,6 +184,12 @@ def log_line(entry: LogEntry) -> str:
         f'"tag": {quote(entry.tag)}, "pid": {entry.pid}, "node": {quote(entry.node)}, '
         f'"user": {quote(entry.ident)}, "msg": {quote_message(entry)}}}'
     )
+
+
+def tree_sync_name(replica: Replica) -> str:
+    """Return the tree's synchronisation state: "unverified" if it may lack a skipped write."""
+    is_unverified = replica.mode is Mode.SYNCED and replica.application.unapplied.is_in_doubt
+    return "unverified" if is_unverified else sync_mode_name(replica.mode)
 
 
 def sync_mode_name(mode: Mode) -> str:

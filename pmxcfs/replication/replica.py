@@ -34,6 +34,7 @@ from pmxcfs.replication.monitor import (
 )
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
+from pmxcfs.replication.unapplied import OVERSIZED
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.join_placeholder import is_placeholder
@@ -181,7 +182,9 @@ class Replica:
     @property
     def needs_time(self) -> bool:
         """Whether a timeout is running. If so, the driver must send ``TimePassed`` often."""
-        return self.monitor.needs_time or bool(self.startup_wait.awaited or self._claims.pending)
+        return self.monitor.needs_time or bool(
+            self.startup_wait.awaited or self._claims.pending or self.application.unapplied.pause_s
+        )
 
     @property
     def node_id(self) -> NodeId | None:
@@ -259,12 +262,11 @@ class Replica:
             elif isinstance(event, TimePassed):
                 self.startup_wait.pass_time(event.passed_s)
             effects = monitor.step(event, now_s, is_quorate=application.is_quorate)
-            if (
-                isinstance(event, TimePassed)
-                and self.mode is Mode.SYNCED
-                and application.is_echo_due
-            ):
-                effects.append(application.echo(now_s))
+            if isinstance(event, TimePassed) and self.mode is Mode.SYNCED:
+                if application.unapplied.pass_time(event.passed_s):
+                    effects += self._machine.leave(OVERSIZED)
+                elif application.is_echo_due:
+                    effects.append(application.echo(now_s))
         return self._finish(effects, now_s)
 
     def revert_past(self, record: bytes) -> None:

@@ -6,7 +6,7 @@ Source: docs/protocol/replication.md, "Configuration tree messages" and "Synchro
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from errno import EIO
+from errno import EFBIG, EIO
 
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import Member, NodeId
@@ -33,6 +33,7 @@ from pmxcfs.replication.events import (
 from pmxcfs.replication.reverted_files import RevertedFiles
 from pmxcfs.replication.startup_wait import StartupWait
 from pmxcfs.replication.sync import choose_leader
+from pmxcfs.replication.unapplied import UnappliedChanges
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
 from pmxcfs.tree.join_placeholder import reset_for_join
@@ -43,7 +44,6 @@ from pmxcfs.tree.operations import (
     Rename,
     SetMtime,
     Write,
-    decode_operation,
     encode_operation,
     encode_update,
 )
@@ -103,6 +103,7 @@ class TreeApplication(Application):
         self._updates = TreeUpdate()
         self._limit_warnings = LimitWarnings()
         self.reverted = RevertedFiles()
+        self.unapplied = UnappliedChanges()
         self._limit_warnings.check(memdb.tree)
 
     def deliver(
@@ -117,9 +118,10 @@ class TreeApplication(Application):
         """Apply a delivered operation to the tree, using the sender's timestamp ``time_s``.
 
         Raises:
-            ProtocolError: the message is malformed, or this node is not quorate.
+            ProtocolError: the message is malformed, this node is not quorate, or it cannot apply
+                what the sender may have applied.
         """
-        operation = decode_operation(subtype, payload)
+        operation = self.unapplied.decode(sender.node_id, subtype, payload)
         if not self.is_quorate:
             raise ProtocolError(f"{type(operation).__name__} delivered while not quorate")
         if self.disk is not DiskState.WRITABLE:
@@ -161,6 +163,8 @@ class TreeApplication(Application):
                     self.claims.note_applied(ticket, operation, outcome.changes, self._chain.era)
         elif outcome.expired is not None and self._is_coordinator():
             effects.append(Send(*encode_operation(outcome.expired)))
+        elif result == -EFBIG and not is_own:
+            self.unapplied.note_oversized(sender.node_id, operation.path)
         if outcome.result >= 0 and touches_corosync_conf(operation):
             effects += self.publication(notify=is_own)
         return result, effects
@@ -321,6 +325,7 @@ class TreeApplication(Application):
             )
             raise
         self._limit_warnings.check(self.memdb.tree)
+        self.unapplied.note_copy(changes)
         self.reverted.begin(tree, changes, self.memdb.locks.steady_s(now_s))
         keeping: Sequence[Effect] = ()
         if self.past is not None and self.me is not None:
@@ -390,6 +395,7 @@ class TreeApplication(Application):
         saved, and this node then writes the content back. If a membership change has interrupted
         that, these writes restart it.
         """
+        self.unapplied.is_in_doubt = False
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]
 

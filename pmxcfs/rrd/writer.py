@@ -236,6 +236,7 @@ class RrdWriter:
         written: how many values were written to their files, or accepted by rrdcached.
         refused: how many were invalid, or older than the newest value of their file.
         dropped: how many were lost, because the disk or rrdcached was too slow or had no room.
+        pve_cluster_version: the installed version, which decides the format of the files.
     """
 
     def __init__(
@@ -244,6 +245,7 @@ class RrdWriter:
         self.written = 0
         self.refused = 0
         self.dropped = 0
+        self.pve_cluster_version: str | None = None
         self._clock = clock
         self._files = RrdFiles(directory)
         self._rrdcached = Rrdcached(rrdcached)
@@ -283,7 +285,8 @@ class RrdWriter:
         self._has_values.set()
 
     def _run(self) -> None:
-        self._is_release_8 = proxmox.is_release_8(proxmox.log_installed_version())
+        self.pve_cluster_version = proxmox.log_installed_version()
+        self._is_release_8 = proxmox.is_release_8(self.pve_cluster_version)
         while self._queue or not self._is_stopping.is_set():
             self._has_values.wait()
             self._is_stopping.wait(COLLECT_S)

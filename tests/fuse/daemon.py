@@ -63,10 +63,11 @@ class Daemon:
     def complaints(self):
         """Return the warnings and errors that the daemon has logged.
 
-        Warnings about a duplicate VMID are omitted, because tests provoke them.
+        Warnings about a duplicate VMID or an unknown request are omitted: tests provoke them.
         """
         complaints = [line for line in self.log if any(word in line for word in _COMPLAINTS)]
-        return [line for line in complaints if "or use another VMID" not in line]
+        provoked = ("or use another VMID", "an unknown IPC request")
+        return [line for line in complaints if not any(words in line for words in provoked)]
 
     @property
     def is_mounted(self):

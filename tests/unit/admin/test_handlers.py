@@ -78,7 +78,9 @@ class Node:
             feed=self.feed,
             ipc=SimpleNamespace(trouble=None),
             history=history,
-            **dict.fromkeys(("cluster", "syncs", "rrd", "operations", "handlers")),
+            rrd=SimpleNamespace(pve_cluster_version=None),
+            handlers=SimpleNamespace(unknown_requests=set()),
+            **dict.fromkeys(("cluster", "syncs", "operations")),
         )
         self.answerers = AdminHandlers(parts).all()
 

@@ -26,6 +26,7 @@ from pmxcfs.cli.ctl.explain.corosync_findings import (
     corosync_conf_notices,
 )
 from pmxcfs.cli.ctl.explain.lock_findings import lock_concerns, lock_notices
+from pmxcfs.cli.ctl.explain.proxmox_findings import proxmox_concerns, proxmox_notices
 from pmxcfs.cli.output import (
     format_bytes,
     format_duration,
@@ -343,6 +344,7 @@ def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     yield from _check_new_database(status)
     yield from _check_unmerged_trees(status)
     yield from _check_ipc(status)
+    yield from proxmox_concerns(status)
     yield from lock_concerns(status)
 
 
@@ -545,6 +547,7 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from corosync_conf_notices(status)
     yield from lock_notices(status)
     yield from _check_stale_metrics(status)
+    yield from proxmox_notices(status)
     yield from _check_never_synced(status)
     yield from _check_stray_guests(status)
     yield from _check_set_aside(status)
