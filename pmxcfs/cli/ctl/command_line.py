@@ -29,6 +29,7 @@ from pmxcfs.cli.ctl.explain.dead_mounts import dead_mounts
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings, is_writable
 from pmxcfs.cli.ctl.history import revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
+from pmxcfs.cli.ctl.preflight import preflight
 from pmxcfs.cli.ctl.watch import WatchCommand, watch
 from pmxcfs.cli.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
 from pmxcfs.errors import CommandError
@@ -192,6 +193,7 @@ def log(
 
 
 app.command(cls=WatchCommand)(watch)
+app.command()(preflight)
 
 
 @app.command()

@@ -1,0 +1,47 @@
+"""The pre-flight check and the signs of a newer Proxmox VE, beside a running daemon."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.fuse.daemon import WITHIN_S, Daemon
+from tests.fuse.tools import connect
+
+
+@pytest.fixture
+def running(tmp_path):
+    daemon = Daemon(tmp_path)
+    daemon.start("-l")
+    yield daemon
+    assert daemon.stop() == 0
+
+
+def codes_from(*arguments, keys):
+    """Run pmxcfs-ctl, and return its exit status and the codes of some kinds of findings."""
+    command = [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", *arguments, "--json"]
+    ended = subprocess.run(command, capture_output=True, timeout=4 * WITHIN_S, check=False)
+    report = json.loads(ended.stdout)
+    return ended.returncode, *([each["code"] for each in report[key]] for key in keys)
+
+
+def test_preflight_warns_of_ha_and_fails_only_for_an_obstacle(running, tmp_path):
+    file, keys = tmp_path / "options", ("obstacles", "warnings")
+    file.write_text(f'# It\'s a comment.\nDAEMON_OPTS="{" ".join(running.options)} --new"\n')
+    (running.mountpoint / "ha").mkdir()
+    (running.mountpoint / "ha/resources.cfg").write_text("vm: 100\n\tstate started\n")
+    check, warnings = ("preflight", "--options-file", file), ["options", "ha-active"]
+    assert codes_from(*check, keys=keys) == (0, [], warnings)
+    running.state_dir.chmod(0o775)
+    assert codes_from(*check, keys=keys) == (1, ["directory"], warnings)
+
+
+def test_an_unknown_ipc_request_is_logged_and_explained(running):
+    client = connect(running)
+    client.ask(14)
+    client.close()
+    status, concerns = codes_from("explain", "--run-dir", running.run_dir, keys=["concerns"])
+    assert status == 1
+    assert "unknown-request" in concerns
+    assert any("unknown IPC request" in line and "id=14" in line for line in running.log)
