@@ -41,7 +41,8 @@ COLD = {
     *("merge_bases", "trees", "past_file"),
     *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
     *("boost", "instance", "logging", "proxmox", "start_checks", "systemd"),
-    "proxy",  # runs as a program
+    *("children", "memory", "resident", "guard_supervisor"),
+    *("proxy", "guard", "librrd"),  # they run as programs
     *("__init__", "ffi_build"),
 }
 """Modules of those packages off the write path. Omitting them saves a third of the compile time."""

@@ -48,6 +48,7 @@ from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
+from pmxcfs.process.resident import become_resident
 from pmxcfs.process.systemd import ServiceManager
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.fsync.guarantee import Guarantee
@@ -305,6 +306,7 @@ async def _serve(
         else components.cluster.stay_connected(is_served),
         trio.open_nursery() as services,
     ):
+        become_resident()  # before the first await, and so before any group is joined
         ended = trio.Event()
         services.start_soon(_serve_mount, mount, ended)  # serve the mount while the rest starts
         services.start_soon(report_suppressed_logs)

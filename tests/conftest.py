@@ -11,6 +11,8 @@ In-process tests get that marker automatically, unless they are marked ``slow``.
 import os
 import random
 import shutil
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -63,6 +65,12 @@ def _can_limit_processes():
     return _is_root() and parent_of_limits() is not None
 
 
+def _locks_memory():
+    """Whether a process may exceed its limit of locked memory, which takes CAP_IPC_LOCK."""
+    program = "import ctypes; exit(ctypes.CDLL(None).mlockall(2))"
+    return subprocess.call(["prlimit", "--memlock=0", sys.executable, "-c", program]) == 0
+
+
 def _mounts(kind):
     """Whether a file system of this kind can be created in a file and mounted."""
     if not (_is_root() and shutil.which(f"mkfs.{kind}") and Path("/dev/loop-control").exists()):
@@ -91,6 +99,7 @@ PROBES = {
     "rrdcached": _has_rrdcached,
     # Control groups that limit the number of processes
     "pids": _can_limit_processes,
+    "mlock": _locks_memory,
     # File systems on loop devices
     **{kind: partial(_mounts, kind) for kind in ("ext4", "xfs", "btrfs")},
     # A browser, for reports: `make report-test` installs it

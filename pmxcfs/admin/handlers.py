@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from pmxcfs.admin import metrics
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import read_host_conf
 from pmxcfs.admin.control import RefusedError, Reply, Request, RequestHandler
@@ -89,8 +90,6 @@ class AdminHandlers:
     async def metrics(self) -> bytes:
         """Return all metrics in Prometheus' text format. The result is cached for one second."""
         if trio.current_time() - self._metrics_made_s >= METRICS_FRESH_S:
-            from pmxcfs.admin import metrics
-
             state = await self._state(include_private=False)
             self._metrics_made_s = trio.current_time()
             self._metrics_text = metrics.metrics_text(self._components, state)

@@ -1,8 +1,5 @@
 """The daemon's metrics in Prometheus' format, collected from its components on request.
 
-The daemon imports this module only on the first request: the Prometheus client library costs
-startup time and memory, and most nodes never need it.
-
 Source: docs/monitoring.md.
 """
 

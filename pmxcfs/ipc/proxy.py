@@ -29,6 +29,7 @@ from pmxcfs.ipc.libqb import CONNECTIONS_MAX, UNAUTHENTICATED_MAX, LibqbServer
 from pmxcfs.ipc.protocol import Client
 from pmxcfs.ipc.response_cache import ResponseCache, SharedPage
 from pmxcfs.process import boost
+from pmxcfs.process.memory import lock_memory
 
 SHARED_MEMORY = "/dev/shm"
 NEW_ROOT = "/run"
@@ -41,10 +42,12 @@ _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1000, 0x4000, 0x40000
 _MNT_DETACH = 2
 _PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_VERSION_3 = 0x2008_0522
-_CAP_CHOWN, _CAP_DAC_OVERRIDE, _CAP_FOWNER = 0, 1, 3
+_CAP_CHOWN, _CAP_DAC_OVERRIDE, _CAP_FOWNER, _CAP_IPC_LOCK = 0, 1, 3, 14
 
-_KEPT_CAPABILITIES = 1 << _CAP_CHOWN | 1 << _CAP_DAC_OVERRIDE | 1 << _CAP_FOWNER
-"""The capabilities needed to create, chown and remove shared memory files."""
+_KEPT_CAPABILITIES = (
+    1 << _CAP_CHOWN | 1 << _CAP_DAC_OVERRIDE | 1 << _CAP_FOWNER | 1 << _CAP_IPC_LOCK
+)
+"""The capabilities to create, chown and remove shared memory files, and to stay in memory."""
 
 DESCRIPTORS = CONNECTIONS_MAX + UNAUTHENTICATED_MAX + 128
 
@@ -67,6 +70,7 @@ class IpcProxy:
 
         Raise OSError if another process already uses the libqb service name.
         """
+        lock_memory()
         self._server.open()
         try:
             confine()
@@ -152,8 +156,10 @@ def confine() -> None:
     os.chdir("/")
     _check(libc.prctl, _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
-    sets = (ctypes.c_uint32 * 6)(_KEPT_CAPABILITIES, _KEPT_CAPABILITIES, 0, 0, 0, 0)
-    _check(libc.capset, header, sets)
+    sets = (ctypes.c_uint32 * 6)()
+    _check(libc.capget, header, sets)
+    kept = sets[0] & _KEPT_CAPABILITIES
+    _check(libc.capset, header, (ctypes.c_uint32 * 6)(kept, kept, 0, 0, 0, 0))
 
 
 def _check(call: Callable[..., int], *arguments: object) -> None:

@@ -9,7 +9,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 from errno import EADDRINUSE
 from pathlib import Path
 from select import PIPE_BUF
@@ -24,6 +23,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop.event_loop import serve_readable
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.timer import IDLE_PERIOD_S, sleep_until_tick
+from pmxcfs.process.children import start_module
 from pmxcfs.process.installation import installation_id
 
 log = get_logger("ipcs")
@@ -40,14 +40,6 @@ END_WAIT_S_MAX = 2.0
 END_POLL_S = 0.01
 
 SHARED_MEMORY = Path("/dev/shm")
-
-_ISOLATED = ("-P", "-s")
-"""Python options that prevent imports from the current directory and from a home directory."""
-
-_ENVIRONMENT_PREFIXES = ("PYTHON", "PMXCFS_", "LANG", "LC_", "PATH", "LD_LIBRARY_PATH")
-"""The prefixes of the environment variables that the proxy inherits. Other variables may contain
-secrets, and clients might be able to read the proxy's memory.
-"""
 
 _Process = subprocess.Popen[bytes]
 
@@ -89,7 +81,7 @@ class IpcService:
         while True:
             self._heartbeat_answered = trio.Event()
             try:
-                self._report_exit(await self._serve_once())
+                await self._report_exit(await self._serve_once())
             except* OSError as failures:  # for example if no process can be started
                 self.trouble = str(failures.exceptions[0])
                 log.warning("the IPC service cannot start, retrying", error=self.trouble)
@@ -131,19 +123,8 @@ class IpcService:
 
     def _start(self, proxy_end: socket.socket) -> _Process:
         descriptors = proxy_end.fileno(), self.page.fd
-        arguments = *map(str, descriptors), self._name, str(self._gid)
-        return subprocess.Popen(
-            [sys.executable, *_ISOLATED, "-m", "pmxcfs.ipc.proxy", *arguments],
-            env={
-                name: text
-                for name, text in os.environ.items()
-                if name.startswith(_ENVIRONMENT_PREFIXES)
-            },
-            pass_fds=descriptors,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            start_new_session=True,
+        return start_module(
+            "pmxcfs.ipc.proxy", descriptors, self._name, str(self._gid), stderr=subprocess.PIPE
         )
 
     async def _watch(self, process: _Process, channel: DaemonChannel) -> None:
@@ -172,7 +153,7 @@ class IpcService:
         self._heartbeat_answered.set()
         self._first_start_done.set()
 
-    def _report_exit(self, process: _Process) -> None:
+    async def _report_exit(self, process: _Process) -> None:
         status = process.returncode
         if status == EADDRINUSE:
             self.trouble = f"another process already uses the IPC service name {self._name}"
@@ -184,7 +165,7 @@ class IpcService:
                 )
             self._has_logged_error = True
             return
-        if installation_id() != self._installation:
+        if await in_thread(installation_id, abandon_on_cancel=True) != self._installation:
             self.trouble = "pmxcfs was upgraded, but the old version is still running: restart it"
             if not self._has_logged_error:
                 log.error(

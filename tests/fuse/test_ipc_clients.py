@@ -264,7 +264,8 @@ def test_the_proxy_sees_nothing_but_shared_memory(own_daemon):
     assert [path.name for path in root.iterdir()] == ["dev"]
     assert [path.name for path in (root / "dev").iterdir()] == ["shm"]
     capabilities = Path(f"/proc/{proxy}/status").read_text().partition("CapEff:")[2].split()[0]
-    assert int(capabilities, 16) == 0b1011  # to create, chown and remove the clients' files
+    # To create, chown and remove the clients' files, and IPC_LOCK if the tests have it.
+    assert int(capabilities, 16) & ~(1 << 14) == 0b1011
 
 
 def test_proxy_does_not_follow_symlinks_in_shared_memory(

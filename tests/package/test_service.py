@@ -89,6 +89,7 @@ def test_the_daemon_has_no_capability_that_it_does_not_need(node):
     needed = 1 << 21 | 1 << 0 | 1 << 1 | 1 << 3  # SYS_ADMIN, CHOWN, DAC_OVERRIDE, FOWNER
     needed |= 1 << 9  # LINUX_IMMUTABLE, to remove that attribute from the mount point
     needed |= 1 << 13  # NET_RAW, for ping in drop-ins
+    needed |= 1 << 14  # IPC_LOCK, to stay in memory
     needed |= 1 << 23  # SYS_NICE, for real-time priority
     assert int(fields["CapBnd"], 16) == int(fields["CapEff"], 16) == needed
     assert (fields["NoNewPrivs"], fields["Seccomp"]) == ("1", "2")
@@ -96,7 +97,10 @@ def test_the_daemon_has_no_capability_that_it_does_not_need(node):
 
 def test_ipc_proxy_is_confined_under_the_unit(node):
     assert "not confined" not in node.run("journalctl -u pve-cluster --no-pager")
-    proxy = node.run(f"cat /proc/{node.unit('MainPID')}/task/*/children | tr -d '\\n'")
+    children = f"$(cat /proc/{node.unit('MainPID')}/task/*/children)"
+    proxy = node.run(
+        f"for p in {children}; do ! grep -q ipc.proxy /proc/$p/cmdline || echo $p; done"
+    )
     ours = node.run("readlink /proc/1/ns/mnt")
     assert node.run(f"readlink /proc/{proxy.split()[0]}/ns/mnt") != ours
 

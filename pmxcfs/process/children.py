@@ -1,0 +1,47 @@
+"""Starts the daemon's child processes. Call these functions in a thread: they read the disk."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+_ISOLATED = ("-P", "-s", "-B")
+"""Python options: no imports from the current or the home directory, and no writes of bytecode."""
+
+_ENVIRONMENT_PREFIXES = ("PYTHON", "PMXCFS_", "LANG", "LC_", "PATH", "LD_LIBRARY_PATH")
+"""The prefixes of the environment variables that a child inherits. Other variables may contain
+secrets, and clients might be able to read the IPC proxy's memory.
+"""
+
+
+def start_module(
+    module: str, descriptors: Sequence[int], *arguments: str, stderr: int | None = None
+) -> subprocess.Popen[bytes]:
+    """Run a module as a program. It inherits ``descriptors``, which are its first arguments."""
+    prefetch(sys.executable)
+    return subprocess.Popen(
+        [sys.executable, *_ISOLATED, "-m", module, *map(str, descriptors), *arguments],
+        env={
+            name: text
+            for name, text in os.environ.items()
+            if name.startswith(_ENVIRONMENT_PREFIXES)
+        },
+        pass_fds=descriptors,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=stderr,
+        start_new_session=True,
+    )
+
+
+def prefetch(program: str, path: str | None = None) -> None:
+    """Bring a program's name and header into the kernel's caches, just before it is started.
+
+    Before 3.11.5, Python holds the GIL until the kernel has read them. Here it waits without it.
+    """
+    if found := shutil.which(program, path=path):
+        with suppress(OSError), Path(found).open("rb") as file:
+            file.read(1)

@@ -1,0 +1,56 @@
+"""The daemon and its IPC proxy stay in memory, so that a page fault never waits for a disk."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from pmxcfs.ipc.protocol import RequestId
+from tests.fuse.service import Service
+from tests.fuse.tools import connect, proxy_of
+
+MAPPING = re.compile(
+    r"^\w+-\w+ (?P<mode>\S+) \S+ \S+ \d+ *(?P<name>[^\n]*)\nSize: +(?P<size>\d+)"
+    r".*?^Rss: +(?P<resident>\d+).*?^VmFlags:(?P<flags>[^\n]*)",
+    re.MULTILINE | re.DOTALL,
+)
+
+
+@pytest.fixture
+def service(tmp_path):
+    service = Service(tmp_path)
+    yield service
+    service.kill()
+    service.detach()
+    service.close()
+
+
+def grow(daemon):
+    for number in range(16):
+        (daemon.mountpoint / str(number)).write_bytes(bytes(2**20))
+    assert connect(daemon).ask(RequestId.GET_VERSION)[0] == 0
+
+
+@pytest.mark.needs("mlock")
+def test_all_code_is_resident_and_no_page_can_be_evicted(service):
+    service.start("-l")
+    grow(service)
+    for pid in (service.pid, proxy_of(service)):
+        found = MAPPING.finditer(Path(f"/proc/{pid}/smaps").read_text())
+        mappings = [each for each in found if not each["name"].startswith("[v")]  # the kernel's
+        assert [each["name"] for each in mappings if " lo " not in each["flags"]] == []
+        code = [each for each in mappings if "x" in each["mode"] and each["name"]]
+        assert code
+        assert [each["name"] for each in code if each["resident"] != each["size"]] == []
+        # Unused pages, such as most of each thread's stack, take no memory.
+        assert sum(int(each["resident"]) for each in mappings) < 160 * 1024
+
+
+def test_without_the_capability_the_daemon_says_so_and_outgrows_its_limit(new_daemon):
+    daemon = new_daemon()
+    daemon.start(
+        "-l", through=["prlimit", "--memlock=65536", "setpriv", "--bounding-set=-ipc_lock"]
+    )
+    grow(daemon)
+    assert any("give it CAP_IPC_LOCK" in line for line in daemon.log)
+    assert daemon.complaints == []
