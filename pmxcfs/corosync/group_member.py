@@ -11,6 +11,7 @@ from functools import partial
 import trio
 
 from pmxcfs.corosync.cpg import CpgHandle
+from pmxcfs.corosync.guard_supervisor import MembershipGuard
 from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, request_with_timeout
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import ServiceClient
@@ -53,6 +54,7 @@ class CpgGroup(ServiceClient):
             late. An isolated node would then apply messages that no other node receives.
         admission: awaited before each attempt to join; returns when this node may join.
         on_change: called on every membership change. The sink receives an event too.
+        guard: ends the membership if this process dies, but cannot exit.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -66,12 +68,14 @@ class CpgGroup(ServiceClient):
         log_domain: str = "dcdb",
         admission: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_change: Callable[[], None] = lambda: None,
+        guard: MembershipGuard | None = None,
     ) -> None:
         super().__init__(log_domain)
         self._name = name
         self._sink = sink
         self._admission = admission
         self._on_change = on_change
+        self._guard = guard or MembershipGuard()
         self._sender = Sender(self._report_failures, self._log)
         self._quorum = quorum
         self._delivered = 0
@@ -129,6 +133,7 @@ class CpgGroup(ServiceClient):
         self._leave_requested = trio.Event()
         self._sink([Connected(handle.me)])
         self._on_change()
+        self._guard.add(handle.fd)
         try:
             # On a reused connection, corosync 3.1.7 to 3.1.10 answers EXIST (notify_lib_joinlist).
             await self._request(handle, handle.join, ANSWER_S_MAX)
@@ -137,6 +142,7 @@ class CpgGroup(ServiceClient):
                 nursery.start_soon(self._leave_on_request, handle)
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
+            self._guard.remove(handle.fd)
             self._is_member = False
             self._on_change()
             self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
