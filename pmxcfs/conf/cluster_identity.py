@@ -117,6 +117,13 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
     return JoinDecision.RESET if is_host_running else JoinDecision.WAIT
 
 
+def needs_host_conf(own: Cluster | None, running: Cluster | None) -> bool:
+    """Whether ``decide_join`` may depend on ``host``. It does not for an ordinary rejoin."""
+    if own is None or running is None:
+        return False
+    return own.is_sample or not own.identities & running.identities
+
+
 def is_changing_cluster(own: Cluster | None, host: Cluster | None) -> bool:
     """Whether this host has been configured to join a different cluster.
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.this_host import text_in_use
+from pmxcfs.process.children import prefetch
 
 ANSWER_S_MAX = 3.0
 """The timeout for a corosync tool. They normally take milliseconds, or a second under load."""
@@ -21,6 +22,7 @@ _VOTE_LABELS = {"expected": "Expected votes", "present": "Total votes", "needed"
 def run_tool(*command: str) -> str | None:
     """Run a command and return its output: empty if it is not installed, None on timeout."""
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+    prefetch(command[0], path)
     try:
         return subprocess.run(
             command,

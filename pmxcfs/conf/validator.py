@@ -8,18 +8,25 @@ import time
 from errno import EBADMSG
 from pathlib import Path
 
+import trio
+
 from pmxcfs.conf.parser import ConfProblem, Host, excerpt, settings_of, without_bom
 from pmxcfs.conf.rules import problems
 from pmxcfs.conf.this_host import missing_on_host, text_in_use
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
+from pmxcfs.loop.coroutines import Future
+from pmxcfs.loop.threads import in_thread
 from pmxcfs.options import COROSYNC_CONF
 
 log = get_logger("dcdb")
 
 REFUSED = EBADMSG
 """The errno for a refused file. `mv` prints "Bad message"; its text for EINVAL would mislead."""
+
+HOST_CHECK_S_MAX = 3.0
+"""How long a program waits for the checks that read the host's disk, before they are skipped."""
 
 
 @value(frozen=True, slots=True)
@@ -58,10 +65,11 @@ class ConfValidator:
         self.refusal: Refusal | None = None
         self.is_alone = is_alone
         self.host_file = host_file
+        self._host_checks = trio.CapacityLimiter(2)
         # The hosts that /etc/pve/corosync.conf last listed; the file may be truncated by now.
         self._known_hosts: list[Host] = []
 
-    def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
+    async def check(self, path: bytes, text: bytes, in_use: int, present: bytes = b"") -> None:
         """Validate a temporary file that is about to be renamed to /etc/pve/corosync.conf.
 
         Args:
@@ -77,10 +85,10 @@ class ConfValidator:
                 describes another cluster.
         """
         self.check_hosts(path, text, in_use, present)
-        if text and (found := self.problems_of(text, present)):
+        if text and (found := await self.problems_of(text, present)):
             self._refuse(path, found, in_use)
 
-    def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
+    async def problems_of(self, text: bytes, present: bytes = b"") -> list[ConfProblem]:
         """Return the fatal problems that the new corosync.conf ``text`` would introduce.
 
         Problems that the current file, /etc/corosync/corosync.conf, already has are left out.
@@ -89,7 +97,33 @@ class ConfValidator:
             present: the content of /etc/pve/corosync.conf. It counts as the current file when
                 /etc/corosync has none, or has only Debian's sample.
         """
-        text, used = without_bom(text), text_in_use(self.host_file) or without_bom(present)
+        found: Future[list[ConfProblem] | Exception] = Future()
+        trio.lowlevel.spawn_system_task(self._find, without_bom(text), without_bom(present), found)
+        if isinstance(result := await found, Exception):
+            raise result
+        return result
+
+    async def _find(
+        self, text: bytes, present: bytes, found: Future[list[ConfProblem] | Exception]
+    ) -> None:
+        """Check ``text`` in a thread. If the disk does not respond, check only its content.
+
+        That is safe, because each host checks the file again before it copies it to /etc/corosync.
+        """
+        result: list[ConfProblem] | Exception
+        try:
+            with trio.move_on_after(HOST_CHECK_S_MAX) as waiting:
+                result = await in_thread(
+                    self._on_host, text, present, abandon_on_cancel=True, limiter=self._host_checks
+                )
+            if waiting.cancelled_caught:
+                result = problems(text, present)
+        except Exception as error:  # it must fail the request, and not the event loop
+            result = error
+        found.set(result)
+
+    def _on_host(self, text: bytes, present: bytes) -> list[ConfProblem]:
+        used = text_in_use(self.host_file) or present
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:

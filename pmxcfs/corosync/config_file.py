@@ -29,6 +29,7 @@ from pmxcfs.conf.this_host import KEPT_INFIX, is_listed, missing_on_host, read_c
 from pmxcfs.corosync.handle import call_with_late_warning, in_worker
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
+from pmxcfs.process.children import prefetch
 from pmxcfs.process.files import write_atomically
 
 log = get_logger("dcdb")
@@ -327,6 +328,7 @@ async def _finish_despite_cancel(within_s: float) -> AsyncIterator[None]:
 
 def _reload() -> None:
     """Make corosync on all nodes reload its configuration; kill the command if it hangs."""
+    prefetch(RELOAD_COMMAND[0])
     try:
         completed = subprocess.run(
             RELOAD_COMMAND, check=False, capture_output=True, timeout=RELOAD_S_MAX

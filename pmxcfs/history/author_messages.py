@@ -23,6 +23,9 @@ log = get_logger("main")
 
 AUTHORS_GROUP: Final = b"pmxcfs_authors_v1\0"
 
+GUESS_S_MAX: Final = 30.0
+"""How long a guess of the web interface's user may wait for the disk."""
+
 
 class AuthorAnnouncer:
     """Tells the other nodes who made this node's changes, and receives their announcements.
@@ -38,6 +41,7 @@ class AuthorAnnouncer:
         self.multicast: Callable[[bytes], None] = lambda message: None
         self._record = record
         self._unannounced: dict[Caller, list[Key]] = {}
+        self._log_readers = trio.CapacityLimiter(2)
 
     def add(self, commit: AppliedCommit, caller: Caller) -> None:
         """Remember which local process requested a commit, to tell the other nodes later."""
@@ -87,7 +91,11 @@ class AuthorAnnouncer:
         """
         author, keys = attribution
         await trio.sleep(REQUEST_S_MAX)
-        guess = await in_thread(web_user, keys[-1][2], abandon_on_cancel=True)
+        guess: str | None = None
+        with trio.move_on_after(GUESS_S_MAX):
+            guess = await in_thread(
+                web_user, keys[-1][2], abandon_on_cancel=True, limiter=self._log_readers
+            )
         if guess is not None:
             self._send([(author._replace(guess=guess), keys)])
 

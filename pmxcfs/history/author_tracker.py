@@ -8,7 +8,7 @@ account name may come from a directory server.
 
 from _thread import start_new_thread
 from collections.abc import Iterator
-from contextlib import suppress
+from threading import Semaphore
 from time import monotonic
 from typing import Final
 
@@ -26,6 +26,9 @@ IDENTITY_CACHE_S: Final = 0.0003
 TICKETS_MAX: Final = 4096
 PROCESSES_MAX: Final = 256
 LOCKS_MAX: Final = 4096
+
+_lookups: Final = Semaphore(64)
+"""Limits the threads that a stalled disk or directory server can block."""
 
 _HELPERS: Final = ("mkdir", "touch", "sudo", "timeout")
 """Commands that take or refresh a lock for the script that runs them, and then exit."""
@@ -45,8 +48,11 @@ class Caller:
         self.holder: LockHolder | None = None
         self.seen_s = monotonic()
         self._deadline_s = self.seen_s + LOOKUP_S_MAX
-        with suppress(RuntimeError):  # there are too many threads
-            start_new_thread(self._finish_lookup, (findings,))
+        if _lookups.acquire(blocking=False):
+            try:
+                start_new_thread(self._finish_lookup, (findings,))
+            except RuntimeError:  # there are too many threads
+                _lookups.release()
 
     @property
     def is_lookup_done(self) -> bool:
@@ -59,8 +65,11 @@ class Caller:
             await trio.sleep(0.002)
 
     def _finish_lookup(self, findings: Iterator[Author]) -> None:
-        for author in findings:
-            self.author = author
+        try:
+            for author in findings:
+                self.author = author
+        finally:
+            _lookups.release()
         self._deadline_s = 0.0
 
 

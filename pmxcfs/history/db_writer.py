@@ -149,7 +149,7 @@ class HistoryStore:
         try:
             self._prepare()
         except WRITE_ERRORS:
-            self.close()
+            self.abandon()
             raise
         # The manifest is stale if an earlier release has added revisions to this file since.
         self._has_manifest = self._state("manifest_id") == self._last_id
@@ -297,6 +297,11 @@ class HistoryStore:
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_free_space())
         self._connection.close(True)
 
+    def abandon(self) -> None:
+        """Close history.db after an error, without a checkpoint, for which apsw holds the GIL."""
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        self._connection.close(True)
+
     def _start_of_gap(self, steps: Sequence[Step]) -> int | None:
         """Return when the recording was interrupted, in UNIX ms; None if that is unknown.
 
@@ -327,7 +332,7 @@ class HistoryStore:
             "PRAGMA auto_vacuum = incremental; PRAGMA journal_mode = wal; PRAGMA synchronous = off;"
             "PRAGMA secure_delete = on; PRAGMA journal_size_limit = 1048576"
         ).fetchall()
-        with self._connection:
+        with self._atomically():
             if self._has_free_space(3 * self._path.stat().st_size):
                 self._convert_contents()
             self._execute(_CREATE)
@@ -364,10 +369,21 @@ class HistoryStore:
     @contextmanager
     def _transaction(self, **state: "apsw.SQLiteValue") -> Iterator[None]:
         self._check_free_space()
-        with self._connection:
+        with self._atomically():
             yield
             if state:
                 self._set_state(**state, id=self._last_id, manifest_id=self._last_id)
+
+    @contextmanager
+    def _atomically(self) -> Iterator[None]:
+        """Like ``with connection``, which would hold the GIL while it waits for the disk."""
+        self._execute("BEGIN")
+        try:
+            yield
+            self._execute("COMMIT")
+        finally:
+            if self._connection.in_transaction:
+                self._execute("ROLLBACK")
 
     def _state(self, key: str) -> int | None:
         value: int | None = self._execute("SELECT value FROM state WHERE key = ?", (key,)).get

@@ -210,7 +210,7 @@ class HistoryRecorder:
             self.missed += len(steps)
             if self._store is not None:
                 with suppress(*WRITE_ERRORS):
-                    self._store.close()
+                    self._store.abandon()
             self._store, self._revisions, self._late_attributed = None, {}, []
             if self._before_gap is None:
                 lost = (step.before for step in steps if step.before is not None)

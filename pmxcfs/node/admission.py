@@ -15,6 +15,7 @@ from pmxcfs.conf.cluster_identity import (
     decide_join,
     is_changing_cluster,
     may_bootstrap,
+    needs_host_conf,
     tree_cluster,
 )
 from pmxcfs.conf.parser import host_of
@@ -24,6 +25,7 @@ from pmxcfs.corosync.handle import (
     ANSWER_S_MAX,
     CorosyncError,
     close_with_timeout,
+    in_worker,
     request_with_timeout,
 )
 from pmxcfs.log import get_logger
@@ -72,7 +74,9 @@ class Admission:
         is_logged = False
         while True:
             await self._driver.committer.may_join.wait()
-            running, text = await self._query_running_cluster(), read_conf(self._path)
+            running, text = await self._query_running_cluster(), b""
+            if needs_host_conf(tree_cluster(self._driver.replica), running):
+                text = await in_worker(read_conf, self._path)
             decision = decide_join(tree_cluster(self._driver.replica), cluster_of(text), running)
             self.other_cluster = None
             if decision is JoinDecision.WAIT and running is not None:

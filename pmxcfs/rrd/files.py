@@ -13,6 +13,7 @@ it is imported on demand.
 Source: docs/protocol/status.md, "RRD files".
 """
 
+import atexit
 import functools
 import math
 import os
@@ -25,6 +26,7 @@ from pathlib import Path
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
+from pmxcfs.rrd.librrd import Librrd, LibrrdError
 
 log = get_logger("status")
 
@@ -425,13 +427,13 @@ def _create(path: Path, update: ArchiveUpdate, now_s: float) -> None:
     call_librrd("create", str(path), *options, *update.schema.definition())
 
 
+_librrd = Librrd()
+atexit.register(_librrd.close)
+
+
 def call_librrd(function: str, *arguments: str) -> None:
     """Create or update an RRD file with librrd; raise FileRefusedError or a subclass on failure."""
     try:
-        import rrdtool
-    except ImportError as error:
-        raise FileRefusedError(f"librrd is missing (Debian: librrd8): {error}") from error
-    try:
-        getattr(rrdtool, function)(*arguments)
-    except rrdtool.OperationalError as error:
+        _librrd.call(function, *arguments)
+    except LibrrdError as error:
         raise refusal(str(error)) from error

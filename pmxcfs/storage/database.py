@@ -310,7 +310,8 @@ class Database:
 
     def _execute(self, statement: str, values: Row = ()) -> None:
         try:
-            self._connection.execute(statement, values)
+            # apsw would finish a statement with unread rows while it holds the GIL.
+            self._connection.execute(statement, values).fetchall()
         except apsw.Error as error:
             raise self._error_of(error) from error
 
@@ -380,18 +381,38 @@ def _damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> Damag
     )
 
 
+@contextmanager
+def _open_briefly(path: Path) -> Iterator[Database]:
+    """Open a database that nobody else writes, and leave it as a single file.
+
+    apsw holds the GIL while it closes a connection, so SQLite must have nothing left to write then.
+    """
+    database = Database.open(path, now_s=0)
+    try:
+        yield database
+        if _wal_bytes(path):
+            database.checkpoint()
+    finally:
+        database.abandon_file()
+        database.close()
+        if not _wal_bytes(path):
+            for suffix in ("-wal", "-shm"):
+                with suppress(OSError):
+                    Path(f"{path}{suffix}").unlink()
+
+
 def write_database(path: Path, entries: Iterable[Entry]) -> None:
     """Write all entries of a valid tree to a new database, as a single synced file.
 
     After a StorageError an incomplete file may remain.
     """
-    with closing(Database.open(path, now_s=0)) as database:
+    with _open_briefly(path) as database:
         database.fill(entries)
 
 
 def read_database(path: Path) -> tuple[Entry, ...]:
     """Return the entries of a database that no daemon uses; raise StorageError if that fails."""
-    with closing(Database.open(path, now_s=0)) as database:
+    with _open_briefly(path) as database:
         return tuple(database.load().entries())
 
 
