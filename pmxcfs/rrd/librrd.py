@@ -32,7 +32,7 @@ class Librrd:
         self._channel: socket.socket | None = None
 
     def call(self, function: str, *arguments: str) -> None:
-        """Call a function of the ``rrdtool`` module, and wait for it; raise LibrrdError on failure."""
+        """Call a function of the ``rrdtool`` module; raise LibrrdError on failure."""
         request = _line([function, *arguments])
         with self._lock:
             if not (reply := self._exchange(request)):
