@@ -25,10 +25,12 @@ ABSENT_S = 0.5
 TICK_S = 1.0
 """The minimum delay from the end of one connection to corosync to the next attempt."""
 GAP_S = 6.0
-"""The minimum delay from the start of one connection to corosync to the next attempt."""
+"""The delay from the start of one connection, or from a repeated leave, to the next attempt.
 
-PAUSE_S_MAX = 60.0
-"""The maximum backoff before rejoining a process group. Each join makes all members synchronise."""
+Each join makes all members synchronise, so a node that keeps failing must leave them time to work.
+The delay never grows: partitions and the faults of other nodes also make a healthy node leave, and
+HA fences a node that stays away.
+"""
 
 BACKOFF_RESET_S = 300.0
 """The backoff is reset if this much time has passed since the node last left the group."""
@@ -65,13 +67,14 @@ class ServiceClient:
 
     def __init__(self, log_domain: str) -> None:
         self._log = get_logger(log_domain)
-        self._last_attempt_s: float | None = None
+        self._gap_began_s: float | None = None
         self._failing_since_s: float | None = None
         self._has_warned = False
         self._has_connected = False
         self.trouble: Outage | None = None
         self._left_at_s: float | None = None
         self._leaves = 0
+        self._is_urgent = trio.Event()
 
     async def wait_for_next_attempt(self) -> None:
         """Wait until the next connection attempt is due; the first attempt is due at once.
@@ -80,14 +83,19 @@ class ServiceClient:
         attempts to join a process group wait longer, because each join makes all members
         synchronise.
         """
-        now_s = trio.current_time()
-        if self._last_attempt_s is not None and not self._has_connected:
+        if self._gap_began_s is not None and not self._has_connected:
             await trio.sleep(ABSENT_S)
-        elif self._last_attempt_s is not None:
-            soonest_s = max(now_s + TICK_S, self._last_attempt_s + GAP_S)
-            await trio.sleep_until(max(soonest_s, (self._left_at_s or 0.0) + self._pause_s()))
-        self._last_attempt_s = trio.current_time()
+        elif self._gap_began_s is not None:
+            await trio.sleep(TICK_S)
+            with trio.move_on_at(self._gap_began_s + GAP_S):
+                await self._is_urgent.wait()
+        self._gap_began_s = trio.current_time()
         self._has_connected = False
+        self._is_urgent = trio.Event()
+
+    def shorten_pause(self) -> None:
+        """Limit the current or the next pause between two connections to ``TICK_S``."""
+        self._is_urgent.set()
 
     async def attempt(self, handle: AnyHandle, use: Callable[[AnyHandle], Awaitable[None]]) -> None:
         """Open a connection, use it until it fails, and close it, even if this task is cancelled.
@@ -123,16 +131,12 @@ class ServiceClient:
         self._leaves = self._leaves + 1 if is_repeated else 1
         self._left_at_s = now_s
         if self._leaves > 1:
+            self._gap_began_s = now_s
             self._log.warning(
                 "left the process group repeatedly, backing off before rejoining",
                 times=self._leaves,
-                pause_s=self._pause_s(),
+                pause_s=GAP_S,
             )
-
-    def _pause_s(self) -> float:
-        if self._leaves <= 1:
-            return 0.0
-        return min(GAP_S * 2.0 ** (self._leaves - 2), PAUSE_S_MAX)
 
     def note_failure(self, error: CorosyncError) -> None:
         """Record the failure of a connection attempt or of an established connection."""

@@ -128,6 +128,8 @@ class ClusterConnection:
 
     def _on_quorum(self, is_quorate: bool) -> None:
         self._driver.feed([QuorumChanged(is_quorate)])
+        if is_quorate:
+            self.groups["tree"].shorten_pause()
         if self._fsyncs is not None:
             self._fsyncs.learn_quorum(is_quorate)
         self.timer.speed_up()

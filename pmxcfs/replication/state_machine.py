@@ -34,7 +34,7 @@ class WaitKind(Enum):
 
     MEMBERSHIP = "corosync has not yet confirmed that this node has joined the process group"
     DEPARTURE = "corosync has not yet confirmed that this node has left the process group"
-    RETURN = "this node has left the process group, and will rejoin once its database is writable"
+    RETURN = "this node has left the process group, and has not yet been able to rejoin it"
     START = "the member with the lowest node id has not yet started the synchronisation"
     STATES = "some members have not yet sent their state for the synchronisation"
     UPDATES = "the leader has not finished sending its updates"

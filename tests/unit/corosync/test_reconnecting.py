@@ -93,15 +93,32 @@ async def test_first_leave_rejoins_after_one_second(autojump_clock):
     assert await _pauses_after_leaving(1, stays_s=60) == [1.0]
 
 
-async def test_repeated_leaves_back_off_exponentially(autojump_clock):
+async def test_pause_after_repeated_leaves_does_not_grow(autojump_clock):
     with capture_logs() as lines:
         pauses_s = await _pauses_after_leaving(7, stays_s=60)
-    assert pauses_s == [1.0, 6.0, 12.0, 24.0, 48.0, 60.0, 60.0]
+    assert pauses_s == [1.0] + [6.0] * 6
     told = [(line["log_level"], line["times"], line["pause_s"]) for line in lines]
     assert told == [("warning", times, pauses_s[times - 1]) for times in range(2, 8)]
     assert {line["event"] for line in lines} == {
         "left the process group repeatedly, backing off before rejoining"
     }
+
+
+@pytest.mark.parametrize(("after_s", "pause_s"), [(0, 1.0), (3, 3.0)])
+async def test_only_one_pause_is_shortened(autojump_clock, nursery, after_s, pause_s):
+    async def shorten():
+        await trio.sleep(after_s)
+        client.shorten_pause()
+
+    client, attempts_s = make(), []
+    for number in range(3):
+        await client.wait_for_next_attempt()
+        attempts_s.append(trio.current_time())
+        await connect(client)
+        client.note_left()
+        if number == 0:
+            nursery.start_soon(shorten)
+    assert attempts_s == [0, pause_s, pause_s + GAP_S]
 
 
 async def test_long_membership_resets_the_backoff(autojump_clock):
