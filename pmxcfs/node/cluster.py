@@ -14,6 +14,7 @@ from pmxcfs.conf.running import device_votes
 from pmxcfs.corosync.cmap import ClusterMapWatch
 from pmxcfs.corosync.config_file import Publisher
 from pmxcfs.corosync.group_member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
+from pmxcfs.corosync.guard_supervisor import MembershipGuard
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Outage
 from pmxcfs.history.author_messages import AUTHORS_GROUP, AuthorAnnouncer
@@ -68,7 +69,8 @@ class ClusterConnection:
         self._nodes = ClusterMapWatch(self._on_node_list)
         self._admission = Admission(driver, corosync_conf)
         self.publisher = Publisher(corosync_conf)
-        new_group = partial(CpgGroup, on_change=self.timer.speed_up)
+        self._guard = MembershipGuard()
+        new_group = partial(CpgGroup, on_change=self.timer.speed_up, guard=self._guard)
         self.groups = {
             "tree": new_group(
                 DCDB_GROUP, driver.feed, quorum=self._quorum, admission=self._admission.wait
@@ -80,7 +82,7 @@ class ClusterConnection:
             fsyncs.on_ping = status.send_time
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
-            self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.receive))
+            self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.receive, guard=self._guard))
             announcer.multicast = self._all_groups[-1].multicast
 
     @property
@@ -111,6 +113,7 @@ class ClusterConnection:
             if not self._admission.is_changing_cluster():
                 self._driver.publish_corosync_conf()
             nursery.start_soon(self.publisher.run)
+            nursery.start_soon(self._guard.run)
             # systemd starts corosync right after pmxcfs, and only if the file exists.
             with trio.move_on_after(FIRST_CONFIG_S_MAX):
                 await self.publisher.settled()
@@ -158,5 +161,5 @@ async def _join_after(is_served: trio.Event, join: Callable[[], Awaitable[None]]
 async def _watch_device(status: StatusDriver, corosync_conf: Path) -> None:
     """Poll whether the quorum device is casting its vote, since corosync has no event for it."""
     while True:
-        status.device_votes = await in_thread(device_votes, corosync_conf)
+        status.device_votes = await in_thread(device_votes, corosync_conf, abandon_on_cancel=True)
         await trio.sleep(DEVICE_PERIOD_S)
