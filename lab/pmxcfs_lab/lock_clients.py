@@ -76,10 +76,7 @@ class LockClients:
     def longest_gaps(self) -> dict[str, float]:
         """Return each node's longest time without a renewal in seconds, even if it still lasts."""
         gaps = renewal_gaps(self.attempts(), self._ended_s or self._now_s())
-        return {
-            node: round(max(gap.ended_s - gap.began_s for gap in gaps[node]), 1)
-            for node in self._nodes
-        }
+        return {node: round(max(gap.length_s for gap in gaps[node]), 1) for node in self._nodes}
 
     def _named(self, nodes: Sequence[str]) -> tuple[str, ...]:
         return tuple(self._lab.plan.node(name).name for name in nodes)

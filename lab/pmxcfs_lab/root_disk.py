@@ -91,10 +91,12 @@ class RootDisk:
         """
         self._run(f"{MOUNT}; sync --file-system root")
         device = self._device()
+        self._run(f'{MOUNT}; find root -type f -print0 | "$1" -c "$2"', sys.executable, DROP)
         for pid in cgroups.pids(self.layout, self.node):
             with suppress(FileNotFoundError, ProcessLookupError):
-                _page_out(pid, device)
-        self._run(f'{MOUNT}; find root -type f -print0 | "$1" -c "$2"', sys.executable, DROP)
+                # corosync locks its memory on a real host, but may lack the privilege in a lab.
+                if Path(f"/proc/{pid}/comm").read_bytes() != b"corosync\n":
+                    _page_out(pid, device)
 
     @property
     def _file(self) -> Path:

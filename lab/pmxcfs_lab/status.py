@@ -29,6 +29,7 @@ class NodeStatus:
     fingerprint_kind: str | None = None  # "checksum" (our daemon's) or "digest" (of all entries)
     leader: int | None = None  # node id of the leader of the last synchronisation
     equal: bool | None = None  # whether the node's tree equals the most common tree in the lab
+    ring: str | None = None  # the id of corosync's ring; None unless corosync is quorate
 
     @property
     def services(self) -> dict[str, str]:
@@ -50,6 +51,7 @@ def read_probe(name: str, seen: Mapping[str, Any] | None) -> NodeStatus:
         name,
         _service_state(services["corosync"], seen["corosync"], "no answer"),
         _service_state(services["pmxcfs"], mount is not None, unresponsive_state),
+        ring=seen.get("ring"),
     )
     if daemon is not None:
         row = replace(

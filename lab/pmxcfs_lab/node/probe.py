@@ -7,6 +7,7 @@ socket. The state of other daemons, such as the C daemon, is read from their mou
 import hashlib
 import json
 import os
+import re
 import socket
 import stat
 import subprocess
@@ -20,6 +21,8 @@ from pmxcfs_lab.eventually import PATIENCE
 
 STATUS_SOCKET = Path("/run/pve-cluster/status.sock")
 MOUNT = Path("/etc/pve")
+
+QUORATE_RING = re.compile(r"Ring ID: +(\S+)\nQuorate: +Yes")
 
 ANSWER_WITHIN_S = 3.0 * PATIENCE
 
@@ -43,6 +46,7 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
 
     Keys:
         corosync: whether corosync responds.
+        ring: the id of corosync's current ring if that is quorate, or else None.
         daemon: the JSON object from the daemon's status socket, or None.
         mount: {"quorate": bool, "members": {name: {"online": 0 or 1, ...}}}; None if not mounted.
         tree: {path: entry} as in `tree_entries`; None if not mounted, or without with_tree.
@@ -53,11 +57,13 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
     # If /etc/pve hangs, this thread remains blocked until the process exits.
     asking = threading.Thread(target=lambda: answers.append(mount_status()), daemon=True)
     asking.start()
-    corosync, daemon = corosync_answers(), daemon_status()
+    corosync, daemon = _quorum_report(), daemon_status()
+    ring = QUORATE_RING.search(corosync or "")
     asking.join(max(0.0, deadline_s - time.monotonic()))
     hangs, mount = (False, answers[0]) if answers else (True, None)
     return {
-        "corosync": corosync,
+        "corosync": corosync is not None,
+        "ring": ring and ring[1],
         "daemon": daemon,
         "hangs": hangs,
         "mount": mount,
@@ -67,12 +73,16 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
 
 def corosync_answers() -> bool:
     """Return whether corosync responds to corosync-quorumtool, with or without quorum."""
+    return _quorum_report() is not None
+
+
+def _quorum_report() -> str | None:
     command = ["corosync-quorumtool", "-s", "-i"]
     try:
         done = subprocess.run(command, capture_output=True, timeout=ANSWER_WITHIN_S)
     except (OSError, subprocess.TimeoutExpired):
-        return False
-    return done.returncode in (0, 2)
+        return None
+    return done.stdout.decode(errors="replace") if done.returncode in (0, 2) else None
 
 
 def daemon_status() -> dict[str, Any] | None:

@@ -59,11 +59,7 @@ class LossRules:
         names, self._spans = recording.run.nodes, recording.spans
         self._disconnections = {name: list(_disconnections_of(recording, name)) for name in names}
         self._observations = recording.observations
-        self._c_daemons = {
-            sample.node
-            for sample in recording.observations
-            if sample.quorate is not None and not sample.sync
-        }
+        self.c_daemons = _c_daemons(recording)
         self._outages = [
             span.began_s
             for span in recording.spans
@@ -93,7 +89,7 @@ class LossRules:
         is_after_outages = all(outage_s < call.ended_s for outage_s in self._outages)
         is_split = self._has_fault(SPLIT_BRAIN, call.node, call.began_s, call.ended_s + IN_FLIGHT_S)
         # The C daemon grants a lock before the other nodes have confirmed it.
-        is_answered_late = call.node not in self._c_daemons and not is_split
+        is_answered_late = call.node not in self.c_daemons and not is_split
         return is_after_outages and (is_answered_late or self.has_majority(call))
 
     def has_majority(self, call: Call) -> bool:
@@ -123,7 +119,7 @@ class LossRules:
         This applies to changes made through the C daemon. It also applies to changes that were not
         fsynced before a power failure or the loss of a disk.
         """
-        if call.node in self._c_daemons:
+        if call.node in self.c_daemons:
             return True
         for span in self._spans:
             way = str(span.fault.get("way"))
@@ -175,6 +171,15 @@ class LossRules:
         for cut in self._disconnections.get(call.node, ()):
             if cut.overlaps(call.began_s, call.ended_s + IN_FLIGHT_S):
                 yield cut
+
+
+def _c_daemons(recording: Recording) -> set[str]:
+    """Return the nodes that ran the C daemon, which has a mount but reports no state."""
+    samples = [sample for sample in recording.observations if sample.quorate is not None]
+    replaced = {span.fault["node"] for span in recording.spans if span.kind == "other_binary"}
+    # In a single sample, this project's daemon looks the same if it is slow to answer.
+    ours = {sample.node for sample in samples if sample.sync} - replaced
+    return {sample.node for sample in samples if not sample.sync} - ours
 
 
 def _disconnections_of(recording: Recording, node: str) -> Iterator[Disconnection]:

@@ -11,7 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from errno import EEXIST
+from errno import EBUSY, EEXIST
 from typing import Any
 
 from pmxcfs.__main__ import main as run_daemon
@@ -88,6 +88,15 @@ async def _refuse_all_locks(
     if self.inodes.directory(parent).below(name).startswith(LOCKS):
         raise OperationError(EEXIST)
     return await mkdir(self, parent, name, caller)
+
+
+@bug("renewals", PmxcfsOperations, "setattr", on="node3")
+async def _refuse_to_renew_locks(
+    setattr_: Method, self: PmxcfsOperations, number: InodeId, *rest: object
+) -> object:
+    if self.inodes.get(number).path.startswith(LOCKS):
+        raise OperationError(EBUSY)
+    return await setattr_(self, number, *rest)
 
 
 @bug("turns", Inodes, "_drop_listing")

@@ -19,7 +19,8 @@ from bokeh.plotting import figure
 from bokeh.themes import Theme
 from bokeh.transform import factor_cmap, factor_hatch
 
-from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording
+from pmxcfs_lab.runs.renewing import FENCED_AFTER_S, RENEW, STATUS
+from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording, renewal_gaps
 from pmxcfs_lab.runs.run_format import Observation
 from pmxcfs_lab.runs.run_statistics import NO_ANSWER, SYNCED, HealthInterval, rates
 
@@ -118,6 +119,7 @@ def draw(
     below = [
         _fault_plot(x, recording.faults),
         _node_plot(x, recording.run.nodes, nodes),
+        *([_renewal_plot(x, recording.run.nodes, calls)] if recording.calls_named(RENEW) else []),
         _client_plot(x, source),
         _latency_plot(x, source, slices),
         _version_plot(x, recording.run.nodes, recording.observations),
@@ -274,6 +276,28 @@ def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[HealthIn
     plot.segment("start", "place", "end", "place", source=source, **line)
     plot.legend.click_policy = "none"  # all conditions share one glyph
     _legend_above(plot, columns=3)
+    return plot
+
+
+def _renewal_plot(x: models.Range1d, nodes: Sequence[str], calls: Sequence[Call]) -> figure:
+    """Return the plot of each node's time since it last renewed its lock, against HA's limit."""
+    end_s = max(call.ended_s for call in calls if call.name in (RENEW, STATUS))
+    gaps = renewal_gaps([call for call in calls if call.name == RENEW], end_s)
+    longest = {node: max(gap.length_s for gap in own) for node, own in gaps.items()}
+    y = models.Range1d(start=0, end=1.1 * max(FENCED_AFTER_S, *longest.values()))
+    legend_px = 20 * math.ceil((len(gaps) + 1) / LEGEND_COLUMNS)
+    plot = _plot(x, "Seconds without a lock renewal", 210 + legend_px, {"y_range": y})
+    for place, node in enumerate(nodes):
+        if node in gaps:
+            plot.line(
+                [t * MS for gap in gaps[node] for t in (gap.began_s, gap.ended_s)],
+                [seconds for gap in gaps[node] for seconds in (0, gap.length_s)],
+                color=NODES[place % len(NODES)],
+                line_width=1.5 + 4.5 * (1 - (place + 1) / len(nodes)),
+                legend_label=f"{node}: {longest[node]:.0f} s",
+            )
+    plot.hspan([FENCED_AFTER_S], line_color=VIOLATION, line_width=2, legend_label="HA resets")
+    _legend_above(plot)
     return plot
 
 

@@ -16,6 +16,9 @@ from pmxcfs_lab.runs.text import LOCKS
 RENEW = "renew"
 """The name under which each attempt to get or renew the lock is recorded."""
 
+STATUS = "ha-status"
+"""The same for the update of a status file, which follows each renewal."""
+
 FENCED_AFTER_S = 60.0
 """HA resets a host that has not renewed its lock for this long. It is the watchdog's default."""
 
@@ -42,7 +45,7 @@ class Renewer:
             if self._renew_with_retries():
                 next_s = time.monotonic() + self._every_s
                 self._tell_watchdog(b"\0")
-                session.call("ha-status", f"{session.folder}/status", self._write_status)
+                session.call(STATUS, f"{session.folder}/status", self._write_status)
                 pause_s = next_s - time.monotonic()
             else:
                 pause_s = min(self._every_s, PAUSE_WITHOUT_LOCK_S)

@@ -83,6 +83,11 @@ class Interval:
     began_s: float
     ended_s: float
 
+    @property
+    def length_s(self) -> float:
+        """The duration of the interval."""
+        return self.ended_s - self.began_s
+
     def overlaps(self, began_s: float, ended_s: float) -> bool:
         """Whether this interval overlaps the given one."""
         return self.began_s <= ended_s and began_s <= self.ended_s

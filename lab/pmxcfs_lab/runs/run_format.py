@@ -109,6 +109,7 @@ class Observation:
     leader: int | None = None  # the id of the node whose tree won the last synchronisation
     tree_version: int | None = None
     up: dict[str, bool] = field(default_factory=dict)  # whether each service responds, by name
+    ring: str | None = None  # the id of corosync's ring; None unless corosync is quorate
 
 
 @dataclass(frozen=True, slots=True)

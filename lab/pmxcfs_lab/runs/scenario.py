@@ -8,12 +8,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
+from typing import get_args
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
 from pmxcfs_lab.faults.fault import Fault
+from pmxcfs_lab.faults.services import Daemons, Kill, Stop
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.runs.traffic import EVERYDAY, Claims, Locks, Reads, Traffic, Updates, deposits
+from pmxcfs_lab.runs.traffic import (
+    EVERYDAY,
+    Claims,
+    Locks,
+    Reads,
+    Renewals,
+    Traffic,
+    Updates,
+    deposits,
+)
 
 QUIET_AT_THE_START_S = 3.0
 QUIET_AT_THE_END_S = 15.0
@@ -48,6 +59,7 @@ class Chaos:
     lasts_s: tuple[float, float] = (3.0, 12.0)  # minimum and maximum duration of a fault
     pause_s: tuple[float, float] = (5.0, 15.0)  # minimum and maximum time between faults
     overlap: float = 0.0  # probability that a fault begins before the previous one has healed
+    restarts: int = 0  # how many daemons are restarted during the first half of each fault
 
     def schedule(self, chance: Random, plan: Plan, seconds: float) -> tuple[During, ...]:
         """Choose the random faults of a run. Equal arguments give an equal schedule."""
@@ -59,7 +71,22 @@ class Chaos:
             if at_s + for_s > seconds - min(QUIET_AT_THE_END_S, seconds / 4):
                 return tuple(found)
             found.append(During(round(at_s, 3), round(for_s, 3), fault))
+            for turn in range(self.restarts):
+                slot_s = for_s / 2 / self.restarts
+                begin_s = at_s + slot_s * (turn + chance.uniform(0.2, 0.6))
+                restart = _draw_restart(chance, plan, fault)
+                found.append(During(round(begin_s, 3), round(slot_s / 4, 3), restart))
             at_s += for_s * chance.random() if chance.random() < self.overlap else for_s + pause_s
+
+
+def _draw_restart(chance: Random, plan: Plan, during: Fault) -> Fault:
+    """Return a stop or kill to pair with a fault. Healing it starts the daemon again."""
+    sick = during.touched(plan)
+    # A daemon cannot start without its disk: pmxcfs needs the state directory, corosync the root.
+    nodes = [name for name in plan.names if not (during.needs_root_disk and name in sick)]
+    node = chance.choice(nodes or plan.names)
+    service: Daemons = "corosync" if node in sick else chance.choice(get_args(Daemons))
+    return chance.choice((Stop, Kill))(node, service)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +102,7 @@ class Scenario:
     validators: tuple[str, ...] = ()  # invariants that must hold; all if empty
     disk: bool = False  # put the databases on a disk that can fail, if the provider supports it
     qdevice: bool = False  # the cluster has a quorum device
+    root_disk: bool = False  # give each node a root disk, if the run has an image
 
     def schedule(
         self, seed: int, plan: Plan, seconds: float
@@ -258,6 +286,36 @@ SCENARIOS: tuple[Scenario, ...] = (
         faults=Chaos(("restart_all", "mute", "stale_winner"), lasts_s=(30, 35), pause_s=(10, 15)),
         seconds=300,
         disk=True,
+    ),
+    Scenario(
+        "sick-node",
+        "Random faults: a disk is stalled, slow or full, or a link flaps, and daemons restart "
+        "meanwhile. Healthy nodes must keep renewing their locks.",
+        faults=Chaos(
+            ("disk_stall", "slow_syncs", "disk_full", "flap", "root_freeze", "cold_cache"),
+            lasts_s=(40, 50),
+            restarts=2,
+        ),
+        seconds=300,
+        disk=True,
+        root_disk=True,
+    ),
+    Scenario(
+        "stalled-disk",
+        "Node 3's disk stalls for 70 s, and node 2's daemon restarts. All nodes must keep "
+        "renewing their locks.",
+        traffic=(Renewals(), Updates(sync_one_in=0), Reads()),
+        faults=(During(5, 70, "disk_stall node=3"), During(9, 2, "stop node=2 service=pmxcfs")),
+        seconds=85,
+        disk=True,
+    ),
+    Scenario(
+        "flapping-link",
+        "Two of five nodes are cut off for 13 s, five times. They must rejoin promptly each time.",
+        traffic=(Renewals(), Updates(), Reads()),
+        faults=(During(5, 120, "flap one=4,5"),),
+        nodes=5,
+        seconds=160,
     ),
     Scenario(
         "no-majority",

@@ -388,6 +388,7 @@ EVERYDAY: tuple[Traffic, ...] = (
     Guests(),
     Status(),
     Asks(),
+    Renewals(),
 )
 """The workloads that a scenario runs by default."""
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.runs.run_data import Finding, Recording
 from pmxcfs_lab.runs.run_format import InvariantResult, Violation
-from pmxcfs_lab.runs.validators import files, guests, locks, nodes, turns
+from pmxcfs_lab.runs.validators import availability, files, guests, locks, nodes, turns
 
 BY_NAME: Mapping[str, Callable[[Recording, Finding], None]] = {
     validator.__name__: validator
@@ -19,6 +19,7 @@ BY_NAME: Mapping[str, Callable[[Recording, Finding], None]] = {
         guests.guests,
         nodes.equality,
         nodes.keeping,
+        availability.renewals,
         nodes.bounds,
         nodes.crashes,
     )

@@ -8,6 +8,10 @@ from pmxcfs_lab import status
 from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Recording, digests
 from pmxcfs_lab.runs.run_format import VALUES_OF
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
+from pmxcfs_lab.runs.validators.availability import STALLS
+
+OWN_DISK_WITHIN_S = 60.0
+"""How long an fsync waits for its own node's disk. Source: docs/guarantees.md, "Timeouts"."""
 
 CLOCK_STEP_S = 1.0
 """The precision of a daemon's start time."""
@@ -21,6 +25,7 @@ def bounds(recording: Recording, finding: Finding) -> None:
         for span in recording.spans
         if span.kind == "hang" and span.fault.get("service") in ("pmxcfs", "all")
     ]
+    stalls = [span for span in recording.spans if span.kind in STALLS]
     for call in recording.calls:
         ended_s = min(call.ended_s, recording.final.t)
         waited_s = ended_s - call.began_s
@@ -29,6 +34,10 @@ def bounds(recording: Recording, finding: Finding) -> None:
             if hung_s > 0 and span.affects(call.node):
                 waited_s -= hung_s
         bound_s = BOUNDS_S.get(call.name, BOUND_S)
+        if call.name == "fsync" and any(
+            span.affects(call.node) and span.overlaps(call.began_s, ended_s) for span in stalls
+        ):
+            bound_s += OWN_DISK_WITHIN_S
         if waited_s > bound_s and call.errno != "died":  # "died": older recordings, dead client
             end = "is not answered" if call.outcome == "unanswered" else "was answered"
             words = f"{call.name} of {call.path} by {call.client} {end} after {waited_s:.1f} s"
@@ -128,7 +137,7 @@ CRASH_MESSAGE = re.compile(
 ERROR_PREFIX = re.compile(r"^\[[\w-]+\] (?:error|crit): ")
 """Matches the prefix of the daemon's log lines with the level error or crit."""
 
-_HANGING = re.compile(r"hang|stop|storm|slow|disk")
+_HANGING = re.compile(r"hang|stop|storm|slow|disk|freeze|cold")
 _DISKS = re.compile(r"disk|io_|torn|flip|power")
 EXPECTED: dict[str, re.Pattern[str]] = {
     "the end takes too long": _HANGING,

@@ -81,3 +81,12 @@ def test_a_damaged_folder_leaves_the_old_report(tmp_path):
     with pytest.raises(LabError, match=r"history\.jsonl, line \d+"):
         write_report(tmp_path)
     assert (tmp_path / "report.html").read_bytes() == before
+
+
+def test_the_plot_of_renewals_names_the_longest_gap(tmp_path, page):
+    with RunWriter(tmp_path, RUN) as writer:
+        for number, t in enumerate((1.0, 2.0, 73.0)):
+            writer.call(CallEvent(t, number, "ha", "node1", "renew", "lock", "ok", value="1.0"))
+        writer.finish("ok", 80.0)
+    assert "node1: 71 s" in write_report(tmp_path).read_text()
+    assert "lock renewal" not in page

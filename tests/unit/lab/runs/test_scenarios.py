@@ -140,3 +140,15 @@ def test_clients_have_unique_names_and_know_all_written_paths():
     written = {f"lab/updates-{node}/{number}" for node in PLAN.names for number in range(4)}
     written |= {f"lab/big-node2/{number}" for number in range(2)}
     assert all(set(order.paths) == written for order in orders)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_each_fault_of_a_sick_node_is_paired_with_restarts_that_need_no_sick_disk(seed):
+    schedule = find_scenario("sick-node").schedule(seed, PLAN, 300)
+    assert len(schedule) >= 12
+    for first in range(0, len(schedule), 3):
+        (began_s, ended_s, fault), *restarts = schedule[first : first + 3]
+        for stopped_s, started_s, restart in restarts:
+            assert began_s < stopped_s < started_s < ended_s - 20
+            assert restart.name in ("stop", "kill")
+            assert restart.service == "corosync" or restart.node not in fault.touched(PLAN)
