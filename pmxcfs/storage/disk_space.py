@@ -9,6 +9,7 @@ cannot return an error, so it kills the process with SIGBUS.
 import ctypes
 import os
 import tempfile
+from contextlib import suppress
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
@@ -46,7 +47,12 @@ def guard_against_sigbus(directory: Path, size_bytes: int = 0) -> None:
     SQLite writes to a memory-mapped file, which causes SIGBUS if no disk block is free. That can
     only happen on btrfs, or with blocks under 4 KiB, so other file systems are not checked.
     ``size_bytes`` is how much the caller is about to write.
+
+    On a frozen file system, this waits for the thaw. Otherwise SQLite would wait in a page fault,
+    during which older kernels let no other thread of the process map memory.
     """
+    with suppress(OSError):  # this waits like any write, and then fails without changing anything
+        (directory / ".no-such-directory").rmdir()
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
     _libc.statfs(os.fsencode(directory), found)
     if found[0] == _BTRFS or found[1] < _PAGE_BYTES:

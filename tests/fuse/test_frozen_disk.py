@@ -1,0 +1,50 @@
+"""A daemon whose state directory is on a real file system that is frozen."""
+
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+
+from pmxcfs.cli.ctl.client import UnreachableError, ask
+from tests.fuse.daemon import WITHIN_S
+
+
+@pytest.fixture
+def disk(tmp_path):
+    image, path = tmp_path / "image", tmp_path / "state"
+    path.mkdir()
+    subprocess.run(["mkfs.ext4", "-qb", "4096", image, "128M"], check=True, capture_output=True)
+    subprocess.run(["mount", "-o", "loop", image, path], check=True)
+    path.chmod(0o700)
+    yield path
+    subprocess.run(["umount", "--lazy", path], check=True)
+    image.unlink()
+
+
+@pytest.mark.needs("ext4")
+def test_threads_wait_in_system_calls_and_not_in_page_faults(disk, new_daemon):
+    """On older kernels, a page fault that waits would block the event loop's next mmap()."""
+    daemon = new_daemon()
+    daemon.start("-l")
+    ask(daemon.run_dir, "history")
+
+    def blocked_calls():
+        threads = Path(f"/proc/{daemon.pid}/task").iterdir()
+        calls = []
+        for thread in threads:
+            with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+                if "State:\tD" in (thread / "status").read_text():
+                    calls.append((thread / "syscall").read_text().split()[0])
+        assert calls
+        return calls
+
+    subprocess.run(["fsfreeze", "--freeze", disk], check=True)
+    try:
+        with suppress(UnreachableError):  # on a busy host, the request times out
+            ask(daemon.run_dir, "history")
+        assert "-1" not in eventually(blocked_calls, within_s=WITHIN_S)
+        assert ask(daemon.run_dir, "status")["status"]["pid"] == daemon.pid
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)
