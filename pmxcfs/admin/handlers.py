@@ -289,6 +289,7 @@ def _inspect_disk(
     kept = components.kept_trees.kept()
     return DiskSnapshot(
         answers=True,
+        path=str(database),
         size_bytes=_size_of(database),
         free_bytes=space.f_bavail * space.f_frsize,
         kept_trees=tuple(map(str, kept)),

@@ -33,6 +33,7 @@ from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.virtual_files import sync_mode_name, tree_sync_name
+from pmxcfs.options import DATABASE_NAME
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.replica import Replica
@@ -72,6 +73,7 @@ class DiskSnapshot:
     """
 
     answers: bool = False
+    path: str | None = None
     size_bytes: int | None = None
     free_bytes: int | None = None
     kept_trees: tuple[str, ...] = ()
@@ -311,7 +313,7 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
     reason = batch.error if batch is not None else driver.committer.refusal
     since_s = driver.replica.disk_change.since_s
     return {
-        "path": str(components.options.database),
+        "path": str(files.path or components.options.state_dir / DATABASE_NAME),
         "state": state,
         "since_s": batch.since_s if batch is not None else since_s,
         "reason": None if reason is None or state == "writable" else str(reason),
