@@ -40,6 +40,7 @@ class LockClients:
         self._clients: list[clients.Client] = []
 
     def __enter__(self) -> Self:
+        self._lab.writers += 1
         try:
             for order in orders_of([self._traffic], self._nodes, seed=0):
                 clients.make_folders(self._lab, order.node, [order])
@@ -53,6 +54,7 @@ class LockClients:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._lab.writers -= 1
         self._ended_s = self._now_s()
         clients.stop(self._clients, STOPPED_WITHIN_S)
 
