@@ -55,9 +55,8 @@ class OrphanedLocks:
         path = operation.path
 
         def remove(result: int) -> None:
-            lock = self._replica.memdb.tree.find(path) if result >= 0 else None
-            own_id = self._replica.node_id or LOCAL_NODE_ID
-            if lock is not None and lock.writer == own_id:  # no other node has taken it since
+            lock = self._own_lock(path) if result >= 0 else None
+            if lock is not None:
                 self._release(path, lock)
 
         return remove
@@ -65,12 +64,13 @@ class OrphanedLocks:
     def on_refused(self, operation: Operation) -> None:
         """If the refused ``operation`` is the ``rmdir`` of a lock, note the lock for later removal.
 
-        Any other operation is ignored.
+        The lock may have passed to another node while the ``rmdir`` waited, and then it stays. It
+        cannot have passed to another local program: the kernel locks the directory during the call.
         """
         if isinstance(operation, Delete) and is_lock_path(operation.path):
-            entry = self._replica.memdb.tree.find(operation.path)
-            if entry is not None and entry.is_directory:
-                self.kept[operation.path] = entry
+            lock = self._own_lock(operation.path)
+            if lock is not None:
+                self.kept[operation.path] = lock
 
     def remove(self) -> None:
         """Ask the cluster to remove the lock directories that were left without an owner.
@@ -80,6 +80,11 @@ class OrphanedLocks:
         kept, self.kept = self.kept, {}
         for path, entry in kept.items():
             self._release(path, entry)
+
+    def _own_lock(self, path: bytes) -> Entry | None:
+        lock = self._replica.memdb.tree.find(path)
+        own_id = self._replica.node_id or LOCAL_NODE_ID
+        return lock if lock is not None and lock.is_directory and lock.writer == own_id else None
 
     def _release(self, path: bytes, lock: Entry) -> None:
         # Expired locks are removed with the same message. It carries the checksum of the lock's

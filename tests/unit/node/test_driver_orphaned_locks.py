@@ -92,6 +92,21 @@ async def test_a_lock_that_could_not_be_removed_is_removed_later(cluster, is_tak
     assert cluster.has(LOCK) is is_taken_again
 
 
+async def test_refused_rmdir_leaves_a_lock_that_another_node_took_while_it_waited(cluster):
+    cluster.ask(Mkdir(LOCK))
+    cluster.deliver()
+    cluster.driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
+    cluster.delivered = len(cluster.outbox.sent)
+    runner, _ = cluster.ask(Delete(LOCK))
+    for operation in (Delete(LOCK), Mkdir(LOCK)):
+        cluster.driver.replica.memdb.apply(operation, OTHER.node_id, 0, 0)
+    runner.interrupt()
+    cluster.driver.feed([ConfigurationChange((ME,), left=(OTHER,))])
+    cluster.deliver()
+    assert cluster.driver.is_settled
+    assert cluster.has(LOCK)
+
+
 async def test_lock_retaken_before_the_cleanup_arrives_is_kept(cluster):
     """The removal is in flight, and other nodes' messages are ordered before it."""
     others = Cluster()
