@@ -284,8 +284,11 @@ class QuorumDelay:
             yield self.events.popleft()
 
 
-SILENT_MEMBER_S_MAX = 20.0
-"""A member that sends nothing for this long either hangs, or has missed this node's join."""
+SILENT_MEMBER_S_MAX = 23.0
+"""A member that sends nothing for this long has probably missed this node's join.
+
+systemd kills a daemon that hangs after 20 s. This node must still be in the group at that moment.
+"""
 
 _WAITS_FOR_MEMBERS = (WaitKind.START, WaitKind.STATES)
 _GROUP_EVENTS = (Connected, Disconnected, ConfigurationChange, Delivered, SendFailed)
@@ -442,6 +445,8 @@ class Monitor:
                 self._delay.pass_time(passed_s)
                 self._check_timeouts(passed_s)
             case RingChanged(node_ids):
+                if node_ids - self._stale.ring:  # corosync may again fail to report a join
+                    self._has_rejoined = False
                 self._stale.ring = node_ids
             case NodeListChanged(names, ring_s):
                 self._stalls.names = names
@@ -468,7 +473,7 @@ class Monitor:
         """Leave and rejoin the group if other members have not responded for too long.
 
         They may have missed this node's join. Joining again makes corosync announce this node once
-        more. This is only tried once, until the group has been in sync again.
+        more. This is only tried once, until the group is in sync or another node becomes reachable.
 
         Source: docs/protocol/replication.md, "What corosync does not report".
         """

@@ -426,13 +426,12 @@ class Replica:
         return effects
 
     def _send_held(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Send or refuse queued operations, in order, until one still has to wait."""
-        while self._held:
-            answered = self._admit(*self._held[0], now_s)
-            if answered is None:
-                break
-            self._held.popleft()
-            effects = [*effects, *answered]
+        """Send or refuse queued operations, in order, except those that still have to wait."""
+        if not self._held or (self.refusal is None and not self._machine.may_send):
+            return effects
+        held, self._held = self._held, deque()
+        for ticket, operation in held:
+            effects = [*effects, *self.submit(ticket, operation, now_s)]
         return effects
 
     def _admit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect] | None:
@@ -445,7 +444,10 @@ class Replica:
         """
         refusal = self.refusal
         if refusal is not None:
-            return [Answer(ticket, -refusal)]
+            # HA fences a node that cannot renew its lock. A queued renewal blocks no directory, and
+            # gets through even if a stuck group only works for a moment.
+            is_stuck = refusal == EBUSY and not self.mode.is_final
+            return None if is_stuck and _renews_lock(operation) else [Answer(ticket, -refusal)]
         # Sending while the group is not in sync would let the trees of C daemons diverge. A new
         # operation must also not overtake the messages that were resent to new members.
         if not self._machine.may_send:
@@ -505,3 +507,7 @@ class Replica:
         is_expired = self.memdb.apply(request, 0, now_s, now_s).expired is not None
         change = Delete(operation.path) if is_expired else operation
         return self._send(change, now_s, ticket)
+
+
+def _renews_lock(operation: Operation) -> bool:
+    return isinstance(operation, SetMtime) and operation.mtime > 0 and is_lock_path(operation.path)
