@@ -38,10 +38,11 @@ if isinstance(sys.stdout, io.TextIOWrapper):
 out = Console(
     highlight=False,
     markup=False,
+    emoji=False,
     soft_wrap=True,
     width=None if sys.stdout.isatty() else _WIDTH_WITHOUT_TERMINAL,
 )
-notes = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
+notes = Console(stderr=True, highlight=False, markup=False, emoji=False, soft_wrap=True)
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, for programs.")]
 StateDir = Annotated[

@@ -3,7 +3,8 @@
 Possibly harmful changes need the operator's consent, at one of three levels. A *risk*, such as
 replacing a key that is in use, is accepted by naming the exact path on the command line, and is
 then only shown as a warning. Removing a file or directory needs ``--exact``. Switching a guest to
-another volume, or overwriting a change that the history did not record, needs ``--force``.
+another volume, removing a guest that is in use, or overwriting a change that the history did not
+record, needs ``--force``.
 
 Source: docs/protocol/history.md, "The plan".
 """
@@ -118,12 +119,17 @@ class Planner:
     """Plans which files an undo restores or removes, and which it refuses to change.
 
     The callback ``read_state`` returns a path's current state (content digest, directory or absent)
-    and its current content.
+    and its current content. ``objection`` returns why the guest at a path must not lose its
+    configuration, for example because it runs.
     """
 
     def __init__(
-        self, timeline: Timeline, read_state: Callable[[bytes], tuple[State, bytes]]
+        self,
+        timeline: Timeline,
+        read_state: Callable[[bytes], tuple[State, bytes]],
+        objection: Callable[[bytes], str | None] = lambda path: None,
     ) -> None:
+        self.objection = objection
         self.timeline = timeline
         self._read_state = read_state
 
@@ -214,6 +220,9 @@ class Planner:
             return refusal
         risks = list(self._risks(step))
         needs_force = self._check_storage(step, risks)
+        if self._displaces_guest(step) and (objection := self.objection(step.goal.path)):
+            risks.insert(0, objection)
+            needs_force = True
         may_overwrite = is_recorded or request.is_forced or isinstance(request.target, ToRevision)
         if not may_overwrite:
             return Refusal(
@@ -259,6 +268,15 @@ class Planner:
             yield from (f"guest {guest.vmid} {risk}" for risk in self._guest_risks(step))
 
     # Guests
+
+    def _displaces_guest(self, step: UndoStep) -> bool:
+        """Whether a step removes a guest, replaces it by another, or puts it on another node."""
+        if parse_guest_path(step.goal.path) is None:
+            return False
+        changes = self._guest_changes(step.goal)
+        if step.present is ABSENT:
+            return changes[-1].path != step.goal.path
+        return step.goal.state is ABSENT or _is_other_guest(step.content, step.text, changes)
 
     def _follow_guest(self, step: UndoStep, target: Target) -> Refusal | None:
         """Adjust the undo of a guest's configuration if the guest has moved to another node.

@@ -39,6 +39,12 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
     return one.content == other.content
 
 
+def is_recreated(old: File, new: File) -> bool:
+    """Whether a VMID has certainly passed to another guest: its UUID or creation time differs."""
+    has_identity = any(each.search(settings_of(old.content)) for each in _IDENTITIES[:2])
+    return has_identity and not is_same_guest(old, new)
+
+
 def is_node_independent(old: File, new: File) -> bool:
     """Whether a configuration change touches none of the guest's disks, devices or snapshots.
 

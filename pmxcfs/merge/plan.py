@@ -2,18 +2,19 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
-from pmxcfs.merge.guests import is_locked, is_node_independent, is_same_guest
+from pmxcfs.merge.guests import is_locked, is_node_independent, is_recreated, is_same_guest
 from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.parts import SECTIONS, Format, Part, has_sections, is_covered_by
 from pmxcfs.merge.paths import MERGED_TREES, TICKET_KEY, is_merged, pair_of
 from pmxcfs.merge.references import GUEST, ObjectRef, held_by, names_and_claims, spellings
+from pmxcfs.merge.settings import firewall_options_conflict
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.user_cfg import USERS
 from pmxcfs.tree.entry import split
@@ -54,9 +55,11 @@ class Reason(Enum):
     OVERLAP = "both sides have changed the same lines"
     REMOVED_IN_CLUSTER = "the cluster has removed it, but this node has changed it"
     REMOVED_HERE = "this node has removed it, but the cluster has changed it"
+    FIREWALL = "both sides have changed this firewall, and its options could lock somebody out"
     NUMBER = "each side has given this VMID to a new guest of its own"
     OTHER_GUEST = "one side may have given this VMID to another guest"
     LOCKED = "a task has locked this guest"
+    IN_USE = "{}, so its configuration is neither moved nor removed"
     NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
     PAIR = "both sides have renewed this key or its certificate"
     UNKNOWN_BASE = "it is not known which side has changed it"
@@ -102,6 +105,7 @@ class Conflict:
         texts: its old text, and the text that the losing side gave it. The old text comes from the
             merge base, or from the cluster if the base is unknown.
         thing: the object that ``reason`` mentions, such as a user or a storage.
+        objection: for ``Reason.IN_USE``, how the guest is in use.
     """
 
     reason: Reason
@@ -109,6 +113,7 @@ class Conflict:
     label: bytes
     texts: tuple[bytes, bytes]
     thing: ObjectRef | None
+    objection: str | None = None
 
     @property
     def is_removal(self) -> bool:
@@ -165,6 +170,7 @@ class _Difference:
     reason: Reason | None = None
     thing: ObjectRef | None = None
     combined: Part | None = None
+    objection: str | None = None
 
     @property
     def is_taken(self) -> bool:
@@ -216,7 +222,11 @@ class _FilePlan:
 
 
 def plan_merge(
-    bases: Sequence[Tree], kept: Tree, current: Tree, removals: Removals = Removals.LEAVE
+    bases: Sequence[Tree],
+    kept: Tree,
+    current: Tree,
+    removals: Removals = Removals.LEAVE,
+    objection: Callable[[bytes], str | None] = lambda path: None,
 ) -> MergePlan:
     """Plan a three-way merge of the kept (losing) tree's changes into the current tree.
 
@@ -226,6 +236,7 @@ def plan_merge(
         kept: the saved tree of the side that lost the synchronisation.
         current: the cluster's tree.
         removals: what to do about files that the kept tree has removed.
+        objection: returns why the guest at a path must stay there, for example because it runs.
     """
     trees = ThreeTrees(bases, kept, current)
     files = sorted(trees.differences(), key=lambda versions: versions.path)
@@ -240,6 +251,8 @@ def plan_merge(
             plans.append(_plan_by_parts(versions, trees) or _plan_whole_file(versions, trees))
         elif versions.kept not in (None, versions.base) and versions.path != MERGED_TREES:
             ignored.append(versions.path)
+    for plan in plans:
+        _protect_guest(plan, objection)
     _mark_conflicts([each for plan in plans for each in plan.differences], removals)
     changes, conflicts = [], []
     for plan in plans:
@@ -254,7 +267,9 @@ def plan_merge(
                 base, own = (part.text if part else b"" for part in (other, each.kept))
                 versions = replace(plan.versions, current=after)
                 conflicts.append(
-                    Conflict(each.reason, versions, each.label, (base, own), each.thing)
+                    Conflict(
+                        each.reason, versions, each.label, (base, own), each.thing, each.objection
+                    )
                 )
     made, emptied = _directories(trees, changes, removals)
     return MergePlan(
@@ -352,6 +367,10 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
         outcome = _conflict_reason(kept, current, Reason.BOTH)
     elif kept.guest or current.guest or kept.path != current.path:
         outcome = _merge_moved_guest(base, kept, current)
+    elif kept.path.endswith(b".fw") and firewall_options_conflict(
+        base.content if base else b"", kept.content, current.content
+    ):
+        outcome = Reason.FIREWALL
     else:
         contents = (base.content if base else b"", kept.content, current.content)
         text = None if _format_of(kept.path, *contents) else merged_text(*contents)
@@ -365,6 +384,18 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     was, own, now = (_as_part(file, base) for file in (base, kept, current))
     difference = _Difference(versions, was, own, now, outcome != current, reason)
     return _FilePlan(versions, [difference], whole)
+
+
+def _protect_guest(plan: _FilePlan, objection: Callable[[bytes], str | None]) -> None:
+    """Make it a conflict to move, remove or replace the configuration of a guest that is in use."""
+    before, after = plan.versions.current, plan.whole
+    if before is None or before.guest is None:
+        return
+    if after is None or after.path != before.path or is_recreated(before, after):
+        (difference,) = plan.differences
+        difference.objection = objection(before.path)
+        if difference.objection is not None:
+            difference.reason = Reason.IN_USE
 
 
 def _conflict_reason(kept: object, current: object, otherwise: Reason) -> Reason:

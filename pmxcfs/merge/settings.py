@@ -6,8 +6,11 @@ path: after one side changes it, the other side's edit may be meant for a differ
 the settings listed in this module are combined.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final, TypeVar
+
+from pmxcfs.merge.text import changed_lines
 
 Value = TypeVar("Value")
 
@@ -56,6 +59,18 @@ INDEPENDENT: Final = {
     b"user.cfg": _groups(single=b"enable expire firstname lastname email comment keys"),
 }
 """For each file, the settings that can be merged one by one, each mapped to its coupled group."""
+
+_FILTERING_OPTION: Final = re.compile(rb"[-+]\[OPTIONS\] (?!#|\w*log_)", re.IGNORECASE)
+
+
+def firewall_options_conflict(base: bytes, kept: bytes, current: bytes) -> bool:
+    """Whether both sides changed a firewall, and now differ in an option other than logging.
+
+    Options such as ``enable`` and ``policy_in`` decide what all other lines mean. For example, one
+    side may have removed the rule for ssh while the firewall was off, and the other turned it on.
+    """
+    both_changed = all(changed_lines(base, side) for side in (kept, current))
+    return both_changed and any(map(_FILTERING_OPTION.match, changed_lines(kept, current)))
 
 
 def settings_to_take(

@@ -335,3 +335,42 @@ def test_no_copy_is_advised_that_would_overwrite_something_else(scene, path, con
     for text in (output, summary.read_text()):
         assert heading in text
         assert "cp -i" not in text
+
+
+MOVED = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
+IN_USE = [
+    (
+        "ha/resources.cfg",
+        "vm: 100\n\tstate ignored\n\nvm: 101\n\tstate started\n",
+        "is managed by HA",
+    ),
+    (".rrd", "pve2.3-vm/101:55:b:running:0:1700000000:1\n", "is running"),
+    (".rrd", "pve-vm-9.0/101:55:b:paused:0:1700000000:1\n", "is running"),
+    (".rrd", "pve-vm-9.0/100:0:a:stopped:0:1700000000:1\n", "may be running"),
+]
+
+
+@pytest.mark.parametrize(("path", "text", "reason"), IN_USE)
+@pytest.mark.parametrize("edit", [move(*MOVED), remove(MOVED[0]), write(MOVED[0], "meta: ctime=2")])
+def test_a_guest_in_use_keeps_its_configuration(scene, edit, path, text, reason):
+    scene.split([edit], [write("notes", "x")])
+    (scene.mount / path).write_text(text)
+    status, output = scene.merge("--yes", "--removals")
+    assert (status, scene.text(MOVED[0])) == (1, "meta: ctime=1\nname: b\n")
+    assert f"guest 101 {reason}" in output
+    assert "rm -i" not in output
+
+
+@pytest.mark.parametrize(("state", "options"), [("stopped", []), ("running", ["--force"])])
+def test_a_guest_is_moved_if_it_is_stopped_or_by_force(scene, state, options):
+    scene.split([move(*MOVED)], [write("ha/resources.cfg", "vm: 101\n\tstate ignored\n")])
+    (scene.mount / ".rrd").write_text(f"pve2.3-vm/101:0:b:{state}:0:1700000000:1\n")
+    status, output = scene.merge("--yes", *options)
+    assert (status, (scene.mount / MOVED[1]).exists()) == (0, True)
+    assert ("guest 101 is running" in output) == bool(options)
+
+
+def test_addresses_in_a_diff_do_not_become_emoji(scene):
+    line = "net0: virtio=BC:24:11:AB:7F:01,ip6=fd00:100::1"
+    scene.split([write(GUEST, f"{line}\n")], [write("notes", "x")])
+    assert line in scene.merge("--dry-run")[1]

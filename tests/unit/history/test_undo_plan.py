@@ -232,3 +232,14 @@ def test_an_exact_undo_restores_nothing_that_the_action_has_created(node):
     node.save(b"d/new", b"other")
     node.do(Delete(b"d/scratch"))
     assert node.undone(b"d", is_exact=True) == {b"d/new": "remove"}
+
+
+def test_a_guest_that_ha_manages_is_only_removed_by_force(node):
+    node.save(b"ha/resources.cfg", b"vm: 100\n")
+    moment = node.pause()
+    node.save(HERE, OLD)
+    said = refused(node, moment, f"--exact {HERE.decode()}")
+    assert "guest 100 is managed by HA" in said
+    assert "--force" in printed_commands(said)[0]
+    override(node, said)
+    assert HERE not in node.files()

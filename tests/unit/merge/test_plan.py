@@ -323,3 +323,17 @@ def test_outdated_merge_base_does_not_resurrect_a_destroyed_guest():
     true = edited(stale, write(new, "name: x"), write("shared", "1"))
     plan = plan_merge([stale.tree], true.tree, edited(true, remove(new)).tree)
     assert (plan.changes, reasons(plan)) == ((), {new: Reason.UNKNOWN_BASE})
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "is_conflict"),
+    [
+        (("enable: 0", "enable: 1"), ("in: ACCEPT", "in: DROP"), True),
+        (("enable: 0", "enable: 1"), ("IN ACCEPT -p tcp\n", ""), True),
+        (("nolog", "info"), ("IN ACCEPT -p tcp\n", ""), False),
+    ],
+)
+def test_firewall_options_are_not_combined_with_other_changes(there, here, is_conflict):
+    old = "[OPTIONS]\nenable: 0\nebtables: 1\npolicy_in: ACCEPT\nlog_level_in: nolog\n\n" + RULES
+    results, conflicts = merged_file(FW, old, old.replace(*there), old.replace(*here))
+    assert (bool(conflicts), bool(results)) == (is_conflict, not is_conflict)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.cli.ctl.client import UnreachableError, status_of
+from pmxcfs.cli.ctl.proxmox import is_proxmox_host
 from pmxcfs.cli.output import command_with, notes
 from pmxcfs.conf.running import run_tool
 from pmxcfs.conf.this_host import interface_addresses, read_conf, resolve
@@ -48,7 +49,7 @@ def refuse_on_proxmox(command: str) -> None:
 
     Only ``pvecm`` also takes care of Proxmox VE's certificates and HA.
     """
-    if shutil.which("pvecm") or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists():
+    if is_proxmox_host():
         raise CommandError(f"{host_name()} is a Proxmox VE host: use {command}")
 
 

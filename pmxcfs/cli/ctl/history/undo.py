@@ -19,6 +19,7 @@ from pmxcfs.cli.ctl.history.revisions import (
 from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
 from pmxcfs.cli.ctl.history.undo_apply import Mount
 from pmxcfs.cli.ctl.history.undo_report import Report
+from pmxcfs.cli.ctl.proxmox import GuestActivity
 from pmxcfs.cli.output import MountPoint, StateDir, plural, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.history.db_reader import Revision
@@ -76,7 +77,8 @@ def undo(
             "--force",
             help=(
                 "Restore a guest configuration even if the guest would switch to a different "
-                "disk volume; the file itself must be given as a PATH. Also overwrite changes "
+                "disk volume, and remove one even if the guest runs or HA manages it; the file "
+                "itself must be given as a PATH. Also overwrite changes "
                 "that were not recorded in the history."
             ),
         ),
@@ -122,7 +124,8 @@ def undo(
             scopes = [path for scope in scopes for path in _expand_glob(scope, timeline, mount)]
         scopes = list(dict.fromkeys(scopes))
         _check_recorded(timeline, scopes, target, mount, revisions)
-        planner = Planner(timeline, cache(mount.read_state))
+        activity = GuestActivity(lambda path: mount.read_state(path)[1])
+        planner = Planner(timeline, cache(mount.read_state), activity.objection)
         report = Report(planner, state_dir, mountpoint, assume_yes=assume_yes and not is_dry_run)
         request = Request(target or BeforeRevision(0), scopes, is_exact, is_forced)
         if target is None:

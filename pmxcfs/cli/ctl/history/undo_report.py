@@ -329,7 +329,10 @@ class Report:
         else:
             directory = self.full_path(old.rpartition(b"/")[0])
             move = f"mkdir -p {directory} && mv {self.full_path(new)} {self.full_path(old)}"
-            self._offer("to move the guest back, if it is not running", move)
+            purpose = "to move the guest back, if it is not running"
+            if objection := self._planner.objection(new):
+                purpose = f"{objection}; only if it does not run on its new node, move it back"
+            self._offer(purpose, move)
 
     def _list_short_lived_files(self, request: Request) -> None:
         """List the files that were created and removed again within the period being undone."""

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from pmxcfs.cli.ctl.proxmox import GuestActivity
 from pmxcfs.merge.files import File
 from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
@@ -126,6 +127,11 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
             if file is versions.current or not place.exists():  # keep the operator's edits
                 place.parent.mkdir(parents=True, exist_ok=True)
                 place.write_bytes(file.content)
+
+
+def guest_activity(mountpoint: Path) -> GuestActivity:
+    """Read from the mount which guests are in use now."""
+    return GuestActivity(lambda path: _content_at(_path_in(path, mountpoint)) or b"")
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:

@@ -33,6 +33,14 @@ def merge(
             "--dismiss", help="Stop warning about this node's lost changes, without merging them."
         ),
     ] = False,
+    is_forced: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Move and remove guests even if they run, or HA manages them. Such a guest can "
+            "then be started twice, which destroys its disks.",
+        ),
+    ] = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
@@ -48,7 +56,8 @@ def merge(
     next to the database, and commands to resolve the conflict are printed.
 
     Files that this node removed are kept in the cluster unless you use --removals, in this run or a
-    later one. corosync.conf, locks and HA status files are never merged.
+    later one. corosync.conf, locks and HA status files are never merged. Moving or removing a guest
+    that runs, or that HA manages, is a conflict.
 
     The exit status is 1 if a conflict or a removal remains, or if --dry-run finds a change.
 
@@ -60,7 +69,7 @@ def merge(
     """
     from pmxcfs.cli.ctl.merge.merger import Merger  # importing SQLite is slow
 
-    merger = Merger(state_dir / DATABASE_NAME, mountpoint, assume_yes, is_dry_run)
+    merger = Merger(state_dir / DATABASE_NAME, mountpoint, assume_yes, is_dry_run, is_forced)
     if is_dismissal and with_removals:
         raise typer.BadParameter(
             "--dismiss merges nothing, so it cannot be used with --removals. Run either "

@@ -23,6 +23,11 @@ _EDIT: Final = (
     "To copy individual lines from this node's version of a file into the cluster's version:"
 )
 _REMOVE: Final = "To remove a file even though the cluster has changed it or refers to it:"
+_IN_USE: Final = (
+    "A guest that is in use may still run on both sides. Look for its process on each of them, and "
+    "end one that runs on a node without the guest's configuration. Then migrate or destroy the "
+    "guest with Proxmox VE, if you still want to:"
+)
 _COROSYNC: Final = "To reapply this node's changes to corosync.conf by hand:"
 _KEYS: Final = (
     "A key only works with its own certificate, so keep the cluster's pair or issue a new one. "
@@ -100,6 +105,11 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str,
     place = mountpoint / os.fsdecode(conflict.versions.path)
     if conflict.versions.path == b"corosync.conf":
         return _COROSYNC, "pmxcfs-ctl cluster edit"
+    if conflict.reason is Reason.IN_USE:
+        guests = [file.guest for file in (current, kept) if file and file.guest]
+        pattern = f"'[/]{guests[0].vmid}.pid|[l]xc-start .*-n {guests[0].vmid}$'"
+        nodes = " ".join(sorted({shell_quote(guest.node.encode()) for guest in guests}))
+        return _IN_USE, f'for n in {nodes}; do echo "$n:"; ssh -- "$n" "pgrep -f {pattern}"; done'
     if kept is None:  # without a base, the file may simply be new in the cluster
         is_removed_here = conflict.reason is not Reason.UNKNOWN_BASE
         return (_REMOVE, f"rm -i {quote_path(place)}") if is_removed_here else None

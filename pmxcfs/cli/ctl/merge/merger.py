@@ -33,17 +33,19 @@ class Merger:
 
     Attributes:
         assume_yes: whether to merge without asking for confirmation (``--yes``).
+        is_forced: whether to move and remove guests even if they are in use (``--force``).
     """
 
     database: Path
     mountpoint: Path
     assume_yes: bool
     is_dry_run: bool
+    is_forced: bool = False
     _totals: report.Totals = field(default_factory=report.Totals)
 
     def command(self, *options: str) -> str:
         """Return a ``pmxcfs-ctl merge`` command line with these options, as a suggestion."""
-        words = ["pmxcfs-ctl merge", *options]
+        words = ["pmxcfs-ctl merge", *options, *["--force"] * self.is_forced]
         if self.database.parent != STATE_DIR:
             words += ["--state-dir", quote_path(self.database.parent)]
         if self.mountpoint != MOUNTPOINT:
@@ -133,10 +135,11 @@ class Merger:
             return False
         bases = self._bases(path, removals)
         current = load_undamaged_tree(self.database)
-        plan = plan_merge(bases, kept, current, removals)
+        plan = self._plan(bases, kept, current, removals)
         report.show_plan(plan, path, read_metadata(path))
         if not plan.has_base:
             return self._save_without_base(path, plan)
+        report.warn_of_guests(plan, apply.guest_activity(self.mountpoint))
         count = len(plan.changes) + len(plan.directories)
         has_removals = any(each.is_removal for each in plan.conflicts)
         if self.is_dry_run:
@@ -158,7 +161,7 @@ class Merger:
                 self._totals.add(0, count + len(plan.conflicts))
                 return False
             current = load_undamaged_tree(self.database)
-            if plan_merge(bases, kept, current, removals) != plan:
+            if self._plan(bases, kept, current, removals) != plan:
                 out.print(
                     "\nThe cluster's files changed in the meantime. This is the updated merge plan."
                 )
@@ -176,6 +179,12 @@ class Merger:
         self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
         self._offer_removals(plan)
         return not plan.conflicts
+
+    def _plan(self, bases: list[Tree], kept: Tree, current: Tree, removals: Removals) -> MergePlan:
+        if self.is_forced:
+            return plan_merge(bases, kept, current, removals)
+        activity = apply.guest_activity(self.mountpoint)
+        return plan_merge(bases, kept, current, removals, activity.objection)
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the database backup ``path``.

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.cli.ctl.merge.conflict_commands import quote_path
+from pmxcfs.cli.ctl.proxmox import GuestActivity
 from pmxcfs.cli.output import format_period, join_words, out, plural, printable
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
@@ -104,6 +105,17 @@ def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) ->
     )
 
 
+def warn_of_guests(plan: MergePlan, activity: GuestActivity) -> None:
+    """Name the guests that a merge moves or removes, although they are not known to be stopped."""
+    paths = [
+        each.before.path
+        for each in plan.changes
+        if each.before and (each.after is None or each.after.path != each.before.path)
+    ]
+    warnings = (activity.objection(path) or activity.doubt(path) for path in paths)
+    _show_list("Make sure that these guests are stopped:", filter(None, warnings))
+
+
 def conflict_summary(conflicts: Iterable[Conflict]) -> str:
     """Return text that lists each merge conflict, its reason, and what this node had changed.
 
@@ -166,7 +178,8 @@ def _conflict_lines(conflicts: Iterable[Conflict], shown_max: int | None) -> Ite
         name = printable(b", ".join(filter(None, (versions.path, conflict.label))))
         if conflict.reason is Reason.NUMBER and versions.kept is not None:
             name = f"guest {versions.kept.key!r}"
-        yield f"{name}: {conflict.reason.value.format(f'{kind} {printable(thing)}')}"
+        subject = conflict.objection or f"{kind} {printable(thing)}"
+        yield f"{name}: {conflict.reason.value.format(subject)}"
         lines = _diff(conflict) if shown_max != 0 else []
         yield from (f"    {printable(line.expandtabs(1))}" for line in lines[:shown_max])
         if shown_max is not None and len(lines) > shown_max:
