@@ -254,6 +254,9 @@ class Model:
         scope = chance.choice([place, "/etc/pve", f"{place}/a {place}/b"])
         status, said = self.run(node, f"{CTL} undo --yes {scope}")
         self.story.append(said)
+        if f"{place}/b: an earlier action changed it" in said:
+            self.require(status == 1, "a named path was left, but undo exited with 0")
+            status = 0  # b must stay as it is
         if status:
             # A write without truncation looks like the second half of a slow save.
             may_ask = mistake == SLOW_SAVE or ">>" in mistake or "--inplace" in mistake

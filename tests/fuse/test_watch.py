@@ -178,3 +178,17 @@ def test_explain_names_a_dead_bind_mount(running, tmp_path):
         assert advice["commands"][0].startswith(f"umount --lazy '{bound}'")
     finally:
         subprocess.run(["umount", "--lazy", bound], check=True)
+
+
+def test_links_and_patterns_are_watched_and_a_missing_path_is_named(
+    running, watch, tmp_path, capfd
+):
+    (tmp_path / "link").symlink_to(running.mountpoint / "dir/a")
+    watching = watch(tmp_path / "link", "*/*.conf", "mistyped", "--run", "sh", "-c", REPORT, ":")
+    watching.wait_for("a=1")
+    assert "mistyped does not exist" in capfd.readouterr().err
+    (running.mountpoint / "dir/other").write_text("x")
+    (running.mountpoint / "dir/a").write_text("2")
+    watching.wait_for("a=1", "a=2")
+    (running.mountpoint / "dir/new.conf").write_text("3")
+    watching.wait_for("a=1", "a=2", "new.conf=3")

@@ -59,3 +59,22 @@ def test_explain_names_a_service_with_a_dead_mount_and_the_drop_in_prevents_it(s
         restart_daemon(node, command)
         node.until(is_sandboxed)
     assert "web.service" not in node.run("pmxcfs-ctl explain")
+
+
+@pytest.mark.parametrize(("kind", "lasts_s"), [("oneshot", 0), ("simple", 600)])
+def test_the_final_save_arrives_despite_the_start_limit_or_a_running_service(site, kind, lasts_s):
+    node = site.add(1)
+    units = node.disk / "etc/systemd/system"
+    (units / "hook.service").write_text(
+        f"[Unit]\nStartLimitIntervalSec=600\nStartLimitBurst=2\n[Service]\nType={kind}\n"
+        f"ExecStart=sh -c 'cp /etc/pve/file /run/seen; sleep {lasts_s}'\n"
+        "[Install]\nWantedBy=multi-user.target\n"
+    )
+    (units / "pmxcfs-watch@hook.service.d").mkdir()
+    (units / "pmxcfs-watch@hook.service.d/paths.conf").write_text(
+        "[Service]\nEnvironment=PATHS=/etc/pve/file\n"
+    )
+    node.run("systemctl enable hook && systemctl start pmxcfs-watch@hook")
+    for number in range(4):
+        node.run(f"echo {number} >/etc/pve/file")
+        node.until(f"grep {number} /run/seen")

@@ -1,5 +1,6 @@
 """``pmxcfs-ctl watch``: its command line, and the output of changes as they happen."""
 
+import glob
 import json
 import os
 import time
@@ -12,11 +13,11 @@ from typer.core import TyperCommand
 
 from pmxcfs.cli.ctl.client import JsonObject, UnreachableError, follow
 from pmxcfs.cli.ctl.history import revisions
+from pmxcfs.cli.ctl.paths import fixed_part, is_in_scope, tree_path
 from pmxcfs.cli.ctl.watch_run import DISCONNECTED, STATUS_FILES, run_on_changes
 from pmxcfs.cli.output import AsJson, MountPoint, RunDir, notes, out, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR
-from pmxcfs.tree.paths import is_within
 
 EXIT_UNREACHABLE: Final = 2
 RECONNECT_S: Final = 0.25
@@ -36,7 +37,7 @@ def watch(
     context: typer.Context,
     paths: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[PATH]...", help="Files or directories under /etc/pve."),
+        typer.Argument(metavar="[PATH]...", help="Files, directories or patterns in /etc/pve."),
     ] = None,
     runs: Annotated[
         bool,
@@ -73,9 +74,11 @@ def watch(
       pmxcfs-ctl watch /etc/pve/local/pveproxy-ssl.pem --run systemctl reload nginx
       pmxcfs-ctl watch --json | jq -r 'select(.change) | .change.path'
     """
-    scopes = [revisions.tree_path(path, mountpoint) for path in paths or [""]]
+    scopes = [tree_path(path, mountpoint) for path in paths or [""]]
+    events = _events(run_dir, scopes, reconnects=reconnects or runs)
+    events = _with_warnings(events, scopes, mountpoint)
     if not runs:
-        _print_changes(_events(run_dir, scopes, reconnects=reconnects), scopes, as_json=as_json)
+        _print_changes(events, scopes, as_json=as_json)
         notes.print("pmxcfs has exited or closed the connection; see pmxcfs-ctl status")
         raise typer.Exit(EXIT_UNREACHABLE)
     if not paths or not context.meta["command"]:
@@ -84,7 +87,6 @@ def watch(
         raise typer.BadParameter("--json cannot be combined with --run")
     for name in set(scopes).intersection(STATUS_FILES):
         raise typer.BadParameter(f"{name.decode()} is generated on demand, and cannot be watched")
-    events = _events(run_dir, scopes, reconnects=True)
     run_on_changes(events, scopes, context.meta["command"], mountpoint)
 
 
@@ -96,7 +98,7 @@ def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iter
             false.
         CommandError: the daemon refuses the request.
     """
-    path = os.fsdecode(os.path.commonpath(scopes))
+    path = os.fsdecode(os.path.commonpath([*map(fixed_part, scopes)]))
     if not reconnects:
         yield from follow(run_dir, "watch", path=path)
         return
@@ -117,6 +119,21 @@ def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iter
             is_reported = True
             yield DISCONNECTED
         time.sleep(RECONNECT_S)
+
+
+def _with_warnings(
+    events: Iterator[JsonObject], scopes: Sequence[bytes], mountpoint: Path
+) -> Iterator[JsonObject]:
+    """Pass the events on. On each connection, warn of paths that may never get an event."""
+    top = os.fsencode(mountpoint)
+    for event in events:
+        for scope in filter(None, scopes) if "watching" in event else ():
+            name = printable(top + b"/" + scope)
+            if scope in STATUS_FILES:
+                notes.print(f"warning: {name} is generated on demand, and cannot be watched")
+            elif not os.path.lexists(top + b"/" + scope) and not glob.glob(scope, root_dir=top):  # noqa: PTH207
+                notes.print(f"warning: {name} does not exist, or is private; waiting for it")
+        yield event
 
 
 def _print_changes(events: Iterator[JsonObject], scopes: Sequence[bytes], *, as_json: bool) -> None:
@@ -145,4 +162,4 @@ def _print_changes(events: Iterator[JsonObject], scopes: Sequence[bytes], *, as_
 
 def _is_in_scope(change: JsonObject, scopes: Sequence[bytes]) -> bool:
     paths = [os.fsencode(path) for path in (change["path"], change["target"]) if path is not None]
-    return any(is_within(path, scope) for path in paths for scope in scopes)
+    return any(is_in_scope(path, scope) for path in paths for scope in scopes)

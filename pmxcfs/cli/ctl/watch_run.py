@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from pmxcfs.cli.ctl.client import JsonObject
+from pmxcfs.cli.ctl.paths import fixed_part, is_in_scope, is_named
 from pmxcfs.cli.output import notes, printable
 from pmxcfs.errors import CommandError
 from pmxcfs.process.files import mount_on
-from pmxcfs.tree.paths import is_recorded, is_temporary_file, is_within
+from pmxcfs.tree.paths import is_recorded, is_temporary_file
 
 QUIET_S: Final = 1.0
 """The debounce time. There is no event for close(2), so such a pause marks a finished save."""
@@ -55,9 +56,9 @@ class WatchedFiles:
 
         Temporary files, locks and HA status files are watched only if given on the command line.
         """
-        if path in self._scopes:
+        if any(is_named(path, scope) for scope in self._scopes):
             return True
-        is_below = any(is_within(path, scope) for scope in self._scopes)
+        is_below = any(is_in_scope(path, scope) for scope in self._scopes)
         return is_below and is_recorded(path) and not is_temporary_file(path)
 
     def absolute(self, path: bytes) -> bytes:
@@ -74,7 +75,12 @@ class WatchedFiles:
             return None
         try:
             if paths is None:
-                paths = {path for scope in self._scopes for path in self._walk(scope)}
+                paths = {
+                    path
+                    for top in set(map(fixed_part, self._scopes))
+                    for path in self._walk(top)
+                    if self.includes(path)
+                }
             checksums = {path: self._checksum(path) for path in paths}
         except OSError:
             return None
@@ -88,7 +94,7 @@ class WatchedFiles:
             return
         for entry in entries:
             below = (path + b"/" + entry.name).lstrip(b"/")
-            if self.includes(below) and not entry.is_symlink() and below not in STATUS_FILES:
+            if not entry.is_symlink() and below not in STATUS_FILES:
                 yield from self._walk(below) if entry.is_dir() else [below]
 
     def _checksum(self, path: bytes) -> bytes | None:

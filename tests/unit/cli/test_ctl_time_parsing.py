@@ -101,3 +101,16 @@ def test_printed_time_round_trips(zone, name):
     for hour in range(0, 366 * 24, 7):
         time_ms = 1_767_225_600_123 + hour * 3_600_000
         assert parse_time_ms(format_time_with_zone(time_ms), 2e9) == time_ms
+
+
+@pytest.mark.parametrize(
+    ("text", "meaning"),
+    [
+        ("Dec 24 14:30:00", "2022-12-24 14:30"),
+        ("Nov  3 12:05 am", "2023-11-03 00:05"),
+        ("9:30 am", "09:30"),
+        ("yesterday 9PM", "yesterday 21:00"),
+    ],
+)
+def test_dates_of_logs_and_the_twelve_hour_clock(text, meaning):
+    assert parse_time_ms(text, 1_700_000_000) == parse_time_ms(meaning, 1_700_000_000)

@@ -109,7 +109,9 @@ def test_all_named_paths_revert_to_the_same_time(node):
     node.save(b"altered", b"bad")
     node.save(b"rewritten", b"wanted")
     assert node.undone(b"rewritten") is Ambiguity.NO_EFFECT
-    assert after(node, "undo --yes altered rewritten untouched") == wanted
+    status, said = node.run("undo --yes altered rewritten untouched")
+    assert (status, node.files()) == (1, wanted)
+    assert "untouched: an earlier action changed it" in said
 
 
 @pytest.mark.parametrize("pause_s", [3, 3600])

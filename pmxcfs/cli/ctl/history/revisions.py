@@ -5,7 +5,7 @@ These commands read history.db directly, so they need root, but work without a r
 
 import difflib
 import json
-import os
+import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -18,6 +18,7 @@ import typer
 
 from pmxcfs.cli.ctl.client import UnreachableError, ask
 from pmxcfs.cli.ctl.history.time_parsing import parse_time_ms
+from pmxcfs.cli.ctl.paths import expand, fixed_part, tree_path
 from pmxcfs.cli.output import (
     AsJson,
     MountPoint,
@@ -43,7 +44,7 @@ from pmxcfs.history.timeline import (
     is_replaced_by,
 )
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.tree.paths import is_secret
+from pmxcfs.tree.paths import is_recorded, is_secret
 
 FileArgument = Annotated[
     str,
@@ -54,7 +55,16 @@ FileArgument = Annotated[
 
 TIME_HELP = "10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any time that journalctl accepts."
 
-_LINKS = ("local", "qemu-server", "lxc", "openvz")
+
+def parse_revision(text: str) -> int:
+    """Parse the value of ``--before``, which people also try with a time."""
+    try:
+        return int(text)
+    except ValueError:
+        raise typer.BadParameter(
+            f"{text!r} is not a revision number. For a time, use --since {shlex.quote(text)} with "
+            "pmxcfs-ctl undo or pmxcfs-ctl history"
+        ) from None
 
 
 def history(
@@ -97,13 +107,18 @@ def history(
     since_ms = 0 if since is None else parse_since(since)
     count = count or (50 if since is None else 2**30)
     with open_history(state_dir) as (found, _):
-        inner = tree_path(path, mountpoint, found)
-        rows = found.revisions(inner, -1 if inner else 2 * count)
-    rows = [row for row in rows if row.time_ms >= since_ms]
+        scopes = recorded_paths(path, mountpoint, found)
+        limit = -1 if any(scopes) else 2 * count
+        by_number = {row.number: row for scope in scopes for row in found.revisions(scope, limit)}
+    rows = [row for _, row in sorted(by_number.items()) if row.time_ms >= since_ms]
     hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
     rows = [row for row in rows if as_json or row.number not in hidden][-count:]
-    if inner and not any(row.path for row in rows):
-        rows = []
+    if any(scopes) and not any(row.path for row in rows):
+        reason = "" if is_recorded(scopes[0]) else " Locks and HA status files never are."
+        notes.print(
+            f"No matching changes are recorded on this node for {printable(scopes[0])}.{reason}"
+        )
+        return
     for row in rows:
         sys.stdout.write(f"{json.dumps(_to_json(row)) if as_json else _revision_line(row)}\n")
     sys.stdout.flush()
@@ -133,6 +148,7 @@ def show(
         typer.Option(
             "--before",
             metavar="REVISION",
+            parser=parse_revision,
             help="Print the file as it was just before this revision.",
         ),
     ] = None,
@@ -152,7 +168,7 @@ def show(
             "cannot be combined with the argument REVISION", param_hint="--before"
         )
     with open_history(state_dir) as (found, _):
-        inner = tree_path(path, mountpoint, found)
+        inner = _recorded_file(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner), found.content)
         change = change_of(timeline, inner, revision if before is None else before)
         when, state = ("after", change.after) if before is None else ("before", change.before)
@@ -187,7 +203,7 @@ def diff(
       pmxcfs-ctl diff storage.cfg 120 188
     """
     with open_history(state_dir) as (found, _):
-        inner = tree_path(path, mountpoint, found)
+        inner = _recorded_file(path, mountpoint, found)
         timeline = Timeline(found.revisions(inner), found.content)
         after = change_of(timeline, inner, new).after
         if old is None:
@@ -205,34 +221,20 @@ def parse_since(text: str) -> int:
         raise typer.BadParameter(str(error), param_hint="--since") from None
 
 
-def tree_path(path: str, mountpoint: Path, found: History | None = None) -> bytes:
-    """Convert a path from the command line into a path relative to the root of /etc/pve.
+def recorded_paths(path: str, mountpoint: Path, found: History) -> list[bytes]:
+    """Resolve a path from the command line, and match its patterns against the history."""
+    scope = tree_path(path, mountpoint, lambda each: any(row.path for row in found.revisions(each)))
+    rows = [] if fixed_part(scope) == scope else found.revisions(fixed_part(scope))
+    return expand(scope, (name for row in rows for name in (row.path, row.target) if name))
 
-    A relative path starts at the working directory if the result lies inside the mount, and
-    otherwise at /etc/pve. Symbolic links such as ``local`` are resolved without accessing the
-    mount, which may be absent or hang.
 
-    ``found`` is the open history database, if any. With it, a relative path that names no present
-    or past file is also tried from /etc/pve, unless it begins with ".".
-    """
-    try:
-        here = Path.cwd()
-    except OSError:  # the working directory was removed
-        here = Path(os.environ.get("PWD", "/"))
-    place, top = (Path(os.path.normpath(here / each)) for each in (path, mountpoint))
-    from_root = _resolve_links(Path(os.path.normpath(f"/{path.lstrip('/')}")).parts[1:])
-    if path and place.is_relative_to(top):
-        inner = _resolve_links(place.relative_to(top).parts)
-        if found is None or path[0] in "./" or _has_revisions(found, inner):
-            return inner
-        # Start at the root instead if the path from the working directory neither exists nor has
-        # revisions, while the path from the root has revisions. For example, "storage.cfg" typed in
-        # /etc/pve/nodes means /etc/pve/storage.cfg.
-        is_meant = _has_revisions(found, from_root) and not os.path.lexists(place)
-        return from_root if is_meant else inner
-    if path.strip("/") and (not from_root or ".." in Path(path).parts):
-        raise CommandError(f"{printable(os.fsencode(place))} is not in {mountpoint}")
-    return from_root
+def _recorded_file(path: str, mountpoint: Path, found: History) -> bytes:
+    first, *others = recorded_paths(path, mountpoint, found)
+    if others:
+        raise CommandError(
+            f"the pattern matches {printable(first)} and {len(others)} more: specify one file"
+        )
+    return first
 
 
 @contextmanager
@@ -421,14 +423,3 @@ def _to_json(row: Revision) -> dict[str, object]:
         "sha256": after,
         "sha256_before": before,
     }
-
-
-def _has_revisions(found: History, path: bytes) -> bool:
-    return any(row.path for row in found.revisions(path))
-
-
-def _resolve_links(names: tuple[str, ...]) -> bytes:
-    """Join path components, and resolve the mount's symbolic links such as ``local``."""
-    if names and names[0] in _LINKS:
-        names = ("nodes", host_name(), *(names[1:] if names[0] == "local" else names))
-    return os.fsencode("/".join(names))

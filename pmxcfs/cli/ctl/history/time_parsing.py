@@ -29,6 +29,11 @@ _TIMESTAMP = re.compile(
     r"(?P<time>\d\d?:\d\d(?::\d\d(?:\.\d+)?)?)? ?(?P<zone>[-+]\d\d(?::?\d\d)?|[a-z][\w/+-]*)?",
     re.IGNORECASE,
 )
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_LOG_DATE = re.compile(
+    rf"\b({'|'.join(_MONTHS)})[a-z]* (\d\d?)(?:,? (\d{{4}}))?(?= |$)", re.IGNORECASE
+)
+_AM_PM = re.compile(r"(?<!\S)(0?[1-9]|1[0-2])((?::\d\d){0,2}) ?([ap])m\b", re.IGNORECASE)
 _HALF_DAY_S = 43_200
 
 
@@ -40,7 +45,7 @@ def parse_time_ms(text: str, now_s: float) -> int:
     """
     words = " ".join(text.split())
     try:
-        found_s = _parse_seconds(words, now_s) if len(words) < 100 else None
+        found_s = _parse_seconds(_normalised(words, now_s), now_s) if len(words) < 100 else None
     except (ValueError, OverflowError, OSError) as error:
         raise ValueError(f"cannot use {words!r}: {error}") from None
     if found_s is None:
@@ -61,6 +66,20 @@ def format_time_with_zone(time_ms: int) -> str:
     local = time.localtime(time_ms // 1000)
     fraction = f".{time_ms % 1000:03}" if time_ms % 1000 else ""
     return time.strftime(f"%Y-%m-%d %H:%M:%S{fraction} %Z", local)
+
+
+def _normalised(text: str, now_s: float) -> str:
+    """Rewrite "9:30 pm", and a log's "Dec 24", which is last year's if its month is yet to come."""
+    today = time.localtime(now_s)
+
+    def iso_date(match: re.Match[str]) -> str:
+        month = _MONTHS.index(match[1].lower()) + 1
+        return f"{match[3] or today.tm_year - (month > today.tm_mon)}-{month}-{match[2]}"
+
+    def time_of_day(match: re.Match[str]) -> str:
+        return f"{int(match[1]) % 12 + 12 * (match[3].lower() == 'p')}{match[2] or ':00'}"
+
+    return _AM_PM.sub(time_of_day, _LOG_DATE.sub(iso_date, text))
 
 
 def _parse_seconds(text: str, now_s: float) -> float | None:

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from functools import cache
 from typing import Annotated
 
@@ -13,8 +12,9 @@ from pmxcfs.cli.ctl.history.revisions import (
     TIME_HELP,
     change_of,
     open_history,
+    parse_revision,
     parse_since,
-    tree_path,
+    recorded_paths,
 )
 from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
 from pmxcfs.cli.ctl.history.undo_apply import Mount
@@ -35,7 +35,7 @@ from pmxcfs.history.timeline import (
 )
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.tree.paths import is_recorded, is_temporary_file
+from pmxcfs.tree.paths import is_recorded
 
 
 def undo(
@@ -51,6 +51,7 @@ def undo(
         typer.Option(
             "--before",
             metavar="REVISION",
+            parser=parse_revision,
             help=(
                 "Roll back to just before this revision. To list this node's revision numbers, "
                 "run pmxcfs-ctl history"
@@ -104,8 +105,8 @@ def undo(
     the command that undoes it anyway. Disks and snapshots of guests are never restored.
 
     The exit status is 1 if you have to choose an action, if a path is skipped (except for new files
-    in a directory), or if the history does not cover the requested time or revision. An undo needs
-    quorum.
+    in a directory) or was last changed by an earlier action, or if the history does not cover the
+    requested time or revision. An undo needs quorum.
 
     \b
     Examples:
@@ -117,11 +118,13 @@ def undo(
     target = _given_target(paths or (), since, before, to)
     mount = Mount(mountpoint)
     with open_history(state_dir) as (history, is_current):
-        scopes = [tree_path(each, mountpoint, history) for each in paths or [""]]
+        scopes = [
+            scope for each in paths or [""] for scope in recorded_paths(each, mountpoint, history)
+        ]
         revisions = history.revisions()
         timeline = Timeline(revisions, cache(history.content), history.begins_ms)
-        if to is None:
-            scopes = [path for scope in scopes for path in _expand_glob(scope, timeline, mount)]
+        if to is not None and scopes[1:]:
+            raise typer.BadParameter("the pattern matches several files", param_hint="--to")
         scopes = list(dict.fromkeys(scopes))
         _check_recorded(timeline, scopes, target, mount, revisions)
         activity = GuestActivity(lambda path: mount.read_state(path)[1])
@@ -136,6 +139,8 @@ def undo(
         report.plan(steps, request)
         doable = [step for step in steps if not step.refusal]
         is_complete = is_known and not any(_makes_incomplete(step, scopes) for step in steps)
+        if target is None and doable and report.earlier_actions(request):
+            is_complete = False
         if target is None and not doable:  # the operator probably means an earlier action
             report.choices(request)
             if not steps:
@@ -186,27 +191,6 @@ def _given_target(
     if not any(paths):
         raise typer.BadParameter("specify a file or a directory, or use --since", param_hint="PATH")
     return None if to is None else ToRevision(to)
-
-
-def _expand_glob(scope: bytes, timeline: Timeline, mount: Mount) -> list[bytes]:
-    """Return the paths in the history that match the glob pattern ``scope``.
-
-    After ``rm *.conf`` the shell finds no match, so the pattern arrives here unexpanded. The result
-    is ``[scope]`` if nothing matches, or if a path with exactly that name exists or once existed.
-    """
-    if timeline.below([scope]) or mount.read_state(scope)[0] is not ABSENT:
-        return [scope]
-    patterns = scope.split(b"/")
-    matches = [
-        path
-        for path in timeline.paths
-        if len(names := path.split(b"/")) == len(patterns) and not is_temporary_file(path)
-        if all(
-            fnmatchcase(name, pattern) and name.startswith(b".") == pattern.startswith(b".")
-            for name, pattern in zip(names, patterns, strict=True)
-        )
-    ]
-    return sorted(matches) or [scope]
 
 
 def _check_recorded(

@@ -179,6 +179,33 @@ class Report:
                     self._command_line("history", [], []),
                 )
 
+    def earlier_actions(self, request: Request) -> bool:
+        """List the given paths whose last change precedes the action that is undone.
+
+        Each comes with the command that undoes that change. Return whether there are any.
+        """
+        timeline, has_any = self._timeline, False
+        for path in request.paths:
+            if timeline.goals([path], request.target) or not (
+                actions := actions_on(timeline, [path])
+            ):
+                continue
+            start = last_step(timeline, actions[-1], [path]) or actions[-1].first
+            goals = timeline.goals([path], BeforeRevision(actions[-1].first.number))
+            if any(goal.state is not ABSENT for goal in goals):
+                start = actions[-1].first
+            elif start == actions[-1].first:
+                continue  # it was only created, so there is nothing to restore
+            has_any = True
+            echo(
+                f"leave    {printable(path)}: an earlier action changed it, "
+                f"{_describe_action(actions[-1])}"
+            )
+            self._offer(
+                "to undo that too", self._rollback_command(start, replace(request, paths=[path]))
+            )
+        return has_any
+
     def choices(self, request: Request) -> None:
         """List the latest groups of changes (actions) on the requested paths.
 

@@ -1,0 +1,53 @@
+"""No path on the command line of undo, history or show is silently passed over."""
+
+import pytest
+
+from pmxcfs.tree.operations import Delete
+from tests.unit.history.node import printed_commands
+
+
+@pytest.mark.parametrize("path", ["{}/ceph.conf", "{}/pve/ceph.conf", "/etc/pve/c*.conf"])
+def test_links_and_patterns_reach_the_file(node, tmp_path, path):
+    (tmp_path / "pve").symlink_to("/etc/pve")
+    (tmp_path / "ceph.conf").symlink_to("pve/ceph.conf")
+    path = path.format(tmp_path)
+    for text in (b"old", b"new"):
+        node.save(b"ceph.conf", text)
+        node.pause()
+    assert node.run(f"history {path}")[1].count("ceph.conf (3 bytes)") == 2
+    assert node.run(f"show {path}") == (0, "new")
+    assert node.run(f"undo --yes {path}")[0] == 0
+    assert node.files() == {b"ceph.conf": b"old"}
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("history /etc/pev/a", "is not in /etc/pve"),
+        ("history /etc/pve/a,/etc/pve/b", "not commas"),
+        ("show ?", "specify one file"),
+        ("undo --before 11:30", "--since"),
+        ("undo --yes a", "not complete"),
+        ("undo --yes d", "not complete"),
+    ],
+)
+def test_a_command_that_cannot_do_anything_fails(node, line, message):
+    for path in (b"a", b"b", b"d/f"):
+        node.save(path, b"text")
+    status, said = node.run(line)
+    assert status != 0
+    assert message in said
+
+
+@pytest.mark.parametrize("paths", ["a b c", "?"])
+def test_paths_of_earlier_actions_are_listed_with_their_commands(node, paths):
+    for path in (b"a", b"b", b"c"):
+        node.save(path, path)
+    before = node.files()
+    for path in before:
+        node.pause()
+        node.do(Delete(path))
+    status, said = node.run(f"undo --yes {paths}")
+    assert (status, len(node.files())) == (1, 1)
+    assert [node.run(command)[0] for command in printed_commands(said)] == [0, 0]
+    assert node.files() == before
