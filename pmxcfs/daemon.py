@@ -128,6 +128,8 @@ async def _build_and_serve(
         replica = _replica(options, stored)
         syncs = SharedSync(stored.storage.sync)
         is_alone = replica.is_standalone and not options.is_local
+        validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
+        validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())
         driver = Driver(
             replica,
             stored.storage,
@@ -135,7 +137,7 @@ async def _build_and_serve(
             steady_clock=steady_s,
             sync_disk=syncs.wait,
             fsync_wait_s=options.fsync_wait_s,
-            conf_validator=ConfValidator(options.corosync_conf, is_alone=is_alone),
+            conf_validator=validator,
         )
         rrd = RrdWriter(options.rrd_dir, options.rrdcached_socket)
         status = StatusDriver(await _status_node(options, replica), now_s, rrd)
@@ -310,6 +312,7 @@ async def _serve(
         ended = trio.Event()
         services.start_soon(_serve_mount, mount, ended)  # serve the mount while the rest starts
         services.start_soon(report_suppressed_logs)
+        services.start_soon(answers.ha_locks.run)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)
         # IPC starts first, since clients of the status and control sockets may use it at once.

@@ -26,6 +26,33 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot see {{ $value }} nodes of its cluster"
+      - alert: PmxcfsLinkDown # a peer without any link is reported by PmxcfsNodesMissing
+        expr: pmxcfs_corosync_link_up == 0 and on (instance, peer) pmxcfs_corosync_link_up == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "corosync's link {{ $labels.link }} from {{ $labels.instance }} to {{ $labels.peer }} is down"
+      - alert: PmxcfsLinkFlaps
+        expr: increase(pmxcfs_corosync_link_losses_total[10m]) > 3.5
+        labels: {severity: warning}
+        annotations:
+          summary: "corosync's link {{ $labels.link }} from {{ $labels.instance }} to {{ $labels.peer }} keeps going down"
+      - alert: PmxcfsMembershipUnstable # a clean restart loses no token
+        expr: increase(pmxcfs_corosync_token_losses_total[10m]) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: "corosync on {{ $labels.instance }} keeps losing its token: nodes drop out"
+      - alert: PmxcfsRetransmissions
+        expr: rate(pmxcfs_corosync_retransmissions_total[3m]) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "corosync on {{ $labels.instance }} keeps resending messages: the network loses packets"
+      - alert: PmxcfsHaLockLate
+        expr: pmxcfs_ha_lock_longest_gap_seconds >= 30
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} did not renew its HA lock for {{ $value }} s: at 60 s it is reset"
       - alert: PmxcfsDeviceSilent
         expr: pmxcfs_quorum_device_votes == 0
         for: 2m

@@ -1,6 +1,6 @@
 """The request handlers behind ``pmxcfs-ctl`` and the Prometheus endpoint.
 
-Nothing here goes through the mount, waits for quorum, or queries corosync.
+Nothing here goes through the mount or waits for quorum. Only the metrics query corosync.
 
 Source: docs/protocol/interfaces.md, "The control socket".
 """
@@ -20,8 +20,12 @@ from pmxcfs.admin import metrics
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import read_host_conf
 from pmxcfs.admin.control import RefusedError, Reply, Request, RequestHandler
+from pmxcfs.admin.ha_locks import HaLockWatch
 from pmxcfs.admin.node_report import KeptTreeReport, NodeReport
 from pmxcfs.admin.node_state import DiskSnapshot, node_name, status_report
+from pmxcfs.conf.parser import ip_of
+from pmxcfs.conf.statistics import Statistics, read_statistics
+from pmxcfs.conf.this_host import has_address
 from pmxcfs.history.feed import PathChange
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
@@ -39,6 +43,8 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 
 DISK_WAIT_S_MAX = 1.0
 """The timeout for inspecting the database's files, after which the disk counts as unresponsive."""
+
+STATISTICS_WAIT_S_MAX = 1.0
 
 HISTORY_WAIT_S_MAX = 4.0
 """The timeout for flushing the history. Client and server abort a whole request after 5 s."""
@@ -61,6 +67,9 @@ class AdminHandlers:
         self._components = components
         # A hanging disk blocks no more threads than this, however often it is queried.
         self._disk_limiter = trio.CapacityLimiter(2)
+        self._corosync_limiter = trio.CapacityLimiter(1)
+        self._statistics: Statistics | None = None
+        self.ha_locks = HaLockWatch(components)
         self._start_times = now_s(), int(steady_s())
         self._metrics_text = b""
         self._metrics_made_s = -METRICS_FRESH_S
@@ -90,10 +99,24 @@ class AdminHandlers:
     async def metrics(self) -> bytes:
         """Return all metrics in Prometheus' text format. The result is cached for one second."""
         if trio.current_time() - self._metrics_made_s >= METRICS_FRESH_S:
-            state = await self._state(include_private=False)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._read_statistics)
+                state = await self._state(include_private=False)
             self._metrics_made_s = trio.current_time()
-            self._metrics_text = metrics.metrics_text(self._components, state)
+            self._metrics_text = metrics.metrics_text(self._components, state, self._statistics)
         return self._metrics_text
+
+    async def _read_statistics(self) -> None:
+        replica, statistics = self._components.driver.replica, None
+        if not replica.is_standalone:
+            with trio.move_on_after(STATISTICS_WAIT_S_MAX):
+                statistics = await in_thread(
+                    read_statistics,
+                    replica.node_id,
+                    abandon_on_cancel=True,
+                    limiter=self._corosync_limiter,
+                )
+        self._statistics = statistics
 
     async def _status(self, request: Request) -> Reply:
         return {"status": await self._state(include_private=request.is_root)}
@@ -130,6 +153,7 @@ class AdminHandlers:
         state = status_report(
             self._components, files, answers, present_s, include_private=include_private
         )
+        state["ha"] = self.ha_locks.report()
         for part in (state["quorum"], state["sync"], state["database"], *state["corosync"]):
             if part["since_s"] is not None:
                 part["since_s"] = self._correct_for_clock_step(part["since_s"], present_s)
@@ -287,6 +311,8 @@ def _inspect_disk(
     options, database = components.options, components.options.database
     space = os.statvfs(database.parent)
     kept = components.kept_trees.kept()
+    announced = components.status.node.status.membership.ip_of(options.node_name) or b""
+    address = announced.decode(errors="replace")
     return DiskSnapshot(
         answers=True,
         path=str(database),
@@ -298,6 +324,7 @@ def _inspect_disk(
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
         restart_flag=components.ipc.trouble is not None and options.restart_flag.exists(),
         is_unmounted=mount_on(options.mountpoint) is None,
+        foreign_address=address if ip_of(address) and not has_address(address) else None,
         conf=read_host_conf(options.corosync_conf, tree_conf),
     )
 

@@ -21,6 +21,7 @@ from pmxcfs import __version__
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.conf.cluster_identity import tree_hosts
+from pmxcfs.conf.statistics import Statistics
 from pmxcfs.process.counters import BOUNDS_S, Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
@@ -34,21 +35,26 @@ ValuesByLabel = Mapping[str, float]
 
 
 class _NodeCollector(Collector):
-    def __init__(self, components: Components, state: NodeReport) -> None:
+    def __init__(
+        self, components: Components, state: NodeReport, statistics: Statistics | None
+    ) -> None:
+        self._statistics = statistics
         self._components = components
         self._state = state
 
     def collect(self) -> Families:
         yield from _health(self._state)
+        yield from _ha(self._state)
+        yield from _corosync(self._state, self._statistics)
         for families in (_node, _tree, _requests, _database, _fsync, _groups, _queues, _rrd):
             yield from families(self._components)
         yield from _disk()
 
 
-def metrics_text(components: Components, state: NodeReport) -> bytes:
+def metrics_text(components: Components, state: NodeReport, statistics: Statistics | None) -> bytes:
     """Render all metrics, including those of the Python process. Call only on the event loop."""
     registry = CollectorRegistry()
-    registry.register(_NodeCollector(components, state))
+    registry.register(_NodeCollector(components, state, statistics))
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
     return generate_latest(registry)
@@ -130,6 +136,44 @@ def _health(state: NodeReport) -> Families:
             "saved when a synchronisation discards local changes.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
+
+
+def _ha(state: NodeReport) -> Families:
+    """Yield the metrics of this node's HA lock. They have no samples while HA is not active."""
+    yield Gauge(
+        "pmxcfs_ha_lock_age_seconds",
+        "Time since this node renewed its HA lock. At 60 s the watchdog resets the node.",
+        state["ha"]["lock_ages_s"].get(state["node"]),
+    )
+    yield Gauge(
+        "pmxcfs_ha_lock_longest_gap_seconds",
+        "Longest time without a renewal of this node's HA lock in the last hour.",
+        state["ha"]["longest_gap_s"],
+    )
+
+
+def _corosync(state: NodeReport, statistics: Statistics | None) -> Families:
+    """Yield corosync's own statistics. They have no samples if it does not answer."""
+    peers = {
+        each["node_id"]: each["name"] for each in state["members"] if not each.get("is_invited")
+    }
+    for kind, name, field, text in (
+        (Gauge, "up", "is_up", "Whether a corosync link to a peer is connected."),
+        (Gauge, "latency_seconds", "latency_s", "Average latency of a link's heartbeats."),
+        (Gauge, "mtu_bytes", "mtu_bytes", "Largest payload that passes a link."),
+        (Counter, "losses", "losses", "How often a link went down, also by a peer's restart."),
+    ):
+        family = kind(f"pmxcfs_corosync_link_{name}", text, labels=["peer", "link"])
+        for link in statistics.links if statistics else ():
+            if link.node_id in peers:
+                family.add_metric([peers[link.node_id], str(link.number)], getattr(link, field))
+        yield family
+    for field, text in {
+        "memberships": "Memberships that corosync has formed.",
+        "token_losses": "How often corosync's token timed out on this node.",
+        "retransmissions": "Messages that this node resent, because another node lacked them.",
+    }.items():
+        yield Counter(f"pmxcfs_corosync_{field}", text, getattr(statistics, field, None))
 
 
 def _tree(components: Components) -> Families:

@@ -12,6 +12,12 @@ from typing import NotRequired, TypedDict
 CONTROL_VERSION = 1
 """The version of the control socket's protocol."""
 
+HA_RESET_S = 60
+"""Proxmox HA's watchdog resets a node this long after it last renewed its lock."""
+
+HA_LATE_S = 30
+"""The age at which an HA lock is reported. It is normally renewed every 10 s."""
+
 
 class QuorumReport(TypedDict):
     """Whether this node is quorate, and since when."""
@@ -246,6 +252,19 @@ class LocksReport(TypedDict):
     held: Sequence[LockReport]
 
 
+class HaReport(TypedDict):
+    """The state of Proxmox HA, as far as its files and locks show it.
+
+    Attributes:
+        lock_ages_s: for each node on which HA is active, the time since it renewed its lock.
+        longest_gap_s: this node's longest such time in the last hour; None if it is not active.
+    """
+
+    has_resources: bool
+    lock_ages_s: Mapping[str, int]
+    longest_gap_s: int | None
+
+
 class WaitReport(TypedDict):
     """Describes a part of the daemon that is currently blocked, and what it is waiting for.
 
@@ -334,6 +353,9 @@ class NodeReport(TypedDict):
     guests: NotRequired[Mapping[str, int]]
     database: DatabaseReport
     locks: LocksReport
+    ha: NotRequired[HaReport]
+    foreign_address: NotRequired[str | None]
+    large_files: NotRequired[Mapping[str, int]]
     waits: Sequence[WaitReport]
     queue: QueueReport
     kept_trees: Sequence[str]
@@ -355,9 +377,11 @@ class NodeReport(TypedDict):
 class NodeView(NodeReport):
     """The daemon's status report, extended with facts that ``pmxcfs-ctl`` checks itself.
 
-    Those facts are whether the file system is mounted, and how much shared memory is free.
+    Those facts are whether the file system is mounted, whether the host has Proxmox VE, and how
+    much shared memory is free.
     """
 
     mounted: bool
+    is_proxmox: NotRequired[bool]
     mount_is_hidden: NotRequired[bool]
     shared_memory_free_bytes: int | None

@@ -41,12 +41,14 @@ from pmxcfs.replication.state_machine import WaitKind
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterMembers, ClusterNode
 from pmxcfs.storage.disk_space import FREE_BYTES_MIN
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
+from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DATABASE_WAIT_S_NORMAL = 3
 """How long a healthy database may take to store changes that are too large for the journal."""
+
+LARGE_FILE_BYTES = FILE_SIZE_BYTES_MAX * 9 // 10
 
 _WAIT_DESCRIPTIONS = {
     WaitKind.OWN_MESSAGE: "corosync has not yet delivered a write from this node",
@@ -70,6 +72,7 @@ class DiskSnapshot:
             were not replayed because they did not match the database.
         found_below_mount: the directories to which the daemon has moved files that had been written
             into the mount point while nothing was mounted.
+        foreign_address: the address that this node announces, if none of its interfaces has it.
     """
 
     answers: bool = False
@@ -82,6 +85,7 @@ class DiskSnapshot:
     found_below_mount: tuple[str, ...] = ()
     restart_flag: bool = False
     is_unmounted: bool = False
+    foreign_address: str | None = None
     conf: HostConf = field(default_factory=HostConf)
 
 
@@ -126,6 +130,8 @@ def status_report(
         "members": [_member(node, replica, status, answers, now_s) for node in membership.nodes],
         "compatibility": _compatibility(components, membership),
         "tree": _tree(replica),
+        "large_files": _large_files(replica, include_private=include_private),
+        "foreign_address": files.foreign_address,
         "guests": Counter(guest.node for guest in replica.memdb.guests),
         "database": _database(components, files, now_s),
         "locks": _locks(components, now_s, include_private=include_private),
@@ -292,6 +298,19 @@ def _is_local_node(node: ClusterNode, replica: Replica) -> bool:
     if replica.node_id is None:
         return node.name == replica.node_name
     return node.node_id == replica.node_id
+
+
+def _large_files(replica: Replica, *, include_private: bool) -> dict[str, int]:
+    """Return the files that are close to the size limit, each with the percentage that it uses.
+
+    Only root gets them. So scrapes of the metrics do not pay for the search.
+    """
+    tree = replica.memdb.tree
+    return {
+        tree.path_of(entry.inode).decode(errors="replace"): 100 * entry.size // FILE_SIZE_BYTES_MAX
+        for entry in (tree.entries() if include_private else ())
+        if entry.size >= LARGE_FILE_BYTES
+    }
 
 
 def _tree(replica: Replica) -> TreeReport:

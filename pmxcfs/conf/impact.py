@@ -123,7 +123,8 @@ def _cut_off_reason(host: Host, new: Configuration, view: ClusterView) -> str | 
     if later is None:
         return (
             "it is no longer listed in corosync.conf "
-            f"(run pmxcfs-ctl cluster remove {host.name} to remove it safely)"
+            f"(run pmxcfs-ctl cluster remove {host.name} to remove it safely, or pvecm delnode on "
+            "Proxmox VE)"
         )
     if later.node_id != host.node_id:
         return f"it keeps its old nodeid {host.node_id} until corosync is restarted there"

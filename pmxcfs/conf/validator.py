@@ -5,6 +5,7 @@ because all nodes must apply the same changes, but it is not copied to /etc/coro
 """
 
 import time
+from collections.abc import Iterable
 from errno import EBADMSG
 from pathlib import Path
 
@@ -125,6 +126,16 @@ class ConfValidator:
     def _on_host(self, text: bytes, present: bytes) -> list[ConfProblem]:
         used = text_in_use(self.host_file) or present
         return problems(text, used) or missing_on_host(text, self.host_file.parent, used)
+
+    def recognise_cluster(self, writers: Iterable[int]) -> None:
+        """At startup, let a member whose /etc/pve/corosync.conf was deleted get that file back.
+
+        ``writers`` are the node ids in the tree's entries. A host that has only been given a
+        cluster's /etc/corosync/corosync.conf has no entry from any of its nodes.
+        """
+        hosts = settings_of(text_in_use(self.host_file)).hosts if self.is_alone else ()
+        if hosts and not {host.node_id for host in hosts}.isdisjoint(filter(None, writers)):
+            self._known_hosts = [*hosts]
 
     def check_hosts(self, path: bytes, text: bytes, in_use: int, present: bytes) -> None:
         """On a standalone node, refuse a new corosync.conf that lists another cluster's hosts.

@@ -23,7 +23,7 @@ HEALTHY_WITHIN_S = 60.0 * PATIENCE
 
 _GROWING = re.compile(r"\w+(_total|_sum|_count|_tree_version)\b")
 _LOOKS = (
-    *("journalctl ", "dmesg ", "df ", "fuser ", "ping ", "cat ", "ls ", "ps ", "ssh "),
+    *("journalctl ", "dmesg ", "df ", "fuser ", "ping ", "cat ", "ls ", "ps ", "ssh ", "ip -s"),
     *("corosync-cfgtool -s", "pmxcfs-ctl status", "pmxcfs-db check"),
 )
 """Prefixes of suggested commands that only display information, and are therefore skipped."""
@@ -117,8 +117,12 @@ def follow_advice(cook, lab, conditions=()):
                 typed.append(command)
                 cook.shell(node, f"{command} --yes" if command.endswith(" merge") else command)
         for node in lab.plan.names:
-            ended = cook.shell(node, "pmxcfs-ctl status")
-            assert ended.exit_status == 0, f"after {typed}:\n{ended.stdout.decode()}"
+            ended = cook.shell(node, "pmxcfs-ctl status --json")
+            found = json.loads(ended.stdout).get("findings")
+            assert found, ended.stdout
+            # A lab that goes through one fault after another is rightly called unstable.
+            codes = {each["code"] for each in (*found["causes"], *found["concerns"])}
+            assert codes <= {"unstable"}, f"after {typed}:\n{ended.stdout.decode()}"
 
     eventually(is_healthy, within_s=HEALTHY_WITHIN_S, every_s=2)
     return typed

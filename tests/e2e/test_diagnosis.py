@@ -218,4 +218,6 @@ def test_a_corrected_clock_is_no_longer_reported_in_an_idle_cluster(lab, cook):
     eventually(lambda: cook.run("node1", "pmxcfs-ctl status | grep 'node3 is.*ahead'"), within_s=30)
     cook.run("node3", "echo +0 >/run/new && mv /run/new /run/offset")
     for node in ("node1", "node3"):
-        eventually(lambda node=node: cook.run(node, "pmxcfs-ctl status"), within_s=30)
+        eventually(
+            lambda node=node: cook.run(node, "! pmxcfs-ctl status | grep clock"), within_s=30
+        )

@@ -191,3 +191,18 @@ tests:
           - exp_labels: {instance: a1, severity: critical}
             exp_annotations:
               summary: "writes to /etc/pve fail or block on a1: run pmxcfs-ctl explain there"
+  - name: a bad network and a late HA lock raise alerts, but a peer's restart does not
+    interval: 15s
+    input_series:
+      - {series: 'pmxcfs_corosync_link_losses_total{instance="bad", peer="a", link="0"}', values: "0+1x40"}
+      - {series: 'pmxcfs_corosync_token_losses_total{instance="bad"}', values: "0+1x40"}
+      - {series: 'pmxcfs_corosync_retransmissions_total{instance="bad"}', values: "0+9x40"}
+      - {series: 'pmxcfs_ha_lock_longest_gap_seconds{instance="bad"}', values: "10x38 41 41"}
+      - {series: 'pmxcfs_corosync_link_up{instance="good", peer="a", link="0"}', values: "1x20 0x20"}
+      - {series: 'pmxcfs_corosync_link_losses_total{instance="good", peer="a", link="0"}', values: "0x20 1x20"}
+      - {series: 'pmxcfs_corosync_retransmissions_total{instance="good"}', values: "0x30 90x10"}
+      - {series: 'pmxcfs_ha_lock_longest_gap_seconds{instance="good"}', values: "16x40"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{instance="bad"}', value: 4}]

@@ -28,3 +28,14 @@ def test_a_cluster_recovers_from_a_damaged_database_and_returns_to_a_snapshot(si
     are_well(*machines)
     for machine in machines:
         assert machine.run("cat /etc/pve/storage.cfg") == "dir: local"
+
+
+def test_explain_reports_a_power_failure_but_not_a_reboot(site):
+    node = site.add(1)
+    node.run("mkdir -p /var/log/journal && journalctl --flush")
+    node.lab.reboot(node.name)
+    node.until("pmxcfs-ctl status")
+    assert "without a shutdown" not in node.run("journalctl --sync; pmxcfs-ctl explain")
+    node.lab.power_off(node.name)
+    node.lab.boot(node.name)
+    node.until("pmxcfs-ctl explain | grep 'without a shutdown: its own log shows no cause'")

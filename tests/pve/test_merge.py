@@ -48,6 +48,9 @@ pveum user delete bob@pve
 pveum pool modify db --vms 103
 for turn in $(seq 200); do echo $turn >notes; done
 """
+REPORT_STOPPED = """perl -I$PVE_PERL_LIB -MPVE::Cluster -e '
+    PVE::Cluster::broadcast_rrd("pve2.3-vm/$_", "0:a:stopped:0:" . time . ":U" x 10) for 100..104'
+"""
 READ = """perl -I$PVE_PERL_LIB -MJSON -MPVE::AccessControl -MPVE::Storage -MPVE::HA::Config \
 -MPVE::TokenConfig -MPVE::CLI::ha_manager -MPVE::QemuConfig -e '
     PVE::Cluster::cfs_update();
@@ -93,6 +96,7 @@ def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab)
     before = json.loads(run(lab, "node2", READ))
     fault.reconnect(lab)
 
+    run(lab, "node1", REPORT_STOPPED)
     printed = run(lab, "node1", "pmxcfs-ctl merge --yes", status=1)
     print(printed)
     assert "+memory: 8192" in printed

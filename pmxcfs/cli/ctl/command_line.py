@@ -27,9 +27,12 @@ from pmxcfs.cli.ctl.client import (
 from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.explain.dead_mounts import dead_mounts
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings, is_writable
+from pmxcfs.cli.ctl.explain.last_reset import last_reset
+from pmxcfs.cli.ctl.explain.network import Network, inspect_network
 from pmxcfs.cli.ctl.history import revisions, undo
 from pmxcfs.cli.ctl.merge import command_line as merging
 from pmxcfs.cli.ctl.preflight import preflight
+from pmxcfs.cli.ctl.proxmox import WATCHDOG_ARMED, is_proxmox_host
 from pmxcfs.cli.ctl.watch import WatchCommand, watch
 from pmxcfs.cli.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
 from pmxcfs.errors import CommandError
@@ -97,11 +100,19 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
       pmxcfs-ctl status >/dev/null || pmxcfs-ctl explain
       pmxcfs-ctl status --json | jq '.status.waits'
     """
-    state, corosync, found = _query_and_diagnose(run_dir)
+    state, corosync, network, found = _query_and_diagnose(run_dir)
     if as_json:
-        _print_json({"status": state, "corosync": asdict(corosync), "findings": asdict(found)})
+        statistics = asdict(network.statistics) if network.statistics else None
+        _print_json(
+            {
+                "status": state,
+                "corosync": asdict(corosync),
+                "network": statistics,
+                "findings": asdict(found),
+            }
+        )
     else:
-        rendering.show_status(state, corosync, found)
+        rendering.show_status(state, corosync, found, network)
     if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 
@@ -115,7 +126,8 @@ def explain(
 ) -> None:
     """Explain why pmxcfs is read-only or does not start.
 
-    Each cause, and any other problem, is listed with details and the commands to run next.
+    Each cause, and any other problem, is listed with details and the commands to run next. After an
+    unexpected reset of the host, the events that preceded it are listed too.
 
     If pmxcfs is not running, its startup checks are run without starting it. Pass the daemon's
     --state-dir and --mountpoint if they differ from the defaults.
@@ -126,14 +138,15 @@ def explain(
       pmxcfs-ctl explain --json | jq -r '.causes[].code'
     """
     try:
-        state, _, found = _query_and_diagnose(run_dir)
+        state, _, _, found = _query_and_diagnose(run_dir, listens=True)
     except UnreachableError as error:
         if error.advice.code != "not-running":
             raise
         options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
         _explain_start(error.advice, options, as_json=as_json)
         raise typer.Exit(EXIT_UNREACHABLE) from None
-    found = replace(found, notices=(*found.notices, *dead_mounts(Path(state["mountpoint"]))))
+    notices = (*last_reset(run_dir), *found.notices, *dead_mounts(Path(state["mountpoint"])))
+    found = replace(found, notices=notices)
     if as_json:
         _print_json({"writable": not found.causes, **asdict(found)})
     else:
@@ -258,11 +271,14 @@ for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, m
     app.command()(_command)
 
 
-def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Findings]:
+def _query_and_diagnose(
+    run_dir: Path, *, listens: bool = False
+) -> tuple[NodeView, CorosyncState, Network, Findings]:
     """Query the daemon and corosync; return their states and the diagnosis."""
     report = status_of(run_dir)
     looked_up = {
         "mounted": mount_on(Path(report["mountpoint"])) is not None,
+        "is_proxmox": is_proxmox_host(),
         "shared_memory_free_bytes": free_bytes_of(SHARED_MEMORY),
     }
     state = cast(NodeView, {**looked_up, **report})
@@ -270,7 +286,8 @@ def _query_and_diagnose(run_dir: Path) -> tuple[NodeView, CorosyncState, Finding
         state["mount_is_hidden"] = True
     corosync = query_corosync() if state["mode"] == "cluster" else CorosyncState("unknown")
     state["writable"] = is_writable(state, corosync)
-    return state, corosync, findings(state, corosync)
+    network = inspect_network(state, corosync, listens=listens)
+    return state, corosync, network, findings(state, corosync, network)
 
 
 def _has_own_mount(state: NodeReport) -> bool:
@@ -289,10 +306,20 @@ def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     """Print that the daemon is not running, how it last exited, and why it cannot start."""
     if (ended := last_exit()) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
-    found = list(startup_problems(options))
+    if WATCHDOG_ARMED.exists():
+        warning = "HA is active: the watchdog resets this node a minute after pmxcfs stopped"
+        advice = replace(advice, details=(*advice.details, warning))
+    found, notices = list(startup_problems(options)), list(last_reset(options.run_dir))
     if as_json:
-        _print_json({"error": asdict(advice), "causes": [asdict(each) for each in found]})
-    elif found:
+        _print_json(
+            {
+                "error": asdict(advice),
+                "causes": [asdict(each) for each in found],
+                "notices": [*map(asdict, notices)],
+            }
+        )
+        return
+    if found:
         for each in (replace(advice, commands=advice.commands[:1]), *found):
             rendering.show_advice(each, rendering.BAD)
         start = Advice("start", "then start pmxcfs:", (), advice.commands[1:])
@@ -300,6 +327,8 @@ def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     else:
         sentence = "the startup checks found nothing that would prevent a start"
         rendering.show_advice(replace(advice, details=(*advice.details, sentence)), rendering.BAD)
+    for notice in notices:
+        rendering.show_advice(notice, "")
 
 
 def _print_json(value: object) -> None:

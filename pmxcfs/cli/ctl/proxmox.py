@@ -9,6 +9,7 @@ from typing import Final
 from pmxcfs.history.process_identity import read_proc
 from pmxcfs.tree.guests import parse_guest_path
 
+WATCHDOG_ARMED: Final = Path("/run/watchdog-mux.active")
 QEMU_PID_FILES: Final = Path("/run/qemu-server")
 CONTAINER_CGROUPS: Final = Path("/sys/fs/cgroup/lxc")
 

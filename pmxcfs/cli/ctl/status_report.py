@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from rich.table import Table
 from rich.text import Text
 
-from pmxcfs.admin.node_report import MemberReport, NodeReport
+from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, MemberReport, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import CorosyncState, JsonObject
 from pmxcfs.cli.ctl.cluster_view import (
@@ -18,6 +18,8 @@ from pmxcfs.cli.ctl.cluster_view import (
 )
 from pmxcfs.cli.ctl.explain.diagnosis import Findings
 from pmxcfs.cli.ctl.explain.lock_findings import holder_of
+from pmxcfs.cli.ctl.explain.network import Network
+from pmxcfs.cli.ctl.explain.network_findings import peer_name
 from pmxcfs.cli.output import (
     format_bytes,
     format_duration,
@@ -50,11 +52,16 @@ _FSYNC_GUARANTEES = {
 Row = tuple[str, Text]
 
 
-def show_status(status: NodeReport, corosync: CorosyncState, found: Findings) -> None:
+def show_status(
+    status: NodeReport, corosync: CorosyncState, found: Findings, network: Network | None = None
+) -> None:
     """Print the status screen of a node."""
     out.print(_title(status))
     grid = Table.grid(padding=(0, 2))
-    for name, text in _rows(status, corosync, found):
+    for name, text in (
+        *_rows(status, corosync, found),
+        *_network_rows(status, network or Network()),
+    ):
         grid.add_row(Text(name, QUIET), text)
     print_table(grid)
     if status["members"]:
@@ -188,8 +195,32 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
         yield "corosync", Text(_corosync(corosync), _COROSYNC_STYLES.get(corosync.state, BAD))
     yield "tree", _tree(status)
     yield "database", _database(status)
+    if "ha" in status and (gap_s := status["ha"]["longest_gap_s"]) is not None:
+        age_s = status["ha"]["lock_ages_s"][status["node"]]
+        text = f"lock renewed {age_s} s ago; longest gap in the last hour {gap_s} of {HA_RESET_S} s"
+        yield "HA", Text(text, GOOD if gap_s < HA_LATE_S else WARNING)
     yield from _multiline_rows("locks", _locks(status))
     yield from _multiline_rows("waiting", _waits(status))
+
+
+def _network_rows(status: NodeReport, network: Network) -> Iterator[Row]:
+    if network.statistics is None:
+        return
+    peers: dict[int, list[Text]] = {}
+    for link in network.links:
+        state = f"up, {link.latency_s * 1000:.1f} ms" if link.is_up else "DOWN"
+        texts = peers.setdefault(link.node_id, [Text(_escaped(peer_name(status, link.node_id)))])
+        texts.append(Text(f"link {link.number} {state}", GOOD if link.is_up else BAD))
+    for node_id, texts in peers.items():
+        if times := network.dropouts(node_id):
+            last = format_time(times[-1])[11:]
+            texts.append(Text(f"{plural(len(times), 'dropout')}, last at {last}", WARNING))
+    yield from _multiline_rows("links", [Text("  ").join(texts) for texts in peers.values()])
+    text = f"{plural(network.statistics.retransmissions, 'retransmission')} in total"
+    if changes := network.logged("A new membership"):
+        last = format_time(changes[-1][0])[11:]
+        text = f"{plural(len(changes), 'change')} within an hour, last at {last}; {text}"
+    yield "ring", Text(text)
 
 
 def _mode(status: NodeReport) -> Text:

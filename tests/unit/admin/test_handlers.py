@@ -205,7 +205,9 @@ async def test_values_are_listed_by_node_and_key_without_their_content(node):
 
 async def test_metrics_are_collected_once_a_second_at_most(node, monkeypatch, autojump_clock):
     texts = iter([b"pmxcfs_up 1\n", b"pmxcfs_up 2\n"])
-    monkeypatch.setattr("pmxcfs.admin.metrics.metrics_text", lambda parts, state: next(texts))
+    monkeypatch.setattr(
+        "pmxcfs.admin.metrics.metrics_text", lambda parts, state, statistics: next(texts)
+    )
     assert await node.ask("metrics") == await node.ask("metrics") == {"metrics": "pmxcfs_up 1\n"}
     await trio.sleep(1)
     assert await node.ask("metrics") == {"metrics": "pmxcfs_up 2\n"}

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.command_line import app, main
-from pmxcfs.cli.ctl.history.revisions import tree_path
+from pmxcfs.cli.ctl.paths import tree_path
 from tests.golden.command_line import CommandLine
 from tests.unit.cli.reports import NOW_S, awaited, member, status
 
@@ -138,7 +138,7 @@ def test_json_has_the_state_and_the_findings(run, tmp_path):
         result = run("status", "--json")
     assert result.status == 0
     value = json.loads(result.out)
-    assert value["status"] == alone
+    assert value["status"] == {**alone, "is_proxmox": False}
     assert value["findings"] == {"causes": [], "concerns": [], "notices": []}
 
 

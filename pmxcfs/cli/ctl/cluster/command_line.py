@@ -17,7 +17,7 @@ from pmxcfs.options import RUN_DIR, host_name
 ABOUT = """Create a cluster, and add, change and remove hosts.
 
 Every command can be interrupted and run again: it continues where it stopped. On Proxmox VE,
-use pvecm instead: only the edit subcommand works there.
+use pvecm instead: only edit and create --anew work there.
 
 \b
 To form a cluster of two hosts:
@@ -59,7 +59,6 @@ def create(
       pmxcfs-ctl cluster create demo
     """
     host.require_root()
-    host.refuse_on_proxmox("pvecm create")
     if is_anew:
         was_new = ask(RUN_DIR, "found")["found"]
         out.print(
@@ -68,6 +67,7 @@ def create(
             else _NOT_NEW_MESSAGE
         )
         return
+    host.refuse_on_proxmox("pvecm create")
     if not name:
         raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
     host.require_corosync()

@@ -20,6 +20,8 @@ from pmxcfs.cli.ctl.client import query_corosync
 from pmxcfs.cli.ctl.cluster import conf_update, host
 from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.ctl.cluster_view import quote_argument
+from pmxcfs.cli.ctl.explain.proxmox_advice import START_HA, STOP_HA
+from pmxcfs.cli.ctl.proxmox import is_proxmox_host
 from pmxcfs.cli.output import join_words, notes, out, printable
 from pmxcfs.conf import editing, impact, running, this_host
 from pmxcfs.conf.dry_run import dry_run
@@ -194,7 +196,8 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
         return ValidationResult(errors=[*map(str, missing)])
     new = parse(after)
     if this_host.own_host(new.hosts) is None:
-        remedy = "to remove this host from the cluster, use pmxcfs-ctl cluster leave"
+        tool = "pvecm delnode" if is_proxmox_host() else "pmxcfs-ctl cluster leave"
+        remedy = f"to remove this host from the cluster, use {tool}"
         return ValidationResult(
             errors=[f"this host, {host_name()}, is not in the node list; {remedy}"]
         )
@@ -212,7 +215,20 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
         review.restarts.append(
             "this host's corosync is not running with the cluster's configuration"
         )
+    if is_local or review.restarts or review.dangers or review.lost:
+        _add_ha(review)
     return review
+
+
+def _add_ha(review: ValidationResult) -> None:
+    """Ask for HA to be stopped before a change that makes nodes read-only."""
+    status = host.status()
+    if status and status["writable"] and "ha" in status and status["ha"]["lock_ages_s"]:
+        review.dangers.append(
+            f"HA is active on {join_words(sorted(status['ha']['lock_ages_s']))}, and resets a node "
+            f"that is read-only for a minute. First run '{STOP_HA[0]}' on all nodes, then "
+            f"'{STOP_HA[1]}' on all nodes. Afterwards run '{START_HA}'"
+        )
 
 
 def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:

@@ -269,6 +269,20 @@ def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
         ),
         *(ssh_command(member, "pmxcfs-ctl status") for member in absent),
     ]
+    if absent:
+        checks = (
+            "if ping fails, check power, cables and switches; otherwise check that corosync runs "
+            "there, and that UDP ports 5405 to 5412 are open"
+        )
+        details.insert(-1, checks)
+    cut_off_s = status["now_s"] - (status["quorum"]["since_s"] or status["started_s"])
+    if absent and corosync.age_s is not None and corosync.age_s < cut_off_s + 5:
+        details.insert(-1, "this corosync has never had quorum: was the host removed while off?")
+        count = ssh_command(absent[0], f"grep -cw {quote_argument(status['node'])} {HOST_CONF}")
+        commands += [
+            f"{count}   # 0 means that this host was removed",
+            f"{count} | grep -qx 0 && pmxcfs-ctl cluster leave   # only if this host was removed",
+        ]
     if absent and sum(member["votes"] for member in absent) >= needed:
         details.append(
             "the other nodes may be working without this node: do not force quorum here "

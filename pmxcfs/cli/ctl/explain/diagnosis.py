@@ -5,7 +5,7 @@ an ``Advice``: a description for the operator, with the commands to run next.
 """
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView, WaitReport
@@ -25,7 +25,20 @@ from pmxcfs.cli.ctl.explain.corosync_findings import (
     corosync_concerns,
     corosync_conf_notices,
 )
+from pmxcfs.cli.ctl.explain.host_findings import (
+    address_concerns,
+    ha_concerns,
+    ha_notices,
+    override_concerns,
+)
 from pmxcfs.cli.ctl.explain.lock_findings import lock_concerns, lock_notices
+from pmxcfs.cli.ctl.explain.network import Network
+from pmxcfs.cli.ctl.explain.network_findings import (
+    network_concerns,
+    network_faults,
+    network_notices,
+)
+from pmxcfs.cli.ctl.explain.proxmox_advice import with_ha, with_pvecm
 from pmxcfs.cli.ctl.explain.proxmox_findings import proxmox_concerns, proxmox_notices
 from pmxcfs.cli.output import (
     format_bytes,
@@ -49,6 +62,12 @@ METRICS_AGE_S_NORMAL = 45
 
 CLOCK_SKEW_S_MAX = 60
 """The tolerated clock skew. Messages can be late by seconds, and locks expire after 120 s."""
+
+_NETWORK_SYMPTOMS = (
+    *("no-quorum", "corosync-starts", "corosync-stalled", "newcomer"),
+    *("looking-around", "not-synced", "joining", "leaving"),
+)
+"""The causes of a read-only node that a fault of the network explains."""
 
 _STRAY_FILES = (
     "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
@@ -76,19 +95,40 @@ class Findings:
         return not self.causes and not self.concerns
 
 
-def findings(status: NodeView, corosync: CorosyncState) -> Findings:
+def findings(status: NodeView, corosync: CorosyncState, network: Network | None = None) -> Findings:
     """Diagnose a node. ``causes`` in the result is empty if and only if the node is writable."""
     of_quorum = [*_check_startup_wait(status, corosync)] or corosync_causes(status, corosync)
     causes = [*_check_mount(status), *of_quorum]
     causes += [*_check_sync(status, is_cut_off=bool(causes)), *_check_database(status)]
     causes += _check_queue(status)
-    concerns, notices = tuple(_concerns(status, corosync)), tuple(_notices(status))
+    network = network or Network()
+    # Root causes come before their consequences.
+    roots = [*override_concerns(status, corosync), *network_faults(status, network)]
+    warnings = [*network_concerns(status, network)]
     if is_writable(status, corosync):
-        return Findings((), (*causes, *concerns), notices)
-    if not causes:
+        causes, concerns = [], [*roots, *warnings, *causes]
+    elif causes and causes[0].code in _NETWORK_SYMPTOMS:
+        if causes[0].code in ("no-quorum", "corosync-stalled"):
+            roots += [each for each in warnings if each.code != "link-down"]
+        causes, concerns = [*roots, *causes], [each for each in warnings if each not in roots]
+    else:
         sentence = "writes were refused a moment ago, but the cause has cleared"
-        causes.append(Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS)))
-    return Findings(tuple(causes), concerns, notices)
+        causes = causes or [Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
+        concerns = [*roots, *warnings]
+    concerns += [*_concerns(status, corosync), *address_concerns(status), *ha_concerns(status)]
+    reported = {each.code for each in (*causes, *concerns)} & {
+        "local",
+        "unstable",
+        "retransmissions",
+    }
+    notices = [*ha_notices(status), *network_notices(status, network), *_notices(status)]
+
+    def for_this_host(advice: Iterable[Advice]) -> tuple[Advice, ...]:
+        safe = (with_ha(each, status) for each in advice)
+        return tuple(map(with_pvecm, safe) if status.get("is_proxmox") else safe)
+
+    notices = [each for each in notices if each.code not in reported]
+    return Findings(*map(for_this_host, (causes, concerns, notices)))
 
 
 def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
@@ -334,12 +374,12 @@ def _check_queue(status: NodeReport) -> Iterator[Advice]:
 
 
 def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
+    yield from corosync_concerns(status, corosync)
     yield from _check_members(status, corosync)
     yield from _check_clocks(status)
     yield from _check_capacity(status)
     yield from _check_status_group(status)
     yield from _check_fsync(status)
-    yield from corosync_concerns(status, corosync)
     yield from _check_name(status)
     yield from _check_new_database(status)
     yield from _check_unmerged_trees(status)
@@ -551,6 +591,15 @@ def _notices(status: NodeReport) -> Iterator[Advice]:
     yield from _check_never_synced(status)
     yield from _check_stray_guests(status)
     yield from _check_set_aside(status)
+    if large := status.get("large_files"):
+        name = max(large, key=large.__getitem__)
+        others = f", and {len(large) - 1} more are close to it" if len(large) > 1 else ""
+        yield Advice(
+            "large-file",
+            f"{name} has reached {large[name]} % of the size limit of a file{others}",
+            ('beyond 1 MiB, a save fails with "File too large"',),
+            ("find /etc/pve -size +900k -ls",),
+        )
     needed = {status["database"].get("rescued")}
     needed |= {tree["path"] for tree in status.get("lost_trees", ())}
     kept = [str(path) for path in status["kept_trees"] if path not in needed]
@@ -634,6 +683,10 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
     nodes = [status["node"], *(member["name"] for member in status["members"])]
     if status["mode"] == "cluster" and (len(nodes) == 1 or _lists_other_cluster(status)):
         return  # the cluster's node list is unknown
+    conf = status.get("corosync_conf", {})
+    is_member = status["host_has_corosync_conf"] and not conf.get("is_sample")
+    if status["mode"] != "cluster" and (is_member or conf.get("peers")):
+        return  # a member in local mode, or without its corosync.conf, does not see the others
     for name, count in status.get("guests", {}).items():
         if name not in nodes:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))

@@ -1,0 +1,102 @@
+"""Reports what preceded an unexpected reset of this host.
+
+The evidence is the end of the previous boot's logs, and what other nodes wrote to the cluster log.
+"""
+
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from pmxcfs.advice import Advice
+from pmxcfs.cli.ctl.client import UnreachableError, follow
+from pmxcfs.cli.ctl.cluster_view import quote_argument
+from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log, journal
+from pmxcfs.cli.output import format_time
+from pmxcfs.conf.parser import settings_of
+from pmxcfs.conf.running import run_tool
+from pmxcfs.conf.this_host import another_node, text_in_use
+from pmxcfs.errors import CommandError
+from pmxcfs.options import COROSYNC_CONF, host_name
+
+REPORTED_S: Final = 7 * 86_400
+BEFORE_S: Final = 180
+"""How much of the time before a reset is searched. HA needs a little over a minute for one."""
+
+_SHUTDOWN: Final = ("_PID=1", "UNIT=shutdown.target")
+_JOURNAL_STARTED: Final = "MESSAGE_ID=f77379a8490b408bbe5f6940505a777b"
+_EVIDENCE: Final = {
+    "a link went down": r"link: \d+ is down|NIC Link is Down",
+    "corosync resent messages": r"Retransmit List",
+    "corosync got no CPU time": r"was not scheduled",
+    "nodes dropped out": r"Failed to receive the leave message",
+    "quorum was lost": r"node lost quorum",
+    "quorum returned": r"node has quorum",
+    "a disk stalled or failed": r"the disk is not responding|blocked for more than|I/O error",
+    "a disk was full": r"No space left on device|disk is full",
+    "memory ran out": r"Out of memory: Kill",
+    "pmxcfs stopped": r"pve-cluster\.service: (Deactivated|Failed with|Watchdog timeout)",
+    "corosync stopped": r"corosync\.service: (Deactivated|Failed with)",
+    "an HA service failed": r"pve-ha-.rm\.service: Failed with|did not stop watchdog",
+    "the HA lock was not renewed": r"\b{node} has not renewed its HA lock|lost lock 'ha_",
+    "the watchdog ran out": r"watchdog (expired|is about to expire)",
+}
+
+
+def last_reset(run_dir: Path) -> Iterator[Advice]:
+    """Yield a notice if the previous boot ended without a shutdown, within the last week."""
+    lines = journal("--boot=-1", count=2000)
+    # A query that times out (None) is no evidence of a reset.
+    if not lines or run_tool("journalctl", "--quiet", "--boot=-1", *_SHUTDOWN) != "":
+        return
+    started = journal("--boot=0", _JOURNAL_STARTED)
+    booted_s = started[0].time_s if started else time.time() - time.monotonic()
+    if time.time() - booted_s > REPORTED_S:
+        return
+    conf = settings_of(text_in_use(COROSYNC_CONF))
+    lines = sorted([*lines, *corosync_log(conf, lines[-1].time_s - BEFORE_S, booted_s)])
+    since_s = lines[-1].time_s - BEFORE_S
+    events = _events([line for line in lines if line.time_s >= since_s])
+    witnesses = [line for line in _cluster_log(run_dir) if since_s <= line.time_s <= booted_s]
+    details = [
+        f"{format_time(line.time_s)} {line.source}: {line.text}"
+        for line in sorted([*events.values(), *witnesses[-2:]])
+    ]
+    details.append(f"its log ends at {format_time(lines[-1].time_s)}; later lines may be lost")
+    if not events:
+        details.append("a power failure, a kernel crash and a stalled disk all leave no trace")
+    if not witnesses:
+        details.append("the cluster log has no report of another node about it")
+    commands = ["journalctl -b -1 -n 100"]
+    if peer := another_node(COROSYNC_CONF):
+        period = f"--since @{since_s:.0f} --until @{booted_s:.0f}"
+        commands.append(
+            f"ssh {quote_argument(peer)} journalctl {period} -u corosync -u pve-cluster"
+        )
+    story = f"before that, {', then '.join(events)}" if events else "its own log shows no cause"
+    sentence = f"this host restarted at {format_time(booted_s)} without a shutdown: {story}"
+    yield Advice("reset", sentence, tuple(details), tuple(commands))
+
+
+def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
+    """Return the last line of each kind of evidence, in the order of their times."""
+    events: dict[str, LogLine] = {}
+    for meaning, pattern in _EVIDENCE.items():
+        search = re.compile(pattern.format(node=re.escape(host_name()))).search
+        if matches := [line for line in lines if search(line.text)]:
+            events[meaning] = matches[-1]
+    returned, lost = events.get("quorum returned"), events.get("quorum was lost")
+    if returned and not (lost and lost < returned):
+        del events["quorum returned"]
+    return dict(sorted(events.items(), key=lambda event: event[1]))
+
+
+def _cluster_log(run_dir: Path) -> Iterator[LogLine]:
+    """Yield the cluster log's entries about late renewals of this node's HA lock."""
+    with suppress(UnreachableError, CommandError):
+        for answer in follow(run_dir, "log", is_endless=False, count=10_000, follow=False):
+            entry = answer["entry"]
+            if entry["msg"].startswith(f"{host_name()} has not renewed its HA lock"):
+                yield LogLine(entry["time"], f"seen by {entry['node']}", entry["msg"])

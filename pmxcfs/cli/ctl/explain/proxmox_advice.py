@@ -1,0 +1,78 @@
+"""Adapts advice to Proxmox VE: it has its own cluster tool, and its HA resets nodes.
+
+An active node is reset if /etc/pve is not writable there for a minute. One restart of pmxcfs or
+corosync is short enough. Anything longer needs HA to be stopped: first the local resource managers
+(LRM), which wait for a cluster resource manager (CRM) to freeze their guests, and then the CRMs.
+"""
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from pmxcfs.admin.node_report import HA_RESET_S, NodeReport
+from pmxcfs.advice import Advice
+from pmxcfs.cli.ctl.cluster_view import quote_argument
+
+STOP_HA: Final = ("systemctl stop pve-ha-lrm", "systemctl stop pve-ha-crm")
+START_HA: Final = "systemctl start pve-ha-crm pve-ha-lrm"
+
+_SEPARATE: Final = (
+    "(systemctl stop pve-ha-lrm pve-ha-crm; systemctl stop pve-cluster corosync && pmxcfs -l && "
+    "rm -f /etc/pve/corosync.conf /etc/corosync/corosync.conf && "
+    "pid=$(cat /run/pve-cluster.pid) && kill $pid && tail --pid=$pid -f /dev/null && "
+    "systemctl start pve-cluster)"
+)
+_ON_PROXMOX: Final = {
+    r"corosync-quorumtool -e": "pvecm expected",
+    r"pmxcfs-ctl cluster create NAME": "pvecm create NAME",
+    r"(ssh MEMBER .*\| )?pmxcfs-ctl cluster join( --help)?": "pvecm add MEMBER",
+    r"pmxcfs-ctl cluster remove": "pvecm delnode",
+    r"pmxcfs-ctl cluster leave(.*)": rf"{_SEPARATE}\1; detach shared storage first",
+}
+
+
+def uses_ha(status: NodeReport) -> bool:
+    """Whether HA is active on any node, or would become active with quorum."""
+    return "ha" in status and bool(status["ha"]["has_resources"] or status["ha"]["lock_ages_s"])
+
+
+def with_pvecm(advice: Advice) -> Advice:
+    """Replace the commands that Proxmox VE has its own way for."""
+
+    def translate(text: str) -> str:
+        for pattern, command in _ON_PROXMOX.items():
+            text = re.sub(pattern, command, text)
+        return text
+
+    details, commands = (tuple(map(translate, each)) for each in (advice.details, advice.commands))
+    return replace(advice, details=details, commands=commands)
+
+
+def _around_outage(status: NodeReport) -> tuple[list[str], list[str]]:
+    """Return the commands that stop HA on all reachable nodes, and those that start it again."""
+    peers = (each for each in status["members"] if each["in_ring"] and not each["is_this_node"])
+    places = ["", *(f"ssh {quote_argument(peer['name'])} " for peer in peers)]
+    stopping = [place + command for command in STOP_HA for place in places]
+    return stopping, [place + START_HA for place in places]
+
+
+def with_ha(advice: Advice, status: NodeReport) -> Advice:
+    """Add the steps or the warning that the commands of a finding need under HA."""
+    if not uses_ha(status):
+        return advice
+    text, commands = "\n".join((*advice.details, *advice.commands)), advice.commands
+    is_outage = re.search(r"systemctl stop pve-cluster|restart.* corosync .*on all nodes", text)
+    if "corosync-quorumtool -e" in text:
+        warning = "with forced quorum, HA starts the absent nodes' guests here, even if they run"
+    elif is_outage and status["writable"]:
+        warning = "HA resets a node that is read-only for a minute, so it is stopped meanwhile"
+        stopping, starting = _around_outage(status)
+        commands = (*stopping, *commands, *starting)
+    elif is_outage and status["node"] in status["ha"]["lock_ages_s"]:
+        warning = (
+            f"HA resets this node {HA_RESET_S} s after its last lock renewal, and cannot be "
+            "stopped while the node is read-only"
+        )
+    else:
+        return advice
+    return replace(advice, details=(*advice.details, warning), commands=commands)
