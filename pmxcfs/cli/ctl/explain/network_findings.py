@@ -182,7 +182,7 @@ def _mtu_advice(sentence: str, network: Network, links: Sequence[Link]) -> Advic
         commands += _pings(network, [link], f"-c 3 -M do -s {max(1452, link.mtu_bytes, *sizes)}")
     details = (
         "where the ping below fails, give the interfaces, bridges and switch ports one MTU",
-        "restarting pmxcfs does not help",
+        "if it fails only at times, the link loses packets. Restarting pmxcfs does not help",
     )
     return Advice("mtu", sentence, details, tuple(commands))
 
