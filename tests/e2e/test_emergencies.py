@@ -145,6 +145,8 @@ def start(make_lab):
         labs.append(lab := make_lab(3, options=Options(crypto=True, links=links)))
         cook = Cook(lab)
         cook.connect(*lab.plan.names)
+        for node in lab.plan.names:
+            cook.run(node, "while corosync-cfgtool -s | grep -q disconnected; do sleep 0.2; done")
         cook.run("node1", "mkdir -p /etc/pve/nodes/node1/lxc; : >/etc/pve/nodes/node1/lxc/100.conf")
         return lab, cook
 

@@ -178,8 +178,10 @@ def _mtu_warning(link: Link) -> str:
 def _mtu_advice(sentence: str, network: Network, links: Sequence[Link]) -> Advice:
     commands = ["ip link"]
     for link in links:
-        sizes = [int(match[1]) - 48 for _, match in network.logged(_mtu_warning(link))]  # headers
-        commands += _pings(network, [link], f"-c 3 -M do -s {max(1452, link.mtu_bytes, *sizes)}")
+        sizes = [int(match[1]) for _, match in network.logged(_mtu_warning(link))]
+        headers = 48 if ":" in network.address(link.node_id, link.number) else 28
+        size = max(1500, link.mtu_bytes, *sizes) - headers
+        commands += _pings(network, [link], f"-c 3 -M do -s {size}")
     details = (
         "where the ping below fails, give the interfaces, bridges and switch ports one MTU",
         "if it fails only at times, the link loses packets. Restarting pmxcfs does not help",
