@@ -30,7 +30,7 @@ from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import Update
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.operations import Create, Mkdir
+from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.support.fake_storage import Disk
@@ -118,6 +118,13 @@ async def test_status_includes_tree_database_and_locks(node):
     assert (state["database"]["state"], state["database"]["size_bytes"]) == ("writable", 4096)
     [lock] = state["locks"]["held"]
     assert (lock["path"], lock["holder"], lock["node_id"]) == ("priv/lock/one", "node1", 0)
+
+
+async def test_status_names_a_file_near_the_size_limit(node):
+    for path, size in ((b"small", 500_000), (b"large", 1_000_000)):
+        await node.driver.submit(Create(path))
+        await node.driver.submit(Write(path, size, b"x"))
+    assert (await node.ask("status"))["status"]["large_files"] == {"large": 95}
 
 
 async def test_status_counts_guests_per_host(node):
