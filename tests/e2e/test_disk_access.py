@@ -41,6 +41,7 @@ bash -c 'exec -a "pvedaemon worker" mkdir from-the-web'
 echo 'totem {' >new; ! mv new corosync.conf
 sed 's/config_version: .*/config_version: 99/' corosync.conf >new && mv new corosync.conf
 sync corosync.conf
+touch /var/lib/pve-cluster/config.db  # makes the daemon check and write it now
 """
 
 CONTROL = """
