@@ -39,9 +39,9 @@ from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
 from pmxcfs.node import virtual_files
-from pmxcfs.node.driver import Driver, MergeEffect, Wiring
+from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.kept_trees import run_kept_trees
+from pmxcfs.node.kept_trees import announce_kept_trees
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
@@ -126,7 +126,7 @@ async def _build_and_serve(
     """Open the database, build all components on top of it, and run them until shutdown."""
     with open_storage(options) as stored:
         replica = _replica(options, stored)
-        syncs = SharedSync(stored.storage.sync)
+        syncs = SharedSync(stored.storage.journal.sync, stored.storage.flush)
         is_alone = replica.is_standalone and not options.is_local
         validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
         validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())
@@ -142,10 +142,7 @@ async def _build_and_serve(
         rrd = RrdWriter(options.rrd_dir, options.rrdcached_socket)
         status = StatusDriver(await _status_node(options, replica), now_s, rrd)
         known = status.node.status
-        async with (
-            run_storage(stored, driver, syncs),
-            run_kept_trees(driver, status, stored.kept_trees) as store_for_merge,
-        ):
+        async with run_storage(stored, driver, syncs):
             with (
                 _run_rrd_writer(rrd),
                 record_history(
@@ -183,18 +180,17 @@ async def _build_and_serve(
                     handlers=handlers,
                     ipc=ipc,
                 )
-                _connect(components, store_for_merge)
+                _connect(components)
                 try:
                     await _serve(components, gid, supervisor, on_ready)
                 finally:
                     feed.catch_up()
 
 
-def _connect(components: Components, store_for_merge: Callable[[MergeEffect], None]) -> None:
+def _connect(components: Components) -> None:
     """Wire up the components that replicate the files and the cluster status.
 
-    Each gets its callbacks and, in a cluster, its corosync group. The callback ``store_for_merge``
-    handles requests to save data that is needed to merge the files after a split brain.
+    Each gets its callbacks and, in a cluster, its corosync group.
     """
     driver, cluster = components.driver, components.cluster
     driver.wiring = Wiring(
@@ -203,7 +199,6 @@ def _connect(components: Components, store_for_merge: Callable[[MergeEffect], No
         cache=components.operations.inodes,
         on_commit=components.feed.put,
         publisher=None if cluster is None else cluster.publisher,
-        store_for_merge=store_for_merge,
         fsync_group=None if cluster is None else cluster.groups.get("durable"),
         on_fsync_wait=None if cluster is None else cluster.timer.speed_up,
     )
@@ -261,7 +256,7 @@ def _replica(options: Options, stored: OpenStorage) -> Replica:
         stored.memdb,
         node_name=options.node_name,
         standalone=options.is_local or not is_cluster,
-        past_record=stored.kept_trees.past.read(),
+        past_record=stored.past_record,
         unshared_since=stored.kept_trees.past.unshared_since(),
     )
 
@@ -315,6 +310,9 @@ async def _serve(
         services.start_soon(answers.ha_locks.run)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)
+        if not replica.is_standalone:
+            kept_trees, jobs = components.kept_trees, components.storage.merge_jobs
+            services.start_soon(announce_kept_trees, replica, components.status, kept_trees, jobs)
         # IPC starts first, since clients of the status and control sockets may use it at once.
         await services.start(components.ipc.run)
         await services.start(

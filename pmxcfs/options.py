@@ -9,6 +9,8 @@ import ipaddress
 import os
 import re
 import sys
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -24,6 +26,9 @@ IPC_NAME = "pve2"
 RRD_DIR = Path("/var/lib/rrdcached/db")
 RRDCACHED_SOCKET = Path("/var/run/rrdcached.sock")
 FSYNC_WAIT_S = 10.0
+DISK_TIMEOUT_S = 300.0
+DISK_DELAY_S_NORMAL = 10.0
+"""How long a busy but healthy disk may need. Beyond it, the log and ``status`` warn."""
 HISTORY_MIB = 64
 DATABASE_NAME = "config.db"
 HISTORY_NAME = "history.db"
@@ -56,6 +61,7 @@ class Options:
         node_name: by default, the host name up to its first dot.
         has_given_name: whether ``node_name`` was set with ``--nodename``.
         fsync_wait_s: how long fsync waits for a majority of the cluster; 0 disables the wait.
+        disk_timeout_s: how long the disk may be silent before local changes are refused.
         ignores_chmod: whether every chmod and chown succeeds without effect.
         history_mib: the size limit of the change history; 0 disables the history.
         ignored: one reason for each command-line argument that was ignored.
@@ -76,6 +82,7 @@ class Options:
     is_debug: bool = False
     log_format: str = "text"
     fsync_wait_s: float = FSYNC_WAIT_S
+    disk_timeout_s: float = DISK_TIMEOUT_S
     history_mib: int = HISTORY_MIB
     fuse_binding: FuseBinding = FuseBinding.LOWLEVEL
     gather_writes: bool = False
@@ -122,6 +129,7 @@ def resolve_link(database: Path) -> Path:
 
 
 FSYNC_WAIT_S_MAX = 300
+DISK_TIMEOUT_S_MAX = 86400
 HISTORY_MIB_MAX = 2**20
 
 DESCRIPTION = "Mount the cluster file system, and replicate it to all nodes."
@@ -150,7 +158,7 @@ _PATHS = (
     (
         "--run-dir",
         RUN_DIR,
-        "directory for the control and status sockets; the PID file is PATH.pid",
+        "directory in memory (tmpfs) for the sockets and the spool; the PID file is PATH.pid",
     ),
     ("--corosync-conf", COROSYNC_CONF, "the host's copy of corosync.conf"),
     ("--rrd-dir", RRD_DIR, "directory for the RRD files, which store metrics for graphs"),
@@ -281,11 +289,20 @@ def command_line() -> argparse.ArgumentParser:
     parser.add_argument(
         "--fsync-wait",
         dest="fsync_wait_s",
-        type=_seconds,
+        type=partial(_seconds, 0, FSYNC_WAIT_S_MAX),
         default=FSYNC_WAIT_S,
         metavar="SECONDS",
         help="how long fsync waits for a majority of the nodes to store the file on disk; "
         "0 waits only for this node's disk (default: %(default)g)",
+    )
+    parser.add_argument(
+        "--disk-timeout",
+        dest="disk_timeout_s",
+        type=partial(_seconds, 1, DISK_TIMEOUT_S_MAX),
+        default=DISK_TIMEOUT_S,
+        metavar="SECONDS",
+        help="how long this node accepts changes while its disk does not respond. Then it refuses "
+        "those of its own programs, so that HA fences it (default: %(default)g)",
     )
     parser.add_argument(
         "--history",
@@ -330,11 +347,11 @@ def command_line() -> argparse.ArgumentParser:
     return parser
 
 
-def _seconds(text: str) -> float:
-    seconds = float(text)
-    if not 0 <= seconds <= FSYNC_WAIT_S_MAX:
-        raise argparse.ArgumentTypeError(f"must be from 0 to {FSYNC_WAIT_S_MAX} seconds")
-    return seconds
+def _seconds(least: int, most: int, text: str) -> float:
+    with suppress(ValueError):
+        if least <= float(text) <= most:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"must be from {least} to {most} seconds")
 
 
 def _local_address(text: str) -> LocalAddress:

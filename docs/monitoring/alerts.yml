@@ -101,6 +101,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the database on {{ $labels.instance }} cannot be written: writes fail once its journal is full"
+      - alert: PmxcfsDiskBehind
+        expr: pmxcfs_disk_behind_seconds > 20
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} does not take changes: they are only in memory there"
       - alert: PmxcfsDiskNearlyFull
         expr: pmxcfs_database_free_bytes < 64 * 1024 * 1024
         for: 1m
@@ -118,11 +123,11 @@ groups:
         annotations:
           summary: "the tree on {{ $labels.instance }} has reached 80 % of its size or entry limit"
       - alert: PmxcfsSlowDisk
-        expr: rate(pmxcfs_database_commit_duration_seconds_sum[5m]) / rate(pmxcfs_database_commit_duration_seconds_count[5m]) > 0.1
+        expr: rate(pmxcfs_database_checkpoint_duration_seconds_sum[5m]) / rate(pmxcfs_database_checkpoint_duration_seconds_count[5m]) > 2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a database commit on {{ $labels.instance }} takes more than 100 ms on average"
+          summary: "a database update on {{ $labels.instance }} takes more than 2 s on average"
       - alert: PmxcfsCorosyncTakesNothing
         expr: rate(pmxcfs_group_messages_given_back_total[5m]) > 0
         for: 1m

@@ -91,9 +91,14 @@ class AdminHandlers:
     def line(self) -> bytes:
         """Return the one-line JSON status that the status socket sends to each client."""
         driver, status = self._components.driver, self._components.status.node.status
-        guarantee = driver.fsyncs.guarantee
+        guarantee, storage = driver.fsyncs.guarantee, self._components.storage
         return virtual_files.status_line(
-            driver.replica, status, self._components.process, guarantee
+            driver.replica,
+            status,
+            self._components.process,
+            guarantee,
+            behind_s=storage.progress.behind_s,
+            has_unsaved_tree=bool(storage.merge_jobs.unsaved_trees),
         )
 
     async def metrics(self) -> bytes:
@@ -131,6 +136,7 @@ class AdminHandlers:
         replica = self._components.driver.replica
         names = [*nodes_with_unmerged_trees(replica, self._components.status)]
         is_here = any(not tree["is_merged"] for tree in (await self._disk_snapshot()).lost_trees)
+        is_here |= bool(self._components.storage.merge_jobs.unsaved_trees)
         return {"here": is_here and not replica.is_standalone, "elsewhere": names}
 
     async def _state(self, *, include_private: bool) -> NodeReport:

@@ -121,6 +121,11 @@ def _health(state: NodeReport) -> Families:
         "Whether changes are held in the redo journal because config.db cannot be written.",
         database.get("behind_because") is not None,
     )
+    yield Gauge(
+        "pmxcfs_disk_behind_seconds",
+        "Age of the oldest change that is only in memory, because the disk has not taken it yet.",
+        database.get("behind_s", 0),
+    )
     if database["free_bytes"] is not None:
         yield Gauge(
             "pmxcfs_database_free_bytes",
@@ -256,11 +261,11 @@ def _requests(components: Components) -> Families:
 
 
 def _database(components: Components) -> Families:
-    driver, storage = components.driver, components.storage
+    storage = components.storage
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
-        "Time to commit a batch of changes, usually to the redo journal.",
-        driver.committer.durations,
+        "Time to commit a batch of changes to the spool in memory.",
+        storage.commit_durations,
     )
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",

@@ -194,7 +194,7 @@ class DatabaseReport(TypedDict):
 
     Attributes:
         state: "writable"; "waiting" while a write is delayed or being retried; "refusing" after the
-            database was locked or full for too long; or "failed".
+            database was locked, or the disk full or silent, for too long; or "failed".
         reason: why it is not writable.
         is_final: whether the database has failed for good: it stores nothing until the daemon is
             restarted. ``state`` is then "failed".
@@ -206,6 +206,10 @@ class DatabaseReport(TypedDict):
         free_bytes_needed: the free space needed to resume writing after the disk was full.
         behind_because: why the database lags behind /etc/pve: the error with which writes to it
             keep failing. Meanwhile, the changes wait in a log file, ``config.db-redo``.
+        behind_s: the age of the oldest change that is only in memory.
+        silent_s: for how long the daemon has been waiting for the disk to respond.
+        timeout_s: the value of ``silent_s`` at which changes are refused (``--disk-timeout``).
+        unsaved_trees: the number of kept trees that are only in memory.
     """
 
     path: str
@@ -221,6 +225,10 @@ class DatabaseReport(TypedDict):
     was_new_beside_kept_trees: bool
     free_bytes_needed: int
     behind_because: NotRequired[str | None]
+    behind_s: NotRequired[float]
+    silent_s: NotRequired[float]
+    timeout_s: NotRequired[float]
+    unsaved_trees: NotRequired[int]
 
 
 class ProcessReport(TypedDict):

@@ -46,7 +46,7 @@ from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 DATABASE_WAIT_S_NORMAL = 3
-"""How long a healthy database may take to store changes that are too large for the journal."""
+"""How long a healthy disk may take to store the changes whose callers have to wait for it."""
 
 LARGE_FILE_BYTES = FILE_SIZE_BYTES_MAX * 9 // 10
 
@@ -117,7 +117,7 @@ def status_report(
         "started_s": process.started_at_s,
         "now_s": now_s,
         "mode": "standalone" if replica.is_standalone else "cluster",
-        "writable": _is_writable(components, files, now_s),
+        "writable": _is_writable(components, files),
         "quorum": {
             "quorate": replica.is_quorate_and_ready,
             "since_s": replica.quorum_change.since_s,
@@ -135,7 +135,7 @@ def status_report(
         "guests": Counter(guest.node for guest in replica.memdb.guests),
         "database": _database(components, files, now_s),
         "locks": _locks(components, now_s, include_private=include_private),
-        "waits": [*_waits(components, now_s)],
+        "waits": [*_waits(components)],
         "queue": {
             "callers": driver.caller_count,
             "callers_max": CALLERS_MAX,
@@ -167,7 +167,7 @@ def status_report(
     }
 
 
-def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> bool:
+def _is_writable(components: Components, files: DiskSnapshot) -> bool:
     """Whether a small write to /etc/pve would succeed now, rather than fail or block.
 
     ``files`` holds the results of checks on the local disk, such as whether /etc/pve is mounted.
@@ -178,18 +178,23 @@ def _is_writable(components: Components, files: DiskSnapshot, now_s: int) -> boo
     return (
         replica.refusal is None
         and replica.mode is Mode.SYNCED
-        and not _waits_for_database(components, now_s)
+        and not _waits_for_database(components)
         and _stalled_s(components) is None
         and components.driver.caller_count < CALLERS_MAX
         and not files.is_unmounted
     )
 
 
-def _waits_for_database(components: Components, now_s: int) -> bool:
-    batch = components.driver.waiting
-    return batch is not None and (
-        batch.failures > 0 or now_s - batch.since_s >= DATABASE_WAIT_S_NORMAL
-    )
+def _waits_for_database(components: Components) -> bool:
+    """Whether changes are only acknowledged once they are on disk, and that is taking long."""
+    storage = components.storage
+    progress = storage.progress
+    is_late = progress.trouble is not None or progress.behind_s >= DATABASE_WAIT_S_NORMAL
+    return is_late and storage.awaited > progress.stored
+
+
+def _delay_reason(components: Components) -> str:
+    return str(components.storage.progress.trouble or "the disk is slow")
 
 
 def _stalled_s(components: Components) -> float | None:
@@ -327,15 +332,17 @@ def _tree(replica: Replica) -> TreeReport:
 
 def _database(components: Components, files: DiskSnapshot, now_s: int) -> DatabaseReport:
     driver, storage, disk = components.driver, components.storage, components.driver.replica.disk
-    batch = driver.waiting if _waits_for_database(components, now_s) else None
-    state = "waiting" if batch is not None else disk.name.lower()
-    reason = batch.error if batch is not None else driver.committer.refusal
-    since_s = driver.replica.disk_change.since_s
+    progress, refusal = storage.progress, driver.committer.refusal
+    state, since_s = disk.name.lower(), driver.replica.disk_change.since_s
+    reason = None if refusal is None else str(refusal)
+    if disk is DiskState.WRITABLE and _waits_for_database(components):
+        state, since_s = "waiting", now_s - int(progress.behind_s)
+        reason = _delay_reason(components)
     return {
         "path": str(files.path or components.options.state_dir / DATABASE_NAME),
         "state": state,
-        "since_s": batch.since_s if batch is not None else since_s,
-        "reason": None if reason is None or state == "writable" else str(reason),
+        "since_s": since_s,
+        "reason": reason,
         "is_final": disk is DiskState.FAILED,
         "answers": files.answers,
         "size_bytes": files.size_bytes,
@@ -346,7 +353,11 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
         if components.kept_trees.rescued is None
         else str(components.kept_trees.rescued),
         "was_new_beside_kept_trees": components.kept_trees.was_new_beside_kept,
-        "behind_because": storage.persistent_error,
+        "behind_because": progress.persistent_error,
+        "behind_s": round(progress.behind_s, 1),
+        "silent_s": round(progress.silent_s, 1),
+        "timeout_s": progress.timeout_s,
+        "unsaved_trees": storage.merge_jobs.unsaved_trees,
     }
 
 
@@ -379,7 +390,7 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
     return None if node_id is None else membership.name_of(NodeId(node_id))
 
 
-def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
+def _waits(components: Components) -> Iterable[WaitReport]:
     driver, status = components.driver, components.status
     groups = (("tree", driver.replica.monitor.waiting), ("status", status.node.waiting))
     for who, waiting in () if driver.replica.is_standalone else groups:
@@ -411,13 +422,13 @@ def _waits(components: Components, now_s: int) -> Iterable[WaitReport]:
             "waits_for": names or ["corosync"],
             "waited_s": round(arrival.waited_s, 1),
         }
-    if driver.waiting is not None:
+    if driver.queued:
         yield {
             "who": "database",
             "kind": "disk",
-            "what": str(driver.waiting.error),
+            "what": _delay_reason(components),
             "waits_for": ["our database"],
-            "waited_s": max(0, now_s - driver.waiting.since_s),
+            "waited_s": round(components.storage.progress.behind_s, 1),
         }
     if (fsync := fsync_wait_of(driver.fsyncs.majority, components.syncs)) is not None:
         yield {

@@ -28,6 +28,7 @@ async def in_thread(
     *arguments: *Arguments,
     abandon_on_cancel: bool = False,
     limiter: trio.CapacityLimiter | None = None,
+    thread: "ReserveThread | None" = None,
 ) -> Result:
     """Run a blocking call in a new thread, and return its result.
 
@@ -37,13 +38,15 @@ async def in_thread(
     Args:
         abandon_on_cancel: whether to return at once when cancelled, while the thread continues.
         limiter: limits the number of threads, including abandoned ones.
+        thread: used instead of a new thread if it is free, which is faster.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     work = _ThreadCall(lambda: call(*arguments), limiter)
     if limiter is not None:
         await limiter.acquire_on_behalf_of(work)
     try:
-        await _start(work.run)
+        if thread is None or not thread.try_submit(work):
+            await _start(work)
     except BaseException:
         work.free()
         raise
@@ -65,12 +68,13 @@ class _ThreadCall:
         self._limiter = limiter
         self._token = trio.lowlevel.current_trio_token()
 
-    def run(self) -> None:
+    def run(self, on_return: Callable[[], None] = lambda: None) -> None:
         """Call the function in the current worker thread, then wake the waiting trio task."""
         try:
             self.result = self._call()
         except BaseException as error:
             self.error = error
+        on_return()
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._end)
 
@@ -84,7 +88,7 @@ class _ThreadCall:
             self._limiter.release_on_behalf_of(self)
 
 
-async def _start(work: Callable[[], None]) -> None:
+async def _start(work: _ThreadCall) -> None:
     """Start ``work`` in a new thread.
 
     If the system refuses, use the spare thread that was started in advance. If that is busy, sleep
@@ -94,7 +98,7 @@ async def _start(work: Callable[[], None]) -> None:
     is_logged = False
     while True:
         try:
-            return threading.Thread(target=work, daemon=True).start()
+            return threading.Thread(target=work.run, daemon=True).start()
         except RuntimeError:  # the only possible reason is that there are too many threads
             if reserve is not None and reserve.try_submit(work):
                 return None
@@ -108,11 +112,11 @@ class ReserveThread:
     """A thread started in advance, which runs blocking calls when no new thread can be started."""
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._calls: SimpleQueue[_ThreadCall | None] = SimpleQueue()
         self._is_busy = threading.Lock()
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
-    def try_submit(self, call: Callable[[], None]) -> bool:
+    def try_submit(self, call: _ThreadCall) -> bool:
         """Hand ``call`` to the reserve thread and return true; return false if that is busy."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:
@@ -125,8 +129,8 @@ class ReserveThread:
 
     def _run(self) -> None:
         while (call := self._calls.get()) is not None:
-            call()
-            self._is_busy.release()
+            call.run(self._is_busy.release)
+            call = None  # free its arguments while waiting for the next
 
 
 reserve_of_run: trio.lowlevel.RunVar[ReserveThread | None] = trio.lowlevel.RunVar("reserve")

@@ -73,7 +73,6 @@ class Admission:
         """Wait until this node can safely join the process group that replicates /etc/pve."""
         is_logged = False
         while True:
-            await self._driver.committer.may_join.wait()
             running, text = await self._query_running_cluster(), b""
             if needs_host_conf(tree_cluster(self._driver.replica), running):
                 text = await in_worker(read_conf, self._path)
@@ -84,7 +83,7 @@ class Admission:
             match decision:
                 case JoinDecision.JOIN:
                     return
-                case JoinDecision.RESET if self._driver.waiting is None:
+                case JoinDecision.RESET:
                     log.warning(
                         "this node's /etc/pve belongs to a different cluster than the running "
                         "corosync: saving its contents as config.db.lost-DATE, and joining "

@@ -78,7 +78,9 @@ class ClusterConnection:
             "status": new_group(KVSTORE_GROUP, status.feed, log_domain="status"),
         }
         if fsyncs is not None:
-            self.groups["durable"] = new_group(DURABLE_GROUP, fsyncs.feed)
+            self.groups["durable"] = new_group(
+                DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
+            )
             fsyncs.on_ping = status.send_time
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
@@ -128,6 +130,9 @@ class ClusterConnection:
             yield
             self._driver.replica.on_stopping()
             nursery.cancel_scope.cancel()
+
+    async def _wait_for_disk(self) -> None:
+        await self._driver.committer.accepting.wait()
 
     def _on_quorum(self, is_quorate: bool) -> None:
         self._driver.feed([QuorumChanged(is_quorate)])

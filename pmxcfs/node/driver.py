@@ -4,8 +4,7 @@ The driver passes corosync events and requests from local programs to the state 
 returns commands (effects), such as "send this message" or "store this change". The driver executes
 them in order.
 
-Each event or request is processed at once, without yielding to the event loop. While a change is
-waiting for the database, they are queued instead, and reads still work.
+Each event or request is processed at once, without yielding to the event loop.
 
 ``Wiring`` says where the effects go. For storage and its errors, see ``pmxcfs.node.committer``.
 """
@@ -25,7 +24,7 @@ from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OrphanedLocks
-from pmxcfs.node.committer import Batch, Committer
+from pmxcfs.node.committer import Committer
 from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
@@ -34,18 +33,13 @@ from pmxcfs.replication.events import (
     Commit,
     ConfigurationChange,
     Connected,
-    Delivered,
-    DropCommonTrees,
     Effect,
     InvalidateAll,
-    KeepTree,
     LeaveGroup,
     Multicast,
     MulticastAll,
     PublishCorosyncConf,
     RemoveLock,
-    StoreCommonTree,
-    StorePast,
     Ticket,
 )
 from pmxcfs.replication.replica import Event, Replica
@@ -53,9 +47,6 @@ from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Operation, Write
-
-MergeEffect = StoreCommonTree | DropCommonTrees | KeepTree | StorePast
-"""The effects that store kept trees and merge bases; see ``pmxcfs.storage.kept``."""
 
 
 class Group(Protocol):
@@ -112,7 +103,6 @@ class Wiring:
         on_commit: called after changes to /etc/pve were stored. It receives the replica's commands
             (``Effect`` objects), which include those changes.
         publisher: writes each new corosync.conf to the host.
-        store_for_merge: stores the snapshots and records needed to merge diverged trees later.
         fsync_group: the process group in which nodes confirm that changes are on their disks.
         on_fsync_wait: called before an ``fsync`` call waits for those confirmations.
     """
@@ -122,14 +112,13 @@ class Wiring:
     cache: KernelCache | None = None
     on_commit: Callable[[Sequence[Effect]], None] | None = None
     publisher: ConfPublisher | None = None
-    store_for_merge: Callable[[MergeEffect], None] | None = None
     fsync_group: Group | None = None
     on_fsync_wait: Callable[[], None] | None = None
 
 
 log = get_logger("dcdb")
 
-_EVENT_OVERHEAD_BYTES = 256
+OVERLOAD_LOG_PERIOD_S = 60.0
 
 
 _Request = tuple[Ticket, Operation]
@@ -190,19 +179,14 @@ class Driver:
         self._orphaned = OrphanedLocks(replica, self.begin)
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
         self._inbox: list[Event | _Request] = []
-        self._queued_bytes = 0
+        self._overload_logged_s = -OVERLOAD_LOG_PERIOD_S
         self._is_pumping = False
         self._has_acknowledged = False
 
     @property
-    def waiting(self) -> Batch | None:
-        """The batch of changes that could not be stored yet and blocks later events, or None."""
-        return self.committer.waiting
-
-    @property
     def queued(self) -> int:
-        """The number of events and requests that are queued until the database is writable."""
-        return len(self._inbox)
+        """The number of local changes that are not acknowledged before they are on disk."""
+        return len(self.committer.held)
 
     @property
     def needs_time(self) -> bool:
@@ -238,7 +222,7 @@ class Driver:
             be, EIO if its outcome is unknown.
         """
         self._callers.pop(ticket, None)
-        if self._withdraw(ticket):
+        if self.replica.withdraw(ticket):
             self._orphaned.on_refused(operation)
             return -EBUSY
         on_result = self._orphaned.on_abandoned_result(operation)
@@ -259,10 +243,7 @@ class Driver:
         """
         size_bytes = len(operation.data) if isinstance(operation, Write) else 0
         if self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX:
-            log.warning(
-                "too many local changes are waiting for corosync: refusing further ones with EBUSY",
-                count=self.caller_count,
-            )
+            self._log_overload()
             raise OperationError(EBUSY)
         answer: Future[int | None] = Future()
         ticket = self.begin(operation, answer.set)
@@ -308,34 +289,18 @@ class Driver:
     def feed(self, events: Sequence[Event]) -> None:
         """Pass events to the replica in order, and execute the commands (effects) that result.
 
-        If the driver is busy executing a command, or is waiting for the database, the events are
-        queued and processed later.
+        If the driver is busy executing a command, the events are processed after it.
         """
         self._inbox.extend(events)
-        if self.committer.waiting is not None:
-            self._queued_bytes += sum(map(_size_bytes, events))
-            if self._queued_bytes > WAITING_BYTES_MAX:
-                log.warning(
-                    "too many changes are waiting to be written to the database: refusing changes "
-                    "until the database is writable again",
-                    size_bytes=self._queued_bytes,
-                )
-                self.stop_waiting()
         self._pump()
 
-    def retry(self) -> None:
-        """Try again to store the changes that are waiting for the database, and resume processing.
-
-        This is called after the background writer has tried to write the database.
-        """
-        self._pump(self.committer.retry)
-
-    def stop_waiting(self) -> None:
-        """Give up on the changes that could not be stored yet; their callers get EIO.
-
-        New changes are refused until ``retry`` finds that the database is writable again.
-        """
-        self._pump(self.committer.stop_waiting)
+    def follow_disk(self) -> None:
+        """React to the disk's progress, or to the lack of it."""
+        if not self.committer.has_news:
+            return
+        self._pump(self.committer.follow_disk)
+        if self.replica.disk is DiskState.REFUSING and self.wiring.fsync_group is not None:
+            self.wiring.fsync_group.leave(permanently=False)  # or others would wait for our disk
 
     def on_storage_failed(self, error: StorageError) -> None:
         """Refuse all changes until a restart, because the database is broken."""
@@ -343,11 +308,10 @@ class Driver:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all changes are stored, and this node is in sync with its process group."""
+        """Whether the storage has taken all changes, and this node is in sync."""
         return (
             self.replica.mode is Mode.SYNCED
             and self.replica.disk is DiskState.WRITABLE
-            and self.waiting is None
             and not self._is_pumping
         )
 
@@ -361,8 +325,7 @@ class Driver:
         The old tree is saved to a file and replaced with a minimal tree that holds only
         ``corosync_conf``.
 
-        Do not call this while the node is in a group, or while changes are waiting for the
-        database.
+        Do not call this while the node is in a group.
         """
         self._pump(
             lambda: self.committer.commit(
@@ -382,8 +345,6 @@ class Driver:
     def _pump(self, begin: Callable[[], list[Effect]] | None = None) -> None:
         """Pass the queued events and local requests to the state machine, and do the resulting I/O.
 
-        If the database cannot store a change yet, later events and requests stay queued.
-
         Args:
             begin: an optional step to run before the queue. It returns the I/O to do for that step,
                 such as messages to send or replies to local programs.
@@ -399,10 +360,9 @@ class Driver:
             now_s = int(self._clock())
             if now_s != self._now_s:
                 self.read_clocks()
-            while self._inbox and committer.waiting is None:
-                self._queued_bytes = 0
+            while self._inbox:
                 batch, self._inbox = self._inbox, []
-                effects: list[Effect] = []  # the whole batch is stored as one transaction
+                effects: list[Effect] = []  # the whole batch is spooled with one write
                 for item in batch:
                     if isinstance(item, tuple):
                         effects += self.replica.submit(item[0], item[1], self._now_s)
@@ -432,7 +392,7 @@ class Driver:
     def _perform(self, effects: Sequence[Effect]) -> None:
         """Execute the state machine's commands: send messages, answer callers, invalidate caches.
 
-        Any file changes in ``effects`` must already be stored.
+        Any file changes in ``effects`` must already be committed.
         """
         wiring = self.wiring
         group, cache = wiring.group, wiring.cache
@@ -476,9 +436,6 @@ class Driver:
                 self._orphaned.kept[path] = entry
             case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_acknowledged else None
-            case KeepTree() | StoreCommonTree() | DropCommonTrees() | StorePast():
-                if wiring.store_for_merge is not None:
-                    wiring.store_for_merge(effect)
 
     def _multicast_fsync(self, data: bytes) -> None:
         group = self.wiring.fsync_group
@@ -490,15 +447,17 @@ class Driver:
             # This speeds up the timer, whose ticks the fsync protocol needs for its timeouts.
             self.wiring.on_fsync_wait()
 
-    def _withdraw(self, ticket: Ticket) -> bool:
-        """Remove a queued request; return False if it has already been sent to the group."""
-        kept = [item for item in self._inbox if not (isinstance(item, tuple) and item[0] == ticket)]
-        was_queued = len(kept) < len(self._inbox)
-        self._inbox = kept
-        return was_queued or self.replica.withdraw(ticket)
+    def _log_overload(self) -> None:
+        now_s = self._steady_clock()
+        if now_s - self._overload_logged_s >= OVERLOAD_LOG_PERIOD_S:
+            self._overload_logged_s = now_s
+            log.warning(
+                "too many local changes are waiting for corosync: refusing further ones with EBUSY",
+                count=self.caller_count,
+            )
 
     def _log_and_give_up(self, ticket: Ticket, operation: Operation) -> int:
-        culprits = self.replica.monitor.culprits if self.waiting is None else ["our database"]
+        culprits = ["our database"] if self.queued else self.replica.monitor.culprits
         result = self.give_up(ticket, operation)
         log.warning(
             "a change timed out: it may or may not have been applied"
@@ -510,8 +469,3 @@ class Driver:
             waiting=self.caller_count,
         )
         return result
-
-
-def _size_bytes(event: Event) -> int:
-    """Return the approximate memory usage of an event, in bytes."""
-    return _EVENT_OVERHEAD_BYTES + (len(event.data) if isinstance(event, Delivered) else 0)

@@ -80,16 +80,22 @@ class SharedSync:
 
     Args:
         sync: syncs the disk, in a thread; raises StorageError.
+        flush: awaited before each sync, until the disk has been given all changes.
 
     Attributes:
         durations: how long each sync took, including failed ones.
         waiting: when each caller began to wait, by trio's clock, oldest first.
     """
 
-    def __init__(self, sync: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        sync: Callable[[], None],
+        flush: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    ) -> None:
         self.durations = Durations()
         self.waiting: dict[object, float] = {}
         self._sync = sync
+        self._flush = flush
         self._next = _SyncRound()
         self._wanted = trio.Event()
 
@@ -123,6 +129,7 @@ class SharedSync:
             call, self._next, self._wanted = self._next, _SyncRound(), trio.Event()
             began_ns = perf_counter_ns()
             try:
+                await self._flush()
                 await in_thread(self._sync, abandon_on_cancel=True)
             except StorageError as error:
                 call.error = error
@@ -400,7 +407,7 @@ class Fsyncs:
     Args:
         sync_disk: syncs this node's disk, usually ``SharedSync.wait``; raises StorageError.
         wait_s_max: the timeout for other nodes to confirm. With 0, only the local disk is synced.
-        is_settled: returns whether the database has all changes, and the group is in sync.
+        is_settled: returns whether the storage has taken all changes, and the group is in sync.
         multicast: sends a message to the process group used for ``fsync``.
         on_wait: called before a caller waits for other nodes.
         on_storage_failed: called if the disk has failed permanently.

@@ -1,4 +1,4 @@
-"""Writes the snapshots needed to merge after a split brain, and reports pending merges.
+"""Reports the merges that are pending after a split brain.
 
 If a node's /etc/pve has diverged and is replaced with the cluster's copy, the old contents are
 saved as ``config.db.lost-DATE``. Such a file is called a *kept tree*.
@@ -10,20 +10,16 @@ For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 
 import math
 import os
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
 from syslog import LOG_WARNING
 
 import trio
 
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.merge.paths import MERGED_TREES
-from pmxcfs.node.driver import Driver, MergeEffect
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree, StorePast
 from pmxcfs.replication.replica import Replica
+from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.join_placeholder import has_corosync_conf
 
 UNMERGED_LOG_TEXT = (
     b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
@@ -35,84 +31,31 @@ PUBLISHED_MAX = 100
 CHECK_PERIOD_S = 2.0
 """The interval at which a node checks whether its kept trees were merged, dismissed or deleted."""
 
-LAST_JOBS_S_MAX = 10.0
-"""How long a stopping daemon waits for queued merge base snapshots to be written."""
 
-
-@asynccontextmanager
-async def run_kept_trees(
-    driver: Driver, status: StatusDriver, kept_trees: KeptTrees
-) -> AsyncIterator[Callable[[MergeEffect], None]]:
-    """Context manager: run the background task that prepares for merging after a split brain.
-
-    Yields a function that queues a job for the task, such as writing a snapshot of /etc/pve.
-
-    When a split brain ends, a losing node saves its /etc/pve as a *kept tree*, the file
-    ``config.db.lost-DATE``. The task tells the other nodes about this node's kept trees, until an
-    operator has merged, dismissed or deleted them.
-    """
-    put, take = trio.open_memory_channel[MergeEffect](math.inf)
-    replica = driver.replica
-    if replica.is_standalone and not has_corosync_conf(replica.memdb.tree):
-        put.send_nowait(DropCommonTrees(frozenset(), are_all=True))  # the node has left its cluster
-
-    async def publish(published: list[str]) -> list[str]:
+async def announce_kept_trees(
+    replica: Replica, status: StatusDriver, kept_trees: KeptTrees, jobs: MergeJobs
+) -> None:
+    """Tell the other nodes about kept trees until they are merged; run until cancelled."""
+    published: list[str] = []
+    while True:
+        is_new, jobs.loss_kept = jobs.loss_kept.is_set(), trio.Event()
         kept = await in_thread(kept_trees.unmerged, abandon_on_cancel=True)
         unmerged = sorted(set(kept) - merged_checksums(replica))[:PUBLISHED_MAX]
         if unmerged != published:
             # The process id lets other nodes ignore a value from before this daemon's restart.
             text = f"{os.getpid()} {' '.join(unmerged)}\0" if unmerged else ""
             status.publish(UNMERGED_KEY, text.encode())
-        return unmerged
-
-    async def work() -> None:
-        published = [] if replica.is_standalone else await publish([])
-        while True:
-            job = None
-            with trio.move_on_after(CHECK_PERIOD_S if published else math.inf):
-                try:
-                    job = await take.receive()
-                except trio.EndOfChannel:
-                    return
-            if job is not None:
-                await in_thread(do_job, job, kept_trees, abandon_on_cancel=True)
-            is_loss = isinstance(job, KeepTree) and job.loss is not None
-            if is_loss or published:
-                published = await publish(published)
-            if is_loss and published:
-                status.log(
-                    priority=LOG_WARNING,
-                    ident=b"root",
-                    tag=b"pmxcfs",
-                    text=UNMERGED_LOG_TEXT,
-                    pid=os.getpid(),
-                )
-
-    def store(effect: MergeEffect) -> None:
-        with suppress(trio.ClosedResourceError):  # the daemon is stopping
-            put.send_nowait(effect)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(work)
-        yield store
-        put.close()
-        nursery.cancel_scope.deadline = trio.current_time() + LAST_JOBS_S_MAX
-
-
-def do_job(job: MergeEffect, kept_trees: KeptTrees) -> None:
-    """Do one disk job that prepares for a three-way merge after a split brain; may block.
-
-    Depending on ``job``, this writes a snapshot of /etc/pve as a merge base, deletes obsolete
-    snapshots, or flushes the version history (``config.db.past``) to disk.
-    """
-    # A ``KeepTree`` job needs nothing here: ``Writer`` has already saved the tree.
-    match job:
-        case StorePast():
-            kept_trees.past.sync()
-        case StoreCommonTree():
-            kept_trees.common.store(job)
-        case DropCommonTrees(nodes, are_all):
-            kept_trees.common.drop(nodes, are_all=are_all)
+            published = unmerged
+        if is_new and published:
+            status.log(
+                priority=LOG_WARNING,
+                ident=b"root",
+                tag=b"pmxcfs",
+                text=UNMERGED_LOG_TEXT,
+                pid=os.getpid(),
+            )
+        with trio.move_on_after(CHECK_PERIOD_S if published else math.inf):
+            await jobs.loss_kept.wait()
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:

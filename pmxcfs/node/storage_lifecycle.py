@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import trio
@@ -19,11 +19,14 @@ from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
 from pmxcfs.process.instance import StartError
 from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.storage.crash_recovery import last_number, replay
+from pmxcfs.storage import spool
+from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.crash_recovery import Logs, last_number, replay
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
+from pmxcfs.storage.progress import DiskProgress
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.join_placeholder import has_corosync_conf, reset_for_join
@@ -47,6 +50,7 @@ class OpenStorage:
     memdb: Memdb
     kept_trees: KeptTrees
     path: Path
+    past_record: bytes
 
 
 @contextmanager
@@ -60,25 +64,24 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
     path = options.database
     has_cluster = not options.is_local and options.corosync_conf.exists()
     had_file = path.exists() and path.stat().st_size > 0
-    database = Database.open(path, now_s=now_s(), has_cluster=has_cluster)
-    try:
-        kept_trees = KeptTrees(path)
-        memdb = load(database, options)
-        with open_journal(database, memdb, kept_trees, path) as storage:
+    logs = Logs.of(path, options.run_dir / spool.NAME)
+    with closing(Database.open(path, now_s=now_s(), has_cluster=has_cluster)) as database:
+        stored = _recover(database, logs, options)
+        del logs  # megabytes that would stay in memory
+        try:
             if database.was_new:
-                if had_file and len(memdb.tree) == 1:  # an unused node has no files either
+                if had_file and len(stored.memdb.tree) == 1:  # an unused node has no files either
                     log.info(
                         "the database has no files in it, so /etc/pve is empty. This is normal on "
                         "a node that has never been used. Otherwise, the database was probably "
                         "copied without its -wal file: stop pmxcfs and restore a complete copy",
                         path=str(path),
                     )
-                kept_trees.warn_if_any()
-            if database.was_new or not has_corosync_conf(memdb.tree):
-                kept_trees.past.remove()  # the file describes another database or a former cluster
-            yield OpenStorage(database, storage, memdb, kept_trees, path)
-    finally:
-        database.close()
+                stored.kept_trees.warn_if_any()
+            yield stored
+        finally:
+            if stored.storage.close():
+                spool.remove(path)
 
 
 def load(database: Database, options: Options) -> Memdb:
@@ -129,39 +132,38 @@ def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
     return changes
 
 
-@contextmanager
-def open_journal(
-    database: Database, memdb: Memdb, kept_trees: KeptTrees, path: Path
-) -> Iterator[Writer]:
-    """Open the redo log (``config.db-redo``), and replay any changes left in it by the last run.
-
-    Yields a ``Writer``, which stores changes in that log first, and in the database later. When the
-    block ends, the remaining changes are written to the database. If that fails, they stay in the
-    log for the next start.
-
-    Args:
-        kept_trees: where the writer saves a diverged /etc/pve before replacing it.
+def _recover(database: Database, logs: Logs, options: Options) -> OpenStorage:
+    """Load the tree, replay what the last run has left, and try to write that to the database.
 
     Raises:
         StorageError: the database cannot be written, and retrying would not help.
     """
-    mark = database.mark
-    changes = replay(memdb, path, mark, now_s())
+    path, spool_path, mark = options.database, options.run_dir / spool.NAME, database.mark
+    kept_trees, memdb = KeptTrees(path), load(database, options)
+    backlog = Backlog(mark, memdb.tree.root)
+    backlog.add(replay(memdb, path, logs, mark, now_s()))
+    has_cluster = has_corosync_conf(memdb.tree)
+    if database.was_new or not has_cluster:
+        kept_trees.past.remove()  # the file describes another database or a former cluster
+    if not has_cluster:
+        kept_trees.common.drop((), are_all=True)
+        backlog.past_before = backlog.past_after = b""
+    stored_record = kept_trees.past.read()
+    past_record = backlog.past_after or backlog.past_before or stored_record
     journal = Journal(path.with_name(path.name + SUFFIX), last_number(path, mark))
-    storage = Writer(database, journal, kept_trees)
-    storage.note(changes)
+    progress = DiskProgress(options.disk_timeout_s)
+    storage = Writer(database, journal, spool.Spool(spool_path), kept_trees, backlog, progress)
+    spool.attach(path, spool_path)
     try:
         storage.write_all()
         path.with_name(path.name + BASE_SUFFIX).unlink(missing_ok=True)
     except TemporaryStorageError as error:
-        storage.trouble = error
+        # Unlike a lock, a full disk will not clear soon.
+        progress.note_failure(error, has_grace=not isinstance(error, FullDiskError))
         log.warning(
             "cannot write to the database at startup: retrying in the background", error=str(error)
         )
-    try:
-        yield storage
-    finally:
-        storage.close()
+    return OpenStorage(database, storage, memdb, kept_trees, path, past_record)
 
 
 @asynccontextmanager
@@ -173,12 +175,12 @@ async def run_storage(
     If the database fails or its file is removed, the in-memory /etc/pve is saved to a rescue file.
     """
     storage = stored.storage
-    if isinstance(storage.trouble, FullDiskError):  # unlike a lock, a full disk will not clear soon
-        driver.committer.refuse(storage.trouble)
+    driver.follow_disk()
     async with trio.open_nursery() as nursery:
         await nursery.start(_watch, stored)
         nursery.start_soon(syncs.run)
-        nursery.start_soon(storage.run, driver.retry, driver.on_storage_failed)
+        nursery.start_soon(storage.run, driver.follow_disk, driver.on_storage_failed)
+        nursery.start_soon(storage.progress.watch, driver.follow_disk)
         nursery.start_soon(_keep_tree_on_failure, stored, driver)
         yield
         nursery.cancel_scope.cancel()

@@ -146,22 +146,29 @@ def status_line(
     status: ClusterStatus,
     process: Process,
     guarantee: Guarantee = Guarantee.THIS_NODE,
+    *,
+    behind_s: float = 0.0,
+    has_unsaved_tree: bool = False,
 ) -> bytes:
     """Return the state of this node as one line of JSON.
 
     ``guarantee`` becomes the field ``fsync``. It says whose disks an ``fsync`` call waits for, such
-    as "majority" or "this node".
+    as "majority" or "this node". A synchronisation only counts as finished once the tree that it
+    has replaced is saved, since scripts go on to merge that.
 
     Source: docs/protocol/interfaces.md, "The control socket".
     """
     name_of = status.membership.name_of
+    sync = tree_sync_name(replica)
+    if has_unsaved_tree and sync == sync_mode_name(Mode.SYNCED):
+        sync = sync_mode_name(Mode.UPDATE)
     line = {
         "nodename": replica.node_name,
         "version": __version__,
         "pid": process.pid,
         "mode": "standalone" if replica.is_standalone else "cluster",
         "quorate": replica.is_quorate_and_ready,
-        "sync": tree_sync_name(replica),
+        "sync": sync,
         "members": [
             {"node_id": member.node_id, "pid": member.pid, "name": name_of(member.node_id)}
             for member in replica.members
@@ -169,6 +176,7 @@ def status_line(
         "awaiting": sorted(member.node_id for member in replica.awaiting),
         "leader": replica.leader,
         "database_failed": replica.has_failed,
+        "disk_behind_s": round(behind_s, 1),
         "fsync": guarantee.value,
         "tree_version": replica.memdb.tree.root.version,
         "tree_entries": len(replica.memdb.tree),

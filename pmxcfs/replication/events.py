@@ -134,9 +134,7 @@ class Send(Effect):
 
 @value(slots=True, unsafe_hash=True)
 class Commit(Effect):
-    """Write these changes to the database, then invalidate the kernel's cache.
-
-    The changes must not become visible before they are stored.
+    """Queue these changes for the database, then invalidate the kernel's cache.
 
     Attributes:
         is_copy: whether the changes come from copying the leader's tree in a synchronisation. If

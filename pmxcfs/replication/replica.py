@@ -216,12 +216,6 @@ class Replica:
         past = self.application.past
         return None if past is None else past.unshared_since
 
-    @property
-    def past_record(self) -> bytes:
-        """The tree's serialised version history, which is stored to detect diverged trees."""
-        past = self.application.past
-        return b"" if past is None else past.record().record
-
     def has_met(self, node_id: NodeId) -> bool:
         """Whether a node was in sync with this one since the database was created or restored."""
         past = self.application.past
@@ -269,30 +263,18 @@ class Replica:
                     effects.append(application.echo(now_s))
         return self._finish(effects, now_s)
 
-    def revert_past(self, record: bytes) -> None:
-        """Reset the tree's version history (``Past``) after a database write has failed.
-
-        ``record`` is the serialised history, as it was last stored on disk.
-        """
-        if self.application.past is not None:
-            self.application.restore_past(record)
-
     def on_disk_failed(self, now_s: int) -> list[Effect]:
         """Handle a database failure: leave the group and refuse changes until a daemon restart."""
         self.application.disk = DiskState.FAILED
         return self._finish([*self._machine.fail(), InvalidateAll()], now_s)
 
     def on_disk_refusing(self, now_s: int) -> list[Effect]:
-        """Refuse all changes until the database is writable again.
+        """Refuse the changes of local programs until the database is writable again.
 
-        The other members continue to apply changes, so this node leaves the group, and synchronises
-        when it rejoins. Callers with a message in flight get EIO, since its outcome is unknown.
+        The node stays in the group, since it may have the newest tree.
         """
         self.application.disk = DiskState.REFUSING
-        effects = (
-            [] if self.is_standalone else self._machine.leave("the database cannot be written", EIO)
-        )
-        return self._finish(effects, now_s)
+        return self._finish([], now_s)
 
     def on_disk_writable(self, now_s: int) -> list[Effect]:
         """Accept changes again, because the database has become writable."""
@@ -353,9 +335,6 @@ class Replica:
         if isinstance(event, Connected):
             self.application.me = event.me
             self.startup_wait.note_joining()
-            if self.disk is DiskState.REFUSING and not self.is_standalone:
-                # The next synchronisation shows whether the database is still unwritable.
-                self.application.disk = DiskState.WRITABLE
         elif isinstance(event, (ConfigurationChange, Disconnected)):
             before = self._end_era(event)
         elif isinstance(event, SendFailed):  # the failed message may be the ECHO of a claim

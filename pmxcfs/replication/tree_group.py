@@ -60,7 +60,7 @@ class DiskState(Enum):
 
     WRITABLE = auto()
     REFUSING = auto()
-    """The database was locked or full for too long. A test write detects when it has recovered."""
+    """The disk has been full or silent, or the database locked, for too long."""
     FAILED = auto()
     """The database has failed, and stores nothing until a restart."""
 
@@ -124,7 +124,7 @@ class TreeApplication(Application):
         operation = self.unapplied.decode(sender.node_id, subtype, payload)
         if not self.is_quorate:
             raise ProtocolError(f"{type(operation).__name__} delivered while not quorate")
-        if self.disk is not DiskState.WRITABLE:
+        if self.disk is DiskState.FAILED:
             return -EIO, ()
         tree = self.memdb.tree
         root, content_size_bytes = tree.root, tree.content_size_bytes
@@ -344,16 +344,11 @@ class TreeApplication(Application):
         tree, changes = reset_for_join(old, corosync_conf)
         self.memdb.replace(tree, now_s)
         kept = KeepTree(tuple(old.entries()), now_s)
-        past = self.restore_past(b"")
-        forgotten = (DropCommonTrees(frozenset(), are_all=True), past.record())
-        return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
-
-    def restore_past(self, record: bytes) -> Past:
-        """Reload the tree's version history from a stored record, as a restart would."""
-        past = Past(self.memdb.tree, record)
+        past = Past(tree, b"")
         past.cluster_size = 0 if self.past is None else self.past.cluster_size
         self.past = past
-        return past
+        forgotten = (DropCommonTrees(frozenset(), are_all=True), past.record())
+        return [kept, Commit(changes, is_copy=True), InvalidateAll(), *forgotten]
 
     def drop_sync(self) -> None:
         """Discard the data collected during a finished or interrupted synchronisation."""

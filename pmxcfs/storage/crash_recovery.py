@@ -6,12 +6,15 @@ apply the old write-ahead log to the backup. To prevent that, each log is first 
 database's *mark*: the journal position stored in its header (see ``journal.py``). Logs that belong
 to another database are moved aside.
 
+The spool (see ``spool.py``) is replayed instead of the journal if it has the database's mark.
+
 Only file content is compared, never timestamps or inodes. Databases with the same mark have the
 same tree, so the logs remain valid for an exact copy of ``config.db``.
 
 Source: docs/protocol/filesystem.md, "Journal".
 """
 
+import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +24,8 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import write_atomically
 from pmxcfs.process.mountpoint import abbreviate_names
-from pmxcfs.storage import legacy_logs
+from pmxcfs.replication.events import Commit, Effect
+from pmxcfs.storage import legacy_logs, spool
 from pmxcfs.storage.journal import (
     SUFFIX,
     belongs_to_mark,
@@ -31,7 +35,7 @@ from pmxcfs.storage.journal import (
 )
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.operations import Rename, decode_operation
-from pmxcfs.tree.state import AppliedMessage, Memdb, replay_messages
+from pmxcfs.tree.state import AppliedMessage, Memdb
 
 log = get_logger("database")
 
@@ -157,6 +161,8 @@ def left_out_journals(database: Path) -> list[Path]:
 
 def messages_of(journal: bytes) -> list[AppliedMessage]:
     """Return the messages in a journal that may not have been written to its database yet."""
+    if journal.startswith(spool.MAGIC):
+        return list(filter(spool.is_change, spool.records_in(journal)))
     halves = halves_in(journal)
     return unstored_messages(halves) if halves else legacy_logs.messages_in(journal)
 
@@ -179,67 +185,118 @@ def _log_fields(left_out: Sequence[AppliedMessage]) -> dict[str, object]:
     return {"changes_left_out": len(left_out), "paths": abbreviate_names(paths, PATHS_LOGGED_MAX)}
 
 
+@dataclass(frozen=True, slots=True)
+class Logs:
+    """The content of a database's journal and spool; empty for one that is missing."""
+
+    journal: bytes
+    spool: bytes = b""
+
+    @classmethod
+    def of(cls, database: Path, own_spool: Path | None = None) -> "Logs":
+        """Read both. A daemon names its own spool, in case the state directory has moved."""
+        spooled = spool.read(database, spool.locate(database)) or spool.read(database, own_spool)
+        return cls(read_log(database), spooled)
+
+    def for_mark(self, mark: int) -> bytes:
+        """Return the log that brings a database with this mark furthest."""
+        return self.spool if spool.records_after(self.spool, mark) else self.journal
+
+
 @dataclass(slots=True)
 class Replay:
-    """The result of replaying the journal after a crash.
+    """The result of replaying the journal or the spool after a crash.
 
     Attributes:
-        changes: the recovered changes.
-        count: the number of journal messages that were replayed.
+        effects: what has to be stored again.
+        count: the number of changes that were replayed.
         left_out: the messages that could not be replayed, for example because another program has
             changed the database.
     """
 
-    changes: list[Change]
+    effects: list[Effect]
     count: int
     left_out: Sequence[AppliedMessage]
 
+    @property
+    def changes(self) -> list[Change]:
+        """The recovered changes of the tree."""
+        commits = (effect for effect in self.effects if isinstance(effect, Commit))
+        return [change for commit in commits for change in commit.changes]
+
 
 def apply_journal(content: bytes, memdb: Memdb, mark: int, now_s: int) -> Replay:
-    """Apply to ``memdb`` the journal's messages that are not yet in the database.
+    """Apply to ``memdb`` the records of a journal or spool that are not yet in the database.
 
     ``mark`` is the database's journal mark: the journal position that the database has reached.
     """
-    halves = halves_in(content)
-    messages = messages_after(halves, mark) if halves else legacy_logs.messages_in(content)
-    replayed, root = Replay([], 0, ()), memdb.tree.root
-    if messages and messages[0].version == root.version == 1:
-        # Restore the root mtime that a new database had in memory; see ``Database.load``.
-        memdb.tree.put(root.touched(messages[0].root_mtime))
+    is_reliable = True
+    if content.startswith(spool.MAGIC):
+        records = spool.records_after(content, mark)
+    elif halves := halves_in(content):
+        records = messages_after(halves, mark)
+    else:  # old records of earlier releases can reappear after a power failure
+        records = legacy_logs.messages_in(content)
+        is_reliable = legacy_logs.is_of_this_boot(content)
+    effects, done, root = list[Effect](), 0, memdb.tree.root
     try:
-        for each in replay_messages(memdb, messages, now_s):
-            replayed.count += 1
-            replayed.changes += each
+        for record in records:
+            if record.version == memdb.tree.root.version == 1:
+                # Restore the root mtime that a new database had in memory; see ``Database.load``.
+                memdb.tree.put(root.touched(record.root_mtime))
+            if record.subtype > spool.MARK:
+                effects.append(spool.replay_record(record, memdb, now_s))
+            elif not record.follows(memdb.tree.root):
+                # A later record could match by coincidence: programs can set mtimes (``cp -p``), so
+                # a different tree may have an identical root entry.
+                break
+            elif record.subtype != spool.MARK:
+                operation = decode_operation(record.subtype, record.payload)
+                outcome = memdb.apply(operation, record.writer, record.time, now_s)
+                effects.append(Commit(outcome.changes))
+            done += 1
     except ProtocolError as error:
         log.warning("the journal contains a malformed message", error=str(error))
-    left_out = messages[replayed.count :]
-    if left_out and not left_out[-1].has_led_to(root):  # else the database has them already
-        # Old records of earlier releases can reappear after a power failure.
-        replayed.left_out = left_out if halves or legacy_logs.is_of_this_boot(content) else ()
-    return replayed
+    left_out = list(filter(spool.is_change, records[done:]))
+    if left_out and (left_out[-1].has_led_to(root) or not is_reliable):
+        left_out = []  # the database has them already
+    return Replay(effects, sum(map(spool.is_change, records[:done])), left_out)
 
 
-def replay(memdb: Memdb, database: Path, mark: int, now_s: int) -> list[Change]:
-    """Apply the changes that a crashed daemon left in its journal, and return them.
+def replay(memdb: Memdb, database: Path, logs: Logs, mark: int, now_s: int) -> list[Effect]:
+    """Apply the changes that a crashed daemon has left, and return what has to be stored again.
 
-    ``mark`` is the journal position that the database has reached. Replay starts there.
+    ``logs`` were read before the database was opened, which may have moved the journal aside.
     """
-    content, version = read_log(database), memdb.tree.root.version
+    is_set_aside = not Path(f"{database}{SUFFIX}").exists()
+    content, version = b"" if is_set_aside else logs.for_mark(mark), memdb.tree.root.version
     replayed = apply_journal(content, memdb, mark, now_s)
-    if replayed.left_out:
-        log.warning(
-            "another program has changed the database since the daemon crashed: the last changes "
-            "made before the crash can no longer be applied, and are left out of /etc/pve",
-            kept=_keep_copy(Path(f"{database}{SUFFIX}.{now_s}"), content),
-            **_log_fields(replayed.left_out),
-        )
-    if replayed.changes:
+    if content is not logs.spool and (is_set_aside or not mark):
+        # The database was replaced. Report what not even the old one's journal has.
+        journalled = set(messages_of(logs.journal))
+        unstored = [each for each in messages_of(logs.spool) if each not in journalled]
+        _keep_left_out(database, logs.spool, unstored, now_s)
+    _keep_left_out(database, content, replayed.left_out, now_s)
+    if replayed.count:
         log.warning(
             "recovered changes from the journal, because the daemon was not stopped cleanly",
             changes=memdb.tree.root.version - version,
             version=memdb.tree.root.version,
         )
-    return replayed.changes
+    return replayed.effects
+
+
+def _keep_left_out(
+    database: Path, content: bytes, left_out: Sequence[AppliedMessage], now_s: int
+) -> None:
+    if left_out:
+        paths = (Path(f"{database}{SUFFIX}.{time_s}") for time_s in itertools.count(now_s))
+        log.warning(
+            "another program has changed the database since the daemon crashed: the last changes "
+            "made before the crash can no longer be applied, and are left out of /etc/pve",
+            kept=_keep_copy(next(path for path in paths if not path.exists()), content),
+            **_log_fields(left_out),
+        )
 
 
 def _keep_copy(path: Path, content: bytes) -> Path | None:

@@ -2,7 +2,7 @@
 
 These changes survive a crash of this process and, once the journal is synced, a power failure. Each
 record is the message that made a change. The file is double-buffered: one *half* is appended to
-while a thread writes the changes of the other to the database. Each use of a half gets the next
+while the changes of the other are on their way to the database. Each use of a half gets the next
 sequence number. The database's ``user_version``, its *mark*, is the number of the first half that
 it does not contain.
 
@@ -34,6 +34,9 @@ HALF_BYTES: Final = 8 * 1024 * 1024
 RESERVED_BYTES: Final = 512 * 1024
 """The disk space that is reserved for each half, so that small changes work on a full disk."""
 
+_PLENTY_BYTES: Final = 256 * 1024 * 1024
+"""With this much free disk space, a burst of changes reserves both halves completely."""
+
 MAGIC: Final = b"pmxjrnl1"
 _NUMBER_MAX: Final = 2**31 - 1
 _AHEAD_MAX = 2**20
@@ -42,12 +45,12 @@ _AHEAD_MAX = 2**20
 _HALF: Final = struct.Struct("<8sIIQ24x")
 """The header of a half: magic, sequence number, the previous half's checksum, and ``is_first``."""
 
-_RECORD: Final = struct.Struct("<IQ5I")
+RECORD: Final = struct.Struct("<IQ5I")
 """A record's header: the payload size, then the other fields of ``AppliedMessage`` in order."""
 
 _CHECKSUM_BYTES: Final = 4
-_HALF_HEADER_BYTES: Final = _HALF.size + _CHECKSUM_BYTES
-_RECORD_HEADER_BYTES: Final = _RECORD.size + _CHECKSUM_BYTES
+HALF_HEADER_BYTES: Final = _HALF.size + _CHECKSUM_BYTES
+RECORD_HEADER_BYTES: Final = RECORD.size + _CHECKSUM_BYTES
 _MODE = 0o600
 
 
@@ -114,13 +117,13 @@ def messages_after(halves: Sequence[Half], mark: int) -> list[AppliedMessage]:
 
 
 def _half_in(content: memoryview) -> Half | None:
-    if len(content) < _HALF_HEADER_BYTES:
+    if len(content) < HALF_HEADER_BYTES:
         return None
-    header, checksum = content[: _HALF.size], content[_HALF.size : _HALF_HEADER_BYTES]
+    header, checksum = content[: _HALF.size], content[_HALF.size : HALF_HEADER_BYTES]
     magic, number, follows, is_first = _HALF.unpack(header)
     if magic != MAGIC or _bytes_of(crc32(header)) != checksum:
         return None
-    found = list(records_in(content[_HALF_HEADER_BYTES:], number))
+    found = list(records_in(content[HALF_HEADER_BYTES:], number))
     end = found[-1][1] if found else number
     return Half(number, follows, bool(is_first), [message for message, _ in found], end)
 
@@ -134,13 +137,11 @@ def records_in(
     Without ``chain`` they are independent, as in earlier releases.
     """
     at = 0
-    while at + _RECORD_HEADER_BYTES <= len(content):
-        size_bytes, *fields = _RECORD.unpack_from(content, at)
-        header_end, at = at + _RECORD.size, at + _RECORD_HEADER_BYTES
+    while at + RECORD_HEADER_BYTES <= len(content):
+        size_bytes, *fields = RECORD.unpack_from(content, at)
+        header_end, at = at + RECORD.size, at + RECORD_HEADER_BYTES
         payload = bytes(content[at : at + size_bytes])
-        checksum = crc32(
-            payload, crc32(content[header_end - _RECORD.size : header_end], chain or 0)
-        )
+        checksum = crc32(payload, crc32(content[header_end - RECORD.size : header_end], chain or 0))
         if len(payload) < size_bytes or content[header_end:at] != _bytes_of(checksum):
             return  # the record is incomplete, or left over from an earlier use of the file
         yield AppliedMessage(*fields, *[payload]), checksum
@@ -151,16 +152,36 @@ def _bytes_of(checksum: int) -> bytes:
     return checksum.to_bytes(_CHECKSUM_BYTES, "little")
 
 
+def header_of(message: AppliedMessage) -> bytes:
+    """Return the header of a message's record, without the checksum."""
+    return RECORD.pack(
+        len(message.payload),
+        message.version,
+        message.root_writer,
+        message.root_mtime,
+        message.writer,
+        message.time,
+        message.subtype,
+    )
+
+
+def is_filling(size_bytes: int) -> bool:
+    """Whether a half of this size should soon be written to the database."""
+    return size_bytes > HALF_BYTES // 2
+
+
 class Journal:
     """Appends changes to the journal, a redo log with two alternating buffers (halves).
 
     A new journal accepts no changes. ``prepare`` creates its file, and ``release`` then makes a
-    buffer available for ``append``.
+    buffer available for ``append``. All methods can block on the disk.
 
     Attributes:
+        number: the sequence number of the current half.
+        reserved_bytes: how much of each half has disk space allocated.
         size_bytes: the size of all records that the database may lack.
         written_bytes: the total size of all records appended so far.
-        was_in_place: whether the open file was still at its path at the last ``prepare``. If it was
+        was_in_place: whether the open file was still at its path at the last ``check``. If it was
             deleted or replaced, crash recovery would not find its records.
         is_open: whether ``append`` accepts changes. If not, they have to be written directly to the
             database.
@@ -168,10 +189,11 @@ class Journal:
 
     def __init__(self, path: Path, last: int = 0) -> None:
         self.was_in_place = False
+        self.reserved_bytes = 0
         self.size_bytes = 0
         self.written_bytes = 0
         self._path = path
-        self._number = last if 0 < last < _NUMBER_MAX - _AHEAD_MAX else randrange(1, 2**30)
+        self.number = last if 0 < last < _NUMBER_MAX - _AHEAD_MAX else randrange(1, 2**30)
         self._descriptor = -1
         self.is_open = False
         self._is_other_free = True
@@ -179,28 +201,13 @@ class Journal:
         self._checksum = 0
         self._follows = 0
 
-    def append(self, messages: Sequence[AppliedMessage | None]) -> bool:
-        """Append messages to the journal; return false if they were not stored.
-
-        They are not stored if the journal is closed or full, or if one of them is None. None stands
-        for changes that cannot be replayed from a message, such as a tree copied from another node.
-        """
+    def append(self, messages: Sequence[AppliedMessage]) -> bool:
+        """Append messages; return false if the journal is closed, or it or the disk is full."""
         if not self.is_open:
             return False
         parts, checksum = list[bytes](), self._checksum
         for message in messages:
-            if message is None:
-                return False
-            payload = message.payload
-            header = _RECORD.pack(
-                len(payload),
-                message.version,
-                message.root_writer,
-                message.root_mtime,
-                message.writer,
-                message.time,
-                message.subtype,
-            )
+            header, payload = header_of(message), message.payload
             checksum = crc32(payload, crc32(header, checksum))
             parts += (header, checksum.to_bytes(_CHECKSUM_BYTES, "little"), payload)
         records = b"".join(parts)
@@ -212,12 +219,16 @@ class Journal:
         self._end += len(records)
         self.size_bytes += len(records)
         self.written_bytes += len(records)
+        if self.reserved_bytes < min(HALF_BYTES, 2 * (self._end - self._start)):
+            self._reserve_all()
         return True
 
-    @property
-    def is_filling(self) -> bool:
-        """Whether the journal is so full that its changes should soon be written to config.db."""
-        return self._end - self._start > HALF_BYTES // 2
+    def _reserve_all(self) -> None:
+        with suppress(OSError):  # the next append tries again
+            space = os.fstatvfs(self._descriptor)
+            if space.f_bavail * space.f_frsize >= _PLENTY_BYTES:
+                os.posix_fallocate(self._descriptor, 0, 2 * HALF_BYTES)
+                self.reserved_bytes = HALF_BYTES
 
     def turn(self) -> int:
         """Switch to the other of the journal's two buffers, and return its new sequence number.
@@ -226,11 +237,11 @@ class Journal:
         other buffer still holds changes that the database lacks, ``append`` refuses new changes
         until ``release`` is called.
         """
-        self._number += 1
+        self.number += 1
         can_go_on = self.is_open and self._is_other_free
         self.is_open = self._is_other_free = False  # also if the disk fails now
         self.is_open = can_go_on and self._begin(is_first=False)
-        return self._number
+        return self.number
 
     def release(self) -> None:
         """Allow the journal's inactive buffer (it has two) to be overwritten.
@@ -243,17 +254,17 @@ class Journal:
             self._write_header(is_first=True)
         else:
             self.is_open = self._begin(is_first=True)
-        self.size_bytes = self._end - self._start - _HALF_HEADER_BYTES
+        self.size_bytes = self._end - self._start - HALF_HEADER_BYTES
         self._is_other_free = True
 
     def prepare(self) -> None:
-        """Create the journal file and reserve disk space for it; may run in a thread.
+        """Create the journal file and reserve disk space for it.
 
         A failure is only logged, and the next call tries again. Without a file, the journal refuses
         changes. After a success, further calls check that the file is still in place. A deleted or
         replaced file is recreated, but not while the journal is accepting changes (``is_open``).
         """
-        self.was_in_place = self._is_in_place()
+        self.check()
         if self.was_in_place or self.is_open:
             return
         try:
@@ -269,20 +280,20 @@ class Journal:
                 raise
         except OSError as error:
             log.warning(
-                "cannot create the journal: writes will be slower, as each waits for the database",
+                "cannot create the journal: each change needs a database transaction",
                 error=error.strerror,
             )
             return
         # A deleted file stays open: another thread may be syncing it.
         self._descriptor, self.was_in_place = descriptor, True
+        self.reserved_bytes = RESERVED_BYTES
 
-    def _is_in_place(self) -> bool:
-        if self._descriptor < 0:
-            return False
+    def check(self) -> None:
+        """Update ``was_in_place``."""
         try:
-            return os.path.samestat(self._path.stat(), os.fstat(self._descriptor))
+            self.was_in_place = os.path.samestat(self._path.stat(), os.fstat(self._descriptor))
         except OSError:
-            return False
+            self.was_in_place = False
 
     def sync(self) -> None:
         """Sync the journal, so that it survives a power failure, or raise StorageError."""
@@ -309,12 +320,12 @@ class Journal:
         crash recovery has to replay.
         """
         start = HALF_BYTES - self._start
-        self._follows, self._checksum = self._checksum, self._number
-        self._start, self._end = start, start + _HALF_HEADER_BYTES
+        self._follows, self._checksum = self._checksum, self.number
+        self._start, self._end = start, start + HALF_HEADER_BYTES
         return self._write_header(is_first=is_first)
 
     def _write_header(self, *, is_first: bool) -> bool:
-        header = _HALF.pack(MAGIC, self._number, self._follows, is_first)
+        header = _HALF.pack(MAGIC, self.number, self._follows, is_first)
         return self._write(header + _bytes_of(crc32(header)), self._start)
 
     def _write(self, content: bytes, at: int) -> bool:

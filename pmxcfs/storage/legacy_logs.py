@@ -37,8 +37,12 @@ def is_of_this_boot(content: bytes) -> bool:
     A log from before the boot is unreliable: that release never synced it, so after a power failure
     the file may have outdated content.
     """
-    boot_id = bytes.fromhex(BOOT_ID.read_text().strip().replace("-", ""))
-    return content[:_BOOT_ID_BYTES] == boot_id
+    return content[:_BOOT_ID_BYTES] == boot_id()
+
+
+def boot_id() -> bytes:
+    """Return the 16 bytes that identify the current boot of this machine."""
+    return bytes.fromhex(BOOT_ID.read_text().strip().replace("-", ""))
 
 
 def messages_in(content: bytes) -> list[AppliedMessage]:

@@ -1,29 +1,48 @@
-"""The write path to disk: changes go to the journal first, and to the database later.
+"""The write path: one ordered queue from the event loop to the disk (write-behind).
 
-Each change is appended to the journal. Some seconds later a thread writes it to the database, in
-one transaction with others. Only changes that do not fit into the journal wait for the database,
-such as a whole tree from a synchronisation.
+``commit`` never waits for the disk. It appends the changes to the spool, where they survive a crash
+of the daemon, and adds them to a backlog. A thread then writes them in two steps: within
+``JOURNAL_DELAY_S`` to the journal, and some seconds later to the database. What the journal cannot
+take, such as a tree from a synchronisation, goes to the database at once. So the state directory
+always holds the tree of some earlier moment.
+
+The work is written as generators that yield each call that can block. The code between two yields
+runs in the event loop, and the calls run one at a time in a thread, so nothing needs a lock.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from itertools import chain
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from math import inf
 from time import monotonic, perf_counter_ns
 
 import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
-from pmxcfs.loop.threads import in_thread
+from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.process.counters import Durations
-from pmxcfs.replication.events import KeepTree
+from pmxcfs.replication.events import (
+    Commit,
+    DropCommonTrees,
+    Effect,
+    KeepTree,
+    StoreCommonTree,
+    StorePast,
+)
+from pmxcfs.storage.backlog import Backlog
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.journal import Journal
+from pmxcfs.storage.journal import Journal, is_filling
+from pmxcfs.storage.kept.jobs import MergeJobs, do_job
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.entry import Change, Inode
+from pmxcfs.storage.progress import DiskProgress
+from pmxcfs.storage.spool import Mark, Spool
 from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
+
+JOURNAL_DELAY_S = 0.05
+"""How long changes are collected for the journal, so that the thread wakes once for many."""
 
 QUIET_S = 8.0
 """The idle time after the last change before the database is updated. Each transaction writes
@@ -35,183 +54,149 @@ WRITE_DELAY_S_MAX = 60.0
 
 RETRY_S = 1.0
 
-FAILURES_UNLOGGED_MAX = 10
-
-
-@dataclass(slots=True)
-class _Transaction:
-    """One write to the database.
-
-    It contains the changes that are already in the journal (``journalled``), followed by those that
-    could not be journalled and whose callers wait for the database (``waiting``).
-    """
-
-    journalled: dict[Inode, Change]
-    mark: int
-    is_done: bool
-    waiting: Sequence[Change] | None = None
+DiskCalls = Iterator[Callable[[], object]]
 
 
 class Writer:
-    """Writes changes to the journal at once, and to the database later.
+    """Takes the replica's effects without blocking, and stores them while ``run`` is active.
 
-    ``run`` performs the database writes, in a worker thread.
+    Args:
+        recovered: what the database lacks at startup.
 
     Attributes:
-        durations: how long each attempt to write to the database took.
-        trouble: the error from the last database write; None if that write succeeded.
+        awaited: the last batch that must not be acknowledged before it is stored (see
+            ``DiskProgress``), since it may not fit into the spool or on the disk.
+        commit_durations: how long it took to spool each batch of changes.
+        durations: how long each update of the database took.
     """
 
-    def __init__(self, database: Database, journal: Journal, kept_trees: KeptTrees) -> None:
+    def __init__(
+        self,
+        database: Database,
+        journal: Journal,
+        spool: Spool,
+        kept_trees: KeptTrees,
+        recovered: Backlog,
+        progress: DiskProgress,
+    ) -> None:
+        self.awaited = 0
+        self.commit_durations = Durations()
         self.durations = Durations()
-        self.trouble: TemporaryStorageError | None = None
         self.journal = journal
+        self.merge_jobs = MergeJobs()
+        self.progress = progress
         self._database = database
+        self._spool = spool
         self._kept_trees = kept_trees
-        # Changes that are in the journal, but not yet in the database, combined by inode.
-        self._journalled: dict[Inode, Change] = {}
-        self._first_s = self._last_s = 0.0
-        self._transaction: _Transaction | None = None
-        # A batch that is not in the journal and waits for the database. Once written it moves to
-        # ``_stored``, where the caller's retry of ``commit`` finds it.
-        self._waiting: Sequence[Change] | None = None
-        self._stored: Sequence[Change] | None = None
-        self._to_keep: KeepTree | None = None
-        self._failures = 0
+        # New changes go to ``_backlog``. ``_sealed`` is its predecessor, until that is committed.
+        self._backlog = recovered
+        self._sealed: Backlog | None = None
+        self._sealed_batch = 0
+        self._needs_checkpoint = self._needs_check = False
+        # The journal's state after the last disk call, since the thread changes it during one.
+        self._reserved_bytes = 0
+        self._was_appended = False
+        self._first_s = self._last_s = self._journal_due_s = inf
+        self._retry_s = -inf
+        self._failure: StorageError | None = None
         self._has_given_up = False
-        self._wanted = trio.Event()
-        self._urgent = trio.Event()
+        self._wakeup = trio.Event()
+        self._progressed = trio.Event()
+        recovered.has_gap = True  # the journal opens after the first transaction
+        if recovered.has_changes:
+            progress.add()
+        for tree in recovered.kept:
+            self.merge_jobs.put(tree)
+        self._compact_spool()
 
-    def commit(self, changes: list[Change], messages: Sequence[AppliedMessage | None]) -> None:
-        """Append changes to the journal, or queue them for the database if that is not possible.
+    def commit(self, effects: Sequence[Effect], is_only_copy: bool = False) -> None:
+        """Queue the effects that concern the storage, as one batch.
 
-        If this returns without an error, the changes survive at least a crash of this process.
-
-        Args:
-            changes: in the order in which they were made.
-            messages: the messages that made the changes, for the journal. None stands for changes
-                that no message can replay, such as those of a synchronisation.
-
-        Raises:
-            TemporaryStorageError: the changes are only queued. Retry after the next database write,
-                and pass the same ``changes`` object so that they are not queued twice.
-            StorageError: the changes were not stored, and never will be.
+        With ``is_only_copy``, no other node has the changes. They are then ``awaited`` unless the
+        journal has disk space reserved for them.
         """
-        if changes is self._stored:
-            self._stored = None
+        has_changes = has_past = False
+        for effect in effects:
+            if isinstance(effect, Commit):
+                has_changes = True
+            elif isinstance(effect, StorePast):
+                has_past = True
+            elif isinstance(effect, (KeepTree, StoreCommonTree, DropCommonTrees)):
+                self.merge_jobs.put(effect)
+                self._wakeup.set()
+        if not (has_changes or has_past):
             return
-        if self._waiting is None and self.journal.append(messages):
-            self.note(changes)
-            if self.journal.is_filling:
-                self._urgent.set()
-            return
-        self._waiting = changes
-        self._wanted.set()
-        self._urgent.set()
-        raise self.trouble or TemporaryStorageError(
-            "the changes are waiting for the next database write"
-        )
+        began_ns, now_s, backlog, spool = perf_counter_ns(), monotonic(), self._backlog, self._spool
+        spool.append(effects)
+        backlog.has_gap |= not spool.is_intact  # the journal must not have more than the spool
+        backlog.add(effects)
+        if spool.needs_compaction:
+            self._compact_spool()
+        if self.progress.add():
+            self._journal_due_s = now_s + JOURNAL_DELAY_S
+            self._wakeup.set()
+        is_reserved = not backlog.has_gap and backlog.journal_bytes <= self._reserved_bytes
+        if not spool.is_intact or (is_only_copy and not is_reserved):
+            self.awaited = self.progress.added
+            self._hurry()
+        elif backlog.has_gap or is_filling(backlog.journal_bytes):
+            self._hurry()
+        if has_changes:
+            self._first_s, self._last_s = min(self._first_s, now_s), now_s
+            self.commit_durations.note(perf_counter_ns() - began_ns)
 
-    @property
-    def persistent_error(self) -> str | None:
-        """The error, if database writes have been failing for a while; otherwise None."""
-        return (
-            str(self.trouble) if self.trouble and self._failures > FAILURES_UNLOGGED_MAX else None
-        )
+    async def flush(self) -> None:
+        """Wait until the journal or the database has all batches so far; raise StorageError if not.
 
-    def withdraw(self) -> None:
-        """Cancel the changes that are waiting to be written directly to the database.
-
-        ``commit`` queues changes that way if it cannot append them to the journal. Call this to
-        give up instead of retrying ``commit``.
+        After ``journal.sync``, they then survive a power failure.
         """
-        self._waiting = self._stored = self._to_keep = None
-
-    def probe(self) -> None:
-        """Raise an error if the last attempt to write to the database failed."""
-        if self.trouble is not None:
-            raise self.trouble
-
-    def keep(self, to_keep: KeepTree) -> None:
-        """Schedule saving a copy of this node's tree, before a synchronisation overwrites it."""
-        self._to_keep = to_keep
-
-    def store_past(self, record: bytes) -> None:
-        """Write ``record``, the encoded version history of /etc/pve, to ``config.db.past``.
-
-        It is used to find where this node diverged from others in a split brain. The file is not
-        synced now, but before the next sync of the journal or the database.
-        """
-        self._kept_trees.past.store(record)
-
-    def sync(self) -> None:
-        """Fsync the journal, so that all committed changes survive a power failure.
-
-        This may be called from a worker thread.
-        """
-        self._kept_trees.past.sync()
-        self.journal.sync()
+        batch = self.progress.added
+        if self.progress.taken < batch:
+            self._hurry()
+        while self.progress.stored < batch:
+            error = self._failure or self.progress.refusal
+            if error is not None:
+                raise type(error)(str(error))
+            await self._progressed.wait()
 
     def schedule_check(self) -> None:
         """Schedule a check that the database and journal files were not removed or replaced."""
-        self._wanted.set()
-        self._urgent.set()
-
-    def note(self, changes: Sequence[Change]) -> None:
-        """Queue changes for the next database transaction."""
-        journalled, self._last_s = self._journalled, monotonic()
-        if not journalled:
-            self._first_s = self._last_s
-            self._wanted.set()
-        for change in changes:
-            inode = change.inode
-            earlier = journalled.get(inode)
-            if earlier is not None:
-                change = Change(earlier.before, change.after)
-            journalled[inode] = change
+        self._needs_check = True
+        self._wakeup.set()
 
     async def run(
-        self, on_attempt: Callable[[], None], on_failure: Callable[[StorageError], None]
+        self, on_progress: Callable[[], None], on_failure: Callable[[StorageError], None]
     ) -> None:
-        """Write the queued changes to the database in batches, until cancelled.
+        """Write to the disk until cancelled, or until it has failed permanently.
 
-        ``on_attempt`` is called after a write has succeeded or failed temporarily, so that a
-        waiting ``commit`` can be retried. It is skipped after a successful write that did not yet
-        include the waiting changes. ``on_failure`` is called if the database has failed
-        permanently.
+        ``on_progress`` is called whenever ``progress`` may have changed.
         """
-        while True:
-            await self._wait_until_due()
-            try:
-                transaction, began_ns = self._begin(), perf_counter_ns()
+        with closing(ReserveThread()) as thread:
+            while self._failure is None:
+                await self._wait_until_due()
                 try:
-                    await in_thread(self._write, transaction)
-                finally:
-                    self.durations.note(perf_counter_ns() - began_ns)
-                    self._finish_waiting(transaction)
-                self._end()
-            except TemporaryStorageError as error:
-                self._record_failure(error)
-                on_attempt()
-                await trio.sleep(RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10)
-            except StorageError as error:
-                on_failure(error)
-                return
-            else:
-                if self._waiting is None:  # otherwise the waiting changes are written first
-                    on_attempt()
+                    for call in self._due_work():
+                        self.progress.note_call(is_running=True)
+                        self._announce(on_progress)
+                        await in_thread(call, thread=thread)
+                except TemporaryStorageError as error:
+                    self.progress.note_failure(error)
+                    pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
+                    self._retry_s = monotonic() + pause_s
+                except StorageError as error:
+                    self._failure = error
+                    on_failure(error)
+                self.progress.note_call(is_running=False)
+                self._announce(on_progress)
 
     def write_all(self) -> None:
-        """Write all journalled changes to the database now; raise StorageError if that fails.
+        """Write everything to the database in this thread; raise StorageError if that fails.
 
         Only call this while ``run`` is not active.
         """
-        while True:
-            transaction = self._begin()
-            self._write(transaction)
-            self._end()
-            if not self._journalled:
-                return
+        for call in self._all_work():
+            call()
+        self._announce(lambda: None)
 
     def abandon_file(self) -> None:
         """Stop writing to a database file that was removed or replaced, even at shutdown.
@@ -221,12 +206,11 @@ class Writer:
         self._has_given_up = True
         self._database.abandon_file()
 
-    def close(self) -> None:
-        """Write all changes to the database, and remove the journal.
+    def close(self) -> bool:
+        """Write all changes to the database, and remove journal and spool; return false if not.
 
-        If the database cannot be written, the journal is left for the next start to replay.
+        If the database cannot be written, both are left for the next start to replay.
         """
-        self.withdraw()
         is_needed = False
         try:
             if not self._has_given_up:
@@ -235,115 +219,178 @@ class Writer:
             is_needed = True
             log.warning(
                 "cannot write the last changes to the database: they will be recovered from the "
-                "journal at the next start",
+                "journal at the next start"
+                if self.progress.stored == self.progress.added
+                else "cannot write the last changes to the disk: repair it, and start pmxcfs "
+                "before the next reboot, or this node loses them",
                 error=str(error),
             )
         self.journal.close(is_needed=is_needed)
+        self._spool.close(is_needed=is_needed)
+        return not is_needed
 
     def _write_last(self) -> None:
         """At shutdown, write all changes to the database, and try to mark it as cleanly closed."""
-        can_clear = True
         try:
             self.write_all()
         except TemporaryStorageError:
-            transaction = self._transaction
-            if self._journalled or transaction is None or not transaction.is_done:
+            if self._sealed is not None or self._backlog.has_changes:
                 raise
-            can_clear = False  # another process is reading, which only delays the checkpoint
+            # Another process is reading, which only delays the checkpoint.
         self.journal.sync()  # or a power failure could bring back records that the database has
         # Journal position 0 in the database header means "cleanly closed". Do not write it while
         # rows remain in the WAL. The next start matches the WAL to the database by that position,
         # and 0 would prove nothing, because every cleanly closed database has it.
-        if can_clear:
+        if not self._needs_checkpoint:
             self._database.commit((), mark=0)
 
+    # Scheduling.
+
+    def _hurry(self) -> None:
+        self._journal_due_s = -inf
+        self._wakeup.set()
+
+    def _announce(self, on_progress: Callable[[], None]) -> None:
+        self._reserved_bytes = self.journal.reserved_bytes if self.journal.is_open else 0
+        self._progressed.set()
+        self._progressed = trio.Event()
+        on_progress()
+
     async def _wait_until_due(self) -> None:
-        """Wait until the next database write is due: changes have paused, or a write is urgent."""
-        if self.trouble is not None or self._transaction is not None:
-            return
-        await self._wanted.wait()
-        while self._journalled and not self._urgent.is_set():
-            due_s = min(self._last_s + QUIET_S, self._first_s + WRITE_DELAY_S_MAX) - monotonic()
-            if due_s <= 0:
+        while True:
+            journal_s = self._journal_due_s if self._can_append(self._backlog) else inf
+            delay_s = min(journal_s, self._update_due_s()) - monotonic()
+            if delay_s <= 0:
                 return
-            with trio.move_on_after(due_s):
-                await self._urgent.wait()
+            self._wakeup = trio.Event()
+            with trio.move_on_after(delay_s):
+                await self._wakeup.wait()
 
-    def _begin(self) -> _Transaction:
-        """Return the next database transaction: an unfinished one to retry, or a new one."""
-        transaction, is_waited_for = self._transaction, self._waiting is not None
-        if transaction is None or (transaction.is_done and is_waited_for):
-            has_changes = bool(self._journalled) or is_waited_for or not self.journal.is_open
-            mark = self.journal.turn() if has_changes else 0
-            transaction = self._transaction = _Transaction(self._journalled, mark, not has_changes)
-            self._journalled = {}
-            self._wanted, self._urgent = trio.Event(), trio.Event()
-        if not transaction.is_done:  # waiting changes must follow all journalled ones
-            transaction.waiting = None if self._journalled else self._waiting
-        return transaction
+    def _update_due_s(self) -> float:
+        """Return when there is work other than appending to the journal."""
+        is_unfinished = self._sealed is not None or self._needs_checkpoint
+        if is_unfinished or self.progress.trouble or self._needs_check or self.merge_jobs.queue:
+            return self._retry_s
+        return max(self._retry_s, self._transaction_due_s())
 
-    def _write(self, transaction: _Transaction) -> None:
-        """Commit a transaction, checkpoint the database, and create the journal if missing.
+    def _transaction_due_s(self) -> float:
+        if self._is_journal_stuck():
+            return -inf
+        if self._needs_checkpoint:
+            return inf  # the journal's other half is still in use
+        if is_filling(self._backlog.journal_bytes):
+            return -inf
+        return min(self._last_s + QUIET_S, self._first_s + WRITE_DELAY_S_MAX)
 
-        This blocks, so ``run`` calls it in a worker thread.
-        """
-        database = self._database
-        database.check()
-        self._kept_trees.past.sync()
-        if not transaction.is_done:
-            if transaction.waiting is not None and self._to_keep is not None:
-                self._kept_trees.keep(self._to_keep)
-            changes = chain(transaction.journalled.values(), transaction.waiting or ())
-            database.commit(changes, transaction.mark)
-            transaction.is_done = True
-        database.checkpoint()
-        self.journal.prepare()
+    def _is_journal_stuck(self) -> bool:
+        """Whether only a transaction can store the backlog."""
+        is_behind = self.progress.stored < self.progress.added
+        return self._backlog.has_gap or (is_behind and not self.journal.is_open)
 
-    def _finish_waiting(self, transaction: _Transaction) -> None:
-        """If ``transaction`` wrote changes that a caller is waiting for, mark them as written.
+    # The work.
 
-        A caller has to wait for the database if its changes could not be appended to the journal.
-
-        Raises:
-            TemporaryStorageError: the caller gave up (``withdraw``) during the write. Another
-                transaction is scheduled to undo the changes.
-        """
-        stored = transaction.waiting
-        if stored is None or not transaction.is_done:
+    def _due_work(self) -> DiskCalls:
+        yield from self._append(self._backlog)
+        if self._update_due_s() > monotonic():
             return
-        transaction.waiting = None
-        if stored is self._waiting:
-            self._waiting, self._stored, self._to_keep = None, stored, None
-            return
-        # ``withdraw`` cancelled the changes during the write, and they were rolled back in memory.
-        # Accept no changes until another transaction has removed them, or the journal would not
-        # match the database.
-        self._transaction = None
-        self.note([Change(change.after, change.before) for change in reversed(stored)])
-        raise TemporaryStorageError(
-            "the database contains changes whose requests were cancelled: they must be removed "
-            "before new changes are accepted"
-        )
+        if self.merge_jobs.queue:
+            yield from self._do_merge_job()
+        yield from self._check_files()
+        began_ns = perf_counter_ns()
+        if self._sealed is not None or self._transaction_due_s() <= monotonic():
+            yield from self._transact()
+        if self._needs_checkpoint:
+            yield from self._checkpoint()
+            self.durations.note(perf_counter_ns() - began_ns)
+        self.progress.note_success()
 
-    def _end(self) -> None:
-        """Finish a transaction: let the journal drop the changes that the database now has."""
-        self._transaction = None
-        if self._failures > FAILURES_UNLOGGED_MAX:
-            log.warning("the database can be written again, and has all changes")
-        self._failures, self.trouble = 0, None
+    def _all_work(self) -> DiskCalls:
+        yield from self._append(self._backlog)
+        yield from self._check_files()
+        while self._sealed is not None or self._backlog.has_changes or self._is_journal_stuck():
+            yield from self._transact()
+        if self._needs_checkpoint:
+            yield from self._checkpoint()
+        while self.merge_jobs.queue:
+            yield from self._do_merge_job()
+
+    def _can_append(self, backlog: Backlog) -> bool:
+        """Whether the journal's current half belongs to a backlog, and lacks some of it."""
+        is_whole = not backlog.has_gap and self.progress.stored < self.progress.added
+        is_current = self.journal.is_open and self.journal.number == backlog.mark
+        return is_current and (is_whole or bool(backlog.messages))
+
+    def _append(self, backlog: Backlog) -> DiskCalls:
+        """Append a backlog's messages to the journal, as far as it can take them."""
+        if not self._can_append(backlog):
+            return
+        batch = self._sealed_batch if backlog is self._sealed else self._take_batch()
+        messages, is_whole = backlog.messages[:], not backlog.has_gap
+        yield partial(self._write_journal, backlog.past_before, messages)
+        if not self._was_appended:  # the disk is full
+            backlog.has_gap, backlog.messages = True, []
+            return
+        del backlog.messages[: len(messages)]
+        if is_whole:
+            self.progress.note_stored(batch)
+
+    def _write_journal(self, past_record: bytes, messages: list[AppliedMessage]) -> None:
+        self._kept_trees.past.store(past_record)
+        self._was_appended = self.journal.append(messages)
+
+    def _do_merge_job(self) -> DiskCalls:
+        yield partial(do_job, self.merge_jobs.queue[0], self._kept_trees)
+        self.merge_jobs.finish_first()
+
+    def _check_files(self) -> DiskCalls:
+        self._needs_check = False
+        yield self._database.check
+        yield self.journal.check
         if self.journal.is_open and not self.journal.was_in_place:
             log.warning("the journal was removed: creating a new one")
             self.journal.is_open = False
-            self.schedule_check()
-        else:
-            self.journal.release()
+            self._backlog.has_gap, self._backlog.messages = True, []
 
-    def _record_failure(self, error: TemporaryStorageError) -> None:
-        self.trouble = error
-        self._failures += 1
-        if self._failures == FAILURES_UNLOGGED_MAX + 1:
-            log.warning(
-                "cannot write to the database: changes stay in the journal until the database is "
-                "writable again",
-                error=str(error),
-            )
+    def _transact(self) -> DiskCalls:
+        """Commit the backlog of an earlier attempt, or else seal the current one and commit it."""
+        sealed = self._sealed or self._seal()
+        mark = self._backlog.mark
+        if self.journal.number != mark:
+            yield from self._append(sealed)
+            self.journal.is_open &= not sealed.has_gap  # no later record may follow a gap
+            yield self.journal.turn
+        while sealed.kept and self.merge_jobs.unsaved_trees:
+            yield from self._do_merge_job()
+        yield partial(sealed.write, self._database, self._kept_trees.past, mark)
+        self._sealed, self._needs_checkpoint = None, True
+        self.progress.note_stored(self._sealed_batch)
+        if self._spool.last_mark != mark:  # it is full, and has nothing that is still needed
+            self._spool.close(is_needed=False)
+        self._compact_spool()
+
+    def _seal(self) -> Backlog:
+        sealed = self._sealed = self._backlog
+        self._sealed_batch = self._take_batch()
+        self._backlog = backlog = sealed.successor(self.journal.number + 1)
+        self._first_s = self._last_s = inf
+        self._spool.append_mark(Mark(backlog.mark, backlog.root))
+        return sealed
+
+    def _take_batch(self) -> int:
+        self._journal_due_s = inf
+        return self.progress.take()
+
+    def _checkpoint(self) -> DiskCalls:
+        """Finish an update: let the journal drop the changes that the database now has."""
+        yield from self._append(self._backlog)  # fsync may be waiting
+        yield self._database.checkpoint
+        yield self.journal.prepare
+        yield self.journal.release
+        self._needs_checkpoint = False
+
+    def _compact_spool(self) -> None:
+        effects: list[Effect] = []
+        for backlog in (self._sealed, self._backlog):
+            if backlog is not None:
+                effects += [Mark(backlog.mark, backlog.root), *backlog.coalesced()]
+        self._spool.rewrite(effects)

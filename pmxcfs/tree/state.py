@@ -3,7 +3,7 @@
 It also defines ``AppliedMessage``, the record from which a change can be replayed.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from typing import Final
@@ -14,7 +14,7 @@ from pmxcfs.tree.apply import PERFORM, ChangeCounters, Workspace, expired_lock
 from pmxcfs.tree.entry import LOCK_DIRECTORY, Change, Entry
 from pmxcfs.tree.guests import GuestList
 from pmxcfs.tree.locks import LockTable
-from pmxcfs.tree.operations import Operation, Unlock, UnlockRequest, decode_operation
+from pmxcfs.tree.operations import Operation, Unlock, UnlockRequest
 from pmxcfs.tree.tree import Tree
 
 
@@ -95,21 +95,9 @@ class Memdb:
         self._work = Workspace(tree, guests, self.locks, self.counters)
         self._note_replacement(now_s)
 
-    def revert(self, changes: Sequence[Change], now_s: int) -> None:
-        """Roll back changes that could not be stored, given in the order in which they were made.
-
-        This also undoes a ``replace``, if ``changes`` are the differences from the old tree to the
-        new one.
-        """
-        self.tree.revert(changes)
-        self._derive(now_s)
-
     def redo(self, changes: Sequence[Change], now_s: int) -> None:
-        """Reapply changes that ``revert`` rolled back while they waited to be written to disk."""
+        """Apply recorded changes of entries, as after a crash."""
         self.tree.redo(changes)
-        self._derive(now_s)
-
-    def _derive(self, now_s: int) -> None:
         # Messages of the C daemon can give the same VMID to two guests, which is only refused when
         # the tree is loaded. The list is then complete except for the duplicate.
         with suppress(StorageError):
@@ -180,25 +168,3 @@ class AppliedMessage:
         """
         # A message normally sets the root's mtime to its own time, but utimens can set another.
         return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)
-
-
-def replay_messages(
-    memdb: Memdb, messages: Iterable[AppliedMessage], now_s: int
-) -> Iterator[Sequence[Change]]:
-    """Apply recorded messages again, as after a crash; yield the changes that each one makes.
-
-    Each message records the version, writer and mtime that the tree's root had before it. Replay
-    stops at the first message that does not match the current root. Messages are never skipped: if
-    the first one was already applied, nothing is replayed. So the tree must contain either none of
-    the messages or all of them.
-
-    Raises:
-        ProtocolError: a message is malformed.
-    """
-    for message in messages:
-        if not message.follows(memdb.tree.root):
-            # A later message could match by coincidence: programs can set mtimes (``cp -p``), so
-            # a different tree may have an identical root entry.
-            break
-        operation = decode_operation(message.subtype, message.payload)
-        yield memdb.apply(operation, message.writer, message.time, now_s).changes

@@ -148,12 +148,8 @@ class Tree:
         self.checksum = None
         return entry
 
-    def revert(self, changes: Sequence[Change]) -> None:
-        """Undo changes, given in the order in which they were made."""
-        self.redo([Change(change.after, change.before) for change in combine_changes(changes)])
-
     def redo(self, changes: Sequence[Change]) -> None:
-        """Reapply changes that were undone, given in the order in which they were made."""
+        """Apply recorded changes, given in the order in which they were made."""
         # Remove all old entries before adding any new one: two entries may have exchanged their
         # names in a synchronisation.
         net = combine_changes(changes)

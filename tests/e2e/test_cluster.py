@@ -236,7 +236,7 @@ def test_published_values_are_sent_immediately(lab, nodes):
         eventually(is_there, within_s=SENT_WITHIN_S)
 
 
-def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nodes, tmp_path):
+def test_node_with_full_disk_follows_the_cluster_and_keeps_its_tree_later(lab, nodes, tmp_path):
     """The node also compares its tree with the other nodes' every hour."""
     node, leaping = nodes["node1"], ClockJumpDaemon(tmp_path, PYTHON)
 
@@ -255,9 +255,12 @@ def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nod
         lab.start("node1", [Service.PMXCFS], program=str(leaping.program))
         run(node, f"{WAIT_FOR_MOUNT}; ! cat /dev/zero >{STATE}/filler")
         lab.start("node1", [Service.COROSYNC])
-        run(node, "until grep -q 'changes wait, reads still work' %s; do sleep 0.1; done", LOG)
-        said = let_hours_pass("refusing changes until it works again")
-        assert "joined the group" not in said.partition("changes wait")[2]
+        wait_for_text(node, "newer", "9\n")
+        let_hours_pass("refusing changes until it works again")
+        write(nodes["node2"], "newest", "the others go on")
+        wait_for_text(node, "newest", "the others go on")
+        assert "only in memory" in node.run("pmxcfs-ctl merge --yes").stderr
+        assert "only in memory" in node.run("pmxcfs-ctl explain").stdout
         run(node, f"rm {STATE}/filler")
         let_hours_pass("accepting changes")
         lab.wait()
@@ -268,7 +271,9 @@ def test_node_with_full_disk_does_not_rejoin_until_it_can_keep_its_tree(lab, nod
         run(node, f"umount {STATE}")
 
 
-def test_node_started_on_full_disk_serves_reads_and_joins_when_space_is_freed(lab, nodes, tmp_path):
+def test_node_started_on_full_disk_serves_reads_and_recovers_when_space_is_freed(
+    lab, nodes, tmp_path
+):
     node = nodes["node1"]
     write(node, "before", "the crash")
     lab.kill("node1", [Service.PMXCFS])

@@ -123,7 +123,7 @@ while os.path.exists("/run/locked"):
 """
 
 
-def test_join_waits_until_a_slow_disk_has_stored_the_files_of_the_cluster(make_lab):
+def test_join_has_the_files_of_the_cluster_before_the_database_has_them(make_lab):
     cook = Cook(make_lab(2, options=Options(crypto=True)))
     invitation = cook.run("node1", "pmxcfs-ctl cluster invite node2 10.97.0.2")
     cook.run("node2", "systemctl stop pve-cluster corosync && rm /var/lib/pve-cluster/config.db*")
@@ -139,10 +139,9 @@ def test_join_waits_until_a_slow_disk_has_stored_the_files_of_the_cluster(make_l
         try:
             until("test -e /run/locked")
             cook.run("node1", "systemctl start pve-cluster")
-            until("pmxcfs-ctl status | grep -i '^database *waiting'")
-            assert not join.done(), join.result().stdout
+            assert join.result().exit_status == 0, join.result().stdout
+            assert b"config_version: 0" not in cook.run("node2", "cat /etc/pve/corosync.conf")
         finally:
             cook.run("node2", "rm -f /run/locked")
     assert lock.result().exit_status == 0
-    assert join.result().exit_status == 0, join.result().stdout
     assert b"= 0" not in cook.run("node2", "corosync-cmapctl -g totem.config_version")

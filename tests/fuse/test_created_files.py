@@ -26,6 +26,8 @@ FOR_GOOD = {
 }
 WHILE_IT_RUNS = FOR_GOOD | {
     "state/config.db-redo": (0o600, ROOT),
+    "state/.pmxcfs.spool": (0o600, ROOT),
+    "run/config.db-spool": (0o600, ROOT),
     "state/config.db-shm": (0o600, ROOT),
     "state/config.db-wal": (0o600, ROOT),
     "state/history.db-shm": (0o600, ROOT),

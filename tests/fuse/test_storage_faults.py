@@ -26,12 +26,11 @@ SOON_S = 15
 _FAULTY_DAEMON = """
 import os, sys
 from pathlib import Path
-from pmxcfs.node import committer
-from pmxcfs.storage import writer
+from pmxcfs.storage import progress, writer
 from pmxcfs.__main__ import main
 
 control = Path(sys.argv.pop(1))
-committer.FAILURES_MAX = int(sys.argv.pop(1))
+progress.FAILING_S_MAX = 3
 fdatasync = os.fdatasync
 
 def watched(descriptor):
@@ -50,16 +49,15 @@ main()
 class FaultyDaemon(Daemon):
     """A daemon with injectable sync failures, and a short delay before database updates."""
 
-    def __init__(self, directory, failures_max=1):
+    def __init__(self, directory):
         super().__init__(directory)
         self.control = directory / "control"
-        self.failures_max = failures_max
 
     @property
     def command(self):
         words = super().command
         at = words.index("-m")
-        program = ["-c", _FAULTY_DAEMON, str(self.control), str(self.failures_max)]
+        program = ["-c", _FAULTY_DAEMON, str(self.control)]
         return [*words[:at], *program, *words[at + 2 :]]
 
     @property
@@ -263,14 +261,10 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
     daemon = daemon_on_small_disk
     filler = fill(small_disk)
     writer = Writer(daemon.mountpoint / "new", b"n" * 900_000)
-    eventually(lambda: daemon.said("changes wait, reads still work"), "a warning")
     writer.join()
     assert writer.error is not None
     assert writer.error.errno == errno.EIO
-    seen = {path.name for path in daemon.mountpoint.iterdir() if path.is_file()} & {"kept", "new"}
     assert (daemon.mountpoint / "kept").read_text() == "kept"
-    if "new" in seen:  # the file could be created, but its content did not fit
-        assert (daemon.mountpoint / "new").read_bytes() == b""
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     filler.unlink()
     eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
@@ -285,7 +279,7 @@ def test_write_succeeds_if_space_is_freed_before_the_timeout(small_disk, daemon_
     daemon = daemon_on_small_disk
     filler = fill(small_disk)
     writer = Writer(daemon.mountpoint / "new", b"n" * 900_000)
-    eventually(lambda: daemon.said("changes wait, reads still work"), "a warning")
+    eventually(lambda: daemon.status()["disk_behind_s"] > 0.3, "the write waits")
     filler.unlink()
     writer.join()
     assert writer.error is None
@@ -299,7 +293,8 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
     kept = os.open(daemon.mountpoint / "kept", os.O_RDWR)
     assert os.pread(kept, 10, 0) == b"kept"
     filler = fill(small_disk)
-    for refused in (b"x" * 900_000, b"late"):  # one request each; the first waits for space
+    assert refusal((daemon.mountpoint / "new").write_bytes, bytes(900_000)) == errno.EIO
+    for refused in (b"x" * 900_000, b"late"):  # one request each
         assert refusal(os.pwrite, kept, refused, 0) == errno.EIO
         assert os.pread(kept, 10, 0) == b"kept"
         assert os.fstat(kept).st_size == 4

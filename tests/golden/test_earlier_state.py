@@ -9,21 +9,30 @@ import pytest
 from pmxcfs.cli.ctl.merge.merger import Merger
 from pmxcfs.cli.db.import_extract import extract
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.options import Options
 from pmxcfs.storage.database import write_database
 from pmxcfs.tree.tree import Tree
 from tests.golden.recordings import tree_in, unpack
+from tests.support.crashed_state import options_for
 
 STATES = Path(__file__).parent / "vectors/state"
 
 
-@pytest.mark.parametrize("state", ["crashed-in-a-burst", "001d7fa-crashed"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        "crashed-in-a-burst",
+        "001d7fa-crashed",
+        "9075d37-crashed",
+        "176eca4-crashed",
+        "692f45e-crashed",
+    ],
+)
 def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
     """The daemon crashed during a burst, which is spread over the database, WAL and redo log."""
     unpack(STATES / f"{state}.tar.xz", tmp_path)
     answered = json.loads((tmp_path / "manifest.json").read_text())
     texts = {path: text for path, (_, text) in answered.items()}
-    options = Options("node1", state_dir=tmp_path / "state", is_local=True)
+    options = options_for(tmp_path / "state")
     for _ in range(2):
         with open_storage(options) as stored:
             assert contents_of(stored.memdb.tree) == texts
@@ -31,7 +40,7 @@ def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
 
 def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
     unpack(STATES / "001d7fa-crashed.tar.xz", tmp_path)
-    options = Options("node1", state_dir=tmp_path / "state", is_local=True)
+    options = options_for(tmp_path / "state")
     write_database(tmp_path / "backup.db", Tree.new().entries())
     (tmp_path / "backup.db").rename(options.database)
     with open_storage(options) as stored:

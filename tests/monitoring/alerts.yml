@@ -114,15 +114,27 @@ tests:
   - name: the disk is slow while somebody writes, and idle afterwards
     interval: 15s
     input_series:
-      - {series: 'pmxcfs_database_commit_duration_seconds_sum{instance="a1"}', values: "0+3x40 120x80"}
-      - {series: 'pmxcfs_database_commit_duration_seconds_count{instance="a1"}', values: "0+10x40 400x80"}
+      - {series: 'pmxcfs_database_checkpoint_duration_seconds_sum{instance="a1"}', values: "0+30x40 1200x80"}
+      - {series: 'pmxcfs_database_checkpoint_duration_seconds_count{instance="a1"}', values: "0+10x40 400x80"}
     alert_rule_test:
       - eval_time: 9m
         alertname: PmxcfsSlowDisk
         exp_alerts:
           - exp_labels: {instance: a1, severity: warning}
-            exp_annotations: {summary: a database commit on a1 takes more than 100 ms on average}
+            exp_annotations: {summary: a database update on a1 takes more than 2 s on average}
       - {eval_time: 25m, alertname: PmxcfsSlowDisk, exp_alerts: []}
+  - name: the disk stalls for a minute
+    interval: 15s
+    input_series:
+      - {series: 'pmxcfs_disk_behind_seconds{instance="a1"}', values: "0+15x4 0x4"}
+    alert_rule_test:
+      - {eval_time: 15s, alertname: PmxcfsDiskBehind, exp_alerts: []}
+      - eval_time: 1m
+        alertname: PmxcfsDiskBehind
+        exp_alerts:
+          - exp_labels: {instance: a1, severity: critical}
+            exp_annotations: {summary: "the disk of a1 does not take changes: they are only in memory there"}
+      - {eval_time: 2m, alertname: PmxcfsDiskBehind, exp_alerts: []}
   - name: the tree fills, a lock is forgotten, callers wait, metrics are lost
     interval: 15s
     input_series:

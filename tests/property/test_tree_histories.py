@@ -83,14 +83,14 @@ def test_no_guest_is_configured_twice(history):
 
 
 @given(HISTORIES, HISTORIES)
-def test_rollback_restores_tree_guests_and_locks(history, failed):
-    memdb = a_memdb()
-    play(memdb, history, writer=1)
-    before = (list(memdb.tree.entries()), index_of(memdb.tree), places(memdb.guests))
-    had_lock = memdb.tree.find(b"priv/lock/x") is not None
-    memdb.revert(play(memdb, failed, writer=2), now_s=0)
-    assert (list(memdb.tree.entries()), index_of(memdb.tree), places(memdb.guests)) == before
-    assert (b"priv/lock/x" in memdb.locks) == had_lock
+def test_redo_reproduces_tree_guests_and_locks(history, later):
+    memdb, recovered = a_memdb(), a_memdb()
+    for each in (memdb, recovered):
+        play(each, history, writer=1)
+    recovered.redo(play(memdb, later, writer=2), now_s=0)
+    assert index_of(recovered.tree) == index_of(memdb.tree)
+    assert places(recovered.guests) == places(memdb.guests)
+    assert (b"priv/lock/x" in recovered.locks) == (b"priv/lock/x" in memdb.locks)
 
 
 @given(HISTORIES, HISTORIES, HISTORIES)

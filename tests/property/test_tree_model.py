@@ -168,16 +168,6 @@ class MemdbAgainstDict(RuleBasedStateMachine):
                 batch += self.apply(operation)
         self.database.commit(batch)
 
-    @rule(operations=st.lists(OPERATIONS, min_size=1, max_size=6))
-    def fail_to_commit(self, operations):
-        before = whole_state(self.memdb.tree)
-        batch = []
-        for operation in operations:
-            self.clock += 1
-            batch += self.memdb.apply(operation, 1, self.clock, now_s=0).changes
-        self.memdb.revert(batch, now_s=0)
-        assert whole_state(self.memdb.tree) == before
-
     @precondition(lambda self: self.clock % 3 == 0)
     @rule()
     def restart(self):

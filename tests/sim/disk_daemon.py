@@ -6,6 +6,7 @@ two disk operations of the writer thread. A seed therefore reproduces a run.
 
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
+from errno import ENOSPC
 from unittest.mock import patch
 
 import trio
@@ -13,16 +14,13 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node import storage_lifecycle
-from pmxcfs.node.committer import Committer
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.options import Options
 from pmxcfs.replication.events import (
     Commit,
     KeepTree,
     StorePast,
 )
-from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.storage import writer
+from pmxcfs.storage import progress, spool, writer
 from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
@@ -35,6 +33,7 @@ from pmxcfs.tree.operations import (
 )
 from pmxcfs.tree.state import AppliedMessage
 from pmxcfs.tree.tree import Tree
+from tests.support.crashed_state import options_for
 
 State = frozenset[Entry]
 
@@ -42,11 +41,6 @@ QUIET_S = 10.0
 """After this long without a change, the database must be complete without the journal."""
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
-
-
-def options_for(directory):
-    """Return the options of a standalone daemon."""
-    return Options("node1", state_dir=directory, corosync_conf=directory / "none", is_local=True)
 
 
 def state_of(tree):
@@ -63,41 +57,12 @@ class Past:
     states: list[State] = field(default_factory=list)
     dropped: dict[int, State] = field(default_factory=dict)
     """Trees that had to be kept before a state was stored, by its number."""
+    spools: list[bytes | None] = field(default_factory=list)
 
     def add(self, state):
         """Add a state, and return its number."""
         self.states.append(state)
         return len(self.states) - 1
-
-
-class _Replica:
-    """A stub with the parts of ``Replica`` that a committer uses."""
-
-    def __init__(self, memdb):
-        self.memdb = memdb
-        self.disk = DiskState.WRITABLE
-        self.past_record = b""
-
-    def revert_past(self, record):
-        pass
-
-    def revert(self, changes, now_s):
-        self.memdb.revert(changes, now_s)
-
-    def redo(self, changes, now_s):
-        self.memdb.redo(changes, now_s)
-
-    def on_disk_refusing(self, now_s):
-        self.disk = DiskState.REFUSING
-        return []
-
-    def on_disk_writable(self, now_s):
-        self.disk = DiskState.WRITABLE
-        return []
-
-    def on_disk_failed(self, now_s):
-        self.disk = DiskState.FAILED
-        return []
 
 
 class Daemon:
@@ -106,7 +71,8 @@ class Daemon:
     It adds these marks to the record: ``begins 5`` before it stores state 5, ``has 5`` when that
     was acknowledged, ``synced 5`` when an fsync that began after that has returned, and ``quiet``
     when the database should be complete without the journal. ``updating`` and ``updated`` enclose
-    each update of the database.
+    each update of the database. ``spool 7`` says that the spool now has the content with that
+    number.
     """
 
     def __init__(self, directory, recorder, past, rng, steps):
@@ -116,7 +82,10 @@ class Daemon:
         self._rng = rng
         self._steps = steps
         self._time_s = 1_000_000 + len(past.states) * 100
-        self._latest = self._pending = 0
+        self._latest = 0
+        self._unanswered = []
+        self._actions_left = 4 * steps
+        self._is_run_dir_full = False
         self._changed_s = 0.0
         self._failure = None
 
@@ -124,8 +93,15 @@ class Daemon:
         """Start the daemon, make random changes, and stop it."""
         with ExitStack() as stack:
             for module, name, value in (
+                (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
+                (trio._core._run, "_r", self._rng),
                 (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
+                (progress, "monotonic", trio.current_time),
+                (spool, "_write", self._filling(spool._write)),
+                (spool.Spool, "rewrite", self._recording(spool.Spool.rewrite)),
+                (spool.Spool, "append", self._recording(spool.Spool.append)),
+                (spool.Spool, "close", self._recording(spool.Spool.close)),
                 (storage_lifecycle, "now_s", lambda: self._time_s),
                 (Journal, "turn", self._marking(Journal.turn, "updating")),
                 (Journal, "release", self._marking(Journal.release, "updated")),
@@ -141,14 +117,32 @@ class Daemon:
 
         return marked
 
+    def _recording(self, method):
+        def recorded(*arguments, **named):
+            method(*arguments, **named)
+            path = self._options.run_dir / spool.NAME
+            self._recorder.mark(f"spool {len(self._past.spools)}")
+            self._past.spools.append(path.read_bytes() if path.exists() else None)
+
+        return recorded
+
+    def _filling(self, write):
+        def write_unless_full(descriptor, parts):
+            if not self._is_run_dir_full:
+                return write(descriptor, parts)
+            content = b"".join(parts)
+            write(descriptor, [content[: self._rng.randrange(len(content))]])
+            raise OSError(ENOSPC, "No space left on device")
+
+        return write_unless_full
+
     async def _live(self):
         with ExitStack() as until_closed, open_storage(self._options) as stored:
             self._stored = stored
-            self._replica = _Replica(stored.memdb)
-            self._committer = Committer(self._replica, stored.storage, lambda: self._time_s)
             self._has(self._begins())
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(stored.storage.run, self._retry, self._fail)
+                self._nursery = nursery
+                nursery.start_soon(stored.storage.run, self._follow_disk, self._fail)
                 for _ in range(self._steps):
                     self._act()
                     await self._pause()
@@ -158,14 +152,16 @@ class Daemon:
             until_closed.enter_context(self._perhaps_locked())
 
     async def _pause(self):
-        await trio.sleep(self._rng.choice((0, 0, 0, 0.13, 3.1, 11.7, 71.3)))
-        await wait_all_tasks_blocked()  # trio wakes tasks in any order
-        is_settled = self._committer.waiting is None and self._replica.disk is DiskState.WRITABLE
-        if is_settled and trio.current_time() - self._changed_s > QUIET_S:
+        await trio.sleep(self._rng.choice((0, 0, 0, 0.013, 0.13, 3.1, 11.7, 71.3)))
+        await wait_all_tasks_blocked()
+        if trio.current_time() - self._changed_s > QUIET_S:
             self._recorder.mark("quiet")
 
-    async def _in_thread(self, function, *arguments):
+    async def _in_thread(self, function, *arguments, thread=None):
         """Simulate a worker thread: run a function, and interleave actions of the event loop."""
+        await trio.lowlevel.checkpoint()
+        for _ in range(self._rng.choice((0,) * 40 + (1, 1, 8))):  # the disk stalls
+            self._act()
         self._recorder.act_between(self._act_perhaps)
         try:
             with self._perhaps_locked():
@@ -183,32 +179,32 @@ class Daemon:
 
     def _act_perhaps(self):
         try:
-            if self._rng.random() < 0.15:
+            if self._rng.random() < 0.1:
                 self._act()
         except Exception as error:  # it cannot propagate through the C callback
             self._failure = self._failure or error
 
     def _act(self):
         """Perform one random action that the event loop could perform now."""
-        rng, committer = self._rng, self._committer
-        if committer.waiting is not None:
-            if rng.random() < 0.1:
-                committer.stop_waiting()
-                self._begins()
+        if self._actions_left <= 0:
             return
-        if self._replica.disk is not DiskState.WRITABLE:
-            return
+        self._actions_left -= 1
+        rng = self._rng
         choice = rng.random()
+        self._is_run_dir_full = rng.random() < (0.6 if self._is_run_dir_full else 0.02)
         if choice < 0.2:
-            latest = self._latest
-            self._stored.storage.journal.sync()
-            self._recorder.mark(f"synced {latest}")
+            self._nursery.start_soon(self._fsync, self._latest)
         elif choice < 0.25:
             self._stored.storage.schedule_check()
         elif choice < 0.35:
             self._synchronise()
         else:
             self._change(rng.choice((1, 1, 1, 3)))
+
+    async def _fsync(self, latest):
+        await self._stored.storage.flush()
+        self._stored.storage.journal.sync()
+        self._recorder.mark(f"synced {latest}")
 
     def _change(self, count):
         """Apply messages, all in one batch."""
@@ -257,15 +253,15 @@ class Daemon:
     def _commit(self, effects):
         if effects:
             self._changed_s = trio.current_time()
-            self._pending = self._begins()
-            if self._committer.commit(effects):
-                self._has(self._pending)
+            number, storage = self._begins(), self._stored.storage
+            storage.commit(effects)
+            self._unanswered.append((storage.awaited, number))
+            self._follow_disk()
 
-    def _retry(self):
-        """Retry a waiting batch after the writer has tried to update the database."""
-        if self._committer.retry():
-            self._changed_s = trio.current_time()
-            self._has(self._pending)
+    def _follow_disk(self):
+        """Acknowledge states as the committer does."""
+        while self._unanswered and self._unanswered[0][0] <= self._stored.storage.progress.stored:
+            self._has(self._unanswered.pop(0)[1])
 
     def _fail(self, error):
         self._failure = self._failure or error

@@ -23,12 +23,13 @@ from zlib import crc32
 from pmxcfs.cli.db.snapshots import take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.storage import database, journal
+from pmxcfs.storage import database, journal, spool
 from pmxcfs.storage.database import Database
-from tests.sim.disk_daemon import Daemon, Past, options_for, state_of
+from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded
 from tests.sim.progress import Progress
+from tests.support.crashed_state import options_for
 from tests.support.log_capture import be_quiet, capture_logs
 
 HALF_BYTES = 64 * 1024
@@ -48,7 +49,7 @@ COPY_ALL = (
 
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
-LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo"}
+LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo", spool.NAME}
 EXPECTED_WARNINGS = ("recovered changes from the journal", "the database is new and empty")
 WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "another program has")
 
@@ -74,7 +75,7 @@ class Expected:
             case "has":
                 return replace(self, has=int(number))
             case "synced":
-                return replace(self, synced=int(number))
+                return replace(self, synced=max(self.synced, int(number)))
         return self
 
 
@@ -85,6 +86,7 @@ class Cut:
     Attributes:
         possible: the numbers of the states that may be served.
         boot: how often the machine has lost power.
+        spool: the content of the spool, which a power failure destroys.
     """
 
     kind: str
@@ -92,6 +94,7 @@ class Cut:
     left: dict[str, Left]
     possible: range
     boot: int
+    spool: bytes | None = None
 
 
 class World:
@@ -118,6 +121,8 @@ class World:
         self._is_ready = self._is_updating = False
         self._dropped = 0
         self._copies = []
+        self._spool = None
+        self._spool_path = options_for(self._state).run_dir / spool.NAME
 
     def live(self):
         """Run a daemon, and test recovery from crashes at some instants of that run.
@@ -151,6 +156,8 @@ class World:
         mark = record.data.decode()
         self._expected = expected = self._expected.after(mark)
         self._is_ready |= mark.startswith("has")
+        if mark.startswith("spool"):
+            self._spool = self._past.spools[int(mark.split()[1])]
         if mark in ("updating", "updated"):
             self._is_updating = mark == "updating"
         if expected.has in self._past.dropped:
@@ -177,20 +184,23 @@ class World:
             disk = deepcopy(disk)
             disk.perform(short)
         possible = range(expected.has, expected.newest + 1)
-        return Cut("kill -9", disk, disk.left(nothing_lost), possible, self._boot)
+        return Cut("kill -9", disk, disk.left(nothing_lost), possible, self._boot, self._spool)
 
     def _go_on(self, cut, served):
         """Prepare the next run from the files that survived a crash."""
         has = self._past.add(served)
         # The writes of a killed process can still be lost in a power failure.
         synced = self._expected.synced if cut.boot == self._boot else has
-        self._disk, self._boot = cut.disk, cut.boot
+        self._disk, self._boot, self._spool = cut.disk, cut.boot, cut.spool
         self._is_ready, self._is_updating, self._dropped = False, False, 0
         self._expected = Expected(synced, has, has)
         self._lay_out(cut)
 
     def _lay_out(self, cut):
         lay_out(cut.left, self._state, self._inodes)
+        self._spool_path.unlink(missing_ok=True)
+        if cut.spool is not None:
+            self._spool_path.write_bytes(cut.spool)
 
     def _try(self, cut):
         """Start a daemon on the surviving files, and again after an operator has copied files.
@@ -283,6 +293,9 @@ class World:
         """Start and stop a daemon; return the state that it served."""
         self.starts += 1
         cause = f"after {cause} ({_files_in(self._state)}), a start"
+        spooled = spool.records_in(spool.read(self._state / "config.db", self._spool_path))
+        if any(record.subtype == spool.KEEP for record in spooled):
+            expected_warnings += ("saved a copy of this node's /etc/pve",)
         with capture_logs() as lines:
             try:
                 with open_storage(options_for(self._state)) as stored:
@@ -296,7 +309,9 @@ class World:
         for line in lines:
             if line["log_level"] != "info" and not line["event"].startswith(expected_warnings):
                 raise DiskError(f"{cause} warns: {line}")
-        if left := LOGS & {path.name for path in self._state.iterdir()}:
+        if left := LOGS & {
+            path.name for path in (*self._state.iterdir(), *self._spool_path.parent.iterdir())
+        }:
             raise DiskError(f"{cause} and a clean stop leave {', '.join(sorted(left))}")
         return served
 
@@ -307,7 +322,7 @@ class World:
 
 def _files_in(state):
     """Describe the files that a start will find."""
-    found = [f"{path.name}: {path.stat().st_size} bytes" for path in sorted(state.iterdir())]
+    found = [f"{path.name}: {path.stat().st_size} bytes" for path in sorted(state.glob("config*"))]
     file, redo = state / "config.db", state / "config.db-redo"
     if file.exists():
         found.append(f"mark {int.from_bytes(file.read_bytes()[60:64])}")
@@ -328,6 +343,7 @@ def run(seed):
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
         patch.object(journal, "HALF_BYTES", HALF_BYTES),
         patch.object(journal, "RESERVED_BYTES", HALF_BYTES // 16),
+        patch.object(spool, "SLACK_BYTES", HALF_BYTES // 4),
     ):
         world = World(seed, Path(directory))
         for _ in range(LIVES):

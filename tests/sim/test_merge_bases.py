@@ -14,9 +14,9 @@ import pytest
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.paths import is_merged
 from pmxcfs.merge.plan import Removals, plan_merge
-from pmxcfs.node.kept_trees import do_job
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
+from pmxcfs.storage.kept.jobs import do_job
 from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.tree import Tree

@@ -6,7 +6,6 @@ import pytest
 
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.tree.operations import Mkdir
 from tests.sim.world.cluster import World
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))
@@ -56,22 +55,27 @@ def test_node_may_crash_at_any_point_of_a_change(world, point, is_made):
     assert found == [is_made] * 3
 
 
-def test_busy_disk_delays_changes_but_not_reads(world):
+def test_node_that_refuses_its_own_changes_still_has_the_newest_tree_for_the_others(world):
+    world.stop(TWO)
+    world.stop(THREE)
+    world.settle()
     world.set_disk(ONE, "busy")
-    world.ask(ONE, Mkdir(b"d"))
-    world.deliver(ONE)
-    assert result(world, ONE) is None
-    assert world.nodes[ONE].running.replica.memdb.tree.find(b"d") is None
-    world.set_disk(ONE, None)
-    world.retry_disk(ONE)
-    assert result(world, ONE) == 0
+    world.write(ONE, "/only-here", "v2")
+    world.deliver(ONE, EVERYTHING)
+    world.lose_patience(ONE)
+    world.mkdir(ONE, "/d")
+    assert result(world, ONE) == -EIO
+    world.restart(TWO)
+    world.tell_quorum(TWO, is_quorate=True)
+    for node_id in (ONE, TWO) * 5:
+        world.deliver(node_id, EVERYTHING)
+    assert world.text(TWO, "/only-here") == "v2"
 
 
 def test_node_with_failed_disk_leaves_permanently_and_others_continue(world):
     world.set_disk(ONE, "broken")
     world.mkdir(ONE, "/d")
     world.deliver(ONE)
-    assert result(world, ONE) == -EIO
     world.settle()
     world.mkdir(ONE, "/e")
     world.write(TWO, "/b", "v3")

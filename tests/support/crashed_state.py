@@ -3,43 +3,54 @@
 import os
 import signal
 
-from pmxcfs.node.storage_lifecycle import open_journal
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.trees import KeptTrees
+import trio
+
+from pmxcfs.node.storage_lifecycle import open_storage
+from pmxcfs.options import Options
+from pmxcfs.replication.events import Commit
 from pmxcfs.tree.operations import encode_operation
-from pmxcfs.tree.state import AppliedMessage, Memdb
+from pmxcfs.tree.state import AppliedMessage
 
 NOW_S = 1_700_000_000
 
 
+def options_for(state_dir, **settings):
+    """Return the options of a standalone daemon, and create its run directory."""
+    run_dir = state_dir.with_name(f"{state_dir.name}.run")
+    run_dir.mkdir(exist_ok=True)
+    return Options("node1", state_dir=state_dir, run_dir=run_dir, is_local=True, **settings)
+
+
 def apply(memdb, operation):
-    """Apply an operation, and return its changes with the message that a group would deliver."""
+    """Apply an operation, and return the effects for the storage."""
     root = memdb.tree.root
     subtype, payload = encode_operation(operation)
     message = AppliedMessage(root.version, root.writer, root.mtime, 1, NOW_S, subtype, payload)
     outcome = memdb.apply(operation, 1, NOW_S, NOW_S)
     assert outcome.result >= 0, operation
-    return list(outcome.changes), [message]
+    return [Commit(outcome.changes, message=message)]
 
 
-def crash_after(path, *operations, brought=()):
+def crash_after(path, *operations, brought=(), is_journalled=True):
     """Run a daemon's storage, and kill it once it has acknowledged these operations.
 
-    The operations in ``brought`` are applied first, and are already in the database.
+    The operations in ``brought`` are applied first, and are already in the database. Without
+    ``is_journalled``, the others are only in the spool.
     """
     if not (child := os.fork()):
-        _run_until_killed(path, brought, operations)
+        _run_until_killed(path, brought, operations, is_journalled)
     assert os.WTERMSIG(os.waitpid(child, 0)[1]) == signal.SIGKILL
 
 
-def _run_until_killed(path, brought, operations):
+def _run_until_killed(path, brought, operations, is_journalled):
     try:
-        database = Database.open(path, NOW_S)
-        memdb = Memdb(database.load(), NOW_S)
-        with open_journal(database, memdb, KeptTrees(path), path) as storage:
+        with open_storage(options_for(path.parent)) as stored:
+            storage, memdb = stored.storage, stored.memdb
             put(storage, memdb, brought)
             storage.write_all()
             put(storage, memdb, operations)
+            if is_journalled:
+                trio.run(flush, storage)
             os.kill(os.getpid(), signal.SIGKILL)
     finally:
         os._exit(1)
@@ -48,4 +59,12 @@ def _run_until_killed(path, brought, operations):
 def put(storage, memdb, operations):
     """Apply and store operations."""
     for operation in operations:
-        storage.commit(*apply(memdb, operation))
+        storage.commit(apply(memdb, operation))
+
+
+async def flush(storage):
+    """Run the writer until all changes are in the state directory."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(storage.run, lambda: None, lambda error: None)
+        await storage.flush()
+        nursery.cancel_scope.cancel()

@@ -2,7 +2,10 @@
 
 import apsw
 
+from pmxcfs.replication.events import Commit
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.kept.jobs import MergeJobs
+from pmxcfs.storage.progress import DiskProgress
 
 
 def database_in_memory(now_s=0):
@@ -10,34 +13,32 @@ def database_in_memory(now_s=0):
 
 
 class Disk:
-    """A fake ``Writer`` that accepts every commit until ``refusal`` is set.
+    """A fake ``Writer`` that stores every batch at once, unless ``is_stalled``.
 
     Attributes:
-        commits: the accepted commits.
-        refusal: the error to raise instead of accepting a commit.
-        probes: the number of checks whether the disk works again.
+        commits: the changes of each batch.
+        is_stalled: whether answers have to wait, as with a full run directory and a stalled disk.
     """
 
     def __init__(self):
         self.commits = []
-        self.refusal = None
-        self.probes = 0
+        self.is_stalled = False
+        self.awaited = 0
+        self.progress = DiskProgress()
+        self.merge_jobs = MergeJobs()
 
-    def commit(self, changes, messages=()):
-        if self.refusal is not None:
-            raise self.refusal
-        self.commits.append(list(changes))
+    def commit(self, effects, is_only_copy=False):
+        if changes := changes_in(effects):
+            self.commits.append(changes)
+            if self.is_stalled:
+                self.progress.add()
+                self.awaited = self.progress.added
 
-    def withdraw(self):
-        pass
+    def catch_up(self):
+        self.is_stalled = False
+        self.progress.note_stored(self.progress.take())
+        self.progress.note_success()
 
-    def probe(self):
-        self.probes += 1
-        if self.refusal is not None:
-            raise self.refusal
 
-    def keep(self, losing):
-        pass
-
-    def store_past(self, record):
-        pass
+def changes_in(effects):
+    return [change for each in effects if isinstance(each, Commit) for change in each.changes]

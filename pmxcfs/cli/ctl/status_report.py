@@ -17,6 +17,7 @@ from pmxcfs.cli.ctl.cluster_view import (
     vote_counts,
 )
 from pmxcfs.cli.ctl.explain.diagnosis import Findings
+from pmxcfs.cli.ctl.explain.disk_findings import is_lagging
 from pmxcfs.cli.ctl.explain.lock_findings import holder_of
 from pmxcfs.cli.ctl.explain.network import Network
 from pmxcfs.cli.ctl.explain.network_findings import peer_name
@@ -283,7 +284,10 @@ def _database(status: NodeReport) -> Text:
         if size is not None:
             text += f", {form.format(format_bytes(size))}"
     text += "" if database["answers"] else "; THE DISK DOES NOT RESPOND"
-    return Text(text, GOOD if database["state"] == "writable" and not is_behind else BAD)
+    if is_lagging(database):
+        text += f"; THE DISK IS {format_duration(database['behind_s'])} BEHIND"
+    is_well = database["state"] == "writable" and not (is_behind or is_lagging(database))
+    return Text(text, GOOD if is_well else BAD)
 
 
 def _locks(status: NodeReport) -> list[Text]:
@@ -317,7 +321,7 @@ def _waits(status: NodeReport) -> list[Text]:
             Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", WARNING)
         )
     if queue["behind_database"]:
-        lines.append(Text(f"{plural(queue['behind_database'], 'event')} for the database"))
+        lines.append(Text(f"{plural(queue['behind_database'], 'change')} for the database"))
     if queue["for_quorum"]:
         lines.append(Text(f"{plural(queue['for_quorum'], 'event')} for quorum"))
     return lines

@@ -26,12 +26,14 @@ import apsw
 
 from pmxcfs.errors import DamagedDatabaseError, StorageError
 from pmxcfs.options import resolve_link
-from pmxcfs.process.files import rename_durably, sync
+from pmxcfs.process.files import rename_durably, sync, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
-from pmxcfs.storage import schema
-from pmxcfs.storage.crash_recovery import apply_journal, has_foreign_log, read_log
+from pmxcfs.storage import schema, spool
+from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.crash_recovery import Logs, apply_journal, has_foreign_log, mark_in
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.journal import SUFFIX
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.tree.tree import Tree
 
@@ -76,8 +78,8 @@ def private_copy(original: Path) -> Iterator[Path]:
 def copy_database(original: Path, copy: Path) -> None:
     """Copy a database with all acknowledged changes, even while its daemon runs.
 
-    Recent changes are in the daemon's redo journal (``-redo``), which is replayed into the copy.
-    The journal is read first, so that no change is missed if the daemon moves it into the database
+    Recent changes are in the daemon's journal or spool, which is replayed into the copy. These are
+    read first, so that no change is missed if the daemon moves it into the database
     meanwhile. The copy may have its own SQLite write-ahead log (``-wal``).
 
     If the original's ``-wal`` file is left over from another database, both it and the journal are
@@ -88,13 +90,13 @@ def copy_database(original: Path, copy: Path) -> None:
     """
     for _ in range(TRIES):
         try:
-            journal = read_log(original)
+            logs = Logs.of(resolve_link(original))
             if _copy_through_sqlite(original, copy):
-                _replay_journal(journal, copy)
+                _replay_journal(logs, copy)
                 return
             is_foreign = has_foreign_log(original)
             if _copy_bytes(original, copy, without_log=is_foreign):
-                _replay_journal(b"" if is_foreign else journal, copy)
+                _replay_journal(Logs(b"") if is_foreign else logs, copy)
                 return
         except OSError as error:
             raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
@@ -137,6 +139,7 @@ def restore(snapshot: Path, database: Path) -> Path | None:
             # order is worse: SQLite would replay an old log into the new database.
             for ending in (*LOGS_AND_INDEX, *_SIDECARS):
                 _sidecar(database, ending).unlink(missing_ok=True)
+            spool.remove(database)
             rename_durably(temporary, database)
         except OSError as error:
             raise StorageError(f"cannot replace {database}: {error}") from error
@@ -154,11 +157,13 @@ def settle(database: Path) -> int:
         raise StorageError(f"there is no {database}")
     with exclude_daemon(database):
         database = resolve_link(database)
-        left, journal = _sidecar(database, SUFFIX), read_log(database)
+        left, logs = _sidecar(database, SUFFIX), Logs.of(database)
         if not left.exists():
             return 0
         with closing(Database.open(database, now_s=int(time.time()))) as opened:
-            replayed = apply_journal(journal, opened.load_memdb(now_s=0), opened.mark, now_s=0)
+            memdb = opened.load_memdb(now_s=0)
+            backlog = Backlog(opened.mark, memdb.tree.root)
+            replayed = apply_journal(logs.for_mark(opened.mark), memdb, opened.mark, now_s=0)
             if replayed.left_out:
                 raise StorageError(
                     f"{database} was changed by another program after the daemon crashed. The "
@@ -166,9 +171,15 @@ def settle(database: Path) -> int:
                     "lack. pmxcfs will move the journal aside at its next start. To list the "
                     "affected paths after that, run pmxcfs-db files"
                 )
-            opened.commit(replayed.changes, mark=0)
+            backlog.add(replayed.effects)
+            kept_trees = KeptTrees(database)
+            kept_trees.past.read()
+            for tree in backlog.kept:
+                kept_trees.keep(tree)
+            backlog.write(opened, kept_trees.past, mark=0)
             opened.checkpoint()
         left.unlink(missing_ok=True)
+        spool.remove(database)
         _sidecar(database, BASE_SUFFIX).unlink(missing_ok=True)
     return replayed.count
 
@@ -311,9 +322,9 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
     copy.chmod(_MODE)
 
 
-def _replay_journal(journal: bytes, copy: Path) -> None:
+def _replay_journal(logs: Logs, copy: Path) -> None:
     """Replay the redo journal into a copy of the database, unless the copy is damaged."""
-    if not (journal and copy.stat().st_size):
+    if not ((logs.journal or logs.spool) and copy.stat().st_size):
         return
     with ExitStack() as stack:
         try:
@@ -321,6 +332,7 @@ def _replay_journal(journal: bytes, copy: Path) -> None:
             memdb = database.load_memdb(now_s=0)
         except DamagedDatabaseError:
             return
+        journal = logs.for_mark(database.mark)
         database.commit(apply_journal(journal, memdb, database.mark, now_s=0).changes, mark=0)
 
 
@@ -347,6 +359,9 @@ def _back_up(database: Path) -> Path | None:
     present = [ending for ending in endings if _sidecar(database, ending).exists()]
     for ending in present:
         os.link(_sidecar(database, ending), _sidecar(kept, ending))
+    logs = Logs.of(database)
+    if logs.spool and database.exists() and logs.for_mark(mark_in(database)) is logs.spool:
+        write_atomically(_sidecar(kept, SUFFIX), logs.spool)  # it has more than the journal
     return kept if present else None
 
 

@@ -92,7 +92,7 @@ class FsyncProtocol:
 
     Args:
         chain: the running hash of the messages applied to the tree. It is updated in place.
-        is_settled: returns whether the database has all changes, and the group is in sync.
+        is_settled: returns whether the storage has taken all changes, and the group is in sync.
         tree_nodes: returns the nodes that currently replicate /etc/pve. It is used to decide
             whether enough nodes are available for a majority.
 
@@ -267,10 +267,7 @@ class FsyncProtocol:
         return effects
 
     def _has_all_messages(self) -> bool:
-        """Whether this node is up to date, and its database has every change applied so far.
-
-        The database writes may still be in the page cache.
-        """
+        """Whether this node is up to date, and a disk sync would cover every applied change."""
         return self._chain.is_open and self._is_settled()
 
     def _begin_era(self) -> None:

@@ -48,17 +48,18 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 - ``trees.py``: writes, lists and prunes kept trees
 - ``merge_bases.py``: common trees, merge bases, and the metadata of kept trees
+- ``jobs.py``: the queue of both, which ``storage/writer.py`` works off
+- ``encoding.py``: undo records, and a ``KeepTree`` in the spool
 - ``past_file.py``: ``config.db.past``, the persisted state of ``Past``
 
-``node/kept_trees.py`` writes common trees in the background, and announces unmerged trees to the
-other nodes.
+``node/kept_trees.py`` announces unmerged trees to the other nodes.
 
 ``merge/`` compares and merges trees (no I/O): ``divergence.py`` finds the lost changes and rewinds
 a tree with undo records, and ``plan.py`` computes the three-way merge.
 
 **Its callers:**
 
-- ``node/committer.py``, ``storage/writer.py``: order these writes relative to the commit
+- ``storage/writer.py``, ``storage/backlog.py``: order these writes relative to the commit
 - ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
 - ``node/admission.py``: if the tree belongs to another cluster, saves a copy and then resets it
 - ``cli/ctl/merge/``: the ``pmxcfs-ctl merge`` subcommand

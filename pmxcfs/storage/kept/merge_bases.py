@@ -21,7 +21,6 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import takewhile
 from pathlib import Path
-from struct import Struct
 from typing import Final
 
 from pmxcfs.errors import ProtocolError, StorageError
@@ -32,9 +31,9 @@ from pmxcfs.merge.plan import is_equivalent
 from pmxcfs.process.files import write_atomically
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
-from pmxcfs.tree.entry import ROOT_INODE, Entry, Inode
+from pmxcfs.storage.kept.encoding import decode_undos, encode_undos
+from pmxcfs.tree.entry import ROOT_INODE, Entry
 from pmxcfs.tree.index import tree_checksum
-from pmxcfs.tree.operations import decode_update, encode_update
 from pmxcfs.tree.tree import Tree
 
 log = get_logger("database")
@@ -52,8 +51,6 @@ _COMMON_TEMPORARY: Final = ".common-new"
 # In a snapshot's file name, this stands for the nodes that this node has never been in sync with.
 _OTHERS: Final = "others"
 _STORED: Final = re.compile(r"([0-9]+)-([0-9a-z+]+)")
-_UNDO: Final = Struct("<QQI")
-_ERA_BYTES: Final = 8
 
 PER_NODE_MAX: Final = 3
 """The maximum number of snapshots for a node that keeps leaving: the oldest and the newest."""
@@ -195,7 +192,7 @@ class CommonTreeFiles:
                     self._remove(stored, owners)
             temporary = self._temporary_path(_COMMON_TEMPORARY)
             write_database(temporary, common.entries)
-            write_atomically(self._undo_path(version), _encode_undos(common.era, common.undos))
+            write_atomically(self._undo_path(version), encode_undos(common.era, common.undos))
             temporary.rename(self._path(version, names))
             for name in names:
                 versions = sorted(stored for stored, owners in self._stored() if name in owners)
@@ -274,7 +271,7 @@ class CommonTreeFiles:
             return entries, loss.undos
         for version, owners in sorted(self._stored()):
             with suppress(FileNotFoundError, ProtocolError):
-                era, undos = _decode_undos(self._undo_path(version).read_bytes())
+                era, undos = decode_undos(self._undo_path(version).read_bytes())
                 # The snapshot is only an ancestor if its era is in the kept tree's lineage.
                 if era in loss.eras and _can_rewind_to(fork, version, undos):
                     return read_database(self._path(version, owners)), undos
@@ -371,33 +368,6 @@ def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable
 
 def _root_of(entries: Iterable[Entry]) -> Entry:
     return next(entry for entry in entries if entry.inode == ROOT_INODE)
-
-
-def _encode_undos(era: bytes, undos: Iterable[Undo]) -> bytes:
-    """Encode an ``.undo`` file, with which a snapshot of /etc/pve can be rolled back a few changes.
-
-    The file starts with ``era``, the 8-byte id of the period of the tree's history that begins at
-    the snapshot. One record per change follows: tree version, inode, size of the old entry, old
-    entry.
-    """
-    parts = [era]
-    for undo in undos:
-        before = b"" if undo.before is None else encode_update(undo.before)
-        parts += [_UNDO.pack(undo.version, undo.inode, len(before)), before]
-    return b"".join(parts)
-
-
-def _decode_undos(data: bytes) -> tuple[bytes, list[Undo]]:
-    """Decode the result of ``_encode_undos``; raise ProtocolError if the bytes are damaged."""
-    place, undos = _ERA_BYTES, []
-    while place < len(data):
-        if place + _UNDO.size > len(data):
-            raise ProtocolError("the last undo record is truncated")
-        version, inode, size_bytes = _UNDO.unpack_from(data, place)
-        place += _UNDO.size + size_bytes
-        before = decode_update(data[place - size_bytes : place]) if size_bytes else None
-        undos.append(Undo(version, Inode(inode), before))
-    return data[:_ERA_BYTES], undos
 
 
 def _write_metadata(kept: Path, note: KeptTreeMetadata) -> None:

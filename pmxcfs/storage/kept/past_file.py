@@ -4,17 +4,14 @@ It holds one record: which versions /etc/pve went through between membership cha
 version at which each absent node left (see ``replication/divergence/detector.py``). The record is
 replaced after membership changes.
 
-Writes to /etc/pve must not wait for an fsync of this file. So it is written in place, and its fsync
-is put off until the journal or the database needs one too. The file has two slots, so that a power
-failure cannot destroy the last synced record. The valid slot with the higher sequence number is
-current.
+It is written in place, which works on a full disk. The file has two slots, so that a power failure
+cannot destroy the last synced record. The valid slot with the higher sequence number is current.
 
 Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
 That file is read once, after an upgrade.
 """
 
 import os
-import threading
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -45,8 +42,8 @@ class PastFile:
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + PAST_SUFFIX)
         self._unshared = database.with_name(database.name + UNSHARED_SUFFIX)
-        self._lock = threading.Lock()
-        self._number = self._synced_number = self._free_slot = 0
+        self._record = b""
+        self._number = self._free_slot = 0
         self._is_new = False
         self._has_failed = False
 
@@ -61,8 +58,9 @@ class PastFile:
             return b""
         slots = [_record_in(content[slot * _SLOT_BYTES :]) for slot in (0, 1)]
         self._number, record = max(slots)
-        self._free_slot = slots.index((self._number, record))
-        self.sync()  # the previous daemon may have been killed before it synced the file
+        self._free_slot = 1 - slots.index((self._number, record))
+        with suppress(OSError):  # the previous daemon may have been killed before it synced
+            sync(self._path)
         return record
 
     def unshared_since(self) -> int | None:
@@ -80,36 +78,22 @@ class PastFile:
         return int(text) if text.strip().isdigit() else 1
 
     def store(self, record: bytes) -> None:
-        """Write ``record``, the encoded version history of /etc/pve, to ``config.db.past``.
-
-        It survives a crash of this process at once, but a power failure only after ``sync``.
-        """
+        """Write and sync a record, unless it is empty or was the last one to be stored."""
+        if record in (b"", self._record):
+            return
+        self._number += 1
+        head = _HEAD.pack(_MAGIC, self._number, len(record))
         try:
-            with self._lock:
-                self._number += 1
-                head = _HEAD.pack(_MAGIC, self._number, len(record))
-                slot = head + crc32(head + record).to_bytes(_CHECKSUM_BYTES, "little") + record
-                self._write(slot)
-            self._has_failed = False
+            self._write(head + crc32(head + record).to_bytes(_CHECKSUM_BYTES, "little") + record)
+            sync(self._path)
+            if self._is_new:
+                sync(self._path.parent)
+                self._unshared.unlink(missing_ok=True)
         except OSError as error:
             self._give_up(error)
-
-    def sync(self) -> None:
-        """Sync ``config.db.past``, so that it survives a power failure; may run in a thread."""
-        while (number := self._number) != self._synced_number:
-            try:
-                sync(self._path)
-                if self._is_new:
-                    sync(self._path.parent)
-                    self._is_new = False
-                    self._unshared.unlink(missing_ok=True)
-            except FileNotFoundError:
-                pass
-            except OSError as error:
-                self._give_up(error)
-            with self._lock:
-                if number == self._number != self._synced_number:
-                    self._synced_number, self._free_slot = number, 1 - self._free_slot
+        else:
+            self._record, self._free_slot = record, 1 - self._free_slot
+            self._is_new = self._has_failed = False
 
     def remove(self) -> None:
         """Delete ``config.db.past``, and ``config.db.unshared``, its predecessor in older releases.

@@ -57,23 +57,17 @@ class KeptTrees:
         self._database = database
         self._prefix = f"{database.name}.lost-"
         self._directory = database.parent
-        self._last: KeepTree | None = None
         self.common = CommonTreeFiles(database)
         self.past = PastFile(database)
 
     def keep(self, to_keep: KeepTree) -> None:
         """Save a tree as ``config.db.lost-DATE``.
 
-        A retry with the same ``to_keep`` object does not save a second copy.
-
         Raises:
             TemporaryStorageError: the disk is full.
             StorageError: the copy cannot be written.
         """
-        if to_keep is self._last:
-            return
         path = self._keep(to_keep.entries, to_keep.now_s, to_keep.loss)
-        self._last = to_keep
         log.warning(
             "saved a copy of this node's /etc/pve before replacing it with the cluster's",
             path=str(path),

@@ -1,6 +1,5 @@
 """Planted bugs that lose acknowledged changes, each with the checker that detects it."""
 
-from pmxcfs.node.committer import Committer
 from pmxcfs.replication import claims, startup_wait
 from pmxcfs.replication.claims import Claims
 from pmxcfs.replication.divergence import detector, lineage
@@ -9,6 +8,7 @@ from pmxcfs.tree.operations import Mkdir
 from tests.sim.checkers.grants import ClaimsReachAll
 from tests.sim.checkers.losses import KeepsWhatItDrops
 from tests.sim.restarts import RestartsLoseNothing
+from tests.sim.world.node import Node
 
 
 def look_around_for_no_time(patch):
@@ -40,7 +40,7 @@ def take_only_locks_for_claims(patch):
 
 def store_no_past(patch):
     """Keep the record of absent nodes only in memory."""
-    patch.setattr(Committer, "_store_past", lambda self, record: None)
+    patch.setattr(Node, "store_past", lambda self, record: None)
 
 
 def keep_no_tree(patch):

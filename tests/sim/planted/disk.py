@@ -8,7 +8,8 @@ import sys
 import pytest
 import trio
 
-from pmxcfs.storage import crash_recovery
+from pmxcfs.replication.events import KeepTree
+from pmxcfs.storage import crash_recovery, spool
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.writer import Writer
@@ -65,6 +66,23 @@ def write_the_mark_later(patch):
     patch.setattr(Database, "commit", commit_twice)
 
 
+def ignore_the_spool(patch):
+    patch.setattr(spool, "read", lambda database, path: b"")
+
+
+def sync_before_the_journal_is_written(patch):
+    patch.setattr(Writer, "flush", staticmethod(trio.lowlevel.checkpoint))
+
+
+def spool_no_kept_tree(patch):
+    encode = spool._encode
+
+    def encode_the_rest(effects):
+        return encode([each for each in effects if not isinstance(each, KeepTree)])
+
+    patch.setattr(spool, "_encode", encode_the_rest)
+
+
 def never_write_the_database(patch):
     async def sleep(self, *rest):
         await trio.sleep_forever()
@@ -79,6 +97,9 @@ BUGS = {
         apply_logs_of_another_database,
         drop_a_half_before_the_checkpoint,
         write_the_mark_later,
+        ignore_the_spool,
+        sync_before_the_journal_is_written,
+        spool_no_kept_tree,
         never_write_the_database,
     )
 }

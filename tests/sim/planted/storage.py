@@ -10,7 +10,6 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import TreeApplication
-from pmxcfs.tree.state import Memdb
 from tests.sim.checkers.agreement import ReadsNeverGoBack
 from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.checkers.host_files import HostFileFollows
@@ -66,17 +65,27 @@ def forget_to_commit_the_leaders_tree(patch):
     patch.setattr(TreeApplication, "commit", commit_nothing)
 
 
-def go_on_after_a_failed_commit(patch):
-    def ignore(self, effects, error):
-        return effects
+def store_nothing_after_a_refusal(patch):
+    commit, refused = Committer.commit, set()
 
-    patch.setattr(Committer, "_failed", ignore)
-    patch.setattr(Memdb, "revert", lambda self, changes, now_s: None)
+    def skip(self, effects):
+        if self.refusal:
+            refused.add(self)
+        return effects if self in refused else commit(self, effects)
+
+    patch.setattr(Committer, "commit", skip)
 
 
-def show_what_the_disk_refused(patch):
-    patch.setattr(Memdb, "revert", lambda self, changes, now_s: None)
-    patch.setattr(Memdb, "redo", lambda self, changes, now_s: None)
+def spool_nothing_for_a_sick_disk(patch):
+    store, ignored = node.Node.store_changes, []
+
+    def skip(self, changes):
+        if self.disk_fault:
+            ignored.append(self.process)
+        if self.process not in ignored:
+            store(self, changes)
+
+    patch.setattr(node.Node, "store_changes", skip)
 
 
 def replace_a_newer_configuration(patch):
@@ -98,8 +107,8 @@ BUGS = [
     (answer_when_sent, CommitBeforeAnswer),
     (forget_to_commit_deletions, DatabaseEqualsTree),
     (forget_to_commit_the_leaders_tree, DatabaseEqualsTree),
-    (go_on_after_a_failed_commit, DatabaseEqualsTree),
-    (show_what_the_disk_refused, ReadsNeverGoBack),
+    (store_nothing_after_a_refusal, DatabaseEqualsTree),
+    (spool_nothing_for_a_sick_disk, ReadsNeverGoBack),
     (replace_a_newer_configuration, HostFileFollows),
     (publish_nothing_after_a_synchronisation, HostFileFollows),
 ]

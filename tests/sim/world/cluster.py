@@ -5,7 +5,6 @@ from errno import errorcode
 
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.monitor import QUORUM_WAIT_S_MAX
-from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from tests.sim.checkers.checker import ViolationError
 from tests.sim.checkers.combined import Checkers
@@ -231,7 +230,7 @@ class World:
         process = self.nodes[node_id].process
         if process is None or process.is_joined or process.is_gone_for_good:
             return False
-        return node_id in self.cpg.nodes and process.replica.disk is not DiskState.REFUSING
+        return node_id in self.cpg.nodes
 
     def text(self, node_id, path):
         """Return a file's content on a node, None if there is no such file."""
@@ -321,7 +320,9 @@ class World:
         if self.nodes[node_id].process is None:
             return
         try:
-            act(self.nodes[node_id])
+            act(node := self.nodes[node_id])
+            if node.disk_fault == "broken" and node.is_in_trouble():
+                node.retry_disk()  # the thread finds out soon after the change
         except ProcessDied:
             self.kill(node_id)
         else:

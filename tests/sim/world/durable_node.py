@@ -133,10 +133,10 @@ class DurableNode(Node):
         if not self.machine.is_idle:
             self._perform(self.machine.advance())
 
-    def commit(self, changes, messages=()):
-        """Commit changes without syncing them (the driver's storage interface)."""
+    def store_changes(self, changes):
+        """Commit changes without syncing them."""
         try:
-            super().commit(changes)
+            super().store_changes(changes)
         finally:
             now = _entries(self.database)
             if now != (self._unsynced[-1] if self._unsynced else self._synced):

@@ -16,14 +16,16 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodeListChanged, RingChanged, TimePassed
 from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
-from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.replication.wire import MessageType
+from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.kept.jobs import MergeJob
+from pmxcfs.storage.progress import DiskProgress
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Operation, UnlockRequest
 from pmxcfs.tree.state import Memdb
 from tests.sim.checkers.lineage import state_of
-from tests.support.fake_storage import database_in_memory
+from tests.support.fake_storage import changes_in, database_in_memory
 from tests.support.message_headers import decode_base
 
 CRASH_POINTS = [
@@ -144,11 +146,11 @@ class Node:
     It reports its events to its watcher, which is a ``Checker``.
 
     Attributes:
-        database: survives the process.
+        database: what survives the process, in the spool or on the disk.
         process: None while it does not run.
         crash_point: where the process dies the next time it gets there.
         refused_sends: how many of the next sends the group refuses.
-        disk_fault: the fault with which the disk refuses commits.
+        disk_fault: "busy" or "broken", if the disk takes no changes.
         kept: how many trees were kept before they were dropped; they survive the process.
         last_loss: the information about the divergence of the last kept tree.
         past_record: the content of ``config.db.past``.
@@ -163,6 +165,8 @@ class Node:
         self.crash_point = None
         self.refused_sends = 0
         self.disk_fault = None
+        self.awaited = 0
+        self.progress = DiskProgress()
         self.requests = []
         self.host_file = None
         self.kept = 0
@@ -221,12 +225,13 @@ class Node:
     def start(self):
         """Start the process; it has loaded its database and does not know the group yet."""
         self.start_count += 1
+        self.progress = DiskProgress()
         self._saved = None
         member = Member(self.node_id, Pid(self.node_id * 1000 + self.start_count))
         memdb = WatchedMemdb(self.database.load(), self._clock(), self, self._watcher)
         replica = WatchedReplica(memdb, self, self._watcher)
         driver = Driver(replica, self, self._clock, self._steady_clock)
-        driver.wiring = Wiring(self, publisher=self, store_for_merge=self.store_for_merge)
+        driver.wiring = Wiring(self, publisher=self)
         self.process = Process(member, replica, driver)
 
     def stop(self):
@@ -286,14 +291,14 @@ class Node:
                 self._give_up(request)
 
     def keep(self, losing):
-        """Keep a tree that is about to be replaced (the driver's storage interface)."""
+        """Keep a tree that is about to be replaced."""
         self._pass("keep-before")
         self.kept += 1
         self.last_loss = losing.loss
         self._pass("keep-after")
 
     def store_past(self, record):
-        """Store the record of ``config.db.past`` (the driver's storage interface)."""
+        """Store the record of ``config.db.past``."""
         self._pass("mark-before")
         self.past_record = record
         self._pass("mark-after")
@@ -348,35 +353,47 @@ class Node:
             self._watcher.on_committed(self)
 
     def is_in_trouble(self):
-        """Whether the daemon waits for its disk, or refuses changes until it works again."""
-        driver = self.running.driver
-        return driver.waiting is not None or driver.replica.disk is DiskState.REFUSING
+        """Whether the daemon has changes that its disk has not taken."""
+        return self.progress.trouble is not None
 
     def retry_disk(self):
         """Let the daemon try its disk again."""
-        self.running.driver.retry()
+        if self.disk_fault != "busy":
+            self.progress.note_success()
+        if self.disk_fault == "broken":
+            self.running.driver.on_storage_failed(StorageError("the disk is broken"))
+        self.running.driver.follow_disk()
 
     def lose_patience(self):
         """Make the daemon's wait for its disk time out."""
-        self.running.driver.stop_waiting()
+        if self.is_in_trouble():
+            self.progress.note_failure(self.progress.trouble, has_grace=False)
+            self.running.driver.follow_disk()
 
-    def commit(self, changes, messages=()):
-        """Commit changes, or fail with the injected disk fault (the driver's storage interface)."""
-        self.probe()
+    def commit(self, effects, is_only_copy=False):
+        """Store a batch in the order of the real write path (the driver's storage interface)."""
+        backlog = Backlog(0, None)
+        backlog.add(effects)
+        for losing in backlog.kept:
+            self.keep(losing)
+        if backlog.past_before:
+            self.store_past(backlog.past_before)
+        if changes := changes_in(backlog.coalesced()):
+            self.store_changes(changes)
+        if backlog.past_after:
+            self.store_past(backlog.past_after)
+        for effect in effects:
+            if isinstance(effect, MergeJob):
+                self.store_for_merge(effect)
+
+    def store_changes(self, changes):
+        """Make changes survive the process. A sick disk does not prevent that."""
         self._pass("commit-before")
         self.database.commit(changes)
         self._has_committed, self._saved = True, None
+        if self.disk_fault and not self.is_in_trouble():
+            self.progress.note_failure(TemporaryStorageError("the disk is busy"))
         self._pass("commit-after")
-
-    def withdraw(self):
-        """Withdraw waiting changes that were refused (the driver's storage interface)."""
-
-    def probe(self):
-        """Fail if a commit would fail (the driver's storage interface)."""
-        if self.disk_fault == "busy":
-            raise TemporaryStorageError("the disk is busy")
-        if self.disk_fault == "broken":
-            raise StorageError("the disk is broken")
 
     def multicast(self, data):
         """Send a message, subject to injected faults (the driver's group interface)."""

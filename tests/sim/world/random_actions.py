@@ -218,9 +218,7 @@ class ActionGenerator:
         return self._ask(world, "retry {}", Node.is_in_trouble)
 
     def _lose_patience(self, world):
-        return self._ask(
-            world, "lose-patience {}", lambda node: node.running.driver.waiting is not None
-        )
+        return self._ask(world, "lose-patience {}", Node.is_in_trouble)
 
     def _verify(self, world):
         return self._ask(world, "verify {}")

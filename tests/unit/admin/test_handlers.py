@@ -57,7 +57,6 @@ class Node:
     def __init__(self, directory, history=None):
         self.disk = Disk()
         self.disk.journal = SimpleNamespace(size_bytes=0)
-        self.disk.persistent_error = None
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
         self.feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)
@@ -144,13 +143,15 @@ async def test_non_root_user_sees_only_the_number_of_locks(node):
 
 
 async def test_waiting_refusing_and_failed_database_states_include_a_reason(node):
-    node.disk.refusal = TemporaryStorageError("disk is full")
+    node.disk.is_stalled, full = True, TemporaryStorageError("disk is full")
+    node.disk.progress.note_failure(full)
     node.driver.begin(Create(b"late"), lambda result: None)
     state = (await node.ask("status"))["status"]
     assert (state["writable"], state["database"]["state"]) == (False, "waiting")
     assert state["database"]["reason"] == "disk is full"
     assert state["waits"][0]["who"] == "database"
-    node.driver.stop_waiting()
+    node.disk.progress.note_failure(full, has_grace=False)
+    node.driver.follow_disk()
     state = (await node.ask("status"))["status"]
     assert (state["database"]["state"], state["database"]["reason"]) == ("refusing", "disk is full")
     node.driver.on_storage_failed(StorageError("I/O error"))

@@ -1,4 +1,4 @@
-"""The driver: execution and order of effects, and the handling of database failures."""
+"""The driver: execution and order of effects."""
 
 import time
 from contextlib import suppress
@@ -22,9 +22,8 @@ from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.operations import Create, Mkdir, SetMtime
 from tests.support.fake_storage import Disk
+from tests.support.log_capture import capture_logs
 from tests.unit.node.scene import (
-    BROKEN,
-    LOCKED,
     ME,
     NOW_S,
     OTHER,
@@ -57,24 +56,6 @@ async def test_deliveries_of_one_wake_up_are_one_commit():
     driver.feed([Delivered(ME, data) for data in outbox.sent])
     assert results == [0, 0, 0]
     assert len(disk.commits) == 1
-
-
-async def test_failed_commit_is_rolled_back_returns_eio_and_is_permanent():
-    disk = Disk()
-    driver = standalone(disk)
-    await driver.submit(Create(b"kept"))
-    disk.refusal = BROKEN
-    with pytest.raises(OperationError) as first:
-        await driver.submit(Create(b"lost"))
-    tree = driver.replica.memdb.tree
-    assert first.value.errno == EIO
-    assert tree.find(b"lost") is None
-    assert tree.root.version == 2
-    disk.refusal = None
-    with pytest.raises(OperationError) as second:
-        await driver.submit(Create(b"later"))
-    assert second.value.errno == EIO
-    assert tree.find(b"kept") is not None
 
 
 @pytest.mark.parametrize(("is_synced", "errno"), [(True, EIO), (False, EBUSY)])
@@ -161,19 +142,23 @@ async def test_fsync_ignores_dropped_changes_of_an_earlier_process():
     await driver.fsyncs.wait()
 
 
-async def test_a_node_is_settled_while_nothing_waits_for_its_disk_and_it_is_in_sync():
-    disk = Disk()
-    driver = clustered(disk, outbox := Outbox(), fsync_wait_s=1)
-    assert driver.is_settled
+async def test_a_node_is_settled_while_it_is_in_sync():
+    driver = clustered(Disk(), outbox := Outbox(), fsync_wait_s=1)
     seen = []
     driver.fsyncs.majority.on_progress = lambda: seen.append(driver.is_settled)
-    disk.refusal = LOCKED
     driver.begin(Create(b"a"), lambda result: None)
     driver.feed([Delivered(ME, outbox.sent[-1])])
-    assert not driver.is_settled, "the history has a change that the database lacks"
-    disk.refusal = None
-    driver.retry()
-    assert driver.is_settled
     driver.feed([ConfigurationChange((ME, OTHER), joined=(OTHER,))])
-    assert not driver.is_settled
-    assert seen == [False, True, False], "it is told of all but the request, which changes nothing"
+    assert seen == [True, False], "it is told of all but the request, which changes nothing"
+
+
+async def test_overload_is_logged_once_a_minute(monkeypatch):
+    monkeypatch.setattr(driver_module, "CALLERS_MAX", 0)
+    passed_s = 0
+    driver = standalone(Disk(), steady_clock=lambda: passed_s)
+    with capture_logs() as lines:
+        while passed_s < 100:
+            passed_s += 1
+            with pytest.raises(OperationError, match="EBUSY"):
+                await driver.submit(Create(b"a"))
+    assert len(lines) == 2

@@ -1,4 +1,4 @@
-"""The state for a merge is stored beside the database, and announced to all nodes."""
+"""Kept trees are announced to all nodes."""
 
 import os
 
@@ -8,9 +8,10 @@ import trio
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.divergence import Fork
 from pmxcfs.node import kept_trees
-from pmxcfs.node.kept_trees import run_kept_trees
-from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
+from pmxcfs.node.kept_trees import announce_kept_trees
+from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.replication.replica import Replica
+from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from tests.unit.tree.scene import a_memdb
@@ -43,30 +44,27 @@ def trees(tmp_path):
     return KeptTrees(tmp_path / "config.db")
 
 
-async def test_merge_state_is_stored_before_shutdown_and_announced_in_the_cluster_log(
-    tmp_path, trees
-):
-    parts = Parts()
-    async with run_kept_trees(parts, parts, trees) as store:
-        trees.keep(LOSING)
-        store(StoreCommonTree(WINNER, tuple(COMMON.entries()), (), ERA))
-        store(LOSING)
+async def test_new_kept_tree_is_announced_in_the_cluster_log(trees, nursery):
+    parts, jobs = Parts(), MergeJobs()
+    nursery.start_soon(announce_kept_trees, parts.replica, parts, trees, jobs)
+    jobs.put(LOSING)
+    trees.keep(LOSING)
+    jobs.finish_first()
+    await parts.values.receive()
     assert parts.lines == [
         b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"
     ]
-    assert len(list(tmp_path.glob("config.db.common-*-2"))) == 1
-    store(LOSING)  # a late call is ignored
 
 
 async def test_a_tree_that_an_earlier_process_has_kept_is_published_until_it_is_dismissed(
-    trees, monkeypatch
+    trees, monkeypatch, nursery
 ):
     monkeypatch.setattr(kept_trees, "CHECK_PERIOD_S", 0.01)
     parts = Parts()
     trees.keep(LOSING)
     (kept,) = trees.kept()
-    async with run_kept_trees(parts, parts, trees):
-        checksum = read_metadata(kept).checksum
-        assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
-        mark_merged(kept, read_metadata(kept))
-        assert await parts.values.receive() == b""
+    nursery.start_soon(announce_kept_trees, parts.replica, parts, trees, MergeJobs())
+    checksum = read_metadata(kept).checksum
+    assert await parts.values.receive() == f"{os.getpid()} {checksum}\0".encode()
+    mark_merged(kept, read_metadata(kept))
+    assert await parts.values.receive() == b""

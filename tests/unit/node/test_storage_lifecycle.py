@@ -8,20 +8,18 @@ import pytest
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node import committer, storage_lifecycle
+from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.storage_lifecycle import OpenStorage, open_journal, open_storage, run_storage
-from pmxcfs.options import Options
+from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
-from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import writer
-from pmxcfs.storage.database import Database, write_database
+from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Write
-from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from tests.support.crashed_state import options_for
 from tests.support.log_capture import capture_logs
 from tests.unit.node.scene import ALONE
 
@@ -33,23 +31,17 @@ class Scene:
 
     def __init__(self, path):
         self.path = path
-        self.kept_trees = KeptTrees(path)
 
     @contextlib.asynccontextmanager
-    async def running(self):
+    async def running(self, **settings):
         """Run the node. Its database is closed when the block ends."""
-        database = Database.open(self.path, 0)
-        memdb = Memdb(database.load(), 0)
-        with (
-            trio.fail_after(WITHIN_S),
-            contextlib.closing(database),
-            open_journal(database, memdb, self.kept_trees, self.path) as storage,
-        ):
+        options = options_for(self.path.parent, **settings)
+        with trio.fail_after(WITHIN_S), open_storage(options) as parts:
+            storage, memdb, self.kept_trees = parts.storage, parts.memdb, parts.kept_trees
             replica = Replica(memdb, node_name="a", standalone=True)
-            syncs = SharedSync(storage.sync)
+            syncs = SharedSync(storage.journal.sync, storage.flush)
             driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
             driver.start_standalone(ALONE.pid)
-            parts = OpenStorage(database, storage, memdb, self.kept_trees, self.path)
             self.storage = storage
             async with run_storage(parts, driver, syncs):
                 yield driver
@@ -97,26 +89,27 @@ async def test_changes_are_written_to_the_database_in_batches(scene):
     assert [file.name for file in scene.path.parent.iterdir()] == ["config.db"]
 
 
-async def test_change_is_written_to_the_database_if_the_journal_is_closed(scene):
+async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scene):
+    (options_for(scene.path.parent).run_dir / "config.db-spool.new").mkdir()
     async with scene.running() as driver:
-        scene.storage.journal.is_open = False
+        for name in ("a", "b"):
+            await driver.submit(Create(name.encode()))
+            assert name in scene.saved()
+
+
+async def test_change_beyond_the_journal_fails_until_the_database_is_writable_again(scene):
+    async with scene.running(disk_timeout_s=1.5) as driver:
         await driver.submit(Create(b"a"))
-        assert scene.saved() == {"a"}
 
+        async def fill_journal():
+            for _ in range(20):
+                await driver.submit(Write(b"a", 0, bytes(2**20)))
 
-async def test_changes_fail_with_eio_until_the_database_is_writable_again(scene, monkeypatch):
-    monkeypatch.setattr(committer, "FAILURES_MAX", 1)
-    monkeypatch.setattr(writer, "RETRY_S", 0.01)
-    async with scene.running() as driver:
-        with locked(scene.path):
-            scene.storage.journal.is_open = False
-            with pytest.raises(OperationError) as refusal:
-                await driver.submit(Create(b"a"))
-            assert refusal.value.errno == errno.EIO
-            assert driver.replica.disk is DiskState.REFUSING
-        await driver.committer.may_join.wait()
+        with locked(scene.path), pytest.raises(OperationError, match="EIO"):
+            await fill_journal()
+        await driver.committer.accepting.wait()
         await driver.submit(Create(b"b"))
-    assert scene.saved() == {"b"}
+    assert scene.saved() == {"a", "b"}
 
 
 async def test_a_removed_journal_is_created_again(scene):
@@ -172,7 +165,7 @@ async def test_healthy_database_creates_no_kept_tree_and_no_warning(scene):
 
 
 def test_start_with_a_new_database_logs_existing_kept_trees(tmp_path):
-    options = Options("n", state_dir=tmp_path, corosync_conf=tmp_path / "none")
+    options = options_for(tmp_path)
     KeptTrees(options.database).keep(KeepTree(tuple(Tree.new().entries()), 0))
     with capture_logs() as logs, open_storage(options):
         pass

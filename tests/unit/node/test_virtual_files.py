@@ -107,12 +107,8 @@ def test_vmlist_is_current_after_each_guest_change(replica, operation):
     assert virtual_files.vmlist_text(replica) != before
 
 
-def test_vmlist_is_current_after_tree_replacement_or_rollback(replica):
+def test_vmlist_is_current_after_tree_replacement(replica):
     make_guest(replica, b"nodes/node1/qemu-server/100.conf")
-    guest = Delete(b"nodes/node1/qemu-server/100.conf")
-    outcome = replica.memdb.apply(guest, 0, NOW_S, NOW_S)
-    assert b'"100"' not in virtual_files.vmlist_text(replica)
-    replica.memdb.revert(outcome.changes, NOW_S)
     assert b'"100"' in virtual_files.vmlist_text(replica)
     replica.memdb.replace(Tree.new(), NOW_S)
     assert b'"100"' not in virtual_files.vmlist_text(replica)

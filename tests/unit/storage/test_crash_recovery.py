@@ -11,12 +11,11 @@ import pytest
 
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.snapshots import take_snapshot
-from pmxcfs.node.storage_lifecycle import open_journal
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
-from tests.support.crashed_state import crash_after, put
+from tests.support.crashed_state import crash_after, options_for, put
 from tests.support.log_capture import capture_logs
 
 SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall()"
@@ -24,13 +23,8 @@ SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fe
 
 def files_in(path):
     """Return the files that a daemon would serve after starting."""
-    database = Database.open(path, 2)
-    memdb = Memdb(database.load(), 2)
-    try:
-        with open_journal(database, memdb, KeptTrees(path), path):
-            return {entry.name.decode() for entry in memdb.tree.entries() if entry.inode}
-    finally:
-        database.close()
+    with open_storage(options_for(path.parent)) as stored:
+        return {entry.name.decode() for entry in stored.memdb.tree.entries() if entry.inode}
 
 
 @pytest.fixture
@@ -66,11 +60,10 @@ def test_backup_restored_after_a_crash_is_served_unchanged(path, tmp_path, recip
 def test_wal_held_open_by_a_reader_is_not_applied_to_a_restored_backup(path, tmp_path):
     crash_after(path, Create(b"a"))
     night = take_snapshot(path, tmp_path / "night.db")
-    with closing(Database.open(path, 2)) as database, closing(apsw.Connection(str(path))) as reader:
-        memdb = Memdb(database.load(), 2)
-        with open_journal(database, memdb, KeptTrees(path), path) as storage:
+    with closing(apsw.Connection(str(path))) as reader:
+        with open_storage(options_for(path.parent)) as stored:
             reader.execute("BEGIN; SELECT count(*) FROM tree").fetchall()
-            put(storage, memdb, [Delete(b"a"), Create(b"b")])
+            put(stored.storage, stored.memdb, [Delete(b"a"), Create(b"b")])
         elsewhere = shutil.copytree(path.parent, tmp_path / "after the power failure")
     shutil.copy(night, elsewhere / path.name)
     assert files_in(elsewhere / path.name) == {"a"}
@@ -118,7 +111,7 @@ def test_check_and_snapshot_see_the_same_tree_as_the_next_start(path, tmp_path):
     examination = examine(path)
     assert [problem.kind for problem in examination.problems] == ["foreign-log"]
     assert examination.is_sound
-    assert files_in(take_snapshot(path, tmp_path / "snapshot.db")) == {"a"}
+    assert files_in(take_snapshot(path, tmp_path / "config.db")) == {"a"}
 
 
 def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):

@@ -386,7 +386,7 @@ def test_batch_with_one_invalid_change_writes_nothing(database, misfit):
     with pytest.raises(StorageError, match=r"UNIQUE|inode 77 is missing"):
         database.commit([*batch, misfit])
     assert entries(database.load()) == before
-    memdb.revert(batch, now_s=0)
+    memdb = Memdb(database.load(), 0)
     change(database, memdb, Create(b"h"))
     assert entries(database.load()) == entries(memdb.tree)
 

@@ -85,7 +85,6 @@ def test_a_half_has_room_for_eight_mebibytes(scene):
     sizes = [2**20] * 9
     taken = [scene.journal.append([message(n, size)]) for n, size in enumerate(sizes, 1)]
     assert taken == [True] * 7 + [False] * 2
-    assert scene.journal.is_filling
     assert scene.path.stat().st_size <= 2 * HALF_BYTES
     assert scene.lacking == [1, 2, 3, 4, 5, 6, 7]
 

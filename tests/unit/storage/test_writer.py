@@ -1,28 +1,78 @@
-"""Handling of disk errors in the thread that writes to the database."""
+"""The write path with a disk that stalls or fails."""
 
 import os
+import tracemalloc
 from errno import EIO
 
+import pytest
 import trio
 
+from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.options import Options
-from pmxcfs.tree.entry import ROOT_INODE, Change
+from pmxcfs.storage import progress, writer
+from pmxcfs.tree.operations import Create, Delete, Write
+from tests.support.crashed_state import options_for, put
+
+MIB = 2**20
+
+
+@pytest.fixture
+def options(tmp_path):
+    return options_for(tmp_path)
 
 
 def fail(*arguments):
     raise OSError(EIO, "Input/output error")
 
 
-async def test_journal_write_failure_stops_changes_but_not_the_daemon(tmp_path, monkeypatch):
+async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, monkeypatch):
     failures = []
-    with open_storage(Options("node1", state_dir=tmp_path)) as stored:
-        root = stored.memdb.tree.get(ROOT_INODE)
-        stored.storage.note([Change(root, root)])
-        stored.storage.schedule_check()
+    with open_storage(options) as stored:
+        put(stored.storage, stored.memdb, [Create(b"a")])
         with monkeypatch.context() as broken, trio.fail_after(20):
             broken.setattr(os, "pwrite", fail)
             await stored.storage.run(lambda: None, failures.append)
     assert [str(error) for error in failures] == [
-        f"cannot write {tmp_path}/config.db-redo: Input/output error"
+        f"cannot write {options.database}-redo: Input/output error"
     ]
+
+
+def test_backlog_of_a_stalled_disk_does_not_grow_with_the_number_of_changes(options):
+    with open_storage(options) as stored:
+        tracemalloc.start()
+        for number in range(100):
+            name = b"%d" % number
+            saving = [Create(name), Write(name, 0, bytes(MIB)), Delete(name)]
+            put(stored.storage, stored.memdb, saving)
+        memory_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert memory_bytes < 10 * MIB
+        assert sum(path.stat().st_size for path in options.run_dir.iterdir()) < 20 * MIB
+
+
+async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_minutes(
+    options, monkeypatch, autojump_clock
+):
+    thawed = trio.Event()
+
+    async def in_thread(call, thread):
+        await thawed.wait()
+        call()
+
+    monkeypatch.setattr(writer, "in_thread", in_thread)
+    for module in (writer, progress):
+        monkeypatch.setattr(module, "monotonic", trio.current_time)
+    with open_storage(options) as stored:
+        storage = stored.storage
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(storage.run, lambda: None, pytest.fail)
+            put(storage, stored.memdb, [Create(b"a")])
+            await trio.sleep(299)
+            assert (storage.progress.behind_s, storage.progress.refusal) == (299, None)
+            await trio.sleep(2)
+            with pytest.raises(TemporaryStorageError, match="not responded for 300 s"):
+                await storage.flush()
+            thawed.set()
+            await trio.sleep(1)
+            assert (storage.progress.behind_s, storage.progress.refusal) == (0, None)
+            nursery.cancel_scope.cancel()

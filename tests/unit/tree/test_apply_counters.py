@@ -32,14 +32,6 @@ def test_refused_rename_of_a_non_empty_directory_still_increments_counters():
     assert counted(memdb, operation) == {b"user.cfg": 1, b"storage.cfg": 1}
 
 
-def test_rollback_increments_the_counter():
-    memdb = a_memdb("user.cfg")
-    changes = do(memdb, Write(b"user.cfg", 0, b"x")).changes
-    before = memdb.counters.count_of[b"user.cfg"]
-    memdb.revert(changes, now_s=0)
-    assert memdb.counters.count_of[b"user.cfg"] == before + 1
-
-
 def test_a_counter_wraps_at_32_bits():
     memdb = a_memdb("user.cfg")
     memdb.counters.count_of[b"user.cfg"] = 2**32 - 2

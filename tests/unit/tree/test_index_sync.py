@@ -195,22 +195,6 @@ def test_replacing_the_tree_rebuilds_guests_locks_and_counters():
     assert memdb.tree is leader.tree
 
 
-def test_revert_and_redo_rebuild_guests_locks_and_counters():
-    memdb = a_memdb("nodes/", "nodes/a/", "nodes/a/lxc/", "priv/", "priv/lock/")
-    changes = [
-        *do(memdb, Create(b"nodes/a/lxc/7.conf")).changes,
-        *do(memdb, Mkdir(b"priv/lock/x")).changes,
-    ]
-    after, count = list(memdb.tree.entries()), memdb.counters.count_of[b"user.cfg"]
-    memdb.revert(changes, now_s=0)
-    assert (len(memdb.guests), b"priv/lock/x" in memdb.locks) == (0, False)
-    memdb.redo(changes, now_s=0)
-    assert list(memdb.tree.entries()) == after
-    assert [guest.vmid for guest in memdb.guests] == [7]
-    assert b"priv/lock/x" in memdb.locks
-    assert memdb.counters.count_of[b"user.cfg"] == count + 2
-
-
 def an_update(inode):
     entry = Entry(Inode(inode), ROOT_INODE, inode, 1, 1, EntryType.FILE, b"f", 3, b"abc")
     return encode_update(entry)

@@ -143,14 +143,6 @@ def test_directory_renamed_onto_a_lock_has_no_timer_until_queried():
     assert memdb.apply(request(memdb), 1, TIME, now_s=221).expired is not None
 
 
-def test_rollback_keeps_the_age_of_other_locks():
-    memdb = locked(now_s=0)
-    changes = do(memdb, Mkdir(b"priv/lock/b"), now_s=100).changes
-    memdb.revert(changes, now_s=110)
-    assert b"priv/lock/b" not in memdb.locks
-    assert ask(memdb, now_s=121) is not None
-
-
 @pytest.mark.parametrize(
     "misfit",
     [

@@ -78,27 +78,13 @@ def test_the_children_of_a_directory_are_a_snapshot():
     assert tree.child(ROOT_INODE, b"g") is None
 
 
-def test_swapped_entries_can_be_redone_and_reverted():
+def test_swapped_entries_can_be_redone():
     tree = a_tree()
-    before = list(tree.entries())
     f_at_g = replace(F, parent=G.parent, name=G.name)
     g_at_f = replace(G, parent=F.parent, name=F.name)
     changes = [Change(F, f_at_g), Change(G, g_at_f)]
     tree.redo(changes)
     assert (tree.find(b"g"), tree.find(b"a/b/f")) == (f_at_g, g_at_f)
-    tree.revert(changes)
-    assert list(tree.entries()) == before
-    assert (tree.find(b"g"), tree.find(b"a/b/f")) == (G, F)
-
-
-def test_rename_over_a_newer_entry_can_be_reverted():
-    tree = a_tree()
-    older, younger = sorted((F, G), key=lambda entry: entry.inode)
-    moved = replace(older, parent=younger.parent, name=younger.name)
-    changes = [Change(older, moved), Change(younger, None)]
-    tree.redo(changes)
-    tree.revert(changes)
-    assert (tree.find(b"g"), tree.find(b"a/b/f")) == (G, F)
 
 
 UNSOUND = [

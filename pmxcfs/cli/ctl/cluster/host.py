@@ -230,10 +230,7 @@ def wait_until_writable(advice: str = "", *, within_s: float = DEFAULT_TIMEOUT_S
 
     def is_member() -> bool:
         found = status()
-        # A joining host shows its placeholder tree, which has mtime 0, until it has stored the
-        # cluster's files in its database. The daemon reports itself writable shortly before that.
-        has_files = found is not None and found["tree"]["mtime_s"] != 0
-        if found is not None and has_files and found["writable"] and found["mode"] == "cluster":
+        if found is not None and found["writable"] and found["mode"] == "cluster":
             return True
         if run_tool("systemctl", "is-active", COROSYNC) in ("failed\n", "inactive\n"):
             raise CommandError(

@@ -25,6 +25,7 @@ from pmxcfs.cli.ctl.explain.corosync_findings import (
     corosync_concerns,
     corosync_conf_notices,
 )
+from pmxcfs.cli.ctl.explain.disk_findings import DISK_COMMANDS, disk_concerns, is_silent
 from pmxcfs.cli.ctl.explain.host_findings import (
     address_concerns,
     ha_concerns,
@@ -230,7 +231,7 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
     elif mode == "start" and not is_cut_off:
         sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
-    elif mode == "leave" and database == "writable":
+    elif mode == "leave":
         sentence = (
             "pmxcfs is leaving corosync's process group, and will rejoin automatically to "
             "resynchronise its files"
@@ -284,10 +285,16 @@ def _check_database(status: NodeReport) -> Iterator[Advice]:
     least = format_bytes(database["free_bytes_needed"])
     if database["state"] == "failed":
         yield _failed_database_advice(status, began, details)
-    elif database["state"] == "waiting":
-        sentence = (
-            f"writes have been blocked on the disk {began}; after a minute they fail with EIO"
+    elif is_silent(database):
+        yield Advice(
+            "disk-silent",
+            f"the disk has not responded for {format_duration(database['silent_s'])}: writes fail "
+            "with EIO until it does",
+            ("it is stalled, or its file system is frozen; no restart needed",),
+            DISK_COMMANDS,
         )
+    elif database["state"] == "waiting":
+        sentence = f"writes have been blocked on the disk {began}; after 30 s they fail with EIO"
         yield Advice("database-waits", sentence, (*details, _remedy_sentence(database)), space)
     else:
         retries = (
@@ -377,6 +384,7 @@ def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     yield from corosync_concerns(status, corosync)
     yield from _check_members(status, corosync)
     yield from _check_clocks(status)
+    yield from disk_concerns(status["database"])
     yield from _check_capacity(status)
     yield from _check_status_group(status)
     yield from _check_fsync(status)

@@ -13,13 +13,14 @@ from pmxcfs.cli.ctl.merge import apply, report
 from pmxcfs.cli.ctl.merge.conflict_commands import instructions, quote_path
 from pmxcfs.cli.db.check import load_undamaged_tree
 from pmxcfs.cli.output import notes, out, plural, printable
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.merge.files import Versions
 from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
 from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.spool import has_unsaved_tree
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
@@ -74,7 +75,7 @@ class Merger:
             ]
             removals = Removals.ONLY
         if not paths:
-            out.print("There is nothing to merge on this node.")
+            self._report_nothing()
             return True
         results = [self._merge(path, removals) for path in paths]
         if self._totals.has_finished_any:  # --removals only applies to the latest merge
@@ -93,7 +94,7 @@ class Merger:
         for path in paths:
             report.show_tree(path, read_metadata(path))
         if not paths:
-            out.print("There is nothing to merge on this node.")
+            self._report_nothing()
             return True
         if self.is_dry_run:
             report.show_command("To dismiss these changes:", self.command("--dismiss"))
@@ -118,6 +119,14 @@ class Merger:
                 yield path
             elif metadata.is_unmerged and not self.is_dry_run:
                 mark_merged(path, metadata)  # another node with the same tree has merged it
+
+    def _report_nothing(self) -> None:
+        if has_unsaved_tree(self.database):
+            raise CommandError(
+                "this node's changes are only in memory, because the disk has not stored them yet. "
+                "Try again. If this persists, run 'pmxcfs-ctl explain', and do not reboot"
+            )
+        out.print("There is nothing to merge on this node.")
 
     def _merge(self, path: Path, removals: Removals) -> bool:
         """Show the changes that this node lost in a split brain, and apply them once confirmed.

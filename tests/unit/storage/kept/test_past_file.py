@@ -32,9 +32,7 @@ def test_a_write_that_is_torn_leaves_the_record_that_was_synced(database, tmp_pa
     file, path = opened(database), tmp_path / "config.db.past"
     for number in range(syncs):
         file.store(b"synced %d" % number)
-        file.sync()
-    for record in (b"first unsynced", b"last unsynced"):
-        file.store(record)
+    file.store(b"last unsynced")
     path.write_bytes(path.read_bytes().replace(b"last unsynced", b"last \0\0\0\0\0\0\0\0"))
     assert PastFile(database).read() == b"synced %d" % (syncs - 1)
 
@@ -44,7 +42,6 @@ def test_a_record_that_cannot_be_written_is_logged_once(tmp_path):
     with capture_logs() as lines:
         for record in (b"one", b"two"):
             file.store(record)
-            file.sync()
     assert len(lines) == 1
 
 
@@ -54,7 +51,6 @@ def test_unshared_marker_of_an_earlier_release_is_read_until_a_record_is_synced(
 ):
     database.with_name("config.db.unshared").write_text(text)
     file = opened(database)
-    file.store(b"record")
     assert file.unshared_since() == version
-    file.sync()
+    file.store(b"record")
     assert file.unshared_since() is None

@@ -46,9 +46,8 @@ def test_kept_tree_is_a_complete_database_readable_only_by_its_owner(trees, tmp_
     database.close()
 
 
-def test_identical_tree_is_kept_once_and_same_second_trees_get_distinct_names(trees, tmp_path):
+def test_same_second_trees_get_distinct_names(trees, tmp_path):
     one, other = (KeepTree(tuple(a_tree().entries()), NOW_S) for _ in range(2))
-    trees.keep(one)
     trees.keep(one)
     assert names(tmp_path) == [NAME]
     trees.keep(other)

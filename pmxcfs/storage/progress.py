@@ -1,0 +1,126 @@
+"""Tracks how far the disk is behind, and decides when this node must refuse its own changes."""
+
+from collections import deque
+from collections.abc import Callable
+from time import monotonic
+
+import trio
+
+from pmxcfs.errors import TemporaryStorageError
+from pmxcfs.log import get_logger
+from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
+
+log = get_logger("database")
+
+FAILING_S_MAX = 60.0
+"""How long changes are accepted while a full disk or a locked database cannot take them."""
+
+FAILURES_UNLOGGED_MAX = 10
+CHECK_PERIOD_S = 1.0
+
+
+class DiskProgress:
+    """Numbers the batches of changes, and follows them to the journal or the database.
+
+    Attributes:
+        added: the number of the newest batch.
+        taken: the newest batch that the writer has begun to store.
+        stored: the newest batch that is in the state directory, with all before it.
+        trouble: why the last update of the database has failed; None if it has succeeded.
+        timeout_s: how long the disk may be silent before changes are refused.
+    """
+
+    def __init__(self, timeout_s: float = DISK_TIMEOUT_S) -> None:
+        self.added = self.taken = self.stored = 0
+        self.trouble: TemporaryStorageError | None = None
+        self.timeout_s = timeout_s
+        # The number and time of the first batch after each ``take``, until it is stored.
+        self._firsts: deque[tuple[int, float]] = deque()
+        self._failures = 0
+        self._has_grace = True
+        self._call_began_s: float | None = None
+        self._call_began = trio.Event()
+        self._is_silence_logged = False
+
+    def add(self) -> bool:
+        """Count a new batch; return whether it is the first that the writer has not taken."""
+        self.added += 1
+        is_first = self.added == self.taken + 1
+        if is_first:
+            self._firsts.append((self.added, monotonic()))
+        return is_first
+
+    def take(self) -> int:
+        """Record that the writer begins to store all batches; return the last one's number."""
+        self.taken = self.added
+        return self.taken
+
+    def note_stored(self, number: int) -> None:
+        """Record that the journal or the database has all batches up to a number from ``take``."""
+        self.stored = max(self.stored, number)
+        while self._firsts and self._firsts[0][0] <= number:
+            self._firsts.popleft()
+
+    def note_call(self, *, is_running: bool) -> None:
+        """Record the beginning or the end of a call that can block on the disk."""
+        if self._is_silence_logged:
+            log.info("the disk is responding again", waited_s=round(self.silent_s))
+        self._call_began_s, self._is_silence_logged = monotonic() if is_running else None, False
+        self._call_began.set()
+
+    def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
+        """Record a failed update of the database. Without grace, changes are refused at once."""
+        self.trouble = error
+        self._has_grace &= has_grace
+        self._failures += 1
+        if self._failures == FAILURES_UNLOGGED_MAX + 1:
+            log.warning(
+                "cannot write to the database: changes stay in the journal until the database is "
+                "writable again",
+                error=str(error),
+            )
+
+    def note_success(self) -> None:
+        """Record a successful update of the database."""
+        if self._failures > FAILURES_UNLOGGED_MAX:
+            log.warning("the database can be written again, and has all changes")
+        self._failures, self.trouble, self._has_grace = 0, None, True
+
+    @property
+    def behind_s(self) -> float:
+        """The age of the oldest change that is only in memory; 0 if there is none."""
+        return monotonic() - self._firsts[0][1] if self._firsts else 0.0
+
+    @property
+    def silent_s(self) -> float:
+        """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
+        return 0.0 if self._call_began_s is None else monotonic() - self._call_began_s
+
+    @property
+    def persistent_error(self) -> str | None:
+        """The error, if updates of the database have been failing for a while."""
+        return str(self.trouble) if self._failures > FAILURES_UNLOGGED_MAX else None
+
+    @property
+    def refusal(self) -> TemporaryStorageError | None:
+        """Why this node must refuse the changes of its own programs; None if it need not."""
+        if self.silent_s >= self.timeout_s:
+            return TemporaryStorageError(f"the disk has not responded for {self.timeout_s:g} s")
+        grace_s = min(FAILING_S_MAX, self.timeout_s) if self._has_grace else 0.0
+        return self.trouble if self.behind_s >= grace_s else None
+
+    async def watch(self, on_check: Callable[[], None]) -> None:
+        """Warn of a silent disk, and call ``on_check`` every second while the writer is busy."""
+        while True:
+            if self._call_began_s is None:
+                self._call_began = trio.Event()
+                await self._call_began.wait()
+            await trio.sleep(CHECK_PERIOD_S)
+            if self.silent_s >= DISK_DELAY_S_NORMAL and not self._is_silence_logged:
+                self._is_silence_logged = True
+                log.warning(
+                    "the disk is not responding: changes are held in memory",
+                    waited_s=round(self.silent_s),
+                    refuses_after_s=round(self.timeout_s),
+                )
+            on_check()
