@@ -161,8 +161,8 @@ def test_the_trace_shows_disk_accesses_and_the_gil(trace):
     assert any(call.holds_gil for call in trace.calls)
 
 
-def test_the_event_loop_accesses_no_file_but_its_journal(trace):
-    found = accesses(trace, lambda call: call.thread == trace.loop and "config.db" not in call.text)
+def test_the_event_loop_never_accesses_a_disk(trace):
+    found = accesses(trace, lambda call: call.thread == trace.loop)
     assert not found, found
 
 
