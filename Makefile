@@ -240,12 +240,13 @@ staleness: setup ## check for stale reads, under a cluster lock and while all no
 test-random: setup ## run the property-based tests with new examples, until one fails: MINUTES=30 SEED=1
 	@MINUTES='$(MINUTES)' SEED='$(SEED)' ci/random.sh $(ARGS)
 
-sim: setup ## run long simulations of replication, restarts, power failures, status and disk faults: SEED=1 STEPS=100000 NODES=5
+sim: setup ## run long simulations of replication, restarts, power failures, status, disk faults and liveness: SEED=1 STEPS=100000 NODES=5
 	@$(BIN)/python -m tests.sim.soak $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.restarts $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.durable_soak $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.status_soak $(SIM_OPTIONS)
 	@$(BIN)/python -m tests.sim.disk_soak $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.sim.live_soak $(if $(SEED),--seed $(SEED))
 
 sim-programs: setup ## run random programs in the simulator, and shrink one that fails: SEED=1 EXAMPLES=1000
 	@$(BIN)/python -m tests.sim.soak --world-steps 50 --steps $$((50 * $(or $(EXAMPLES),200))) $(if $(SEED),--seed $(SEED))
@@ -268,6 +269,7 @@ lint-workflows: ## check the GitHub workflows with actionlint (micromamba fetche
 sim-selftest: setup ## plant bugs in the simulator, and show which check finds each
 	@$(BIN)/python -m tests.sim.selftest
 	@$(BIN)/python -m tests.sim.planted.disk
+	@$(BIN)/pytest -v tests/sim/test_live.py -k planted
 
 run-selftest: setup ## plant a bug for each invariant of the lab's runs, and check that it is detected, in eight minutes
 	@for bug in $(or $(ARGS),$$($(BIN)/python -m pmxcfs_lab.runs.planted)); do \

@@ -1,0 +1,230 @@
+"""A simulated host: the real storage, driver and corosync clients, under a model of systemd.
+
+All hosts share one trio loop and no threads. A context variable tells whose code is running.
+"""
+
+import shutil
+import sys
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from math import inf
+
+import trio
+
+from pmxcfs.ids import Member, Pid
+from pmxcfs.node.cluster import ClusterConnection
+from pmxcfs.node.driver import Driver, Wiring
+from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.status_driver import StatusDriver
+from pmxcfs.node.storage_lifecycle import open_storage, run_storage
+from pmxcfs.node.timer import Ticker
+from pmxcfs.options import Options
+from pmxcfs.replication.replica import Replica
+from pmxcfs.replication.status_group import StatusNode
+from pmxcfs.status.state import ClusterStatus
+from pmxcfs.storage.database import write_database
+from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
+from tests.sim.live.disk import Disk, intercept
+
+EPOCH_S = 1_700_000_000
+WATCHDOG_S = 20.5
+"""``WatchdogSec`` of the service, plus the time that the kill takes."""
+RESTART_S = 0.7
+DEFECTS = ("garbles", "hangs-at-join", "never-starts")
+
+_current = ContextVar("host", default=None)
+
+
+def now_s():
+    return EPOCH_S + int(trio.current_time())
+
+
+class Host:
+    """A node with its directories, and a daemon that is restarted whenever it ends.
+
+    Attributes:
+        driver: that of the running daemon, or None.
+        defect: one of ``DEFECTS``, or None. A daemon that garbles cannot parse any message.
+        awake: unset while the daemon hangs.
+        started_s: when the daemon last started.
+        woke_s: when its last hang ended.
+    """
+
+    def __init__(self, node_id, directory, corosync, entries):
+        self.node_id, self.corosync = node_id, corosync
+        self.options = Options(
+            f"node{node_id}",
+            state_dir=directory / "state",
+            run_dir=directory / "run",
+            corosync_conf=directory / "corosync.conf",
+        )
+        self.member = Member(node_id, Pid(0))
+        self.disk = Disk(self.options.state_dir)
+        self.driver = self.defect = None
+        self.started_s = self.woke_s = -inf
+        self.awake = trio.Event()
+        self.awake.set()
+        self._directory = directory
+        self._process, self._watchdog = trio.CancelScope(), trio.CancelScope()
+        self._stop = trio.Event()
+        self._files_at_kill = self._last_tree = None
+        self._has_lost_power = False
+        self._restore({})
+        write_database(self.options.database, entries)
+
+    @property
+    def tree(self):
+        return {entry.inode: entry for entry in self.driver.replica.memdb.tree.entries()}
+
+    def stop(self):
+        """Stop the daemon cleanly, unless it cannot stop in time."""
+        if self.disk.is_blocking or not self.awake.is_set():
+            self.kill()
+        self._stop.set()
+
+    def kill(self):
+        """Kill the daemon. Whatever it writes while its tasks unwind is undone afterwards."""
+        if self.driver is None:
+            return
+        with _running_as(None):
+            files = filter(lambda path: path.is_file(), self._directory.rglob("*"))
+            self._files_at_kill = {path: path.read_bytes() for path in files}
+        for connection in self.corosync.connections:
+            if connection.me == self.member:
+                connection.abort()
+        self._note_end()
+        self._process.cancel()
+
+    def cut_power(self):
+        """Kill the daemon, and empty its run directory. ``disk_soak`` covers unsynced writes."""
+        self.kill()
+        self._has_lost_power = True
+
+    def hang(self):
+        """Keep events, ticks and the results of threads from the daemon."""
+        if self.driver is not None and self.awake.is_set():
+            self.awake = trio.Event()
+            self._watchdog.deadline = trio.current_time() + WATCHDOG_S
+
+    def resume(self):
+        if not self.awake.is_set():
+            self.woke_s, self._watchdog.deadline = trio.current_time(), inf
+            self.awake.set()
+            self.corosync.wake()
+
+    async def run(self, program):
+        """Keep a daemon running, and ``program`` beside it."""
+        while True:
+            if self.defect != "never-starts":
+                with _running_as(self), trio.CancelScope() as self._process, ExitStack() as stack:
+                    await self._serve(await self.disk.perform(self._open, stack), program)
+            if self._files_at_kill is not None:
+                self._restore(self._files_at_kill)
+            await trio.sleep(RESTART_S)
+
+    def _open(self, stack):
+        if self._has_lost_power:
+            for path in self.options.run_dir.iterdir():
+                path.unlink()
+            self._has_lost_power, self._last_tree = False, None
+        return stack.enter_context(open_storage(self.options))
+
+    async def _serve(self, stored, program):
+        """Wire up the components as ``pmxcfs.daemon`` does, and run them."""
+        name, storage = self.options.node_name, stored.storage
+        self.member, self._stop = Member(self.node_id, Pid(self.member.pid + 1)), trio.Event()
+        replica = Replica(
+            stored.memdb, node_name=name, standalone=False, past_record=stored.past_record
+        )
+        syncs = SharedSync(storage.journal.sync, storage.flush)
+        driver = Driver(replica, storage, now_s, trio.current_time, sync_disk=syncs.wait)
+        status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
+        cluster = ClusterConnection(driver, status, self.options.corosync_conf, None)
+        driver.wiring, status.wiring = (
+            Wiring(cluster.groups["tree"]),
+            Wiring(cluster.groups["status"]),
+        )
+        self.driver, self.started_s = driver, trio.current_time()
+        assert self._last_tree in (None, self.tree), f"{name} has lost changes in a restart"
+        self.disk.may_block, self._watchdog = False, trio.CancelScope()
+        try:
+            async with (
+                run_storage(stored, driver, syncs),
+                cluster.stay_connected(self.awake),
+                trio.open_nursery() as programs,
+            ):
+                programs.start_soon(program)
+                with self._watchdog:
+                    await self._stop.wait()
+                if self._watchdog.cancelled_caught:
+                    self.kill()
+                programs.cancel_scope.cancel()
+        finally:
+            self._note_end()
+
+    def _note_end(self):
+        if self.driver is not None:
+            self._last_tree, self.driver, self.disk.may_block = self.tree, None, True
+            self.resume()
+
+    def _restore(self, files):
+        shutil.rmtree(self._directory, ignore_errors=True)
+        for directory in (self.options.state_dir, self.options.run_dir):
+            directory.mkdir(parents=True)
+        for path, content in files.items():
+            path.parent.mkdir(exist_ok=True)
+            path.write_bytes(content)
+        self._files_at_kill = None
+
+
+@contextmanager
+def _running_as(host):
+    token = _current.set(host)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+class _Idle:
+    """Replaces a component that needs the real host: inotify, a thread, or a child process."""
+
+    def __init__(self, *arguments):
+        self.run = self.wait = trio.sleep_forever
+        self.settled = trio.lowlevel.checkpoint
+        self.add = self.remove = self.close = lambda *arguments: None
+
+
+async def _call_disk(call, *arguments, **options):
+    host = _current.get()
+    if not host.awake.is_set():
+        await host.awake.wait()
+    return await host.disk.perform(call, *arguments)
+
+
+async def _call_corosync(call, *arguments, **options):
+    await _current.get().awake.wait()
+    return call(*arguments)
+
+
+def simulate(patch):
+    """Replace the daemon's threads, clocks and corosync libraries."""
+    replacements = {
+        "in_thread": _call_disk,
+        "monotonic": trio.current_time,
+        "now_s": now_s,
+        "CpgHandle": lambda: CpgConnection(_current.get()),
+        "CmapHandle": lambda: CmapConnection(_current.get()),
+        "QuorumHandle": lambda: QuorumConnection(_current.get()),
+        "call_with_late_warning": lambda call, *rest: call(),
+        "device_votes": lambda path: None,
+        **dict.fromkeys(("DirectoryWatch", "MembershipGuard", "Publisher", "ReserveThread"), _Idle),
+    }
+    for module_name, module in list(sys.modules.items()):
+        if module_name.startswith(("pmxcfs.node.", "pmxcfs.storage.", "pmxcfs.corosync.")):
+            for name in replacements.keys() & vars(module):
+                patch.setattr(module, name, replacements[name])
+    patch.setattr("pmxcfs.corosync.handle.in_thread", _call_corosync)
+    notify = Ticker._notify
+    patch.setattr(Ticker, "_notify", lambda *tick: _current.get().awake.is_set() and notify(*tick))
+    intercept(patch, lambda: getattr(_current.get(), "disk", None))

@@ -1,0 +1,74 @@
+"""Planted bugs that stop healthy nodes, each with a script and the finding that it must cause."""
+
+from pmxcfs.storage.spool import Spool
+
+from pmxcfs.corosync import reconnecting
+from pmxcfs.node.driver import Driver
+from pmxcfs.storage.writer import Writer
+
+ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
+SCRIPTS = {
+    "stalled disk": (3, "stalled 3, wait 3, restart 2, wait 21, kill 3, wait 11"),
+    "full disk": (3, f"full 3, {ROLLING}"),
+    "slow disk": (3, f"slow 3, {ROLLING}"),
+    "flapping link": (4, ", ".join(5 * ["split 3 4, wait 9, merge, wait 13"])),
+    "failing node": (3, "latency 0.7, garbles 3, wait 40"),
+    "repeated hangs": (3, "hangs-at-join 3, wait 70"),
+    "hang without quorum": (4, "split 3 4, wait 9, stalled 4, hang 4, merge, wait 30.2, wait 5"),
+}
+"""Node counts and scripts that pass without a planted bug."""
+
+
+def check_the_journal_in_the_event_loop(patch):
+    commit = Writer.commit
+
+    def check_first(self, *arguments):
+        self.journal.check()
+        commit(self, *arguments)
+
+    patch.setattr(Writer, "commit", check_first)
+
+
+def follow_the_group_only_with_a_working_disk(patch):
+    feed = Driver.feed
+
+    def feed_if_stored(self, events):
+        if self.committer._storage.progress.behind_s < 1:
+            feed(self, events)
+
+    patch.setattr(Driver, "feed", feed_if_stored)
+
+
+def double_the_pause_after_each_leave(patch):
+    note_left = reconnecting.ServiceClient.note_left
+
+    def back_off(self):
+        note_left(self)
+        self._gap_began_s += 2**self._leaves
+
+    patch.setattr(reconnecting.ServiceClient, "note_left", back_off)
+    patch.setattr(reconnecting.ServiceClient, "shorten_pause", lambda self: None)
+
+
+def rejoin_without_a_pause(patch):
+    patch.setattr(reconnecting, "GAP_S", 0)
+    patch.setattr(reconnecting, "TICK_S", 0)
+
+
+def refuse_renewals_in_a_stuck_group(patch):
+    patch.setattr("pmxcfs.replication.replica._renews_lock", lambda operation: False)
+
+
+def spool_nothing(patch):
+    patch.setattr(Spool, "append", lambda self, effects: None)
+
+
+BUGS = [
+    (check_the_journal_in_the_event_loop, "stalled disk", "the event loop waits"),
+    (follow_the_group_only_with_a_working_disk, "full disk", "could not renew"),
+    (follow_the_group_only_with_a_working_disk, "slow disk", "could not renew"),
+    (double_the_pause_after_each_leave, "flapping link", "could not renew"),
+    (rejoin_without_a_pause, "failing node", "could not renew"),
+    (refuse_renewals_in_a_stuck_group, "repeated hangs", "could not renew"),
+    (spool_nothing, "stalled disk", "lost changes in a restart"),
+]

@@ -1,0 +1,28 @@
+"""Healthy nodes renew their locks while others stay broken, and the check finds planted bugs."""
+
+import pytest
+
+from tests.sim import live_soak
+from tests.sim.live.cluster import run_script
+from tests.sim.planted.live import BUGS, SCRIPTS
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_healthy_nodes_renew_in_time(name):
+    assert all(run_script(*SCRIPTS[name]))
+
+
+def test_healthy_nodes_renew_in_time_under_random_faults():
+    assert live_soak.main(["--seed", "1", "--worlds", "3"]) == 0
+
+
+def test_a_seed_repeats_a_run():
+    script = live_soak.random_script(6, 3)
+    assert run_script(3, script) == run_script(3, script)
+
+
+@pytest.mark.parametrize(("plant", "name", "finding"), BUGS)
+def test_planted_bugs_are_found(monkeypatch, plant, name, finding):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError, match=finding):
+        run_script(*SCRIPTS[name])
