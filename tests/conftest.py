@@ -111,6 +111,8 @@ PROBES = {
     # An image with Proxmox VE, and a checkout of community.proxmox, see CONTRIBUTING.md
     "pve-image": partial(_is_set, "PVE_IMAGE"),
     "pve-collection": partial(_is_set, "PVE_COLLECTION"),
+    # An image with Proxmox's HA stack and the C daemon
+    "pve-ha-image": partial(_is_set, "PVE_HA_IMAGE"),
     # The private libvirt of ci/libvirt.sh, for `make vagrant-test`
     "libvirt": partial(_is_set, "PMXCFS_PRIVATE_LIBVIRT"),
 }

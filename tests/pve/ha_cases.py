@@ -1,0 +1,155 @@
+"""The faults that a cluster goes through under HA. Each sleep is the duration of a fault."""
+
+import time
+from collections.abc import Callable
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import wait_while
+from pmxcfs_lab.faults.disks import DiskFull
+from pmxcfs_lab.faults.flapping import Flap
+from pmxcfs_lab.faults.stalls import ColdCache, DiskStall, RootFreeze, SlowSyncs
+
+SICK = "node3"
+
+OUTLAST_WATCHDOG_S = 90
+"""A node that renews nothing is reset after 70 s."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """A fault, and what may happen to the sick node with our daemon. All others must stay up."""
+
+    play: Callable
+    may_fence: bool = False
+    must_fence: bool = False
+    node_count: int = 3
+    starts_with_c: bool = False
+    options: dict = field(default_factory=dict)
+
+
+@contextmanager
+def during(cluster, fault):
+    cluster.note(f"inject {fault}")
+    fault.inject(cluster.lab)
+    yield
+    cluster.note(f"heal {fault}")
+    if isinstance(fault, Flap) or SICK not in cluster.fenced():  # a reset ends a disk's fault
+        with suppress(LabError):  # it is being reset right now
+            fault.heal(cluster.lab)
+
+
+def restart_corosync_twice(cluster):
+    """Make the sick node miss a change, and start a second synchronisation while it stores that."""
+    cluster.run(SICK, "systemctl stop corosync")
+    cluster.run("node1", "until head -c 100000 /dev/urandom >/etc/pve/missed; do sleep 1; done")
+    cluster.run(SICK, "systemctl start corosync")
+    time.sleep(3)
+    cluster.restart("node2", "corosync")
+
+
+def stalled_disk(cluster):
+    with during(cluster, DiskStall(SICK)):
+        time.sleep(10)
+        cluster.restart("node2", "pve-cluster")
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def frozen_root(cluster):
+    with during(cluster, RootFreeze(SICK)):
+        time.sleep(10)
+        cluster.restart("node2", "corosync")
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def killed_in_stall(cluster):
+    with during(cluster, DiskStall(SICK)):
+        time.sleep(15)
+        cluster.run(SICK, "systemctl kill --kill-whom=main --signal=KILL pve-cluster")
+        cluster.restart("node2", "pve-cluster")
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def dead_disk(cluster):
+    with during(cluster, DiskStall(SICK)):
+        wait_while(lambda: None if cluster.fenced() else "all are up", 480, "No node was fenced")
+
+
+def full_disk(cluster):
+    with during(cluster, DiskFull(SICK)):
+        restart_corosync_twice(cluster)
+        time.sleep(60 + OUTLAST_WATCHDOG_S)  # our daemon accepts changes for another minute
+
+
+def slow_syncs(cluster):
+    with during(cluster, SlowSyncs(SICK, delay_s=15)):
+        cluster.lab.partition(SICK)
+        time.sleep(12)
+        cluster.lab.heal()
+        time.sleep(30)
+        restart_corosync_twice(cluster)
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def flapping_link(cluster):
+    with during(cluster, Flap(("node4", "node5"), down_s=13, up_s=20)):
+        time.sleep(6 * (13 + 20) - 10)
+
+
+def cold_cache(cluster):
+    with during(cluster, ColdCache(SICK, reads_per_s=10)):
+        cluster.restart("node2", "pve-cluster")
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def isolated_node(cluster):
+    cluster.lab.partition(SICK)
+    cluster.wait_for_guests(["node1", "node2"])
+    cluster.lab.heal()
+
+
+def hung_daemon(cluster):
+    # The lab's own signals would disable systemd's watchdog.
+    cluster.run(SICK, "systemctl kill --kill-whom=main --signal=STOP pve-cluster")
+    cluster.restart("node2", "pve-cluster")
+    time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def stopped_service(cluster):
+    cluster.run(SICK, "systemctl stop pve-cluster")
+    time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def rolling_upgrade(cluster):
+    """Install our package, install it again, and remove it. The C daemon is only restarted."""
+    for step in ("install", "upgrade", "remove"):
+        for node in cluster.nodes:
+            if cluster.package is None:
+                cluster.run(node, "systemctl restart pve-cluster")
+            elif step == "remove":
+                cluster.run(node, "dpkg --remove pmxcfs")
+            else:
+                cluster.install(node)
+            cluster.lab.wait(busy=True)
+            time.sleep(5)
+
+
+CASES = {
+    case.play.__name__: case
+    for case in (
+        Case(stalled_disk, options={"disk": True}),
+        # corosync writes a file whenever the membership changes.
+        Case(frozen_root, may_fence=True, options={"root_disk": True}),
+        Case(killed_in_stall, may_fence=True, options={"disk": True}),
+        Case(dead_disk, may_fence=True, must_fence=True, options={"disk": True}),
+        Case(full_disk, may_fence=True, options={"disk": True}),
+        Case(slow_syncs, options={"disk": True}),
+        Case(flapping_link, node_count=5),
+        Case(cold_cache, options={"root_disk": True}),
+        Case(isolated_node, may_fence=True, must_fence=True),
+        Case(hung_daemon),
+        Case(stopped_service, may_fence=True, must_fence=True),
+        Case(rolling_upgrade, starts_with_c=True),
+    )
+}
