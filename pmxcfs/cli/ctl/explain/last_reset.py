@@ -33,7 +33,6 @@ _EVIDENCE: Final = {
     "corosync got no CPU time": r"was not scheduled",
     "nodes dropped out": r"Failed to receive the leave message",
     "quorum was lost": r"node lost quorum",
-    "quorum returned": r"node has quorum",
     "a disk stalled or failed": r"the disk is not responding|blocked for more than|I/O error",
     "a disk was full": r"No space left on device|disk is full",
     "memory ran out": r"Out of memory: Kill",
@@ -43,6 +42,12 @@ _EVIDENCE: Final = {
     "the HA lock was not renewed": r"\b{node} has not renewed its HA lock|lost lock 'ha_",
     "the watchdog ran out": r"watchdog (expired|is about to expire)",
 }
+_RECOVERIES: Final = {
+    "quorum was lost": "node has quorum",
+    "pmxcfs stopped": "Started pve-cluster.service",
+    "corosync stopped": "Started corosync.service",
+}
+"""The lines that end an event. Without its duration, a mere restart would look like the cause."""
 
 
 def last_reset(run_dir: Path) -> Iterator[Advice]:
@@ -86,10 +91,10 @@ def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
     for meaning, pattern in _EVIDENCE.items():
         search = re.compile(pattern.format(node=re.escape(host_name()))).search
         if matches := [line for line in lines if search(line.text)]:
-            events[meaning] = matches[-1]
-    returned, lost = events.get("quorum returned"), events.get("quorum was lost")
-    if returned and not (lost and lost < returned):
-        del events["quorum returned"]
+            event, recovery = matches[-1], _RECOVERIES.get(meaning)
+            ends = [line for line in lines if recovery and line > event and recovery in line.text]
+            duration = f" for {ends[0].time_s - event.time_s:.0f} s" if ends else ""
+            events[meaning + duration] = event
     return dict(sorted(events.items(), key=lambda event: event[1]))
 
 
