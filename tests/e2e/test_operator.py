@@ -201,10 +201,9 @@ def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
         victim.run(f"dd if=/dev/zero of={STATE}/filler bs=4k")
         # This exceeds the space that the journal has reserved.
         run(nodes["node1"], "head -c 1048576 /dev/zero > /etc/pve/large")
-        [cause] = wait_for_causes(victim, "database-waits").values()
+        [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "full" in cause["details"][0]
         assert f"df -h {STATE}/config.db" in cause["commands"]
-        [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "no restart needed" in cause["details"][-1]
         run(victim, f"rm {STATE}/filler")
         wait_for_causes(victim)

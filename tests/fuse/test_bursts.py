@@ -1,5 +1,10 @@
 """Bursts of changes that outpace the database, and a daemon that stops during one."""
 
+import shutil
+import subprocess
+
+from pmxcfs_lab.eventually import eventually
+
 from pmxcfs.storage.journal import SUFFIX
 
 FILES = 100
@@ -48,3 +53,23 @@ def test_clean_stop_writes_all_changes_and_leaves_only_the_database(
     daemon.start("-l")
     assert {path: path.read_text() for path in texts} == texts
     assert not any("journal" in line for line in daemon.log)
+
+
+def test_backup_by_sqlite3_with_the_other_files_has_the_latest_changes(new_daemon, tmp_path):
+    daemon, backup = new_daemon(), tmp_path / "backup"
+    daemon.start("-l")
+    texts = write_files(daemon, 0)
+    backup.mkdir(0o750)
+    command = ["sqlite3", daemon.state_dir / "config.db", f".backup {backup}/config.db"]
+    subprocess.run(command, check=True)
+
+    def is_journalled():
+        assert b"text %d" % (FILES - 1) in (daemon.state_dir / f"config.db{SUFFIX}").read_bytes()
+
+    eventually(is_journalled, within_s=5)
+    shutil.copy(daemon.state_dir / f"config.db{SUFFIX}", backup)
+    assert daemon.stop() == 0
+    shutil.rmtree(daemon.state_dir)
+    backup.rename(daemon.state_dir)
+    daemon.start("-l")
+    assert {path: path.read_text() for path in texts} == texts

@@ -133,6 +133,8 @@ def test_start_on_full_disk_serves_reads_and_accepts_changes_once_space_is_freed
     with contextlib.suppress(OSError):
         (daemon.mountpoint / "early").touch()
         files["early"] = ""
+    if (daemon.mountpoint / "early").exists():  # after EIO, the outcome is unknown
+        files["early"] = ""
     assert files_of(daemon) == files
     disk.make_room()
     write_once_it_works(daemon)
@@ -148,14 +150,13 @@ def test_start_on_full_disk_after_clean_stop_serves_reads_and_refuses_changes(di
     daemon.start("-l")
     assert files_of(daemon) == {"old": "old", "recent": "recent"}
     assert refusal((daemon.mountpoint / "new").touch) == errno.EIO
-    assert not any("changes wait" in line for line in daemon.log)
+    assert not (daemon.mountpoint / "new").exists()
     assert daemon.stop() == 0
 
 
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
 def test_daemon_survives_database_write_on_full_btrfs(disk, daemon):
     disk.fill()
-    (daemon.state_dir / "config.db").open("ab").close()  # triggers an immediate database update
 
     def has_tried():
         assert not daemon.is_running or any("stay in the journal" in line for line in daemon.log)

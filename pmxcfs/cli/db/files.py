@@ -314,7 +314,7 @@ def _classify_before_join(directory: Path) -> _Classification:
 
 
 def _classify_journal(path: Path) -> _Classification:
-    what = "The journal of a crashed daemon. The database was changed or replaced after the crash."
+    what = "A journal from a crash or a backup, which did not match the database."
     messages = messages_of(path.read_bytes())
     if not messages:
         return Retention.REVIEW, f"{what} The journal contains no readable changes."

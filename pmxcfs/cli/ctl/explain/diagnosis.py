@@ -231,7 +231,7 @@ def _check_sync(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
     elif mode == "start" and not is_cut_off:
         sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
-    elif mode == "leave":
+    elif mode == "leave" and database == "writable":
         sentence = (
             "pmxcfs is leaving corosync's process group, and will rejoin automatically to "
             "resynchronise its files"
@@ -671,8 +671,8 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
     if journals := status.get("left_out_journals"):
         yield Advice(
             "left-out-journal",
-            "the last changes before a crash were not replayed from the journal, because the "
-            "database was changed or replaced before the next start",
+            "the changes in a journal were not replayed, because it does not match the database: "
+            "that was changed after a crash, or a backup has copied the two at different times",
             tuple(journals),
             ("pmxcfs-db files   # lists the changed paths",),
         )
