@@ -59,6 +59,11 @@ class Backlog:
         """Whether any entry differs from the database."""
         return any(self._stages)
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the journal cannot take further changes, or soon will not."""
+        return self.has_gap or self.journal_bytes > journal.HALF_BYTES // 2
+
     def successor(self, mark: int) -> "Backlog":
         """Return an empty backlog for the changes after this one."""
         root = self.root

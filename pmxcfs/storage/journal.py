@@ -165,11 +165,6 @@ def header_of(message: AppliedMessage) -> bytes:
     )
 
 
-def is_filling(size_bytes: int) -> bool:
-    """Whether a half of this size should soon be written to the database."""
-    return size_bytes > HALF_BYTES // 2
-
-
 class Journal:
     """Appends changes to the journal, a redo log with two alternating buffers (halves).
 

@@ -38,9 +38,8 @@ class DiskProgress:
         self._firsts: deque[tuple[int, float]] = deque()
         self._failures = 0
         self._has_grace = True
-        self._call_began_s: float | None = None
+        self._calls_began_s: dict[object, float] = {}
         self._call_began = trio.Event()
-        self._is_silence_logged = False
 
     def add(self) -> bool:
         """Count a new batch; return whether it is the first that the writer has not taken."""
@@ -61,12 +60,13 @@ class DiskProgress:
         while self._firsts and self._firsts[0][0] <= number:
             self._firsts.popleft()
 
-    def note_call(self, *, is_running: bool) -> None:
-        """Record the beginning or the end of a call that can block on the disk."""
-        if self._is_silence_logged:
-            log.info("the disk is responding again", waited_s=round(self.silent_s))
-        self._call_began_s, self._is_silence_logged = monotonic() if is_running else None, False
-        self._call_began.set()
+    def note_call(self, worker: object, *, is_running: bool) -> None:
+        """Record the beginning or the end of a worker's call that can block on the disk."""
+        if is_running:
+            self._calls_began_s[worker] = monotonic()
+            self._call_began.set()
+        else:
+            self._calls_began_s.pop(worker, None)
 
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
@@ -94,7 +94,7 @@ class DiskProgress:
     @property
     def silent_s(self) -> float:
         """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
-        return 0.0 if self._call_began_s is None else monotonic() - self._call_began_s
+        return monotonic() - min(self._calls_began_s.values()) if self._calls_began_s else 0.0
 
     @property
     def persistent_error(self) -> str | None:
@@ -111,13 +111,16 @@ class DiskProgress:
 
     async def watch(self, on_check: Callable[[], None]) -> None:
         """Warn of a silent disk, and call ``on_check`` every second while the writer is busy."""
+        is_silent = False
         while True:
-            if self._call_began_s is None:
+            if not self._calls_began_s:
                 self._call_began = trio.Event()
                 await self._call_began.wait()
             await trio.sleep(CHECK_PERIOD_S)
-            if self.silent_s >= DISK_DELAY_S_NORMAL and not self._is_silence_logged:
-                self._is_silence_logged = True
+            was_silent, is_silent = is_silent, self.silent_s >= DISK_DELAY_S_NORMAL
+            if was_silent and not is_silent:
+                log.info("the disk is responding again")
+            elif is_silent and not was_silent:
                 log.warning(
                     "the disk is not responding: changes are held in memory",
                     waited_s=round(self.silent_s),

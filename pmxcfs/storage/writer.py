@@ -1,13 +1,14 @@
 """The write path: one ordered queue from the event loop to the disk (write-behind).
 
 ``commit`` never waits for the disk. It appends the changes to the spool, where they survive a crash
-of the daemon, and adds them to a backlog. A thread then writes them in two steps: within
+of the daemon, and adds them to a backlog. Threads then write them in two steps: within
 ``JOURNAL_DELAY_S`` to the journal, and some seconds later to the database. What the journal cannot
 take, such as a tree from a synchronisation, goes to the database at once. So the state directory
 always holds the tree of some earlier moment.
 
 The work is written as generators that yield each call that can block. The code between two yields
-runs in the event loop, and the calls run one at a time in a thread, so nothing needs a lock.
+runs in the event loop, and the calls in a thread. There are two workers, for the journal and for
+the database. They take turns, except that ``fsync`` need not wait for a ``_Concurrent`` call.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,7 +33,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.storage.backlog import Backlog
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.journal import Journal, is_filling
+from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.kept.jobs import MergeJobs, do_job
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.progress import DiskProgress
@@ -55,6 +56,30 @@ WRITE_DELAY_S_MAX = 60.0
 RETRY_S = 1.0
 
 DiskCalls = Iterator[Callable[[], object]]
+
+
+class _Concurrent:
+    """A long call that does not touch the journal, so that appending can go on meanwhile."""
+
+    def __init__(self, call: Callable[[], object]) -> None:
+        self._call = call
+
+    def __call__(self) -> object:
+        return self._call()
+
+
+class _Released:
+    """An async context manager that releases a lock for its block, and always takes it back."""
+
+    def __init__(self, lock: trio.Lock) -> None:
+        self._lock = lock
+
+    async def __aenter__(self) -> None:
+        self._lock.release()
+
+    async def __aexit__(self, *_: object) -> None:
+        with trio.CancelScope(shield=True):
+            await self._lock.acquire()
 
 
 class Writer:
@@ -100,6 +125,9 @@ class Writer:
         self._retry_s = -inf
         self._failure: StorageError | None = None
         self._has_given_up = False
+        self._on_progress: Callable[[], None] = lambda: None
+        self._on_failure: Callable[[StorageError], None] = lambda error: None
+        self._turn = trio.Lock()
         self._wakeup = trio.Event()
         self._progressed = trio.Event()
         recovered.has_gap = True  # the journal opens after the first transaction
@@ -127,6 +155,7 @@ class Writer:
         if not (has_changes or has_past):
             return
         began_ns, now_s, backlog, spool = perf_counter_ns(), monotonic(), self._backlog, self._spool
+        was_urgent = backlog.is_urgent
         spool.append(effects)
         backlog.has_gap |= not spool.is_intact  # the journal must not have more than the spool
         backlog.add(effects)
@@ -139,7 +168,7 @@ class Writer:
         if not spool.is_intact or (is_only_copy and not is_reserved):
             self.awaited = self.progress.added
             self._hurry()
-        elif backlog.has_gap or is_filling(backlog.journal_bytes):
+        elif backlog.is_urgent and not was_urgent:
             self._hurry()
         if has_changes:
             self._first_s, self._last_s = min(self._first_s, now_s), now_s
@@ -162,7 +191,7 @@ class Writer:
     def schedule_check(self) -> None:
         """Schedule a check that the database and journal files were not removed or replaced."""
         self._needs_check = True
-        self._wakeup.set()
+        self._hurry()  # a backup may be about to copy the journal
 
     async def run(
         self, on_progress: Callable[[], None], on_failure: Callable[[StorageError], None]
@@ -171,23 +200,10 @@ class Writer:
 
         ``on_progress`` is called whenever ``progress`` may have changed.
         """
-        with closing(ReserveThread()) as thread:
-            while self._failure is None:
-                await self._wait_until_due()
-                try:
-                    for call in self._due_work():
-                        self.progress.note_call(is_running=True)
-                        self._announce(on_progress)
-                        await in_thread(call, thread=thread)
-                except TemporaryStorageError as error:
-                    self.progress.note_failure(error)
-                    pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
-                    self._retry_s = monotonic() + pause_s
-                except StorageError as error:
-                    self._failure = error
-                    on_failure(error)
-                self.progress.note_call(is_running=False)
-                self._announce(on_progress)
+        self._on_progress, self._on_failure = on_progress, on_failure
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._work, self._append_due_s, lambda: self._append(self._backlog))
+            nursery.start_soon(self._work, self._update_due_s, self._update)
 
     def write_all(self) -> None:
         """Write everything to the database in this thread; raise StorageError if that fails.
@@ -196,7 +212,7 @@ class Writer:
         """
         for call in self._all_work():
             call()
-        self._announce(lambda: None)
+        self._note_reserve()
 
     def abandon_file(self) -> None:
         """Stop writing to a database file that was removed or replaced, even at shutdown.
@@ -250,21 +266,52 @@ class Writer:
         self._journal_due_s = -inf
         self._wakeup.set()
 
-    def _announce(self, on_progress: Callable[[], None]) -> None:
+    def _note_reserve(self) -> None:
         self._reserved_bytes = self.journal.reserved_bytes if self.journal.is_open else 0
+
+    def _announce(self) -> None:
+        self._note_reserve()
+        self._wakeup.set()
         self._progressed.set()
         self._progressed = trio.Event()
-        on_progress()
+        self._on_progress()
 
-    async def _wait_until_due(self) -> None:
-        while True:
-            journal_s = self._journal_due_s if self._can_append(self._backlog) else inf
-            delay_s = min(journal_s, self._update_due_s()) - monotonic()
-            if delay_s <= 0:
-                return
-            self._wakeup = trio.Event()
-            with trio.move_on_after(delay_s):
-                await self._wakeup.wait()
+    async def _work(self, due_s: Callable[[], float], work: Callable[[], DiskCalls]) -> None:
+        """Run one worker: do its work whenever that is due."""
+        with closing(ReserveThread()) as thread:
+            while self._failure is None:
+                delay_s = due_s() - monotonic()
+                if delay_s <= 0:
+                    async with self._turn:
+                        await self._make_calls(work(), thread)
+                    continue
+                if self._wakeup.is_set():
+                    self._wakeup = trio.Event()
+                with trio.move_on_after(delay_s):
+                    await self._wakeup.wait()
+
+    async def _make_calls(self, calls: DiskCalls, thread: ReserveThread) -> None:
+        try:
+            for call in calls:
+                self.progress.note_call(thread, is_running=True)
+                if isinstance(call, _Concurrent):
+                    self._announce()
+                    async with _Released(self._turn):
+                        await in_thread(call, thread=thread)
+                else:
+                    await in_thread(call, thread=thread)
+        except TemporaryStorageError as error:
+            self.progress.note_failure(error)
+            pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
+            self._retry_s = monotonic() + pause_s
+        except StorageError as error:
+            self._failure = error
+            self._on_failure(error)
+        self.progress.note_call(thread, is_running=False)
+        self._announce()
+
+    def _append_due_s(self) -> float:
+        return self._journal_due_s if self._can_append(self._backlog) else inf
 
     def _update_due_s(self) -> float:
         """Return when there is work other than appending to the journal."""
@@ -278,7 +325,7 @@ class Writer:
             return -inf
         if self._needs_checkpoint:
             return inf  # the journal's other half is still in use
-        if is_filling(self._backlog.journal_bytes):
+        if self._backlog.is_urgent:
             return -inf
         return min(self._last_s + QUIET_S, self._first_s + WRITE_DELAY_S_MAX)
 
@@ -289,10 +336,7 @@ class Writer:
 
     # The work.
 
-    def _due_work(self) -> DiskCalls:
-        yield from self._append(self._backlog)
-        if self._update_due_s() > monotonic():
-            return
+    def _update(self) -> DiskCalls:
         if self.merge_jobs.queue:
             yield from self._do_merge_job()
         yield from self._check_files()
@@ -339,12 +383,12 @@ class Writer:
         self._was_appended = self.journal.append(messages)
 
     def _do_merge_job(self) -> DiskCalls:
-        yield partial(do_job, self.merge_jobs.queue[0], self._kept_trees)
+        yield _Concurrent(partial(do_job, self.merge_jobs.queue[0], self._kept_trees))
         self.merge_jobs.finish_first()
 
     def _check_files(self) -> DiskCalls:
         self._needs_check = False
-        yield self._database.check
+        yield _Concurrent(self._database.check)
         yield self.journal.check
         if self.journal.is_open and not self.journal.was_in_place:
             log.warning("the journal was removed: creating a new one")
@@ -358,10 +402,12 @@ class Writer:
         if self.journal.number != mark:
             yield from self._append(sealed)
             self.journal.is_open &= not sealed.has_gap  # no later record may follow a gap
+            if self.journal.is_open:
+                sealed.past_before = b""  # it is stored, and must not overwrite a newer one
             yield self.journal.turn
         while sealed.kept and self.merge_jobs.unsaved_trees:
             yield from self._do_merge_job()
-        yield partial(sealed.write, self._database, self._kept_trees.past, mark)
+        yield _Concurrent(partial(sealed.write, self._database, self._kept_trees.past, mark))
         self._sealed, self._needs_checkpoint = None, True
         self.progress.note_stored(self._sealed_batch)
         if self._spool.last_mark != mark:  # it is full, and has nothing that is still needed
@@ -382,8 +428,7 @@ class Writer:
 
     def _checkpoint(self) -> DiskCalls:
         """Finish an update: let the journal drop the changes that the database now has."""
-        yield from self._append(self._backlog)  # fsync may be waiting
-        yield self._database.checkpoint
+        yield _Concurrent(self._database.checkpoint)
         yield self.journal.prepare
         yield self.journal.release
         self._needs_checkpoint = False

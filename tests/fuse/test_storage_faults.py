@@ -210,6 +210,7 @@ def test_backup_copied_over_the_database_is_served_after_restart(daemon, tmp_pat
 def test_plain_copy_of_an_idle_database_is_a_valid_backup(daemon, tmp_path):
     (daemon.mountpoint / "new").write_text("new")
     eventually(lambda: "new" in rows(daemon.database), "the database has it")
+    eventually(lambda: not Path(f"{daemon.database}-wal").stat().st_size, "it is checkpointed")
     copy = Path(shutil.copy(daemon.database, tmp_path / "copy.db"))
     (daemon.mountpoint / "new").unlink()
     eventually(lambda: "new" not in rows(daemon.database), "the database has moved on")

@@ -160,6 +160,7 @@ class Daemon:
     async def _in_thread(self, function, *arguments, thread=None):
         """Simulate a worker thread: run a function, and interleave actions of the event loop."""
         await trio.lowlevel.checkpoint()
+        await self._let_others_run()
         for _ in range(self._rng.choice((0,) * 40 + (1, 1, 8))):  # the disk stalls
             self._act()
         self._recorder.act_between(self._act_perhaps)
@@ -168,6 +169,11 @@ class Daemon:
                 return function(*arguments)
         finally:
             self._recorder.act_between(None)
+            await self._let_others_run()
+
+    async def _let_others_run(self):
+        for _ in range(self._rng.choice((0, 0, 6))):
+            await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _perhaps_locked(self):
         """Let another program write to the database, or read it, which delays the checkpoint."""

@@ -1,9 +1,8 @@
 """Planted bugs that stop healthy nodes, each with a script and the finding that it must cause."""
 
-from pmxcfs.storage.spool import Spool
-
 from pmxcfs.corosync import reconnecting
 from pmxcfs.node.driver import Driver
+from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 
 ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"

@@ -1,6 +1,7 @@
 """The write path with a disk that stalls or fails."""
 
 import os
+import threading
 import tracemalloc
 from errno import EIO
 
@@ -10,6 +11,7 @@ import trio
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import progress, writer
+from pmxcfs.storage.crash_recovery import read_log
 from pmxcfs.tree.operations import Create, Delete, Write
 from tests.support.crashed_state import options_for, put
 
@@ -75,4 +77,27 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
             thawed.set()
             await trio.sleep(1)
             assert (storage.progress.behind_s, storage.progress.refusal) == (0, None)
+            nursery.cancel_scope.cancel()
+
+
+async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, monkeypatch):
+    monkeypatch.setattr(writer, "QUIET_S", 0)
+    began, may_end = threading.Event(), threading.Event()
+    with open_storage(options) as stored:
+        storage, commit = stored.storage, stored.database.commit
+
+        def commit_slowly(changes, mark):
+            began.set()
+            assert may_end.wait(20)
+            commit(changes, mark)
+
+        monkeypatch.setattr(stored.database, "commit", commit_slowly)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(storage.run, lambda: None, pytest.fail)
+            put(storage, stored.memdb, [Create(b"early")])
+            await trio.to_thread.run_sync(began.wait)
+            put(storage, stored.memdb, [Create(b"synced")])
+            await storage.flush()
+            assert b"synced" in read_log(options.database)
+            may_end.set()
             nursery.cancel_scope.cancel()
