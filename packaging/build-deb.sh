@@ -31,9 +31,10 @@ prepare_source() {
     find "$1" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
     packaging/export.sh "$1"
     cp -r packaging/debian "$1/debian"
-    rm "$1/debian/control.in" "$1/debian/paths.sh"
+    rm "$1/debian/control.in" "$1"/debian/*.sh
     sed "s/@PYTHON@/${PYTHON##*/}/" packaging/debian/control.in >"$1/debian/control"
-    sed -i -e '/@PATHS@/{r packaging/debian/paths.sh' -e 'd}' "$1/debian/preinst" "$1/debian/postrm"
+    sed -i -e '/@FUNCTIONS@/{r packaging/debian/diversions.sh' -e 'r packaging/debian/handover.sh' -e 'd}' \
+        "$1"/debian/{pre,post}{inst,rm}
     cat >"$1/debian/changelog" <<CHANGELOG
 pmxcfs ($VERSION) $RELEASE; urgency=medium
 

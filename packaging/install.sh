@@ -28,10 +28,15 @@ entry_point() {
     esac
 }
 
-# Print the first lines of a command's launcher. The daemon raises its priority before it imports anything else. It then
-# waits for dpkg, which may still be replacing its modules when it is restarted after a crash or by hand.
+# Print the first lines of a command's launcher. During a package upgrade the daemon runs the previous release (see
+# debian/preinst). It raises its priority before its other imports, and waits for dpkg if a downgrade is being unpacked.
 launcher_preamble() {
     [ "$1" != pmxcfs ] || cat <<PYTHON
+import os
+import sys
+
+if os.path.exists(previous := f"{sys.prefix}/previous/bin/pmxcfs"):
+    os.execv(os.path.realpath(previous), sys.argv)
 from pmxcfs.process import boost
 
 boost.begin_start()

@@ -1,9 +1,11 @@
-"""Builds stand-ins for Proxmox's pve-cluster package, with a dummy daemon or the real C daemon."""
+"""Provides Proxmox's pve-cluster package, or stand-ins with a dummy or the real C daemon."""
 
 import os
 import shutil
 import subprocess
 from pathlib import Path
+
+import pytest
 
 UNIT = """\
 [Unit]
@@ -19,6 +21,7 @@ WantedBy=multi-user.target
 # Stands for the C daemon: runs, and has a tree that it would be wrong to touch.
 DAEMON = """\
 #!/bin/sh
+# a stand-in
 sleep 1000 &
 echo $! >/run/pve-cluster.pid
 """
@@ -35,14 +38,49 @@ def pack(machine, version, *, unit_directory="lib"):
         "Maintainer: nobody <nobody@localhost>\nDescription: stands for the C daemon's package\n",
         "DEBIAN/postinst": "#!/bin/sh\nsystemctl daemon-reload\ndeb-systemd-helper enable "
         "pve-cluster.service\ndeb-systemd-invoke restart pve-cluster.service || true\n",
+        "DEBIAN/prerm": "#!/bin/sh\n[ $1 != remove ] || deb-systemd-invoke stop pve-cluster\n",
+        "DEBIAN/postrm": "#!/bin/sh\n[ $1 != purge ] || deb-systemd-helper purge "
+        "pve-cluster.service\n",
     }
+    (tree / "var/lib/pve-cluster").mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
         path = tree / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-        path.chmod(0o755 if "bin/" in name or "postinst" in name else 0o644)
+        path.chmod(0o755 if text.startswith("#!") else 0o644)
     machine.run(f"dpkg-deb --root-owner-group -b /root/{tree.name} /root/{tree.name}.deb")
     return f"/root/{tree.name}.deb"
+
+
+def copy_real_packages(machine, release, version):
+    """Copy pve-cluster 8 or 9 and its dependencies to a machine; return their paths there."""
+    directory = Path(os.environ.get("PVE_PACKAGES", "/nonexistent"), release, version)
+    if not directory.is_dir():
+        pytest.skip(f"needs the packages of pve-cluster in $PVE_PACKAGES/{release}/{version}")
+    shutil.copytree(directory, machine.disk / "root" / version)
+    # apt looks in its cache for the files that Debian's package lists name.
+    machine.run(f"ln -f /root/{version}/*.deb /var/cache/apt/archives")
+    return f"/root/{version}/*.deb"
+
+
+def assert_ours_runs(machine):
+    assert machine.unit("Type") == "notify"
+    machine.run("grep -q /usr/lib/pmxcfs/bin /proc/$(cat /run/pve-cluster.pid)/cmdline")
+    machine.run("touch /etc/pve/probe && test ! -e /usr/lib/pmxcfs.previous")
+
+
+def assert_c_daemon_runs(machine):
+    assert machine.unit("Type") == "forking"
+    machine.run("systemctl is-active pve-cluster && systemctl is-enabled pve-cluster")
+    assert "python" not in machine.run("readlink /proc/$(cat /run/pve-cluster.pid)/exe")
+
+
+def assert_c_daemon_is_restored(machine):
+    """Check that the C daemon runs with its own files, and that nothing of ours is left."""
+    assert_c_daemon_runs(machine)
+    assert machine.run("dpkg --verify pve-cluster; dpkg-divert --list '*pve*' '*pmxcfs*'") == ""
+    names = "-name '*.pve-cluster*' -o -name '*.pmxcfs*' -o -path '/usr/lib/pmxcfs*'"
+    assert machine.run(f"find /usr/bin /usr/lib /usr/share/man {names}") == ""
 
 
 def pack_the_c_daemon(machine):

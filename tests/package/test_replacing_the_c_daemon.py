@@ -2,7 +2,13 @@
 
 import pytest
 
-from tests.package.c_daemon import pack, pack_the_c_daemon
+from tests.package.c_daemon import (
+    assert_c_daemon_is_restored,
+    assert_c_daemon_runs,
+    assert_ours_runs,
+    pack,
+    pack_the_c_daemon,
+)
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.needs("fuse")]
 
@@ -35,6 +41,66 @@ def test_package_replaces_a_running_c_daemon_and_removal_restores_it(machine):
     assert machine.run("systemctl is-active pve-cluster") == "active"
     assert machine.run("systemctl is-enabled pve-cluster") == "enabled"
     machine.run("test -s /var/lib/pve-cluster/config.db")
+
+
+@pytest.mark.essential
+def test_the_c_daemon_runs_until_ours_can_start_and_returns_on_removal(c_node):
+    running = c_node.unit("MainPID")
+    c_node.run("dpkg-deb -x /root/pmxcfs.deb /root/x && /root/x/usr/lib/pmxcfs/preflight")
+    output = c_node.run(f"chmod 775 /var/lib/pve-cluster && {OURS} 2>&1")
+    assert "chmod go-w /var/lib/pve-cluster" in output
+    assert c_node.unit("MainPID") == running
+    c_node.run("systemctl daemon-reload && systemctl restart pve-cluster")
+    assert_c_daemon_runs(c_node)
+
+    # No check can find this fault.
+    c_node.run("chmod go-w /var/lib/pve-cluster && sed -i '1a exit(1)' /usr/lib/pmxcfs/bin/pmxcfs")
+    assert "THE C DAEMON RUNS AGAIN" in c_node.run("dpkg-reconfigure pmxcfs 2>&1")
+    assert_c_daemon_runs(c_node)
+
+    c_node.run("dpkg -i /root/pmxcfs.deb")
+    assert_ours_runs(c_node)
+    c_node.run(f"dpkg -i {pack(c_node, '10.0.0', unit_directory='usr/lib')}")
+    assert_ours_runs(c_node)
+    for command in ("pmxcfs-ctl status", "pmxcfs-ctl explain", "journalctl -u pve-cluster"):
+        c_node.until(f"{command} | grep 'not tested with pve-cluster 10.0.0'")
+
+    c_node.run("systemctl set-environment PATHS=/etc/pve && systemctl start pmxcfs-watch@any")
+    c_node.run("apt-get -q -y remove pmxcfs && ! systemctl is-active pmxcfs-watch@any")
+    assert_c_daemon_is_restored(c_node)
+
+
+def test_the_c_daemon_returns_if_ours_hangs_at_its_start(c_node):
+    c_node.run("dpkg --unpack /root/pmxcfs.deb")
+    c_node.run("sed -i '1a import signal; signal.pause()' /usr/lib/pmxcfs/bin/pmxcfs")
+    assert "THE C DAEMON RUNS AGAIN" in c_node.run("dpkg --configure pmxcfs 2>&1")
+    running = c_node.unit("MainPID")
+    c_node.run("dpkg --remove pmxcfs")
+    assert_c_daemon_is_restored(c_node)
+    assert c_node.unit("MainPID") == running
+
+
+def test_ours_stays_if_the_c_daemon_cannot_start(c_node):
+    c_node.run(f"{OURS} && cp /bin/false /usr/bin/pmxcfs.pve-cluster")
+    assert "THE C DAEMON DOES NOT START" in c_node.run("! apt-get -q -y remove pmxcfs 2>&1")
+    assert_ours_runs(c_node)
+
+
+def test_a_rollback_after_a_crash_keeps_the_last_changes(c_node):
+    c_node.run(f"{OURS} && sed -i '1a exit(65)' /usr/lib/pmxcfs/bin/pmxcfs")
+    c_node.run("unshare -m sh -c 'umount -l /etc/pve && touch /etc/pve/stray'")
+    c_node.run("echo acknowledged >/etc/pve/last && kill -KILL $(cat /run/pve-cluster.pid)")
+    c_node.until("systemctl is-failed pve-cluster")
+    c_node.run("apt-get -q -y remove pmxcfs")
+    assert_c_daemon_is_restored(c_node)
+    c_node.run("cd /var/lib/pve-cluster && grep -q acknowledged config.db && ls found-*/stray")
+
+
+def test_ours_keeps_running_and_stays_enabled_without_pve_cluster(c_node):
+    c_node.run(OURS)
+    for action in ("remove", "purge"):
+        c_node.run(f"apt-get -q -y {action} pve-cluster && systemctl is-enabled pve-cluster")
+        assert_ours_runs(c_node)
 
 
 @pytest.mark.parametrize("unit_directory", ["lib", "usr/lib"])

@@ -62,7 +62,7 @@ def test_a_signed_repository_upgrades_the_last_release_and_keeps_its_data(
     machine.run("apt-get -q -y --no-install-recommends install /root/earlier.deb")
     machine.run("echo kept >/etc/pve/file")
     machine.until("pmxcfs-ctl history /etc/pve/file | grep file")
-    assert "pmxcfs 0.1.0 " in machine.run("pmxcfs-ctl status")
+    assert "pmxcfs 0.2.0 " in machine.run("pmxcfs-ctl status")
 
     add_repository(machine, package, key=key)
     machine.run(f"{UPDATE} && apt-get upgrade")
@@ -98,6 +98,7 @@ def test_apt_refuses_a_tampered_package_or_index(machine, package, key, tmp_path
     assert machine.try_to("test -e /usr/bin/pmxcfs").returncode != 0
 
 
+@pytest.mark.essential
 def test_the_checksums_cover_all_files_and_are_signed(tmp_path, key):
     archive = tmp_path / "pmxcfs-9.tar.gz"
     archive.write_text("source")
@@ -111,6 +112,7 @@ def test_the_checksums_cover_all_files_and_are_signed(tmp_path, key):
     assert {archive.name, "pool/trixie/pmxcfs_9~deb13_all.deb"} <= listed
 
 
+@pytest.mark.essential
 def test_bad_input_is_refused_before_anything_is_written(tmp_path, key):
     good, target = empty_package(tmp_path, "9~deb12"), tmp_path / "dist"
     for arguments, environment, error in (

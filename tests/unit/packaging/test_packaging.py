@@ -21,8 +21,10 @@ for directory in etc usr var; do
 done
 mount -t tmpfs tmpfs /run
 mkdir -p /run/systemd/system /usr/lib/pmxcfs/bin
-ln -sf /bin/true /usr/lib/pmxcfs/bin/python
+cp "$0/programs/python" /usr/lib/pmxcfs/bin
+ln -sf "$(command -v pmxcfs-db)" "$(command -v pmxcfs-ctl)" /usr/lib/pmxcfs/bin
 touch /usr/lib/pmxcfs/default-options
+rm -f /usr/sbin/policy-rc.d
 exec "$@"
 """
 """A script that runs a command with all its changes redirected to the directory ``$0``."""
@@ -53,6 +55,9 @@ class Host:
             program.chmod(0o755)
         with (self._programs / "systemctl").open("a") as systemctl:
             systemctl.write('[ "$1" != is-active ] || echo failed\n')
+        python = self._programs / "python"
+        python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+        python.chmod(0o755)
 
     def pretend_to_have(self, version):
         """Make dpkg report that this version of the package is installed."""
@@ -62,12 +67,14 @@ class Host:
 
     def run(self, script, *arguments):
         """Run a maintainer script as dpkg does; return its output."""
-        paths = (PACKAGING / "debian/paths.sh").read_text()
-        text = (PACKAGING / "debian" / script).read_text().replace("@PATHS@\n", paths)
+        debian, program = PACKAGING / "debian", self._programs / script
+        functions = (debian / "diversions.sh").read_text() + (debian / "handover.sh").read_text()
+        program.write_text((debian / script).read_text().replace("@FUNCTIONS@\n", functions))
+        program.chmod(0o755)
         own = f"{self._programs}:{Path(sys.executable).parent}"
         on_a_copy = ["unshare", "--mount", "sh", "-ec", SCRATCH, str(self._root)]
         ended = subprocess.run(
-            [*on_a_copy, "sh", "-c", text, script, *arguments],
+            [*on_a_copy, program, *arguments],
             env=os.environ | {"PATH": f"{own}:{os.environ['PATH']}"},
             stderr=subprocess.PIPE,
             text=True,
@@ -94,18 +101,15 @@ def test_a_purge_removes_no_data(host):
 @pytest.mark.needs("root")
 def test_removal_restores_c_daemon_files_and_flushes_the_journal(host):
     crash_after(host.state / "config.db", Create(b"a"))
+    host.c_daemon.parent.mkdir(parents=True)
+    host.c_daemon.with_suffix(".pve-cluster").write_text("the C daemon")
     host.run("prerm", "remove")
     assert not (host.state / "config.db-redo").exists()
-    host.c_daemon.parent.mkdir(parents=True)
-    host.c_daemon.touch()
-    host.run("postrm", "remove")
-    assert "deb-systemd-invoke restart pve-cluster.service" in host.calls
-    for path in ("/usr/bin/pmxcfs", "/lib/systemd/system/pve-cluster.service"):
-        back = f"--remove --rename --divert {path}.pve-cluster {path}"
-        assert f"dpkg-divert --quiet --package pmxcfs {back}" in host.calls
+    assert host.c_daemon.read_text() == "the C daemon"
+    assert any(call.endswith(" start pve-cluster.service") for call in host.calls)
 
 
-@pytest.mark.needs("root")
+@pytest.mark.needs("root", "fuse")
 def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
     host,
 ):
@@ -113,7 +117,7 @@ def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
     (host.state / "config.db").write_bytes(b"this is no database" * 500)
     said = host.run("postinst", "configure", "0.1")
     assert restart not in host.calls
-    assert "this version refuses the database" in said
+    assert "the pre-flight check failed" in said
     (host.state / "config.db").unlink()
     host.run("postinst", "configure", "0.1")
     assert restart in host.calls
