@@ -45,6 +45,12 @@ def preflight(
     options, version = _read_options(options_file), proxmox.installed_version()
     obstacles = [each for each in startup_problems(options) if each.code != "other-daemon"]
     warnings = [*proxmox.check_version(version), *_check_options(options, options_file)]
+    if busy := next((each for each in obstacles if "keeps changing" in each.sentence), None):
+        # The C daemon holds no locks, so only a pause in its writes gives a consistent copy.
+        obstacles.remove(busy)
+        sentence = "the database was not checked, because it changes too often to be copied"
+        hint = "if the new daemon refuses it, the package starts the C daemon again"
+        warnings.append(Advice("database-busy", sentence, (hint,)))
     if daemon_of(options.database) is not None:
         # A new release may be the remedy for a sick node, but a trial needs a healthy one.
         is_upgrade = (options.run_dir / "control.sock").exists()
