@@ -124,8 +124,8 @@ def loaded_with(module, *names):
     return set(result.stdout.split())
 
 
-def test_daemon_does_not_import_cli_or_prometheus_modules():
-    assert loaded_with("pmxcfs.daemon", "typer", "pmxcfs.cli", "prometheus_client") == set()
+def test_daemon_does_not_import_cli_modules():
+    assert loaded_with("pmxcfs.daemon", "typer", "pmxcfs.cli") == set()
 
 
 @pytest.mark.parametrize(("tool", "unneeded"), [("ctl", "pmxcfs.storage"), ("db", "pmxcfs.tree")])

@@ -199,6 +199,9 @@ class Model:
         if offers := [(p.encode(), c) for p, text in refusals for c in undo_commands(text)]:
             path, command = self.chance.choice(offers)
             self.tally["overrides"] += 1
+            if f"to undo that too: {command}\n" in said:  # it reverts an earlier action
+                self.judge_choice(command, lambda each: is_within(each, path))
+                return
             self.require(self.run(command)[0] == 0, "the override is refused too")
             after = self.node.files()
             is_restored = path not in differing(wanted, after)
