@@ -123,11 +123,11 @@ groups:
         annotations:
           summary: "the tree on {{ $labels.instance }} has reached 80 % of its size or entry limit"
       - alert: PmxcfsSlowDisk
-        expr: rate(pmxcfs_database_checkpoint_duration_seconds_sum[5m]) / rate(pmxcfs_database_checkpoint_duration_seconds_count[5m]) > 2
+        expr: rate(pmxcfs_database_checkpoint_duration_seconds_sum[5m]) / rate(pmxcfs_database_checkpoint_duration_seconds_count[5m]) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a database update on {{ $labels.instance }} takes more than 2 s on average"
+          summary: "a database update on {{ $labels.instance }} takes more than 10 s on average"
       - alert: PmxcfsCorosyncTakesNothing
         expr: rate(pmxcfs_group_messages_given_back_total[5m]) > 0
         for: 1m

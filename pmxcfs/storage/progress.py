@@ -41,13 +41,11 @@ class DiskProgress:
         self._calls_began_s: dict[object, float] = {}
         self._call_began = trio.Event()
 
-    def add(self) -> bool:
-        """Count a new batch; return whether it is the first that the writer has not taken."""
+    def add(self) -> None:
+        """Count a new batch."""
         self.added += 1
-        is_first = self.added == self.taken + 1
-        if is_first:
+        if self.added == self.taken + 1:
             self._firsts.append((self.added, monotonic()))
-        return is_first
 
     def take(self) -> int:
         """Record that the writer begins to store all batches; return the last one's number."""

@@ -21,6 +21,7 @@ import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
+from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import (
@@ -121,7 +122,9 @@ class Writer:
         # The journal's state after the last disk call, since the thread changes it during one.
         self._reserved_bytes = 0
         self._was_appended = False
-        self._first_s = self._last_s = self._journal_due_s = inf
+        self._loop: CallbackScheduler | None = None
+        self._is_timer_set = self._is_append_due = False
+        self._first_s = self._last_s = inf
         self._retry_s = -inf
         self._failure: StorageError | None = None
         self._has_given_up = False
@@ -161,9 +164,10 @@ class Writer:
         backlog.add(effects)
         if spool.needs_compaction:
             self._compact_spool()
-        if self.progress.add():
-            self._journal_due_s = now_s + JOURNAL_DELAY_S
-            self._wakeup.set()
+        self.progress.add()
+        if self._loop is not None and not self._is_timer_set:
+            self._is_timer_set = True  # waking a task now would delay the acknowledgement
+            self._loop.call_later(JOURNAL_DELAY_S, self._on_timer)
         is_reserved = not backlog.has_gap and backlog.journal_bytes <= self._reserved_bytes
         if not spool.is_intact or (is_only_copy and not is_reserved):
             self.awaited = self.progress.added
@@ -180,8 +184,7 @@ class Writer:
         After ``journal.sync``, they then survive a power failure.
         """
         batch = self.progress.added
-        if self.progress.taken < batch:
-            self._hurry()
+        self._hurry()
         while self.progress.stored < batch:
             error = self._failure or self.progress.refusal
             if error is not None:
@@ -201,6 +204,8 @@ class Writer:
         ``on_progress`` is called whenever ``progress`` may have changed.
         """
         self._on_progress, self._on_failure = on_progress, on_failure
+        self._loop = callback_scheduler()
+        self._hurry()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._work, self._append_due_s, lambda: self._append(self._backlog))
             nursery.start_soon(self._work, self._update_due_s, self._update)
@@ -262,8 +267,12 @@ class Writer:
 
     # Scheduling.
 
+    def _on_timer(self) -> None:
+        self._is_timer_set = False
+        self._hurry()
+
     def _hurry(self) -> None:
-        self._journal_due_s = -inf
+        self._is_append_due = self.progress.taken < self.progress.added
         self._wakeup.set()
 
     def _note_reserve(self) -> None:
@@ -311,7 +320,7 @@ class Writer:
         self._announce()
 
     def _append_due_s(self) -> float:
-        return self._journal_due_s if self._can_append(self._backlog) else inf
+        return -inf if self._is_append_due and self._can_append(self._backlog) else inf
 
     def _update_due_s(self) -> float:
         """Return when there is work other than appending to the journal."""
@@ -423,7 +432,7 @@ class Writer:
         return sealed
 
     def _take_batch(self) -> int:
-        self._journal_due_s = inf
+        self._is_append_due = False
         return self.progress.take()
 
     def _checkpoint(self) -> DiskCalls:

@@ -114,14 +114,14 @@ tests:
   - name: the disk is slow while somebody writes, and idle afterwards
     interval: 15s
     input_series:
-      - {series: 'pmxcfs_database_checkpoint_duration_seconds_sum{instance="a1"}', values: "0+30x40 1200x80"}
+      - {series: 'pmxcfs_database_checkpoint_duration_seconds_sum{instance="a1"}', values: "0+150x40 6000x80"}
       - {series: 'pmxcfs_database_checkpoint_duration_seconds_count{instance="a1"}', values: "0+10x40 400x80"}
     alert_rule_test:
       - eval_time: 9m
         alertname: PmxcfsSlowDisk
         exp_alerts:
           - exp_labels: {instance: a1, severity: warning}
-            exp_annotations: {summary: a database update on a1 takes more than 2 s on average}
+            exp_annotations: {summary: a database update on a1 takes more than 10 s on average}
       - {eval_time: 25m, alertname: PmxcfsSlowDisk, exp_alerts: []}
   - name: the disk stalls for a minute
     interval: 15s
