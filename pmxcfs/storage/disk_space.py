@@ -18,6 +18,7 @@ from pmxcfs.errors import FullDiskError
 FREE_BYTES_MIN = 4 * 1024 * 1024
 """A disk with less free space counts as full. It is twice the largest file, plus overhead."""
 
+_PLENTY_BYTES = 256 * 1024 * 1024
 _BTRFS = 0x9123683E
 _PAGE_BYTES = 4096
 _STATFS_WORDS_MAX = 32
@@ -39,6 +40,17 @@ def check_free_space(directory: Path, size_bytes: int = 0) -> None:
         # Any other error is reported by the next real access to the disk.
         if error.errno in (ENOSPC, EDQUOT):
             raise FullDiskError(f"the disk is full ({error.strerror})") from error
+
+
+def try_to_reserve(descriptor: int, size_bytes: int) -> bool:
+    """Allocate the beginning of a file, if that is quick and the disk has plenty of free space."""
+    with suppress(OSError):
+        space = os.fstatvfs(descriptor)
+        if space.f_bavail * space.f_frsize >= _PLENTY_BYTES:
+            # Where the file system lacks this call, posix_fallocate would write to every block.
+            start, length = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
+            return bool(_libc.fallocate64(descriptor, 0, start, length) == 0)
+    return False
 
 
 def guard_against_sigbus(directory: Path, size_bytes: int = 0) -> None:

@@ -23,6 +23,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import sync
+from pmxcfs.storage.disk_space import try_to_reserve
 from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
@@ -33,9 +34,6 @@ HALF_BYTES: Final = 8 * 1024 * 1024
 
 RESERVED_BYTES: Final = 512 * 1024
 """The disk space that is reserved for each half, so that small changes work on a full disk."""
-
-_PLENTY_BYTES: Final = 256 * 1024 * 1024
-"""With this much free disk space, a burst of changes reserves both halves completely."""
 
 MAGIC: Final = b"pmxjrnl1"
 _NUMBER_MAX: Final = 2**31 - 1
@@ -211,19 +209,14 @@ class Journal:
         if not self._write(records, self._end):
             return False
         self._checksum = checksum
+        before_bytes = self._end - self._start
         self._end += len(records)
         self.size_bytes += len(records)
         self.written_bytes += len(records)
-        if self.reserved_bytes < min(HALF_BYTES, 2 * (self._end - self._start)):
-            self._reserve_all()
+        is_burst = before_bytes <= RESERVED_BYTES // 2 < self._end - self._start
+        if is_burst and try_to_reserve(self._descriptor, 2 * HALF_BYTES):
+            self.reserved_bytes = HALF_BYTES
         return True
-
-    def _reserve_all(self) -> None:
-        with suppress(OSError):  # the next append tries again
-            space = os.fstatvfs(self._descriptor)
-            if space.f_bavail * space.f_frsize >= _PLENTY_BYTES:
-                os.posix_fallocate(self._descriptor, 0, 2 * HALF_BYTES)
-                self.reserved_bytes = HALF_BYTES
 
     def turn(self) -> int:
         """Switch to the other of the journal's two buffers, and return its new sequence number.

@@ -186,7 +186,7 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
     if status["mode"] == "cluster":
         yield "quorum", _quorum(status, corosync)
         yield "sync", _sync(status)
-        has_failed = status["database"]["state"] == "failed"
+        has_failed = status["database"]["state"] in ("failed", "refusing")
         guarantee = (
             "returns an error, since config.db can no longer be written"
             if has_failed
