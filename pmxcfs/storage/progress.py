@@ -38,7 +38,9 @@ class DiskProgress:
         self._firsts: deque[tuple[int, float]] = deque()
         self._failures = 0
         self._has_grace = True
-        self._calls_began_s: dict[object, float] = {}
+        # The checks that each worker's call has outlasted. A clock would also count the time in
+        # which this process was suspended.
+        self._checks_of: dict[object, int] = {}
         self._call_began = trio.Event()
 
     def add(self) -> None:
@@ -61,10 +63,10 @@ class DiskProgress:
     def note_call(self, worker: object, *, is_running: bool) -> None:
         """Record the beginning or the end of a worker's call that can block on the disk."""
         if is_running:
-            self._calls_began_s[worker] = monotonic()
+            self._checks_of[worker] = 0
             self._call_began.set()
         else:
-            self._calls_began_s.pop(worker, None)
+            self._checks_of.pop(worker, None)
 
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
@@ -92,7 +94,7 @@ class DiskProgress:
     @property
     def silent_s(self) -> float:
         """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
-        return monotonic() - min(self._calls_began_s.values()) if self._calls_began_s else 0.0
+        return (max([1, *self._checks_of.values()]) - 1) * CHECK_PERIOD_S
 
     @property
     def persistent_error(self) -> str | None:
@@ -111,10 +113,12 @@ class DiskProgress:
         """Warn of a silent disk, and call ``on_check`` every second while the writer is busy."""
         is_silent = False
         while True:
-            if not self._calls_began_s:
+            if not self._checks_of:
                 self._call_began = trio.Event()
                 await self._call_began.wait()
             await trio.sleep(CHECK_PERIOD_S)
+            for worker in self._checks_of:
+                self._checks_of[worker] += 1
             was_silent, is_silent = is_silent, self.silent_s >= DISK_DELAY_S_NORMAL
             if was_silent and not is_silent:
                 log.info("the disk is responding again")

@@ -68,10 +68,11 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
         storage = stored.storage
         async with trio.open_nursery() as nursery:
             nursery.start_soon(storage.run, lambda: None, pytest.fail)
+            nursery.start_soon(storage.progress.watch, lambda: None)
             put(storage, stored.memdb, [Create(b"a")])
             await trio.sleep(299)
             assert (storage.progress.behind_s, storage.progress.refusal) == (299, None)
-            await trio.sleep(2)
+            await trio.sleep(3)
             with pytest.raises(TemporaryStorageError, match="not responded for 300 s"):
                 await storage.flush()
             thawed.set()
