@@ -137,7 +137,7 @@ def test_up_rebuilds_after_a_killed_up(name, moment):
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_node_with_killed_init_is_recreated_with_its_data(name):
     succeed(name, "up", "--nodes", "1")
-    succeed(name, "exec", "1", "--", "sh", "-c", "echo kept > /etc/pve/file")
+    succeed(name, "exec", "1", "--", "sh", "-c", "echo kept >/etc/pve/file; sync /etc/pve/file")
     pid = processes.pid_of(Layout(name).process("node1"))
     assert pid is not None
     os.kill(pid, signal.SIGKILL)

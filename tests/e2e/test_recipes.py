@@ -80,6 +80,7 @@ def spoil(cook, lab, node):
 
 def die(cook, lab):
     """Make a node fail, and move its disk to another host."""
+    lab.run("node3", "sync", "/etc/pve/corosync.conf")
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
     disk = f"{OTHER_DISK}/var/lib/pve-cluster"
     lab.exec("node1", "mkdir", "-p", disk)
