@@ -137,7 +137,8 @@ class Writer:
         if recovered.has_changes:
             progress.add()
         for tree in recovered.kept:
-            self.merge_jobs.put(tree)
+            if not kept_trees.is_saved(tree):
+                self.merge_jobs.put(tree)
         self._compact_spool()
 
     def commit(self, effects: Sequence[Effect], is_only_copy: bool = False) -> None:

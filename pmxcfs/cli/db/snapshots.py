@@ -175,7 +175,8 @@ def settle(database: Path) -> int:
             kept_trees = KeptTrees(database)
             kept_trees.past.read()
             for tree in backlog.kept:
-                kept_trees.keep(tree)
+                if not kept_trees.is_saved(tree):
+                    kept_trees.keep(tree)
             backlog.write(opened, kept_trees.past, mark=0)
             opened.checkpoint()
         left.unlink(missing_ok=True)

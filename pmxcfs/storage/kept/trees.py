@@ -15,9 +15,9 @@ from pathlib import Path
 
 from pmxcfs.errors import StorageError
 from pmxcfs.log import get_logger
-from pmxcfs.process.files import rename_durably
+from pmxcfs.process.files import rename_durably, sync
 from pmxcfs.replication.events import KeepTree, Loss
-from pmxcfs.storage.database import write_database
+from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.storage.kept.merge_bases import (
     CommonTreeFiles,
     mark_lost,
@@ -72,6 +72,20 @@ class KeptTrees:
             "saved a copy of this node's /etc/pve before replacing it with the cluster's",
             path=str(path),
         )
+
+    def is_saved(self, to_keep: KeepTree) -> bool:
+        """Whether a daemon has saved this tree before it crashed.
+
+        A second copy could displace an older kept tree.
+        """
+        for path in self.kept():
+            if path >= self._path_at(to_keep.now_s):
+                with suppress(OSError, StorageError):
+                    has_metadata = to_keep.loss is None or read_metadata(path) is not None
+                    if has_metadata and read_database(path) == to_keep.entries:
+                        sync(self._directory)
+                        return True
+        return False
 
     def unmerged(self) -> list[str]:
         """Return the checksums of the saved trees (``config.db.lost-DATE``) that need a merge."""
@@ -142,12 +156,13 @@ class KeptTrees:
         """Return the paths of the ``config.db.lost-DATE`` files, the oldest first."""
         return sorted(self._directory.glob(self._prefix + _ANY_DATE))
 
+    def _path_at(self, time_s: int) -> Path:
+        return self._directory / (self._prefix + time.strftime(_DATE, time.gmtime(time_s)))
+
     def _free_path(self, now_s: int) -> Path:
-        while True:
-            path = self._directory / (self._prefix + time.strftime(_DATE, time.gmtime(now_s)))
-            if not path.exists():
-                return path
+        while self._path_at(now_s).exists():
             now_s += 1
+        return self._path_at(now_s)
 
     def _drop_old(self, newest: Path) -> None:
         """Delete the oldest saved trees (``config.db.lost-DATE``), so that ``KEPT_MAX`` remain.

@@ -9,8 +9,15 @@ from pmxcfs.merge.divergence import Fork, Undo
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.replication.events import Commit, KeepTree, Loss, StorePast
 from pmxcfs.storage import spool
-from pmxcfs.storage.crash_recovery import apply_journal, left_out_journals, messages_of, paths_of
+from pmxcfs.storage.crash_recovery import (
+    apply_journal,
+    left_out_journals,
+    mark_in,
+    messages_of,
+    paths_of,
+)
 from pmxcfs.storage.database import read_database
+from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after, options_for
 from tests.unit.tree.scene import a_memdb, do
@@ -89,3 +96,16 @@ def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_i
         replayed = apply_journal(content[:size_bytes], a_memdb("ours"), 7, 0).effects
         assert replayed == effects[: len(replayed)]
     assert replayed == effects
+
+
+@pytest.mark.parametrize("was_saved", [False, True])
+@pytest.mark.parametrize("recover", [served, settle])
+def test_recovery_keeps_a_replaced_tree_exactly_once(database, recover, was_saved):
+    entries, kept_trees = read_database(database), KeptTrees(database)
+    written = spool.Spool(spool.locate(database))
+    written.rewrite([spool.Mark(mark_in(database), entries[0]), KeepTree(entries, 5)])
+    written.close(is_needed=True)
+    if was_saved:
+        kept_trees.keep(KeepTree(entries, 5))
+    recover(database)
+    assert [read_database(path) for path in kept_trees.kept()] == [entries]
