@@ -61,10 +61,11 @@ NAMED = {words.split()[0] for words in FAULTS}
 HEALED_BY_HAND = ("clock_skew", "edit_alone", "forced_quorum")
 """Faults that only the operator who caused them can end. explain advises on what is left."""
 
+# Larger files would arrive faster than the lab's disk layer stores them, which deserves a warning.
 LOAD = """\
 mkdir -p /etc/pve/priv/lock; cd /etc/pve; me=$(hostname)
 while [ ! -e /run/enough ]; do
-    mkdir priv/lock/$me && head -c 300000 /dev/zero >$me.new && sync $me.new &&
+    mkdir priv/lock/$me && head -c 20000 /dev/zero >$me.new && sync $me.new &&
         mv $me.new $me && rmdir priv/lock/$me || exit
 done
 touch /run/ended
