@@ -2,7 +2,7 @@
 
 import shlex
 
-from pmxcfs.admin.node_report import MemberReport, NodeReport
+from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.output import format_duration, plural
 
@@ -106,3 +106,23 @@ def quote_argument(text: object) -> str:
 def ssh_command(member: MemberReport, command: str) -> str:
     """Return the ssh command line that runs a command on another node."""
     return f"ssh {quote_argument(member['name'])} {command}"
+
+
+def conf_of(status: NodeReport) -> ConfReport:
+    """Return the ``corosync_conf`` section of the daemon's status report.
+
+    The result is empty if the daemon is an older release that does not report this section.
+    """
+    return status.get("corosync_conf", {})
+
+
+def is_removed(status: NodeReport) -> bool:
+    """Whether the cluster's corosync.conf no longer lists this host."""
+    known = [member["node_id"] for member in status["members"]]
+    is_listed = conf_of(status).get("lists_this_host", True)
+    return not is_listed or bool(known and status["node_id"] not in (None, *known))
+
+
+def lists_other_cluster(status: NodeReport) -> bool:
+    """Whether the running corosync belongs to a different cluster than /etc/pve/corosync.conf."""
+    return status.get("corosync_conf", {}).get("other_cluster") is not None

@@ -5,7 +5,8 @@ import time
 import pytest
 
 from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.explain.diagnosis import findings, problem_of, vote_counts
+from pmxcfs.cli.ctl.cluster_view import problem_of, vote_counts
+from pmxcfs.cli.ctl.explain.diagnosis import findings
 from pmxcfs.conf.running import votes_in
 from pmxcfs.storage.database import _damaged_error
 from tests.unit.cli.reports import DEAD, HANGS, LONELY, NOW_S, WORKS, awaited, member, status

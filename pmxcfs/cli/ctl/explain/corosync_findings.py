@@ -1,34 +1,35 @@
-"""Diagnoses corosync: why a node has no quorum, and what is wrong with corosync.conf."""
+"""Diagnoses corosync: why a node has no quorum, or may lose it."""
 
-import re
 import shlex
 from collections.abc import Iterator, Sequence
 
-from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeReport, RefusedConf
+from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.cluster_view import (
     UNREACHABLE,
     addresses_of,
+    conf_of,
     format_since,
     is_only_invited,
+    is_removed,
     node_label,
     quote_argument,
     ssh_command,
     vote_counts,
 )
-from pmxcfs.cli.output import format_duration, join_words, plural
-
-EDIT = "pmxcfs-ctl cluster edit"
-HOST_CONF, TREE_CONF = "/etc/corosync/corosync.conf", "/etc/pve/corosync.conf"
-KEY = "/etc/corosync/authkey"
-LOGS = "journalctl -u corosync -n 50"
+from pmxcfs.cli.ctl.explain.conf_findings import (
+    EDIT,
+    HOST_CONF,
+    LOGS,
+    TREE_CONF,
+    authkey_commands,
+    conf_versions,
+)
+from pmxcfs.cli.output import join_words, plural
 
 START_S_MAX = 15.0
 """The grace period after corosync's start, in which it is still discovering other nodes."""
-
-
-# Causes: why writes are refused or blocked.
 
 
 def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -47,11 +48,11 @@ def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Adv
         yield _corosync_hanging_advice(corosync, troubles)
     elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
         yield newcomer
-    elif _conf(status).get("other_cluster") is not None:
+    elif conf_of(status).get("other_cluster") is not None:
         yield _other_cluster_advice(status)
-    elif is_cut_off and (addresses := _conf(status).get("absent_addresses")):
+    elif is_cut_off and (addresses := conf_of(status).get("absent_addresses")):
         yield _missing_address_advice(addresses, status)
-    elif is_cut_off and _is_removed(status):
+    elif is_cut_off and is_removed(status):
         yield _removed_node_advice(status)
     elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
         yield Advice(
@@ -111,9 +112,9 @@ def _other_cluster_advice(status: NodeReport) -> Advice:
 
     This happens, for example, if corosync was started with Debian's sample configuration.
     """
-    conf = _conf(status)
+    conf = conf_of(status)
     details = ["the node stays read-only, because the other nodes would not get its changes"]
-    commands = [*_authkey_commands(status), "systemctl restart corosync"]
+    commands = [*authkey_commands(status), "systemctl restart corosync"]
     if not conf.get("lists_this_host", True):
         details.append(f"{TREE_CONF} does not list this host, either by name or by address")
         commands = [
@@ -134,35 +135,16 @@ def _other_cluster_advice(status: NodeReport) -> Advice:
     )
 
 
-def _authkey_commands(status: NodeReport) -> list[str]:
-    """Return the commands that install corosync's authkey on this host, if it is missing."""
-    if f"no key in {KEY}" not in (_conf(status).get("lack") or ""):
-        return []
-    peers = _conf(status).get("peers", ())
-    copying = [
-        f"scp {quote_argument(name)}:{KEY} {KEY}   # if {name} still exists" for name in peers[:1]
-    ]
-    return [*copying, "corosync-keygen   # only if no other node exists"]
-
-
-def _conf(status: NodeReport) -> ConfReport:
-    """Return the ``corosync_conf`` section of the daemon's status report.
-
-    The result is empty if the daemon is an older release that does not report this section.
-    """
-    return status.get("corosync_conf", {})
-
-
 def _other_members(status: NodeReport) -> list[MemberReport]:
     members = status["members"]
     return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
 
 
 def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
-    conf = _conf(status)
+    conf = conf_of(status)
     flaw = conf.get("host_flaw") or conf.get("lack")
     broken = [f"corosync cannot use {HOST_CONF}: {flaw}"] if flaw else []
-    tree, host, _ = _versions(status)
+    tree, host, _ = conf_versions(status)
     is_tree_conf_valid = tree and not conf.get("tree_flaw") and not conf.get("lack")
     edit_command = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
     if not flaw:
@@ -177,7 +159,7 @@ def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
             ),
             edit_command,
         ]
-    elif key_commands := _authkey_commands(status):
+    elif key_commands := authkey_commands(status):
         commands = [*key_commands, "systemctl start corosync"]
     elif is_tree_conf_valid and (tree != host or conf.get("differences")):
         commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
@@ -231,12 +213,6 @@ def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Adv
             f"{EDIT} --local   # or configure the new address locally, if no node is writable",
         ),
     )
-
-
-def _is_removed(status: NodeReport) -> bool:
-    known = [member["node_id"] for member in status["members"]]
-    is_listed = _conf(status).get("lists_this_host", True)
-    return not is_listed or bool(known and status["node_id"] not in (None, *known))
 
 
 def _removed_node_advice(status: NodeReport) -> Advice:
@@ -320,82 +296,16 @@ def _quorum_remedy(present: int, needed: int, absent: list[MemberReport]) -> str
     return f"the node becomes writable once it gets {votes_wanted} from {join_words(names, 'or')}"
 
 
-# Concerns: problems of a node that is still writable.
-
-
 def corosync_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Yield warnings about corosync's configuration and about the quorum device (QDevice)."""
+    """Yield warnings about the quorum device (QDevice) and this node's addresses."""
     yield from _check_qdevice(status, corosync)
-    conf = _conf(status)
-    tree, host, used = _versions(status)
+    conf = conf_of(status)
     if status["quorum"]["quorate"] and conf.get("absent_addresses"):
         yield _missing_address_advice(conf["absent_addresses"], status)
-    if _is_removed(status) or conf.get("other_cluster") is not None:
-        return  # already reported as a cause
-    if conf.get("doubts") and not conf.get("tree_flaw"):
-        yield Advice(
-            "corosync-conf-doubtful",
-            "corosync.conf probably contains a mistake",
-            tuple(conf["doubts"]),
-            (EDIT,),
-        )
-    if tree is None:
-        is_expected = status["forced_local"] or conf.get("is_sample")
-        if status["host_has_corosync_conf"] and not is_expected:
-            yield _missing_conf_advice(status)
-    elif conf.get("is_sample"):
-        if conf.get("tree_cluster") is None:  # else cluster mode will replace the sample
-            yield _sample_conf_advice()
-    elif conf.get("tree_flaw") or not tree:
-        yield _invalid_conf_advice(status)
-    elif conf.get("lack") and corosync.state == "dead":
-        return  # already reported as a cause
-    elif conf.get("lack"):
-        yield Advice(
-            "corosync-conf-lack",
-            f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
-            (
-                "once the problem on this host is fixed, pmxcfs copies corosync.conf to "
-                "/etc/corosync within seconds",
-            ),
-            (*_authkey_commands(status), f"{EDIT}   # or to change the configuration"),
-        )
-    elif host and host > tree:
-        yield _newer_host_conf_advice(status)
-    elif host and (tree != host or used not in (None, tree)):
-        if used is not None and corosync.state != "dead":  # else corosync reads the file at startup
-            yield _refused_reload_advice(tree, host, used)
-    elif conf.get("differences"):
-        yield _edited_host_conf_advice(status)
-    elif corosync.awaits_restart:
-        yield Advice(
-            "corosync-conf",
-            f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
-            "at startup",
-            ("nodes may be read-only until corosync has restarted on all of them",),
-            ("systemctl restart corosync   # on all nodes",),
-        )
-    elif conf.get("host_flaw") and corosync.state == "works":
-        yield Advice(
-            "corosync-conf-doubtful",
-            f"corosync is running, but an error in {HOST_CONF} would break it at its next restart",
-            (str(conf["host_flaw"]),),
-            (EDIT,),
-        )
-
-
-def _versions(status: NodeReport) -> tuple[int | None, int | None, int | None]:
-    """Return the config_version in /etc/pve, in /etc/corosync, and in the running corosync."""
-    cluster = status["cluster"]
-    known = status.get("corosync_conf") or cluster
-    if known is None:
-        return None, None, None
-    used = None if cluster is None else cluster["config_version"]
-    return known["tree_config_version"], known["host_config_version"], used
 
 
 def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    if not _conf(status).get("has_device") or corosync.votes is None or corosync.device_votes:
+    if not conf_of(status).get("has_device") or corosync.votes is None or corosync.device_votes:
         return
     present, needed, _ = vote_counts(status, corosync)
     others = [member["name"] for member in _other_members(status) if member["in_ring"]]
@@ -412,192 +322,3 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
             "systemctl enable --now corosync-qdevice",
         ),
     )
-
-
-def _invalid_conf_advice(status: NodeReport) -> Advice:
-    """Report that /etc/pve/corosync.conf is invalid, and so was not installed on the hosts."""
-    conf = _conf(status)
-    flaw = conf.get("tree_flaw") or "it has no config_version"
-    is_host_conf_valid = conf.get("host_config_version") and not conf.get("host_flaw")
-    restoring = (
-        [f"cp {HOST_CONF} {TREE_CONF}   # restores the file that the hosts use"]
-        if is_host_conf_valid
-        else []
-    )
-    return Advice(
-        "corosync-conf-refused",
-        f"corosync.conf in /etc/pve is not used: {flaw}",
-        (f"the hosts keep their own {HOST_CONF} until the file in /etc/pve is corrected",),
-        (*restoring, EDIT),
-    )
-
-
-def _newer_host_conf_advice(status: NodeReport) -> Advice:
-    tree, host, used = _versions(status)
-    return Advice(
-        "corosync-conf",
-        f"this host has a newer corosync.conf than the cluster: version {host} in /etc/corosync, "
-        f"but version {tree} in /etc/pve",
-        (
-            *([] if used is None else [f"corosync uses version {used}"]),
-            *_conf(status).get("differences", ()),
-            "copy the newer corosync.conf to /etc/pve; pmxcfs then distributes it to all hosts",
-        ),
-        (f"cp {HOST_CONF} {TREE_CONF}",),
-    )
-
-
-def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
-    return Advice(
-        "corosync-conf",
-        "corosync is not using the current corosync.conf",
-        (
-            f"config_version is {tree} in /etc/pve, {host} in /etc/corosync, and {used} in the "
-            "running corosync",
-            "corosync cannot reload some changes, such as a new address for a link in use: they "
-            "need a restart of corosync on all nodes",
-        ),
-        (
-            "corosync-cfgtool -R",
-            f"{LOGS}   # shows why, if the reload fails",
-            "systemctl restart corosync   # only if the log asks for it. Restart one node at a "
-            "time",
-        ),
-    )
-
-
-def _edited_host_conf_advice(status: NodeReport) -> Advice:
-    return Advice(
-        "corosync-conf-edited",
-        f"{HOST_CONF} was edited on this host, and differs from the cluster's",
-        (
-            *_conf(status)["differences"],
-            "at its next start pmxcfs overwrites the edited file, and keeps a backup in the same "
-            "directory",
-        ),
-        (
-            f"{EDIT}   # to make the change for all nodes",
-            f"cp {TREE_CONF} {HOST_CONF}   # or to undo the local edit",
-        ),
-    )
-
-
-def _sample_conf_advice() -> Advice:
-    return Advice(
-        "sample",
-        "corosync has Debian's sample configuration: this host is not in a cluster",
-        (
-            "the sample configuration gives this host the address 127.0.0.1, so no other host can "
-            "join",
-        ),
-        (
-            "pmxcfs-ctl cluster create NAME",
-            "pmxcfs-ctl cluster join --help   # or to join a cluster",
-        ),
-    )
-
-
-def _missing_conf_advice(status: NodeReport) -> Advice:
-    """Report that /etc/pve/corosync.conf is missing, although /etc/corosync has a corosync.conf.
-
-    As a result, pmxcfs either runs standalone already, or will do so after its next restart.
-    """
-    restore = f"cp {HOST_CONF} {TREE_CONF}"
-    if status["mode"] == "cluster":
-        return Advice(
-            "corosync-conf-missing",
-            "there is no corosync.conf in /etc/pve",
-            (
-                "after a restart of pmxcfs this node would run standalone, without the other "
-                "nodes' changes",
-            ),
-            (restore,),
-        )
-    return Advice(
-        "corosync-conf-missing",
-        "this node runs standalone, although its host has a corosync.conf",
-        (
-            "/etc/pve has no corosync.conf, so other nodes do not get this node's changes",
-            "when this node rejoins the cluster, the version of /etc/pve with more changes wins; "
-            "the other version is saved in the database's directory",
-        ),
-        (
-            f"{restore}   # if the node belongs to a cluster",
-            "systemctl restart pve-cluster",
-            f"rm {HOST_CONF}   # if the node no longer belongs to a cluster",
-        ),
-    )
-
-
-# Notices: information that does not indicate a fault.
-
-
-def _foreign_conf_advice(refused: RefusedConf, status: NodeReport) -> Advice:
-    """Report that the daemon rejected a corosync.conf because it belongs to another cluster."""
-    ago = format_duration(status["now_s"] - refused["time_s"])
-    me = quote_argument(status["node"])
-    return Advice(
-        "corosync-conf-not-taken",
-        f"the corosync.conf of another cluster was refused {ago} ago",
-        tuple(str(each["sentence"]) for each in refused["problems"]),
-        (
-            f"ssh MEMBER pmxcfs-ctl cluster invite {me} ADDRESS | pmxcfs-ctl cluster join",
-            "pmxcfs-ctl cluster create NAME   # to create a new cluster with the files of this "
-            "host",
-        ),
-    )
-
-
-def corosync_conf_notices(status: NodeReport) -> Iterator[Advice]:
-    """Yield informational findings about corosync.conf.
-
-    They cover a rejected or overwritten file, lines that corosync ignores, risky timeouts, and
-    invited hosts that have not joined yet.
-    """
-    conf = _conf(status)
-    if conf.get("is_sample") and conf.get("tree_config_version") is None:
-        yield _sample_conf_advice()
-    refused = conf.get("refused")
-    if refused and refused.get("is_anothers"):
-        yield _foreign_conf_advice(refused, status)
-    elif refused:
-        temporary = quote_argument(f"/etc/pve/{refused['draft']}")
-        found = [
-            f"{'' if each['line'] is None else 'line {line}: '.format(**each)}"
-            f"{each['sentence']}; {each['remedy']}"
-            for each in refused["problems"]
-        ]
-        is_there = refused.get("has_draft", True)
-        yield Advice(
-            "corosync-conf-not-taken",
-            "a new corosync.conf was refused "
-            f"{format_duration(status['now_s'] - refused['time_s'])} ago, because corosync would "
-            "fail with it",
-            tuple(found),
-            (f"editor {temporary}", f"{EDIT} --file {temporary}") if is_there else (EDIT,),
-        )
-    if conf.get("ignored") and not conf.get("tree_flaw"):
-        sentence = "corosync.conf has lines that corosync ignores"
-        yield Advice("corosync-conf-ignored", sentence, tuple(conf["ignored"]), (EDIT,))
-    if conf.get("timeouts") and not conf.get("tree_flaw"):
-        sentence = "corosync.conf has risky timeouts"
-        yield Advice("corosync-conf-timeouts", sentence, tuple(conf["timeouts"]), (EDIT,))
-    for member in filter(is_only_invited, status["members"]):
-        yield Advice(
-            "invited",
-            f"{member['name']} was invited, but has not joined yet",
-            ("an invited host has no vote until it joins, so it does not affect quorum",),
-            (
-                f"pmxcfs-ctl cluster remove {quote_argument(member['name'])}   # to revoke the "
-                "invitation",
-            ),
-        )
-    if conf.get("replaced"):
-        kept = str(conf["replaced"][-1])
-        when = re.sub(r".*-(\d{4})(\d\d)(\d\d)-(\d\d)(\d\d)\d\d", r"\1-\2-\3 \4:\5", kept)
-        yield Advice(
-            "corosync-conf-replaced",
-            f"this host's corosync.conf differed from the cluster's, and was replaced on {when}",
-            ("a backup of the replaced file was kept; remove it when you no longer need it",),
-            (f"diff {quote_argument(kept)} {HOST_CONF}", f"rm {quote_argument(kept)}"),
-        )

@@ -1,13 +1,21 @@
-"""Diagnoses settings of this host that are easily forgotten, and late renewals of HA's locks."""
+"""Diagnoses this host: its mount, name and IPC service, forgotten settings, and HA's locks."""
 
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, NodeReport
+from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, NodeReport, NodeView
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.cluster_view import quote_argument, vote_counts
+from pmxcfs.cli.ctl.client import LOGS, CorosyncState
+from pmxcfs.cli.ctl.cluster_view import lists_other_cluster, quote_argument, vote_counts
 from pmxcfs.cli.ctl.explain.proxmox_advice import START_HA, STOP_HA, uses_ha
-from pmxcfs.cli.output import join_words, plural
+from pmxcfs.cli.output import format_bytes, join_words, plural
+
+SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
+"""The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
+
+_STRAY_FILES = (
+    "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
+    "next start. To list them afterwards, run pmxcfs-db files"
+)
 
 
 def override_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -96,3 +104,77 @@ def ha_notices(status: NodeReport) -> Iterator[Advice]:
             f"is {HA_RESET_S} s",
             commands=("journalctl --since -1h -u corosync -u pve-cluster -u pve-ha-lrm",),
         )
+
+
+def mount_causes(status: NodeView) -> Iterator[Advice]:
+    """Report that /etc/pve is not mounted, or not visible to other programs."""
+    if status["mounted"]:
+        return
+    place = status["mountpoint"]
+    if status.get("mount_is_hidden"):
+        yield Advice(
+            "mount-hidden",
+            f"the mount on {place} is only visible to pmxcfs, which runs in a private mount "
+            "namespace",
+            (
+                "settings like PrivateTmp=, ProtectHome= and ProtectSystem= in the systemd unit "
+                "create a private mount namespace",
+                _STRAY_FILES,
+            ),
+            (
+                "systemctl cat pve-cluster",
+                "systemctl edit pve-cluster",
+                "systemctl restart pve-cluster",
+            ),
+        )
+        return
+    yield Advice(
+        "not-mounted",
+        f"nothing is mounted on {place}: it was unmounted while pmxcfs was running",
+        (_STRAY_FILES,),
+        ("systemctl restart pve-cluster",),
+    )
+
+
+def name_concerns(status: NodeReport) -> Iterator[Advice]:
+    """Report that the host name differs from this node's name in corosync.conf."""
+    this = next((member for member in status["members"] if member["is_this_node"]), None)
+    if this is not None and this["name"] != status["node"] and not lists_other_cluster(status):
+        yield Advice(
+            "other-name",
+            f"this host is called {status['node']}, but corosync.conf calls it {this['name']}: "
+            "the two names must match",
+            ("tools look for a node's files and address under its host name",),
+            ("hostname", "grep -A 5 'node {' /etc/pve/corosync.conf"),
+        )
+
+
+def ipc_concerns(status: NodeView) -> Iterator[Advice]:
+    """Report problems of the IPC service, which the web interface, pvestatd and others need."""
+    trouble, free_bytes = status["ipc_trouble"], status["shared_memory_free_bytes"]
+    if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
+        trouble = f"/dev/shm has {format_bytes(free_bytes)} left"
+    if trouble is not None:
+        yield Advice(
+            "ipc",
+            f"management tools cannot connect: {trouble}",
+            (),
+            ("df -h /dev/shm", "ls -lS /dev/shm | head", "grep pve2 /proc/net/unix", LOGS),
+        )
+
+
+def setting_notices(status: NodeReport) -> Iterator[Advice]:
+    """Report settings that are meant to be temporary."""
+    conf = status.get("corosync_conf")
+    if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
+        yield Advice(
+            "local", "pmxcfs was started with --local: other nodes do not get this node's changes"
+        )
+    if status["restart_flag"]:
+        yield Advice(
+            "restart-flag",
+            "the restart flag file exists, so Proxmox tools keep retrying their connection to "
+            "pmxcfs instead of failing at once",
+        )
+    if status["debug"]:
+        yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))

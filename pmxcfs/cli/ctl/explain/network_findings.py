@@ -7,7 +7,7 @@ from typing import Final
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import quote_argument
-from pmxcfs.cli.ctl.explain.corosync_findings import HOST_CONF, KEY, LOGS
+from pmxcfs.cli.ctl.explain.conf_findings import HOST_CONF, KEY, LOGS
 from pmxcfs.cli.ctl.explain.network import RECENT_S, Network
 from pmxcfs.cli.output import format_time, join_words, plural
 from pmxcfs.conf.statistics import Link
