@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.property.seeding import SEED, configure_hypothesis
 from tests.support import time_limits
 from tests.support.cgroups import parent_of_limits
+from tests.support.seeding import SEED, configure_hypothesis
 
 configure_hypothesis()
 

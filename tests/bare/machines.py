@@ -1,8 +1,6 @@
 """A minimal Debian with systemd, git and make, and a clone of the last commit."""
 
 import ast
-import fcntl
-import hashlib
 import os
 import shutil
 import subprocess
@@ -10,11 +8,14 @@ import sys
 import time
 from pathlib import Path
 
+from pmxcfs_lab.eventually import PATIENCE, eventually
+
+from tests.support.debian import apt_options, debian_root
+
 REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / "build" / "bare"
 CLONE = "/root/pmxcfs"
 PACKAGES = "systemd systemd-sysv dbus git make"
-PATIENCE = float(os.environ.get("PMXCFS_LAB_PATIENCE", "1"))
 COMMAND_WITHIN_S = 1800 * PATIENCE
 WITHIN_S = 60 * PATIENCE
 
@@ -39,7 +40,7 @@ class Machine:
         self.disk = disk
         self.log = log
         self._environment = _environment()
-        subprocess.run(["cp", "-a", _base(release), disk], check=True)
+        subprocess.run(["cp", "-a", debian_root(CACHE, release, PACKAGES), disk], check=True)
         _configure(disk)
         clone = ["git", "clone", "--quiet", "--no-hardlinks", REPOSITORY, self.path(CLONE)]
         subprocess.run([*clone, "--config=advice.detachedHead=false"], check=True)
@@ -89,11 +90,13 @@ class Machine:
 
     def until(self, command, cwd=CLONE):
         """Repeat a shell command until it succeeds; return its output."""
-        deadline_s = time.monotonic() + WITHIN_S
-        while (ended := self.attempt(command, cwd))[0] != 0:
-            assert time.monotonic() < deadline_s, f"`{command}` keeps failing:\n{ended[1]}"
-            time.sleep(1)
-        return ended[1]
+
+        def succeeds():
+            status, output = self.attempt(command, cwd)
+            assert status == 0, f"`{command}` keeps failing:\n{output}"
+            return output
+
+        return eventually(succeeds, within_s=WITHIN_S, every_s=1)
 
 
 def _output(*command):
@@ -117,42 +120,6 @@ def _environment():
     }
 
 
-def _apt_options():
-    """Return how the host's apt reaches its mirrors, such as a proxy."""
-    return _output("apt-config", "dump", "Acquire::http", "Acquire::https", "Acquire::Retries")
-
-
-def _apt_sources(release):
-    """Return the host's Debian mirrors for a release. Without any, mmdebstrap chooses."""
-    sources = []
-    for label, suite in (("Debian", release), ("Debian-Security", f"{release}-security")):
-        found = _output("apt-get", "indextargets", "--format=$(REPO_URI)", f"Label: {label}")
-        sources += [f"deb {uri} {suite} main" for uri in found.split()[:1]]
-    return sources
-
-
-def _base(release):
-    """Return a directory with a minimal Debian, which is built once. It has no package lists."""
-    sources = _apt_sources(release)
-    digest = hashlib.sha256(repr((PACKAGES, sources)).encode()).hexdigest()[:8]
-    base = CACHE / f"{release}-{digest}"
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / f"{release}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not base.exists():
-            new = base.with_suffix(".new")
-            subprocess.run(["rm", "-rf", "--one-file-system", new], check=True)
-            options = [f"--aptopt={line}" for line in _apt_options().splitlines()]
-            options += ["--variant=minbase", "--dpkgopt=force-unsafe-io", f"--include={PACKAGES}"]
-            subprocess.run(
-                ["unshare", "--mount", "mmdebstrap", "--quiet", *options, release, new, *sources],
-                stdin=subprocess.DEVNULL,
-                check=True,
-            )
-            new.rename(base)
-    return base
-
-
 def _configure(disk):
     """Give a disk what an installer would: a name, an address, and the site's network settings."""
     etc = disk / "etc"
@@ -160,7 +127,7 @@ def _configure(disk):
     (etc / "hosts").write_text("127.0.0.1 localhost\n10.0.2.100 bare\n")
     (etc / "resolv.conf").write_text("nameserver 10.0.2.3\n")  # slirp4netns asks the host's
     # Stands for a user who answers "Y".
-    (etc / "apt/apt.conf.d/90bare").write_text(f'{_apt_options()}APT::Get::Assume-Yes "true";\n')
+    (etc / "apt/apt.conf.d/90bare").write_text(f'{apt_options()}APT::Get::Assume-Yes "true";\n')
     # These only take effect if something installs ca-certificates.
     authorities = disk / "usr/local/share/ca-certificates"
     authorities.mkdir(parents=True, exist_ok=True)

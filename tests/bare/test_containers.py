@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from tests.bare.machines import CLONE
-from tests.bare.pages import for_release, typed
+from tests.support.pages import for_release, typed
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.bare.machines import CLONE, REPOSITORY
-from tests.bare.pages import for_release, install_libraries, typed
+from tests.support.pages import for_release, install_libraries, typed
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

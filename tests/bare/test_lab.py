@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.bare.machines import CLONE
-from tests.bare.pages import blocks, typed
+from tests.support.pages import blocks, typed
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

@@ -15,7 +15,7 @@ import pytest
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.rules import problems
 from tests.cluster.corosync_trials import NAMES, outcomes
-from tests.unit.conf.editing_mistakes import GOOD, slips
+from tests.support.editing_mistakes import GOOD, slips
 
 pytestmark = pytest.mark.needs("root", "corosync")
 

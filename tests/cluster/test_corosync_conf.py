@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.conf.parser import Configuration, read, version_of
 from pmxcfs.conf.rules import problems
-from tests.unit.conf.editing_mistakes import slips
+from tests.support.editing_mistakes import slips
 
 ACCEPTED, REFUSED = 3, 3
 HOST_FILE = "/etc/corosync/corosync.conf"

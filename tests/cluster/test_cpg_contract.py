@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 from tests.cluster.corosyncs import SETTLED_WITHIN_S
-from tests.contract.cpg_contract import check_contract
+from tests.support.cpg_contract import check_contract
 
 pytestmark = pytest.mark.needs("root", "corosync")
 

@@ -4,8 +4,10 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 
+from tests.support.recipes import recipes_in
+
 from .diagnosis import judge
-from .recipes import SETTLED_WITHIN_S, Cook, recipes_in
+from .recipes import SETTLED_WITHIN_S, Cook
 
 pytestmark = pytest.mark.lab_has("namespaces")
 

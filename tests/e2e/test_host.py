@@ -6,7 +6,7 @@ import pytest
 from pmxcfs_lab.images import store
 from pmxcfs_lab.provider import Capability
 
-from tests.fuse.daemon import Daemon
+from tests.support.daemon import Daemon
 
 from .stand_in_host import stand_in
 

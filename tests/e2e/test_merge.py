@@ -4,7 +4,9 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
 
-from .recipes import Cook, recipes_in
+from tests.support.recipes import recipes_in
+
+from .recipes import Cook
 
 GUESTS = "/etc/pve/nodes/node1/qemu-server"
 

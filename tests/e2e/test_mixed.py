@@ -11,7 +11,7 @@ import time
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from tests.golden import archives
+from tests.support.recorded import archives
 
 from .nodes import PYTHON, REPOSITORY, end, run, tell, wait_for_text
 
@@ -53,7 +53,14 @@ def test_metrics_end_up_in_equal_files_on_all_nodes(lab, nodes):
     now_s = int(time.time())
     for key, text in archives.values(now_s):
         tell(lab, THEIRS, "set", key, text)
-    look = ("env", f"PYTHONPATH={REPOSITORY}", PYTHON, "-m", "tests.golden.archives", str(now_s))
+    look = (
+        "env",
+        f"PYTHONPATH={REPOSITORY}",
+        PYTHON,
+        "-m",
+        "tests.support.recorded.archives",
+        str(now_s),
+    )
 
     def check():
         theirs, *ours = [lab.exec(name, *look).stdout for name in (THEIRS, *OURS)]

@@ -8,9 +8,10 @@ from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.conf import editing
+from tests.support.recipes import for_node3, recipes_in
 
 from .diagnosis import advised_commands, follow_advice, judge
-from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook, for_node3, recipes_in
+from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook
 
 LIFE = recipes_in("cluster.md")
 IN_A_CLUSTER = {

@@ -17,8 +17,8 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
-from tests.golden.recordings import cluster_in, recordings_in, relive, relive_status
 from tests.support import ipc_tool
+from tests.support.recorded.recordings import cluster_in, recordings_in, relive, relive_status
 
 from .nodes import PYTHON, REPOSITORY, SETTLES_WITHIN_S, end, wait_for_quorum
 

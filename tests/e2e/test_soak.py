@@ -17,7 +17,7 @@ def test_random_operations_on_one_node_replicate_to_all(lab, nodes, mixture):
     """The soak test compares our daemon's results with a model. The C daemon's results differ."""
     assert nodes["node1"].run("mkdir /etc/pve/soak").rc == 0
     for seed, writer in enumerate(islice(cycle(mixture.ours), WRITERS)):
-        soak = (PYTHON, "-m", "tests.fuse.soak", "/etc/pve/soak", "--keep")
+        soak = (PYTHON, "-m", "tests.support.soak", "/etc/pve/soak", "--keep")
         numbers = ("--seed", str(seed), "--ops", str(OPERATIONS))
         done = lab.exec(
             writer, "env", "-C", str(REPOSITORY), *soak, *numbers, timeout_s=SOAKS_WITHIN_S

@@ -14,6 +14,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, SILENCE_S_MAX
+from tests.support.polling import until
 
 from .nodes import PYTHON, SETTLES_WITHIN_S, end, run, wait_for_text, write
 
@@ -76,16 +77,17 @@ def _start_doomed(lab, node, preload, arm):
 
 
 def _is_haunted(node, *, doomed):
-    deadline_s = time.monotonic() + HAUNTED_WITHIN_S
-    while time.monotonic() < deadline_s:
+    def has_ghost():
         # Until the doomed corosync has died, a process of node 1 may just be leaving or joining.
         has_died = doomed.run("pidof corosync").rc == 1
         in_group = GHOST in node.run("corosync-cpgtool").stdout
         ring = node.run("corosync-quorumtool -s -i").stdout
-        if has_died and in_group and not re.search(r"10\.97\.\d+\.1\b", ring):
-            return True
-        time.sleep(0.5)
-    return False
+        return has_died and in_group and not re.search(r"10\.97\.\d+\.1\b", ring)
+
+    try:
+        return until(has_ghost, within_s=HAUNTED_WITHIN_S, every_s=0.5)
+    except AssertionError:
+        return False
 
 
 @pytest.mark.thorough

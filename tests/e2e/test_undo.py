@@ -11,9 +11,10 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.services import ClockSkew
 from pmxcfs_lab.provider import Service
 
-from tests.unit.history.node import printed_commands
+from tests.support.login_shell import CTL, Shell
+from tests.support.scenes.history import printed_commands
 
-from .undo_model import CTL, TOOLS, Model, Shell
+from .undo_model import TOOLS, Model
 
 pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.usefixtures("nodes")]
 

@@ -12,8 +12,6 @@ import argparse
 import json
 import os
 import re
-import subprocess
-import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -24,12 +22,10 @@ from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
 from pmxcfs_lab.providers import open_lab
 
-from tests.unit.history.node import printed_commands
+from tests.support.login_shell import ACCOUNTS, CTL, Shell
+from tests.support.scenes.history import printed_commands
 
 TOOLS = ("vim", "nano", "rsync", "script", "dash")
-ACCOUNTS = {"daemon": 1, "bin": 2}
-"""Two accounts that every Debian has."""
-
 PAUSE_S = 0.15
 """The pause before and after a snapshot."""
 
@@ -37,7 +33,6 @@ ACTION_PAUSE_S = 2.1
 """After this pause, the next command of a session is an action of its own."""
 
 ROUNDS_OF_A_SCENE = 10
-CTL = f"{sys.executable} -m pmxcfs.cli.ctl.command_line"
 
 SAVES = (
     "printf '{text}\\n' >{file}",
@@ -70,41 +65,6 @@ COPY = (
     "find . -mindepth 1 -type d -printf 'directory %p\\n'; "
     "find . -type f ! -regex '\\./\\.[a-z]*' -exec md5sum {} +"
 )
-
-
-class Shell:
-    """The login session of an account on a node."""
-
-    def __init__(self, lab, node, account, path="/usr/bin"):
-        self._process = subprocess.Popen(
-            lab.attach_argv(node, ["setsid", "--wait", "bash"]),
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-        )
-        self._process.stdin.write(
-            f"echo {ACCOUNTS[account]} >/proc/self/loginuid; PATH={path}:$PATH\n"
-        )
-
-    def run(self, command):
-        """Return the exit status and the output of a command in /etc/pve."""
-        self._process.stdin.write(f'(cd /etc/pve; {command}) </dev/null; echo "@@ $?"\n')
-        self._process.stdin.flush()
-        output = ""
-        for line in self._process.stdout:
-            if end := re.search(r"@@ (\d+)$", line):
-                return int(end[1]), output + line[: end.start()]
-            output += line
-        raise EOFError(output)
-
-    def run_printed(self, command):
-        """Run a command that an undo has printed."""
-        return self.run(command.replace("pmxcfs-ctl", CTL, 1))
-
-    def close(self):
-        self._process.communicate()
 
 
 @dataclass

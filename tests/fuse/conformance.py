@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.fuse.calls import refusal
-from tests.fuse.daemon import NODE_NAME
+from tests.support.daemon import NODE_NAME
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from bench.slow_disk import SlowDisk
-from tests.fuse.daemon import Daemon
 from tests.fuse.mounted_node import Node
+from tests.support.daemon import Daemon
 
 SERIAL = itertools.count()
 

@@ -5,8 +5,8 @@ import sys
 import time
 from pathlib import Path
 
-from tests.fuse.daemon import WITHIN_S, Daemon
 from tests.support.clock_jumps import ClockJumpDaemon
+from tests.support.daemon import WITHIN_S, Daemon
 
 UNIT = Path(__file__).parents[2] / "packaging/systemd/pve-cluster.service"
 

@@ -1,15 +1,15 @@
 """The soak on a mount of its own: ``python -m tests.fuse.soak_alone --seed 7 --ops 100000``.
 
 It starts a daemon in a temporary directory, standalone, and ends it afterwards. Arguments are those
-of ``tests.fuse.soak``, without the directory.
+of ``tests.support.soak``, without the directory.
 """
 
 import sys
 import tempfile
 from pathlib import Path
 
-from tests.fuse import soak
-from tests.fuse.daemon import Daemon
+from tests.support import soak
+from tests.support.daemon import Daemon
 
 
 def main(arguments):

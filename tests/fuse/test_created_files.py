@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.fuse.tools import connect, proxy_of, shared_memory_of
+from tests.support.daemon_tools import connect, proxy_of, shared_memory_of
+from tests.support.polling import until
 
 pytestmark = pytest.mark.everyday
 
@@ -65,8 +66,7 @@ def test_created_files_are_not_writable_by_others_and_secrets_not_readable(new_d
     client, key = connect(daemon), b"rrd/pve2.3-vm/100".ljust(256, b"\0")
     sample = b"1000:vm:running:0:%d:2:0.1:512:256:1000:10:1:2:3:4\0" % time.time()
     assert client.ask(4, key + sample) == (0, b"")
-    while not (daemon.rrd_dir / "pve-vm-9.0/100").exists():
-        time.sleep(0.01)
+    until((daemon.rrd_dir / "pve-vm-9.0/100").exists)
     ours = (daemon.mountpoint, daemon.rrd_dir)
     assert created(base, daemon.mountpoint) == WHILE_IT_RUNS | _as_it_was(*ours, base=base)
     [memory] = shared_memory_of(proxy_of(daemon))

@@ -8,7 +8,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.cli.ctl.client import UnreachableError, ask
-from tests.fuse.daemon import WITHIN_S
+from tests.support.daemon import WITHIN_S
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.cli.ctl.client import ask
 from tests.fuse.calls import refusal
-from tests.fuse.daemon import Daemon
+from tests.support.daemon import Daemon
 
 WITHIN_S = 60
 

@@ -12,8 +12,8 @@ import time
 import pytest
 
 from pmxcfs.cli.ctl.client import follow
-from tests.fuse.daemon import NODE_NAME, WITHIN_S, Daemon
-from tests.unit.history.node import printed_commands
+from tests.support.daemon import NODE_NAME, WITHIN_S, Daemon
+from tests.support.scenes.history import printed_commands
 
 
 class Ctl:

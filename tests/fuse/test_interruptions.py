@@ -23,6 +23,7 @@ from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create
 from tests.fuse.mounted_node import ME
+from tests.support.polling import until_async
 
 GONE_WITHIN_S = OWN_MESSAGE_S_MAX / 3
 """Well below the timeout of uninterrupted callers, even on a loaded machine."""
@@ -137,8 +138,7 @@ async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, har
         process = await start(node, group, "mkdir")
         process.send_signal(harmless)
         with trio.fail_after(GONE_WITHIN_S):
-            while len(seen) < 2:  # noqa: ASYNC110  (the kernel has no event for us)
-                await trio.sleep(0.05)
+            await until_async(lambda: len(seen) >= 2)
         assert not any(seen)
         group.deliver()
         assert await words_of(process) == ["asks", "told", "done"]

@@ -6,8 +6,8 @@ from errno import EACCES, ECHRNG, EFBIG, EINVAL, EIO, ENOENT, ENOMEM, EPERM
 
 import pytest
 
-from tests.fuse.daemon import NODE_NAME
-from tests.fuse.tools import ask_as, connect
+from tests.support.daemon import NODE_NAME
+from tests.support.daemon_tools import ask_as, connect
 
 pytestmark = pytest.mark.everyday
 

@@ -9,15 +9,14 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from errno import ECHRNG
 from pathlib import Path
 
 import pytest
 from pmxcfs_lab import ipc_client
 
-from tests.fuse.daemon import Daemon
-from tests.fuse.tools import (
+from tests.support.daemon import Daemon
+from tests.support.daemon_tools import (
     ask_as,
     connect,
     descriptors_of,
@@ -25,6 +24,7 @@ from tests.fuse.tools import (
     resident_kib_of,
     shared_memory_of,
 )
+from tests.support.polling import until
 
 WITHIN_S = 60
 
@@ -67,13 +67,6 @@ else:
     sys.exit("there is no such ring")
 os._exit(0)  # libqb would follow its own pointers
 """
-
-
-def eventually(check):
-    deadline_s = time.monotonic() + WITHIN_S
-    while not check():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.02)
 
 
 @pytest.fixture
@@ -130,8 +123,8 @@ def test_killed_client_leaks_no_resources(daemon):
         assert client.stdout.readline() == "connected\n"
         assert len(shared_memory_of(proxy) - others) == 3
         client.kill()
-    eventually(lambda: shared_memory_of(proxy) <= others)
-    eventually(lambda: descriptors_of(proxy) <= descriptors)
+    until(lambda: shared_memory_of(proxy) <= others, within_s=WITHIN_S)
+    until(lambda: descriptors_of(proxy) <= descriptors, within_s=WITHIN_S)
 
 
 def test_client_that_does_not_read_does_not_block_others(daemon, place):
@@ -151,9 +144,9 @@ def test_idle_client_does_not_block_others(daemon):
     for line in silent:
         line.connect(f"\0{daemon.ipc_name}".ljust(108, "\0"))
     # Rejected: the connection limit is reached.
-    eventually(lambda: len(_readable(silent)) >= 150 - 128)
-    eventually(lambda: _can_connect(daemon))
-    eventually(lambda: len(_readable(silent)) == 150)  # idle connections time out
+    until(lambda: len(_readable(silent)) >= 150 - 128, within_s=WITHIN_S)
+    until(lambda: _can_connect(daemon), within_s=WITHIN_S)
+    until(lambda: len(_readable(silent)) == 150, within_s=WITHIN_S)  # idle connections time out
     for line in silent:
         line.close()
 
@@ -186,9 +179,9 @@ def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
             os.truncate(file, 0)
     with socket.socket(fileno=os.dup(_socket_descriptors(own_daemon)[-1])) as line:
         line.send(b"!")
-    eventually(lambda: any("restarting it" in text for text in own_daemon.log))
+    until(lambda: any("restarting it" in text for text in own_daemon.log), within_s=WITHIN_S)
     (own_daemon.mountpoint / "file").write_bytes(b"the mount lives")
-    eventually(lambda: _can_connect(own_daemon))
+    until(lambda: _can_connect(own_daemon), within_s=WITHIN_S)
     assert connect(own_daemon).ask(FILE, b"file\0") == (0, b"the mount lives")
     assert not shared_memory_of(proxy)
     assert client is not None
@@ -200,7 +193,7 @@ def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
 def test_corrupted_ring_pointers_do_not_affect_other_clients(pointed_at, ring, number, value):
     """libqb does not validate the pointers, so it accesses other memory, or crashes."""
     daemon = pointed_at
-    eventually(lambda: _is_listened(daemon))
+    until(lambda: _is_listened(daemon), within_s=WITHIN_S)
     script = Path(ipc_client.__file__).read_text() + POINTING
     subprocess.run(
         [sys.executable, "-", daemon.ipc_name, ring, str(number), str(value)],
@@ -227,7 +220,7 @@ def pointed_at(tmp_path_factory):
 def _ask_again(daemon, number, payload):
     """Send a request as the tools do: reconnect and retry if the connection is lost."""
     for _ in range(2):
-        eventually(lambda: _is_listened(daemon))
+        until(lambda: _is_listened(daemon), within_s=WITHIN_S)
         with contextlib.suppress(OSError):
             client = connect(daemon)
             answer = client.ask(number, payload)
@@ -254,7 +247,7 @@ def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_pat
                 file.write((bytes(victim).ljust(4096, b"\0")) * 2)
     client.close()
     assert connect(own_daemon).ask(MEMBERS)[0] == 0
-    eventually(lambda: len(shared_memory_of(proxy)) == 2)
+    until(lambda: len(shared_memory_of(proxy)) == 2, within_s=WITHIN_S)
     assert victim.read_text() == "mine"
 
 
@@ -283,7 +276,7 @@ def test_a_killed_proxy_is_replaced(own_daemon):
     os.kill(proxy, signal.SIGKILL)
     with pytest.raises(OSError, match="no response"):
         client.ask(MEMBERS)
-    eventually(lambda: _can_connect(own_daemon))
+    until(lambda: _can_connect(own_daemon), within_s=WITHIN_S)
     assert connect(own_daemon).ask(MEMBERS)[0] == 0
     assert not shared_memory_of(proxy)
 
@@ -294,7 +287,7 @@ def test_proxy_exits_when_the_daemon_is_killed(new_daemon):
     proxy, client = proxy_of(daemon), connect(daemon)
     assert client.ask(MEMBERS)[0] == 0
     os.kill(daemon.pid, signal.SIGKILL)
-    eventually(lambda: not Path(f"/proc/{proxy}").exists())
+    until(lambda: not Path(f"/proc/{proxy}").exists(), within_s=WITHIN_S)
     assert not shared_memory_of(proxy)
     daemon.kill()
     daemon.detach()
@@ -307,7 +300,7 @@ def test_daemon_waits_for_an_ipc_name_that_is_in_use(tmp_path):
     second.start("-l")
     assert any("another process already serves IPC clients" in text for text in second.log)
     assert first.stop() == 0
-    eventually(lambda: _can_connect(second))
+    until(lambda: _can_connect(second), within_s=WITHIN_S)
     assert second.stop() == 0
     assert len(second.complaints) == 1
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.fuse.calls import listed, refusal
-from tests.fuse.daemon import WITHIN_S
+from tests.support.daemon import WITHIN_S
 
 WRITER = """
 import os

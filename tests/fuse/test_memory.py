@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.ipc.protocol import RequestId
 from tests.fuse.service import Service
-from tests.fuse.tools import connect, proxy_of
+from tests.support.daemon_tools import connect, proxy_of
 
 MAPPING = re.compile(
     r"^\w+-\w+ (?P<mode>\S+) \S+ \S+ \d+ *(?P<name>[^\n]*)\nSize: +(?P<size>\d+)"

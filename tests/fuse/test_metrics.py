@@ -14,8 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from pmxcfs import __version__
 from pmxcfs.ipc.protocol import RequestId
 from tests.fuse.calls import refusal
-from tests.fuse.daemon import Daemon
-from tests.fuse.tools import connect
+from tests.support.daemon import Daemon
+from tests.support.daemon_tools import connect
 
 pytestmark = pytest.mark.everyday
 

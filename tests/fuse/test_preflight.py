@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.fuse.daemon import WITHIN_S, Daemon
-from tests.fuse.tools import connect
+from tests.support.daemon import WITHIN_S, Daemon
+from tests.support.daemon_tools import connect
 
 
 @pytest.fixture

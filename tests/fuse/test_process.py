@@ -14,8 +14,8 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs.cli.ctl.client import ask
 from pmxcfs.node.cluster import SERVED_S_MAX
 from pmxcfs.process.instance import claim_database
-from tests.fuse.daemon import WITHIN_S
-from tests.fuse.tools import proxy_of
+from tests.support.daemon import WITHIN_S
+from tests.support.daemon_tools import proxy_of
 
 QUORUMTOOL = """\
 #!/bin/sh

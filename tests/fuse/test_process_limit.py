@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from tests.fuse.daemon import WITHIN_S
 from tests.support.cgroups import no_more_processes
+from tests.support.daemon import WITHIN_S
 
 pytestmark = pytest.mark.needs("pids")
 

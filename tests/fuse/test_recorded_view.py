@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.golden.recordings import unpack
+from tests.support.recorded.recordings import unpack
 
 pytestmark = pytest.mark.everyday
 

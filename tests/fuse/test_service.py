@@ -18,9 +18,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from pmxcfs.cli.ctl.client import ask
 from pmxcfs.errors import ExitStatus
 from pmxcfs.ipc.protocol import RequestId
-from tests.fuse.daemon import NODE_NAME, WITHIN_S
 from tests.fuse.service import Service
-from tests.fuse.tools import connect
+from tests.support.daemon import NODE_NAME, WITHIN_S
+from tests.support.daemon_tools import connect
 
 pytestmark = pytest.mark.everyday
 

@@ -12,8 +12,8 @@ import pytest
 
 from bench.content import Content, make_database
 from bench.slow_disk import SlowDisk
-from tests.fuse.daemon import Daemon
-from tests.fuse.tools import connect
+from tests.support.daemon import Daemon
+from tests.support.daemon_tools import connect
 
 SYNC_MS = 5000
 PROMPT_S = 4.0

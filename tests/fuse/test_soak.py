@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from tests.fuse import soak
-from tests.fuse.soak import SHOWN_OPERATIONS, SoakError
+from tests.support import soak
+from tests.support.soak import SHOWN_OPERATIONS, SoakError
 
 SEEDS = range(5)
 OPERATIONS = 500

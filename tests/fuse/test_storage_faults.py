@@ -16,7 +16,8 @@ import pytest
 
 from pmxcfs.cli.db.snapshots import take_snapshot
 from tests.fuse.calls import put, refusal
-from tests.fuse.daemon import Daemon
+from tests.support.daemon import Daemon
+from tests.support.polling import until
 
 PROMPT_S = 5
 """The time limit for calls that must not wait for the disk. SQLite's lock timeout is 10 s."""
@@ -140,13 +141,6 @@ class Writer:
         assert not self._thread.is_alive()
 
 
-def eventually(is_so, what):
-    deadline_s = time.monotonic() + SOON_S
-    while not is_so():
-        assert time.monotonic() < deadline_s, f"not within {SOON_S} s: {what}"
-        time.sleep(0.02)
-
-
 def look_around(daemon, names):
     """Assert that read, readdir, stat and the status socket all respond promptly."""
     start_s = time.monotonic()
@@ -183,7 +177,7 @@ def test_locked_database_does_not_affect_callers(daemon):
         look_around(daemon, {"kept", "new"})
         assert time.monotonic() - start_s < PROMPT_S
         assert "new" not in rows(daemon.database)
-    eventually(lambda: "new" in rows(daemon.database), "the database has it")
+    until(lambda: "new" in rows(daemon.database), "the database has it")
     assert daemon.complaints == []
 
 
@@ -200,7 +194,7 @@ def test_backup_copied_over_the_database_is_served_after_restart(daemon, tmp_pat
     backup = take_snapshot(daemon.database, tmp_path / "backup.db")
     (daemon.mountpoint / "new").write_text("new")
     shutil.copy(backup, daemon.database)
-    eventually(lambda: daemon.said("kept the tree that is in memory"), "a word")
+    until(lambda: daemon.said("kept the tree that is in memory"), "a word")
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     assert daemon.stop() == 0
     daemon.start("-l")
@@ -209,13 +203,13 @@ def test_backup_copied_over_the_database_is_served_after_restart(daemon, tmp_pat
 
 def test_plain_copy_of_an_idle_database_is_a_valid_backup(daemon, tmp_path):
     (daemon.mountpoint / "new").write_text("new")
-    eventually(lambda: "new" in rows(daemon.database), "the database has it")
-    eventually(lambda: not Path(f"{daemon.database}-wal").stat().st_size, "it is checkpointed")
+    until(lambda: "new" in rows(daemon.database), "the database has it")
+    until(lambda: not Path(f"{daemon.database}-wal").stat().st_size, "it is checkpointed")
     copy = Path(shutil.copy(daemon.database, tmp_path / "copy.db"))
     (daemon.mountpoint / "new").unlink()
-    eventually(lambda: "new" not in rows(daemon.database), "the database has moved on")
+    until(lambda: "new" not in rows(daemon.database), "the database has moved on")
     (daemon.mountpoint / "later").touch()
-    eventually(lambda: "later" in rows(daemon.database), "the journal has nothing of the copy")
+    until(lambda: "later" in rows(daemon.database), "the journal has nothing of the copy")
     daemon.kill()
     daemon.detach()
     shutil.copy(copy, daemon.database)
@@ -268,9 +262,9 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
     assert (daemon.mountpoint / "kept").read_text() == "kept"
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     filler.unlink()
-    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
+    until(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     (daemon.mountpoint / "new").write_bytes(b"n" * 900_000)
-    eventually(lambda: rows(daemon.database) == {"kept", "new"}, "the database has it")
+    until(lambda: rows(daemon.database) == {"kept", "new"}, "the database has it")
     daemon.stop()
     daemon.start("-l")
     assert (daemon.mountpoint / "new").read_bytes() == b"n" * 900_000
@@ -280,7 +274,7 @@ def test_write_succeeds_if_space_is_freed_before_the_timeout(small_disk, daemon_
     daemon = daemon_on_small_disk
     filler = fill(small_disk)
     writer = Writer(daemon.mountpoint / "new", b"n" * 900_000)
-    eventually(lambda: daemon.status()["disk_behind_s"] > 0.3, "the write waits")
+    until(lambda: daemon.status()["disk_behind_s"] > 0.3, "the write waits")
     filler.unlink()
     writer.join()
     assert writer.error is None
@@ -300,7 +294,7 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
         assert os.pread(kept, 10, 0) == b"kept"
         assert os.fstat(kept).st_size == 4
     filler.unlink()
-    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
+    until(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     assert os.pread(kept, 10, 0) == b"kept"
     os.close(kept)
 
@@ -319,7 +313,7 @@ def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_
         data = (daemon.mountpoint / f"f{number}").read_bytes()
         assert data == bytes([number % 256]) * 20_000
     (small_disk / "ballast").unlink()
-    eventually(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
+    until(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     before = {path.name: path.read_bytes() for path in daemon.mountpoint.glob("f*")}
     daemon.stop()
     daemon.start("-l")
@@ -339,7 +333,7 @@ def test_changes_are_refused_after_the_database_is_removed(daemon, how):
     else:
         daemon.database.unlink()
     complaint = "config.db disappeared" if how == "deleted" else "config.db was replaced"
-    eventually(lambda: daemon.said(complaint), "the log says so")
+    until(lambda: daemon.said(complaint), "the log says so")
     assert refusal((daemon.mountpoint / "new").touch) == errno.EIO
     look_around(daemon, {"kept"})
     daemon.database.unlink(missing_ok=True)
@@ -351,8 +345,8 @@ def test_database_removal_is_detected_without_a_write_and_the_tree_is_kept(
     daemon,
 ):
     aside = daemon.database.rename(daemon.state_dir / "aside.db")
-    eventually(lambda: daemon.said("config.db disappeared"), "the loss is noticed")
-    eventually(lambda: daemon.said("kept the tree that is in memory"), "the tree is kept")
+    until(lambda: daemon.said("config.db disappeared"), "the loss is noticed")
+    until(lambda: daemon.said("kept the tree that is in memory"), "the tree is kept")
     aside.rename(daemon.database)
 
 
@@ -400,7 +394,7 @@ def test_a_failing_sync_is_eio_and_stops_all_changes(daemon):
         assert refusal(sync_file, daemon.mountpoint / "kept") == errno.EIO
     assert refusal(put, daemon.mountpoint / "kept", b"x", 0) == errno.EIO
     assert (daemon.mountpoint / "kept").read_text() == "kept"
-    eventually(lambda: daemon.said("cannot sync"), "a word of it")
+    until(lambda: daemon.said("cannot sync"), "a word of it")
 
 
 def test_a_file_opened_for_synchronous_writing_is_synced_by_each_write(

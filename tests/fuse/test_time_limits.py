@@ -7,7 +7,7 @@ from tests.support.nested_pytest import run_with_limit
 BLOCKED = """
 import os, signal
 import pytest
-from tests.fuse.daemon import Daemon
+from tests.support.daemon import Daemon
 
 @pytest.fixture
 def daemon(tmp_path):

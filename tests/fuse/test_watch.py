@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from tests.fuse.daemon import WITHIN_S
+from tests.support.daemon import WITHIN_S
 
 CTL = (sys.executable, "-m", "pmxcfs.cli.ctl.command_line")
 

@@ -18,8 +18,8 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.cli.ctl.client import ask
-from tests.fuse.daemon import WITHIN_S
-from tests.fuse.tools import resident_kib_of
+from tests.support.daemon import WITHIN_S
+from tests.support.daemon_tools import resident_kib_of
 
 pytestmark = pytest.mark.everyday
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.status.state import ClusterInfo, ClusterNode
-from tests.golden.replay_status import StatusLife
+from tests.support.recorded.replay_status import StatusLife
 
 VECTORS = Path(__file__).parent / "vectors"
 

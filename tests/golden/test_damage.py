@@ -15,8 +15,8 @@ from pmxcfs.cli.db.repair import perform_repair, repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.index import index_of
-from tests.golden.command_line import CommandLine
-from tests.golden.damage import (
+from tests.support.command_line import CommandLine
+from tests.support.damage import (
     DAMAGES,
     FILE_DAMAGES,
     FILES,

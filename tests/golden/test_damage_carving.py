@@ -10,7 +10,7 @@ from pmxcfs.cli.db import snapshots
 from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.page_recovery import DatabaseImage, carve
 from pmxcfs.cli.db.repair import perform_repair
-from tests.golden.damage import (
+from tests.support.damage import (
     FILES,
     PAGE,
     SCHEMA_DAMAGES,
@@ -18,7 +18,7 @@ from tests.golden.damage import (
     make_sound,
     patch,
 )
-from tests.golden.recordings import unpack
+from tests.support.recorded.recordings import unpack
 
 RECORDED = Path(__file__).parent / "vectors/db"
 NAMES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))

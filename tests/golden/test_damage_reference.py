@@ -12,7 +12,7 @@ from pmxcfs.cli.db.check import examine
 from pmxcfs.cli.db.import_extract import read_directory
 from pmxcfs.cli.db.repair import perform_repair
 from pmxcfs.cli.db.snapshots import build
-from tests.golden.damage import DAMAGES, make_sound
+from tests.support.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")
 

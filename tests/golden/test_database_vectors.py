@@ -9,7 +9,7 @@ from pmxcfs.storage.database import Database
 from pmxcfs.tree.entry import EntryType
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb
-from tests.golden.recordings import unpack
+from tests.support.recorded.recordings import unpack
 
 RECORDED = Path(__file__).parent / "vectors/db"
 NAMES = sorted(path.name.removesuffix(".tar.xz") for path in RECORDED.glob("*.tar.xz"))

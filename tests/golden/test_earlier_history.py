@@ -10,8 +10,8 @@ import pytest
 
 from pmxcfs.history.db_reader import History
 from pmxcfs.tree.operations import Delete
-from tests.golden.recordings import unpack
-from tests.unit.history.node import Node
+from tests.support.recorded.recordings import unpack
+from tests.support.scenes.history import Node
 
 STATES = Path(__file__).parent / "vectors/state"
 DAY_S = 86_400

@@ -11,8 +11,8 @@ from pmxcfs.cli.db.import_extract import extract
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import write_database
 from pmxcfs.tree.tree import Tree
-from tests.golden.recordings import tree_in, unpack
 from tests.support.crashed_state import options_for
+from tests.support.recorded.recordings import tree_in, unpack
 
 STATES = Path(__file__).parent / "vectors/state"
 

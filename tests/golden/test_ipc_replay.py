@@ -21,9 +21,9 @@ from pmxcfs.replication.wire import MessageType
 from pmxcfs.status.log_entry import decode_entry
 from pmxcfs.status.values import StatusSubtype
 from tests.golden import status_recordings, tree_recordings
-from tests.golden.replay_status import StatusProcess
-from tests.golden.replay_tree import Process
 from tests.support.message_headers import decode_base, decode_normal
+from tests.support.recorded.replay_status import StatusProcess
+from tests.support.recorded.replay_tree import Process
 
 VECTORS = Path(__file__).parent / "vectors"
 

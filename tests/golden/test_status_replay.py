@@ -9,7 +9,6 @@ from collections import Counter
 import pytest
 
 from pmxcfs.node import virtual_files
-from tests.golden.replay_status import StatusProcess
 from tests.golden.status_recordings import (
     CLUSTER,
     JSON,
@@ -18,6 +17,7 @@ from tests.golden.status_recordings import (
     lives_of,
     original,
 )
+from tests.support.recorded.replay_status import StatusProcess
 
 SENT = {
     1: {"NORMAL": 42, "SYNC_START": 13, "STATE": 13},

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.golden.recordings import (
+from tests.support.recorded.recordings import (
     cluster_in,
     recordings_in,
     relive,

@@ -7,7 +7,7 @@ import pytest
 
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
-from tests.unit.history.node import Node
+from tests.support.scenes.history import Node
 
 COMMANDS = json.loads((Path(__file__).parent / "vectors/proxmox-commands.json").read_text())
 AUTHORS = {

@@ -7,8 +7,8 @@ from pathlib import Path
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.golden.recordings import tree_in, unpack
-from tests.golden.replay_tree import Life
+from tests.support.recorded.recordings import tree_in, unpack
+from tests.support.recorded.replay_tree import Life
 
 VECTORS = Path(__file__).parent / "vectors"
 

@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager
 
-from tests.package.machines import booted
+from tests.support.machines import booted
 
 INSTALL = "apt-get -q -y --no-install-recommends"
 NAMES = ("node1", "node2", "node3")

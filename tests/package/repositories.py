@@ -6,8 +6,8 @@ import subprocess
 import tempfile
 from contextlib import contextmanager
 
-from tests.bare.pages import typed
-from tests.package.machines import REPOSITORY
+from tests.support.machines import REPOSITORY
+from tests.support.pages import typed
 
 PAGE = "docs/install.md"
 DIRECTORY = "srv/pmxcfs"

@@ -1,9 +1,11 @@
 """Hosts that are prepared as the manual says, on which tests type its recipes."""
 
-import time
+from functools import partial
 
-from tests.e2e.recipes import for_node3, is_printed, recipes_in
-from tests.package.machines import WITHIN_S, Machine
+from pmxcfs_lab.eventually import eventually
+
+from tests.support.machines import WITHIN_S, Machine
+from tests.support.recipes import for_node3, is_printed, recipes_in
 
 RECIPES = {
     each.title: each for where in ("", "on machines") for each in recipes_in("cluster.md", where)
@@ -65,14 +67,14 @@ def type_recipe(recipe, machines):
     """Type every command of a recipe on its machine, and compare what it prints."""
     by_name = {machine.name: machine for machine in machines}
     for step in recipe.steps:
-        give_up_s = time.monotonic() + (WITHIN_S if step.only_looks else 0)
-        while True:
-            ended = by_name[step.node].try_to(f"exec 2>&1 </dev/null; {step.command}")
-            is_right = ended.returncode == 0 and is_printed(ended.stdout, "\n".join(step.expected))
-            if is_right or time.monotonic() > give_up_s:
-                break
-            time.sleep(0.3)
-        assert is_right, f"{step}\nexit status {ended.returncode}\n{ended.stdout}"
+        within_s = WITHIN_S if step.only_looks else 0
+        eventually(partial(_type_step, step, by_name[step.node]), within_s=within_s, every_s=0.3)
+
+
+def _type_step(step, machine):
+    ended = machine.try_to(f"exec 2>&1 </dev/null; {step.command}")
+    is_right = ended.returncode == 0 and is_printed(ended.stdout, "\n".join(step.expected))
+    assert is_right, f"{step}\nexit status {ended.returncode}\n{ended.stdout}"
 
 
 def are_well(*machines):

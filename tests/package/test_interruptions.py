@@ -4,11 +4,11 @@ import shutil
 
 import pytest
 
-from tests.e2e.recipes import recipes_in
 from tests.package.c_daemon import assert_c_daemon_is_restored, assert_ours_runs
 from tests.package.interruptions import images_during
-from tests.package.machines import RELEASED, booted, package_for
 from tests.package.sites import type_recipe
+from tests.support.machines import RELEASED, booted, package_for
+from tests.support.recipes import recipes_in
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

@@ -4,7 +4,7 @@ import os
 import platform
 import subprocess
 
-from tests.package.machines import BUILT, REPOSITORY
+from tests.support.machines import BUILT, REPOSITORY
 
 
 def make(target, root, wheels):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.e2e.recipes import recipes_in
 from tests.package.sites import are_well
+from tests.support.recipes import recipes_in
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

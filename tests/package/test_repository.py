@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from tests.package.machines import RELEASED, package_for
 from tests.package.repositories import (
     DIRECTORY,
     add_repository,
@@ -15,6 +14,7 @@ from tests.package.repositories import (
     run_repository_script,
     signing_key,
 )
+from tests.support.machines import RELEASED, package_for
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.recipes import recipes_in
 from tests.package.c_daemon import assert_c_daemon_is_restored, assert_ours_runs, copy_real_packages
 from tests.package.clusters import INSTALL, all_are_online, running
 from tests.package.sites import type_recipe
+from tests.support.recipes import recipes_in
 
 pytestmark = pytest.mark.needs("root", "fuse")
 

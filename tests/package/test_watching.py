@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.recipes import recipes_in
+from tests.support.recipes import recipes_in
 
 RECIPES = {each.title: each for each in recipes_in("watch.md", "on machines")}
 CRASH = "systemctl kill --signal=KILL pve-cluster"

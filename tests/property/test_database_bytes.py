@@ -19,7 +19,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.state import Memdb
-from tests.golden.damage import make_sound
+from tests.support.damage import make_sound
 
 PAGE = 4096
 

@@ -18,7 +18,7 @@ from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.property import proxmox_model as model
-from tests.property.seeding import SEED
+from tests.support.seeding import SEED
 
 COUNT = int(os.environ.get("SEEDS", "200"))
 SEEDS = range(SEED * COUNT, (SEED + 1) * COUNT)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 DRAW = """
 from hypothesis import given, strategies as st
-from tests.property.seeding import configure_hypothesis
+from tests.support.seeding import configure_hypothesis
 
 configure_hypothesis()
 

@@ -25,7 +25,7 @@ from pmxcfs.replication.events import (
 )
 from pmxcfs.replication.wire import Epoch, StateHeader
 from tests.support.message_headers import NormalHeader, decode_base, decode_normal
-from tests.unit.replication.stage import (
+from tests.support.scenes.stage import (
     EPOCH,
     HIGH,
     LOW,

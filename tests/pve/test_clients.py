@@ -11,7 +11,7 @@ import sys
 import pytest
 from pmxcfs_lab.images import store
 
-from tests.package.machines import REPOSITORY, booted, package_for
+from tests.support.machines import REPOSITORY, booted, package_for
 
 pytestmark = pytest.mark.needs("root", "fuse", "pve-image")
 

@@ -8,6 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
 from pmxcfs_lab.providers import open_lab
@@ -65,9 +66,12 @@ def feedings(lab):
 def wait_until_all_have_fed(lab):
     """Wait for the agents of all nodes and one manager."""
     began_s = time.monotonic()
-    while sum(times[-1] > began_s for times in feedings(lab)) != len(NODES) + 1:
-        assert time.monotonic() - began_s < 2 * FENCE_S, lab.run("node1", "cat", "/run/ha.log")
-        time.sleep(1)
+
+    def have_fed():
+        count = sum(times[-1] > began_s for times in feedings(lab))
+        assert count == len(NODES) + 1, lab.run("node1", "cat", "/run/ha.log")
+
+    eventually(have_fed, within_s=2 * FENCE_S, every_s=1)
 
 
 def restart(lab, node):

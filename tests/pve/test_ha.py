@@ -14,9 +14,9 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.images import store
 
-from tests.package.machines import REPOSITORY, booted, package_for
 from tests.pve.ha_cases import CASES, SICK
 from tests.pve.ha_cluster import running_cluster
+from tests.support.machines import REPOSITORY, booted, package_for
 
 pytestmark = pytest.mark.needs("root", "fuse", "pve-ha-image")
 

@@ -7,9 +7,9 @@ import time
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from tests.e2e.recipes import recipes_in
-from tests.package.machines import package_for
 from tests.pve.ha_cluster import RECOVERED_WITHIN_S, running_cluster
+from tests.support.machines import package_for
+from tests.support.recipes import recipes_in
 
 pytestmark = pytest.mark.needs("root", "fuse", "pve-ha-image")
 

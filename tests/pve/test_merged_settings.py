@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.unit.merge.scene import changes, merged, write
+from tests.support.scenes.merge import changes, merged, write
 
 pytestmark = pytest.mark.needs("perl")
 

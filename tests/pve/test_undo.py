@@ -15,8 +15,8 @@ import pytest
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.providers import open_lab
 
-from tests.e2e.undo_model import CTL, Shell
-from tests.unit.history.node import printed_commands
+from tests.support.login_shell import CTL, Shell
+from tests.support.scenes.history import printed_commands
 
 pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
 

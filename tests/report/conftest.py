@@ -3,7 +3,7 @@
 import pytest
 from pmxcfs_lab.runs.report import write_report
 
-from tests.unit.lab.runs.synthetic_run import write_run
+from tests.support.synthetic_run import write_run
 
 from .browser import browser
 

@@ -7,7 +7,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.runs.report import write_report
 from pmxcfs_lab.runs.run_format import read_history, read_run
 
-from tests.unit.lab.runs.synthetic_run import write_run
+from tests.support.synthetic_run import write_run
 
 from .browser import WITHIN_S
 

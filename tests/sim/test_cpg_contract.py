@@ -8,8 +8,8 @@ import pytest
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import ConfigurationChange, Delivered
-from tests.contract.cpg_contract import check_contract
 from tests.sim.world.cpg import SimulatedCpg
+from tests.support.cpg_contract import check_contract
 
 ONE, TWO, THREE = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2, 3))
 NODES = [member.node_id for member in (ONE, TWO, THREE)]

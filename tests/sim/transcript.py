@@ -14,8 +14,8 @@ from pathlib import Path
 from tests.sim.checkers.checker import Checker
 from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
-from tests.sim.world.message_text import text_of_message, text_of_operation, text_of_result
 from tests.support.log_capture import be_quiet
+from tests.support.message_text import text_of_message, text_of_operation, text_of_result
 
 
 @dataclass(frozen=True, slots=True)

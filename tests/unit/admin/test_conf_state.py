@@ -3,7 +3,7 @@
 import os
 
 from pmxcfs.admin.conf_state import conf_state, read_host_conf
-from tests.unit.conf.editing_mistakes import GOOD
+from tests.support.editing_mistakes import GOOD
 
 TEXT = GOOD.replace("/var/log/corosync/corosync.log", "log")
 

@@ -10,6 +10,7 @@ from pmxcfs.admin import metrics_listener, sockets
 from pmxcfs.admin.metrics_listener import CLIENTS_MAX, MetricsListener
 from pmxcfs.options import LocalAddress
 from tests.support.log_capture import capture_logs
+from tests.support.polling import until_async
 
 TEXT = b"pmxcfs_quorate 1.0\n"
 ASK = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -106,8 +107,7 @@ async def test_listener_retries_while_the_address_is_in_use(
             await nursery.start(MetricsListener(LocalAddress(HOST, port), text).run)
             taken.close()
             with trio.fail_after(WITHIN_S):
-                while len(logs) < 2:  # noqa: ASYNC110 - it says when it serves
-                    await trio.sleep(0.01)
+                await until_async(lambda: len(logs) >= 2)  # it says when it serves
             assert (await ask(port, ASK)).endswith(TEXT)
             nursery.cancel_scope.cancel()
     assert [line["event"] for line in logs] == [

@@ -8,7 +8,7 @@ from pmxcfs.storage.database import Database
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.golden.command_line import CommandLine
+from tests.support.command_line import CommandLine
 
 NOW_S = 1_700_000_000
 

@@ -12,7 +12,7 @@ from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.conf import editing as conf
 from pmxcfs.conf.parser import Host
 from pmxcfs.errors import CommandError
-from tests.golden.command_line import CommandLine
+from tests.support.command_line import CommandLine
 
 FOUNDED = conf.with_node(conf.template("demo", "u"), "node1", ["10.97.0.1"])
 COMMENTED = FOUNDED.replace("nodelist {", "# { ours\nnodelist {").replace(

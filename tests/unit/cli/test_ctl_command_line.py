@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.command_line import app, main
 from pmxcfs.cli.ctl.paths import tree_path
-from tests.golden.command_line import CommandLine
+from tests.support.command_line import CommandLine
 from tests.unit.cli.reports import NOW_S, awaited, member, status
 
 COMMANDS = (

@@ -9,7 +9,7 @@ from pmxcfs.cli.ctl.client import startup_problems
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
-from tests.golden.command_line import CommandLine
+from tests.support.command_line import CommandLine
 
 pytestmark = pytest.mark.needs("root")
 

@@ -18,7 +18,7 @@ from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
-from tests.unit.merge.scene import base, copied, move, remove, write
+from tests.support.scenes.merge import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})
 ERA = b"12345678"

@@ -13,7 +13,7 @@ from pmxcfs.conf.impact import (
     quorum_shortfall,
     unused_addresses,
 )
-from tests.unit.conf.editing_mistakes import GOOD
+from tests.support.editing_mistakes import GOOD
 
 TWO = editing.without_node(GOOD, "node3")
 SECOND_LINK = TWO.replace("0_addr: 10.97.0.1", "0_addr: 10.97.0.1\nring1_addr: 10.98.0.1").replace(

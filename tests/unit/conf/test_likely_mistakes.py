@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.rules import problems
-from tests.unit.conf.editing_mistakes import GOOD
+from tests.support.editing_mistakes import GOOD
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.conf.likely_mistakes import likely_mistakes
 from pmxcfs.conf.rules import problems
 from pmxcfs.conf.this_host import missing_on_host
-from tests.unit.conf.editing_mistakes import slips
+from tests.support.editing_mistakes import slips
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
 DEVICE = "provider: corosync_votequorum\n  device {\n    model: net\n    net {\n    }\n  }"

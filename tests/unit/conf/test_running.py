@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.conf import running
-from tests.unit.conf.editing_mistakes import GOOD
+from tests.support.editing_mistakes import GOOD
 
 DEVICE = GOOD.replace("quorum {", "quorum {\n  device {\n    model: net\n  }")
 PRINTED = """\

@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.conf.rules import problems
 from pmxcfs.conf.timeouts import risky_timeouts
-from tests.unit.conf.editing_mistakes import GOOD
+from tests.support.editing_mistakes import GOOD
 
 
 def with_totem(lines):

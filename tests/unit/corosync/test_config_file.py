@@ -14,6 +14,7 @@ from pmxcfs.corosync import config_file as host_config
 from pmxcfs.corosync.config_file import Publisher, PublishResult, decide_publish
 from pmxcfs.process.files import write_atomically
 from tests.support.log_capture import capture_logs
+from tests.support.polling import until_async
 
 HOST = os.uname().nodename
 TEXT = """totem {{
@@ -390,8 +391,7 @@ async def test_configuration_is_installed_once_the_host_has_the_authkey(
     assert host_path.read_bytes() == conf(1)
     (tmp_path / "authkey").write_bytes(bytes(128))
     with trio.fail_after(20):
-        while not reloads(host_path):  # noqa: ASYNC110  # no event reports it
-            await trio.sleep(0.01)
+        await until_async(lambda: reloads(host_path))
     assert host_path.read_bytes() == text
 
 

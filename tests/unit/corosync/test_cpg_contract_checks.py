@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import ConfigurationChange, Delivered
-from tests.contract.cpg_contract import check_contract
+from tests.support.cpg_contract import check_contract
 
 A, B, C = (Member(NodeId(number), Pid(100 + number)) for number in (1, 2, 3))
 SENT = {A: [b"a1", b"a2", b"a3"], B: [b"b1", b"b2"], C: [b"c1"]}

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.unit.history.node import Node
+from tests.support.scenes.history import Node
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pmxcfs.history.author_tracker import Caller
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Create
-from tests.unit.history.node import ANN
+from tests.support.scenes.history import ANN
 
 SENDER = Member(NodeId(2), Pid(7))
 

@@ -1,7 +1,6 @@
 """history.db stays within its size limit, drops the least useful first, and expires secrets."""
 
 import random
-import time
 from hashlib import sha256
 from pathlib import Path
 
@@ -9,7 +8,8 @@ import pytest
 
 from pmxcfs.history.recorder import record_history
 from pmxcfs.tree.operations import Delete
-from tests.unit.history.node import MIB, Node
+from tests.support.polling import until
+from tests.support.scenes.history import MIB, Node
 
 GUEST = b"nodes/a/lxc/100.conf"
 
@@ -88,12 +88,8 @@ def test_disabling_the_history_deletes_private_contents(node):
     node.do(Delete(b"priv/key"))
     node.stop()
     with record_history(node.path, 0, ()):
-        until_s = time.monotonic() + 20
-        while node.path.with_name("history.db-wal").exists() or (
-            sha256(b"password").digest() in node.path.read_bytes()
-        ):
-            assert time.monotonic() < until_s
-            time.sleep(0.01)
+        log, digest = node.path.with_name("history.db-wal"), sha256(b"password").digest()
+        until(lambda: not log.exists() and digest not in node.path.read_bytes(), within_s=20)
 
 
 def test_an_invalid_database_is_renamed_and_kept(node):

@@ -11,6 +11,7 @@ from pmxcfs.replication.events import Commit, Ticket
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from tests.support.polling import until_async
 
 NOW_S = 1_700_000_000
 
@@ -134,8 +135,7 @@ async def test_burst_is_forwarded_to_history_and_peers_in_one_delayed_batch(node
         changes = node.memdb.apply(Create(b"f%d" % number), 2, NOW_S, NOW_S).changes
         feed.put([Commit(changes, ticket=Ticket(number))])
     assert not sent
-    while not sent:  # noqa: ASYNC110
-        await trio.sleep(1)
+    await until_async(lambda: sent, every_s=1)
     [(author, keys)] = history.notes
     assert (len(recorded), len(keys), len(sent)) == (100, 100, 1)
     assert author.program

@@ -5,7 +5,7 @@ import pytest
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.last_action import Ambiguity
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
-from tests.unit.history.node import ANN, BOB, printed_commands
+from tests.support.scenes.history import ANN, BOB, printed_commands
 
 GUEST = b"nodes/a/qemu-server/100.conf"
 TASK = Author("task vzdump 100", None, "root@pam", None, "task 7 7")

@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.tree.operations import Delete
-from tests.unit.history.node import printed_commands
+from tests.support.scenes.history import printed_commands
 
 
 @pytest.mark.parametrize("path", ["{}/ceph.conf", "{}/pve/ceph.conf", "/etc/pve/c*.conf"])

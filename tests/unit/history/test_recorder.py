@@ -12,7 +12,7 @@ from pmxcfs.tree.entry import Change, combine_changes
 from pmxcfs.tree.operations import Create, Delete, Mkdir, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.unit.history.node import ANN, BOB, MIB, printed_commands
+from tests.support.scenes.history import ANN, BOB, MIB, printed_commands
 
 UNKNOWN = "its state at the requested time is unknown"
 

@@ -19,7 +19,7 @@ import pytest
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.paths import is_within
-from tests.unit.history.node import ANN, BOB, printed_commands
+from tests.support.scenes.history import ANN, BOB, printed_commands
 
 FIRST, LAST = map(int, os.environ.get("UNDO_SEEDS", "1-12").split("-"))
 ROUNDS = 25

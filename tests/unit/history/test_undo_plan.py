@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
-from tests.unit.history.node import ANN, BOB, printed_commands
+from tests.support.scenes.history import ANN, BOB, printed_commands
 
 HERE, THERE = b"nodes/a/qemu-server/100.conf", b"nodes/b/qemu-server/100.conf"
 OLD = b"scsi0: local:vm-100-disk-0,size=1G\n"

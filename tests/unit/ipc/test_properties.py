@@ -8,7 +8,7 @@ import pytest
 from pmxcfs.ipc import properties as module
 from pmxcfs.ipc.properties import AllProperties, UnfinishedError, properties_of, properties_text
 from pmxcfs.tree.operations import Create, Delete, Write
-from tests.unit.tree.scene import a_memdb, do
+from tests.support.scenes.tree import a_memdb, do
 
 CONFIG = (
     b"name: first\nname: second\nname: third\nlock:\ttab \n tags: no\nblank: \n"

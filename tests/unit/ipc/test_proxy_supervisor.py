@@ -18,13 +18,13 @@ from pmxcfs.ipc import proxy_supervisor as module
 from pmxcfs.ipc.channel import REQUEST
 from pmxcfs.ipc.protocol import encode_response
 from pmxcfs.ipc.proxy_supervisor import IpcService
-from tests.fuse.tools import shared_memory_of
+from tests.support.daemon_tools import shared_memory_of
 from tests.support.log_capture import capture_logs
+from tests.support.polling import until, until_async
 
 NAME = f"pve2-unit-{os.getpid()}"
 GID = os.getgid()
 WITHIN_S = 30
-POLL_S = 0.02
 
 
 def echo(client, request):
@@ -59,9 +59,9 @@ async def test_hung_proxy_is_replaced_and_cleaned_up(nursery, monkeypatch):
         assert shared_memory_of(proxies[0].pid)
         monkeypatch.setattr(module, "HEARTBEAT_STEP_S", 0.15)
         os.kill(proxies[0].pid, signal.SIGSTOP)
-        await _until(lambda: len(proxies) > 1)
+        await until_async(lambda: len(proxies) > 1)
         assert not shared_memory_of(proxies[0].pid)
-        await _until(_answers)
+        await trio.to_thread.run_sync(until, _answers)
         client.close()
         nursery.cancel_scope.cancel()
     assert [entry["event"] for entry in logs[:2]] == [
@@ -84,8 +84,8 @@ async def test_service_failure_does_not_stop_the_daemon(nursery, monkeypatch):
         with pytest.raises(OSError, match="no response"):
             await trio.to_thread.run_sync(ask, 1, b"")
         defects.clear()
-        await _until(_answers)
-        await _until(lambda: service.trouble is None)
+        await trio.to_thread.run_sync(until, _answers)
+        await until_async(lambda: service.trouble is None)
         nursery.cancel_scope.cancel()
     assert logs[0]["event"] == "the IPC service failed, restarting it"
 
@@ -122,11 +122,6 @@ def _rests(pid):
         Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] for _ in range(500)
     }
     assert states == {"S"}
-
-
-async def _until(check):
-    while not await trio.to_thread.run_sync(check):  # noqa: ASYNC110 - it is another process that is waited for
-        await trio.sleep(POLL_S)
 
 
 def _answers():
@@ -210,8 +205,7 @@ async def test_partial_response_is_completed_before_the_next_begins(nursery):
     with theirs, trio.fail_after(WITHIN_S):
         theirs.sendall(b"".join(REQUEST.pack(0, number, number, 0, 0, 0) for number in (1, 2)))
         nursery.start_soon(line.serve)
-        while len(pieces) < 6:  # noqa: ASYNC110 - the line tells nobody
-            await trio.sleep(POLL_S)
+        await until_async(lambda: len(pieces) >= 6)
         nursery.cancel_scope.cancel()
     line.close()
     assert pieces == [1, 1, 1, 2, 2, 2]

@@ -8,8 +8,8 @@ from pmxcfs_lab.status import NodeStatus
 from rich.console import Console
 from typer.testing import CliRunner
 
+from tests.support.synthetic_run import write_run
 from tests.unit.lab.fake_provider import PLAN
-from tests.unit.lab.runs.synthetic_run import write_run
 
 
 @pytest.fixture(autouse=True)

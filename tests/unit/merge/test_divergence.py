@@ -6,7 +6,7 @@ from pmxcfs.merge.divergence import Fork, contradicts, last_proven, lost_paths, 
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.unit.tree.scene import do
+from tests.support.scenes.tree import do
 
 MORE = (Write(b"other", 0, b"1"), Write(b"other", 0, b"2"), Write(b"other", 0, b"3"))
 

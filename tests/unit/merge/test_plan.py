@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import MergeChange, Reason, Removals, plan_merge
-from tests.unit.merge.scene import (
+from tests.support.scenes.merge import (
     GUESTS,
     base,
     changes,

@@ -5,7 +5,15 @@ from base64 import b64encode
 import pytest
 
 from pmxcfs.merge.plan import Reason, Removals
-from tests.unit.merge.scene import changes, is_empty, merged, merged_file, reasons, remove, write
+from tests.support.scenes.merge import (
+    changes,
+    is_empty,
+    merged,
+    merged_file,
+    reasons,
+    remove,
+    write,
+)
 
 STORAGE = "dir: a\n\t# why\n\tpath /a\n\tcontent iso,backup\n\tshared 0\n\n"
 JOB = "vzdump: daily\n\tschedule 2:00\n\tstorage a\n\tall 1\n\n"

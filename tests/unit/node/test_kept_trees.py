@@ -14,7 +14,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
-from tests.unit.tree.scene import a_memdb
+from tests.support.scenes.tree import a_memdb
 
 WINNER, ERA = frozenset({NodeId(2)}), b"12345678"
 COMMON, LOST = (a_memdb(*names).tree for names in (("a",), ("a", "b")))

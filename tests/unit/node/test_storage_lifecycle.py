@@ -21,6 +21,7 @@ from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import options_for
 from tests.support.log_capture import capture_logs
+from tests.support.polling import until_async
 from tests.unit.node.scene import ALONE
 
 WITHIN_S = 20
@@ -64,11 +65,6 @@ def scene(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "QUIET_S", 3600)
     monkeypatch.setattr(writer, "WRITE_DELAY_S_MAX", 3600)
     return Scene(tmp_path / "config.db")
-
-
-async def until(is_so):
-    while not is_so():  # noqa: ASYNC110  (a thread changes it)
-        await trio.sleep(0.001)
 
 
 @contextlib.contextmanager
@@ -117,7 +113,7 @@ async def test_a_removed_journal_is_created_again(scene):
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         journal.unlink()
-        await until(journal.exists)
+        await until_async(journal.exists, every_s=0.001)
         assert scene.saved() == {"a"}
 
 
@@ -130,7 +126,7 @@ async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path
         await driver.submit(Create(b"a"))
         scene.path.write_bytes(backup.read_bytes())
         if is_noticed:
-            await until(lambda: scene.kept_trees.rescued is not None)
+            await until_async(lambda: scene.kept_trees.rescued is not None, every_s=0.001)
     assert scene.kept() == {"a"}
     assert scene.saved() == set()
     assert not scene.path.with_name("config.db-redo").exists()
@@ -150,7 +146,7 @@ async def test_rescued_tree_is_written_once_space_is_available(scene, monkeypatc
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         scene.path.unlink()
-        await until(lambda: scene.kept_trees.rescued is not None)
+        await until_async(lambda: scene.kept_trees.rescued is not None, every_s=0.001)
     assert scene.kept() == {"a"}
 
 

@@ -20,7 +20,7 @@ from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.fsync.guarantee import Votes
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
 from pmxcfs.replication.fsync.protocol import FsyncProtocol
-from tests.sim.world.message_text import text_of_result
+from tests.support.message_text import text_of_result
 
 
 def member(number):

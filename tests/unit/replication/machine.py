@@ -20,10 +20,10 @@ from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import Answer, Connected, Disconnected, LeaveGroup, Send, SendFailed
 from pmxcfs.replication.wire import MessageType, decode_state
-from tests.sim.world.message_text import text_of_result
 from tests.support.log_capture import capture_logs
 from tests.support.message_headers import decode_base, decode_normal
-from tests.unit.replication import stage
+from tests.support.message_text import text_of_result
+from tests.support.scenes import stage
 
 MODES = (Mode.START, Mode.START_SYNC, Mode.SYNCED, Mode.UPDATE)
 

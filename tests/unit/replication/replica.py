@@ -45,9 +45,9 @@ from pmxcfs.tree import operations
 from pmxcfs.tree.index import differing_inodes, index_of
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.sim.world.message_text import texts_of
 from tests.support.log_capture import capture_logs
 from tests.support.message_headers import NormalHeader, decode_base, decode_normal
+from tests.support.message_text import texts_of
 
 START_S = 1_700_000_000
 

@@ -6,7 +6,7 @@ from pmxcfs.replication.events import LeaveGroup
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message
 from pmxcfs.replication.fsync.ping import Ping
 from pmxcfs.replication.wire import MessageType
-from tests.unit.replication.stage import HIGH, LOW, ME, normal, protocol, stage_in
+from tests.support.scenes.stage import HIGH, LOW, ME, normal, protocol, stage_in
 
 LARGE = normal(1, bytes(2**20))
 

@@ -6,7 +6,7 @@ from struct import pack
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.replication.core import MessageChain, Mode, Point
 from pmxcfs.replication.wire import MessageType
-from tests.unit.replication.stage import EPOCH, HIGH, LOW, ME, normal, protocol, stage_in
+from tests.support.scenes.stage import EPOCH, HIGH, LOW, ME, normal, protocol, stage_in
 
 ONE, TWO = Member(NodeId(1), Pid(11)), Member(NodeId(2), Pid(22))
 

@@ -6,7 +6,7 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.replication import wire
 from pmxcfs.replication.wire import StateHeader
 from tests.support.message_headers import NormalHeader, decode_base
-from tests.unit.replication.stage import EPOCH
+from tests.support.scenes.stage import EPOCH
 
 
 def test_times_are_truncated_to_32_bits():

@@ -20,7 +20,7 @@ from pmxcfs.storage.database import read_database
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after, options_for
-from tests.unit.tree.scene import a_memdb, do
+from tests.support.scenes.tree import a_memdb, do
 
 
 @pytest.fixture

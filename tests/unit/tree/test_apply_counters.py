@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from tests.unit.tree.scene import a_memdb, do, refusal
+from tests.support.scenes.tree import a_memdb, do, refusal
 
 
 def counted(memdb, operation):

@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.tree.index import index_digest
 from pmxcfs.tree.operations import Rename, SetMtime, Write
-from tests.unit.tree.scene import a_memdb, at, do, put
+from tests.support.scenes.tree import a_memdb, at, do, put
 
 
 @pytest.mark.parametrize("emptied", [False, True])

@@ -7,7 +7,7 @@ from pmxcfs.tree.entry import Entry, EntryType, Inode
 from pmxcfs.tree.guests import GuestList, GuestPath, parse_guest_path
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
-from tests.unit.tree.scene import a_memdb, do, put, refusal
+from tests.support.scenes.tree import a_memdb, do, put, refusal
 
 NODES = ("nodes/", "nodes/a/", "nodes/a/qemu-server/", "nodes/a/lxc/", "nodes/a/openvz/")
 OTHER = ("nodes/b/", "nodes/b/qemu-server/", "nodes/b/lxc/")

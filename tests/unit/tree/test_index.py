@@ -10,7 +10,7 @@ from pmxcfs.tree import index as index_module
 from pmxcfs.tree.index import Index, index_digest, index_of
 from pmxcfs.tree.operations import Write
 from pmxcfs.tree.state import Memdb
-from tests.unit.tree.scene import a_memdb, do
+from tests.support.scenes.tree import a_memdb, do
 
 
 def test_an_index_after_one_change_hashes_only_what_changed(

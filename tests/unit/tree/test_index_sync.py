@@ -30,7 +30,7 @@ from pmxcfs.tree.operations import (
 )
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.unit.tree.scene import a_memdb, do, put
+from tests.support.scenes.tree import a_memdb, do, put
 
 
 def member(node, pid=1):

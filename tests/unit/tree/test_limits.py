@@ -24,8 +24,8 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.support.fake_storage import Disk
 from tests.support.log_capture import capture_logs
+from tests.support.scenes.tree import a_memdb, do
 from tests.unit.node.scene import NOW_S, standalone
-from tests.unit.tree.scene import a_memdb, do
 
 ME = Member(NodeId(1), Pid(1))
 

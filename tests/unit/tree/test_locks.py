@@ -7,7 +7,7 @@ from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.locks import LockTable
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Unlock, UnlockRequest
 from pmxcfs.tree.state import Memdb
-from tests.unit.tree.scene import TIME, a_memdb, at, do, snapshot
+from tests.support.scenes.tree import TIME, a_memdb, at, do, snapshot
 
 LOCK = b"priv/lock/a"
 WRONG = b"1" * 32

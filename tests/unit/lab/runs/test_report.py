@@ -14,7 +14,7 @@ from pmxcfs_lab.runs.run_format import (
     Violation,
 )
 
-from .synthetic_run import write_run
+from tests.support.synthetic_run import write_run
 
 MARKUP = "</script><script>alert(1)</script>"
 

@@ -4,7 +4,7 @@ from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.unit.tree.scene import do, put
+from tests.support.scenes.tree import do, put
 
 GUESTS = "nodes/one/qemu-server"
 STORAGE = b"dir: local\n\tpath /var/lib/vz\n\n"

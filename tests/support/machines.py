@@ -1,6 +1,5 @@
 """Fresh Debian machines in namespaces, with systemd as process 1 and without pmxcfs."""
 
-import hashlib
 import os
 import secrets
 import shutil
@@ -9,9 +8,11 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.providers import open_lab
+
+from tests.support.debian import debian_root
 
 REPOSITORY = Path(__file__).parents[2]
 BUILT = REPOSITORY / "build" / "deb"
@@ -23,12 +24,6 @@ FETCHED = (
     "openssh-server zsh"
 )
 """Further packages that are downloaded in advance, because the machines have no network."""
-ENVIRONMENT = {
-    "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
-    "HOME": "/root",
-    "LC_ALL": "C.UTF-8",
-    "DEBIAN_FRONTEND": "noninteractive",
-}
 
 
 class Machine:
@@ -67,10 +62,11 @@ class Machine:
     def until(self, command):
         """Run a shell command until it succeeds; return how long that took."""
         began_s = time.monotonic()
-        while (ended := self.try_to(command)).returncode != 0:
-            taken_s = time.monotonic() - began_s
-            assert taken_s < WITHIN_S, f"{command}: {ended.stdout}{ended.stderr}{self._journal()}"
-            time.sleep(0.1)
+        try:
+            eventually(lambda: self.run(command), within_s=WITHIN_S, every_s=0.1)
+        except AssertionError as failure:
+            failure.add_note(self._journal())
+            raise
         return time.monotonic() - began_s
 
     def unit(self, name):
@@ -139,19 +135,16 @@ def _base(release, package):
     needs = subprocess.run(
         ["dpkg-deb", "-f", package, "Pre-Depends", "Depends"], capture_output=True, check=True
     ).stdout
-    digest = hashlib.sha256(needs + FETCHED.encode()).hexdigest()[:8]
-    base = BUILT / f"bare-{release}-{digest}"
-    if base.exists():
-        return base
     fetch = (
         'cp "$PACKAGE" "$1/root/pmxcfs.deb"; '
         'chroot "$1" apt-get -q -y --no-install-recommends --download-only install '
         f"/root/pmxcfs.deb {FETCHED}"
     )
-    subprocess.run(
-        ["mmdebstrap", "--variant=minbase", "--include=systemd,systemd-sysv,dbus",
-         "--skip=cleanup/apt", f"--customize-hook={fetch}", release, f"{base}.new"],
-        env={**ENVIRONMENT, "PACKAGE": str(package)},
-        stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=1200,
-    )  # fmt: skip
-    return Path(f"{base}.new").rename(base)
+    return debian_root(
+        BUILT / "bare",
+        release,
+        "systemd systemd-sysv dbus",
+        *("--skip=cleanup/apt", f"--customize-hook={fetch}"),
+        variables={"PACKAGE": str(package)},
+        key=needs,
+    )

@@ -16,8 +16,8 @@ from pmxcfs.status.state import ClusterInfo, ClusterNode
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.golden.replay_status import StatusLife, StatusProcess
-from tests.golden.replay_tree import (
+from tests.support.recorded.replay_status import StatusLife, StatusProcess
+from tests.support.recorded.replay_tree import (
     Life,
     Process,
     RecordedEvent,

@@ -3,7 +3,7 @@
 It consults the model, so that most operations are valid. The invalid ones are deliberate.
 """
 
-from tests.fuse.soak_model import LIMIT_BYTES, Operation
+from tests.support.soak_model import LIMIT_BYTES, Operation
 
 NAMES = ("a", "b", "c", "d")
 SLOTS = range(6)

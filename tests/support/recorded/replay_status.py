@@ -23,8 +23,8 @@ from pmxcfs.status.state import IP_KEY, ClusterStatus
 from pmxcfs.status.values import KEY_FIELD_BYTES, StatusSubtype, decode_update
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.golden.replay_tree import SENT_WELL, RecordedEvent, configuration_change
 from tests.support.message_headers import decode_base, decode_normal
+from tests.support.recorded.replay_tree import SENT_WELL, RecordedEvent, configuration_change
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 import re
 import textwrap
 
-from tests.bare.machines import REPOSITORY
+from tests.support.machines import REPOSITORY
 
 
 def section(page, heading):

@@ -3,7 +3,7 @@
 To record the C daemon's RRD files, run this as root beside a standalone C daemon, in private
 namespaces:
 
-    python -m tests.golden.archives | xz > tests/golden/vectors/rrd.json.xz
+    python -m tests.support.recorded.archives | xz > tests/golden/vectors/rrd.json.xz
 """
 
 import json

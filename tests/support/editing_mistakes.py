@@ -4,7 +4,7 @@ import random
 import re
 from pathlib import Path
 
-GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
+GOOD = (Path(__file__).parents[1] / "golden" / "vectors" / "corosync.conf").read_text()
 
 
 def slips(text, seed):

@@ -1,4 +1,4 @@
-"""Random operations on a real mount: ``python -m tests.fuse.soak DIRECTORY --seed 7 --ops 100000``.
+"""Random operations on a real mount: ``python -m tests.support.soak DIRECTORY --seed 7``.
 
 It works in a new directory below the given one, which it removes in the end; ``--keep`` leaves the
 files there. The same seed gives the same run. At the first answer that differs from the model's,
@@ -14,8 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.fuse.soak_choice import Choice
-from tests.fuse.soak_model import Model, Mount, Operation, perform
+from tests.support.soak_choice import Choice
+from tests.support.soak_model import Model, Mount, Operation, perform
 
 SHOWN_OPERATIONS = 25
 OPERATIONS_PER_DIRECTORY = 5000
@@ -152,7 +152,7 @@ def soak(where, seed, count, *, keep=False):
 
 def main(arguments):
     """Run a soak test or replay a transcript; return the exit status."""
-    parser = argparse.ArgumentParser(prog="tests.fuse.soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests.support.soak", description=__doc__)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--ops", type=int, default=100_000)

@@ -135,7 +135,9 @@ def damages_in(name):
     If the daemon tolerates a corruption, a word after the kind says so.
     """
     found = []
-    for paragraph in re.split(r"\n(?=\S)", Path(__file__).with_name(name).read_text()):
+    for paragraph in re.split(
+        r"\n(?=\S)", (Path(__file__).parents[1] / "golden" / name).read_text()
+    ):
         head, *statements = paragraph.splitlines()
         title, kind, *said = head.split(": ", 2)
         kind, _, tolerated = kind.partition(" ")

@@ -1,0 +1,105 @@
+"""Reads the recipes of the documentation.
+
+A recipe is the indented code under a heading that follows ``<!-- recipe -->``, or ``<!-- recipe:
+WHERE -->`` if it needs another kind of lab. A line that begins with ``NODE# `` is a command for
+that node. The lines up to the next command are its expected output, in which ``...`` matches
+anything.
+"""
+
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+_PROMPT = re.compile(r"(node\d)# (.*)")
+_LOOKS = (
+    *("cat ", "ls ", "grep ", "corosync-quorumtool -s", "corosync-cfgtool -s"),
+    *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff"),
+    *("pmxcfs-db check", "pmxcfs-db diff", "pmxcfs-db dump", "pmxcfs-db repair --dry-run"),
+)
+"""Read-only commands, which are repeated until they print the expected output."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A command for a node, and the lines of its expected output."""
+
+    node: str
+    command: str
+    expected: tuple[str, ...]
+
+    @property
+    def only_looks(self):
+        """Whether the command is read-only."""
+        return self.command.startswith(_LOOKS)
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """The title and the steps of one recipe."""
+
+    title: str
+    steps: tuple[Step, ...]
+
+
+def recipes_in(document, where=""):
+    """Return the recipes of a document that are marked with ``where``, in order."""
+    mark = f"<!-- recipe: {where} -->" if where else "<!-- recipe -->"
+    found = []
+    for section in re.split(r"^#+ ", (DOCS / document).read_text(), flags=re.M)[1:]:
+        if mark in section:
+            lines = section.partition(mark)[2].splitlines()
+            steps = tuple(_steps(line[4:] for line in lines if line.startswith("    ")))
+            found.append(Recipe(section.splitlines()[0], steps))
+    return found
+
+
+def _steps(lines):
+    node, command, expected = "", "", list[str]()
+    is_here_document = False
+    for line in lines:
+        prompt = _PROMPT.fullmatch(line)
+        if is_here_document:
+            command += "\n" + line
+            is_here_document = line != "EOF"
+        elif prompt is not None:
+            if node:
+                yield Step(node, command, tuple(expected))
+            node, command, expected = prompt[1], prompt[2], []
+            is_here_document = "<<'EOF'" in command
+        else:
+            expected.append(line)
+    if node:
+        yield Step(node, command, tuple(expected))
+
+
+def for_node3(recipe):
+    """Return a recipe for node2, rewritten for node3."""
+
+    def read(text):
+        return text.replace("node2", "node3").replace("10.97.0.2", "10.97.0.3")
+
+    steps = (
+        replace(
+            step,
+            node=read(step.node),
+            command=read(step.command),
+            expected=tuple(map(read, step.expected)),
+        )
+        for step in recipe.steps
+    )
+    return replace(recipe, steps=tuple(steps))
+
+
+def is_printed(printed, wanted):
+    """Whether output matches a document's. Extra trailing output is only allowed after ``...``.
+
+    Empty lines don't count, and a line ``...`` may stand for no line at all.
+    """
+    if not wanted.strip():
+        return True
+    printed = "\n".join(line.rstrip() for line in printed.splitlines() if line.strip())
+    parts = [re.escape(part) for part in re.split(r"(?m)^\.\.\.\n|\.\.\.", wanted.strip())]
+    spaced = [re.sub(r"(\\ )+", r"[ \t]+", part) for part in parts]
+    return re.fullmatch(".*?".join(spaced), printed.strip(), flags=re.S) is not None

@@ -1,0 +1,26 @@
+"""The test levels share code only through ``tests/support``."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parents[1]
+FOLDERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.glob("*/**/*.py")})
+
+
+@pytest.mark.parametrize("folder", FOLDERS)
+def test_a_folder_uses_only_its_own_modules_and_the_shared_ones(folder):
+    """This searches the text, to find ``python -m`` as well as imports."""
+    others = "|".join({*FOLDERS} - {folder, "support"})
+    use = re.compile(
+        rf"""(?:(?:from |import |")tests\.|from tests import |from \.\.+)(?:{others})\b"""
+    )
+    sources = (TESTS / folder).rglob("*.py")
+    assert [(path, found) for path in sources for found in use.findall(path.read_text())] == []
+
+
+def test_one_module_builds_debian_systems():
+    call = re.compile(r'"mmdebstrap", ["*]')
+    callers = {path for path in TESTS.rglob("*.py") if call.search(path.read_text())}
+    assert callers == {TESTS / "support/debian.py"}
