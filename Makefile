@@ -3,6 +3,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
+.NOTPARALLEL:
 
 PYTHON ?=
 LAB ?= lab
@@ -28,13 +29,15 @@ TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse clust
 KERNELS ?= 6.1 6.12 newest
 MOUNT_TESTS := tests/e2e/test_turns.py $(wildcard $(patsubst %,tests/fuse/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
+SLOWEST = $(if $(CI),--durations=25 --durations-min=1)
 # The hash seed fixes the order of sets, so that each run of a test is the same.
-TESTS_BY = PYTHONHASHSEED=0 timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,-n 2 --dist loadgroup) \
+TESTS_BY = PYTHONHASHSEED=0 timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,$(2)) $(SLOWEST) \
     --require=root,fuse,corosync,rrdcached
-PYTEST = $(call TESTS_BY,$(BIN)/pytest)
+# One worker for the mounts and one for the clusters, which both wait much of the time, and one for the rest.
+PYTEST = $(call TESTS_BY,$(BIN)/pytest,-n 3 --dist loadgroup)
 NONE_CHOSEN = $(if $(ARGS),|| [ $$? = 5 ])
-# Runs the tests with the compiled daemon, as it is in the packages.
-PYTEST_COMPILED = PYTHONSAFEPATH=1 $(call TESTS_BY,$(COMPILED)/python -m pytest -o pythonpath=)
+# Runs the tests with the compiled daemon, as it is in the packages. The tests of a file share their labs.
+PYTEST_COMPILED = PYTHONSAFEPATH=1 $(call TESTS_BY,$(COMPILED)/python -m pytest -o pythonpath=,-n 2 --dist loadfile)
 OVERDUE = { status=$$?; [ $$status != 124 ] || echo 'make $@: not finished within $(TEST_LIMIT_S) s'; exit $$status; }
 
 BIN := .venv/bin
@@ -78,7 +81,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 test: setup ## run a selection of tests from all levels, including a mount and a cluster, in four to five minutes; ARGS='-k lock' filters them
 	@$(PYTEST) $(if $(ARGS),,-m everyday) $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
-check: setup ## run ruff, mypy --strict and the import layer check, in about a minute
+check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
 	@ci/check.sh
 
 format: setup ## format the code
@@ -162,8 +165,12 @@ clean: ## remove .venv, build and all caches
 
 ### Further tests that CI runs
 
-test-all: compile ## run the tests that make test leaves out, in less than twenty minutes (the longest lab tests are in make e2e)
+test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in less than twenty minutes (the longest lab tests are in make e2e)
+
+test-slow: setup ## run the part of make test-all that needs no lab
 	@$(PYTEST) -m 'not everyday' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+
+e2e-compiled: compile ## run the part of make test-all that needs a lab, with the compiled daemon
 	@$(PYTEST_COMPILED) -m 'not everyday' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
@@ -171,20 +178,26 @@ test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, under 
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
 	@for kernel in $(KERNELS); do printf '%s\n' 'not pyfuse3' pyfuse3 | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
-	    -m everyday -k CHOICE $(MOUNT_TESTS) $(ARGS) || exit; done
+	    -m everyday -k CHOICE $(SLOWEST) $(MOUNT_TESTS) $(ARGS) || exit; done
 
-test-machines: setup ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and an upgrade by apt
-	@ci/want.sh --packages mmdebstrap debian-archive-keyring openssh-client
+test-machines: e2e-machines deb-test-quick ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and an upgrade by apt
+
+MACHINE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring openssh-client
+e2e-machines: setup ## run the part of make test-machines that tests the lab
+	@$(MACHINE_TOOLS)
 	@cd examples/ansible && ../../$(BIN)/pytest -p no:cacheprovider --pmxcfs-evidence=$(CURDIR)/build/evidence
-	@$(BIN)/pytest --require=root,fuse,corosync --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py
-	@$(BIN)/pytest -v --require=root,fuse -m essential tests/package \
+	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py
+
+deb-test-quick: setup ## run the part of make test-machines that tests the package
+	@$(MACHINE_TOOLS)
+	@$(BIN)/pytest -v --require=root,fuse $(SLOWEST) -m essential tests/package \
 	    --release $(or $(RELEASE),$$(. /etc/os-release && echo $$VERSION_CODENAME)) $(ARGS)
 
 bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make deb on Debian 12. The package stays in build/deb
-	@$(BARE_TOOLS) && RELEASE=$(or $(RELEASE),bookworm) $(BIN)/pytest -v --require=root,fuse tests/bare -k 'make_lab_up or make_deb'
+	@$(BARE_TOOLS) && RELEASE=$(or $(RELEASE),bookworm) $(BIN)/pytest -v --require=root,fuse $(SLOWEST) tests/bare -k 'make_lab_up or make_deb'
 
 e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
-	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync \
+	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) \
 	    $(patsubst %,tests/e2e/test_%.py,cluster lab locks) $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin

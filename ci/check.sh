@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run the static checks: ruff, mypy and the import contracts. All of them run, even if one fails.
+# Run the static checks: ruff, shellcheck, mypy and the import contracts. All of them run, even if one fails.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 bin=$PWD/.venv/bin
@@ -13,8 +13,17 @@ run_check() {
     "$@" || failed+=("$title")
 }
 
+# Shell scripts are named *.sh, or name a shell in their first line.
+check_scripts() {
+    ci/want.sh shellcheck shellcheck || return
+    find .ci bench ci examples lab packaging tests -type f \( -name '*.sh' -o ! -name '*.*' \) \
+        -exec awk 'FILENAME ~ /\.sh$/ || /^#!.*[ \/](ba)?sh( |$)/ { printf "%s%c", FILENAME, 0 } { nextfile }' {} + |
+        xargs -0 shellcheck --severity=warning
+}
+
 run_check 'ruff check' "$bin/ruff" check .
 run_check 'ruff format' "$bin/ruff" format --check .
+run_check shellcheck check_scripts
 run_check 'mypy --strict' "$bin/mypy" --strict
 run_check 'mypy for Debian 13' "$bin/mypy" --strict --python-version 3.13  # its package is compiled with these types
 run_check 'import layers' "$bin/lint-imports" --no-logo

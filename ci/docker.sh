@@ -40,6 +40,7 @@ start() {
         local forward bridge=new
         forward=$(iptables -S FORWARD 2>/dev/null | sed -n 's/^-P FORWARD //p')
         [ ! -e /sys/class/net/docker0 ] || bridge=old
+        ci/nest-cgroups.sh || exit
         setsid env -u PMXCFS_CI_RUN dockerd >"$LOG" 2>&1 </dev/null 9>&- &
         printf '%s %s %s %s\n' $! "$(started_ticks $!)" "${forward:-ACCEPT}" "$bridge" >"$RECORD"
     fi
@@ -68,7 +69,7 @@ stop() {
 }
 
 run() {
-    local began= status
+    local began='' status
     answers || began=yes
     start
     "$@"

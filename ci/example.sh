@@ -15,7 +15,9 @@ pinned=$(cat ci/locked/{lab,daemon}.txt | sha256sum)
 if [ "$(cat "$DEPENDENCIES/.made-for" 2>/dev/null)" != "$pinned" ]; then
     echo "example: making wheels of the dependencies"
     rm -rf "$DEPENDENCIES"
-    "$BIN/pip" wheel -q --no-deps --no-build-isolation --require-hashes -r ci/locked/lab.txt -r ci/locked/daemon.txt -w "$DEPENDENCIES"
+    # Optimizing pyfuse3 would take longer than the tests. The result is kept out of pip's cache.
+    CFLAGS='-O0 -g0' "$BIN/pip" wheel -q --no-cache-dir --no-deps --no-build-isolation --require-hashes \
+        -r ci/locked/lab.txt -r ci/locked/daemon.txt -w "$DEPENDENCIES"
     echo "$pinned" >"$DEPENDENCIES/.made-for"
 fi
 

@@ -23,7 +23,7 @@ esac
 
 architecture=$(dpkg --print-architecture)
 case $architecture in
-amd64) package=qemu-system-x86 console=ttyS0 qemu=(qemu-system-x86_64 -M q35 -cpu qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt) ;;
+amd64) package=qemu-system-x86 console=ttyS0 qemu=(qemu-system-x86_64 -M q35 -cpu 'qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt') ;;
 arm64) package=qemu-system-arm console=ttyAMA0 qemu=(qemu-system-aarch64 -M virt -cpu cortex-a72) ;;
 *) fail "only amd64 and arm64 are supported, not $architecture" ;;
 esac

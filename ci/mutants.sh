@@ -14,7 +14,7 @@ mutmut() { "$BIN/python" -m mutmut "$@"; }
 pattern=${MODULES:-pmxcfs/*}
 pattern=${pattern%.py}
 pattern=${pattern//\//.}
-case $pattern in *'*') ;; *) pattern=$pattern.* ;; esac
+case $pattern in *'*') ;; *) pattern="$pattern.*" ;; esac
 chosen=("$pattern")
 if [ -n "${MUTANTS:-}" ]; then
     mutmut run 'none of them' >/dev/null 2>&1 || true  # this only generates the mutants

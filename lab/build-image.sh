@@ -64,7 +64,8 @@ make_wheels() {
 }
 
 exec 9>>lab/wheelhouse/.lock && flock 9
-readonly WHEELS=lab/wheelhouse RELEASE=$(release)
+RELEASE=$(release)
+readonly WHEELS=lab/wheelhouse RELEASE
 [ -n "${CONTAINER_ENGINE:-}" ] || { docker info >/dev/null 2>&1 && CONTAINER_ENGINE=docker; } || CONTAINER_ENGINE=podman
 "$CONTAINER_ENGINE" info >/dev/null 2>&1 || fail "no container engine answers: install Podman, or Docker with \`make engine\`."
 IMAGE=pmxcfs-lab:$({ sources; cat lab/Dockerfile lab/image-packages.txt ci/locked/*.txt pyproject.toml setup.py; printf '%s' "${BASE:-$RELEASE}"; } | fingerprint -)

@@ -8,8 +8,9 @@
 # The wheel that a package contains is kept in PACKAGE.wheel/. NEED_WHEEL=1 rebuilds a package whose wheel is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-readonly HERE=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
-readonly RELEASE=${1:-$HERE} OUT=$(realpath -m "${OUT:-build/deb}")
+HERE=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
+OUT=$(realpath -m "${OUT:-build/deb}")
+readonly HERE OUT RELEASE=${1:-$HERE}
 readonly BUILD_DEPENDS=(ca-certificates debhelper dpkg-dev gcc libc6-dev libcmap-dev libcpg-dev libfuse3-dev libqb-dev
     libquorum-dev librrd-dev pkg-config python3-dev python3-venv)
 export PMXCFS_MYPYC=${PMXCFS_MYPYC-1}

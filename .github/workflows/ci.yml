@@ -1,4 +1,4 @@
-# Runs .ci/run for each change. See CONTRIBUTING.md, "Continuous integration".
+# Runs the stages of .ci/run side by side, for each change. See CONTRIBUTING.md, "Continuous integration".
 name: ci
 on:
   push:
@@ -13,7 +13,11 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [checks, e2e, kernels, lab, machines, package, tests]
     container:
       image: debian:bookworm
       options: --privileged --init  # for namespaces, mounts and /dev/fuse, and to reap orphaned daemons
@@ -21,6 +25,7 @@ jobs:
         - /tmp
         - /var/tmp
         - /var/cache/pmxcfs-lab
+        - /var/lib/pmxcfs-lab
         - /var/lib/docker
     steps:
       - name: Install git and make
@@ -32,12 +37,13 @@ jobs:
         with:
           fetch-depth: 0  # the version and the upgrade tests need the history
           persist-credentials: false
-      - run: .ci/run
+      - run: ci/nest-cgroups.sh
+      - run: .ci/run ${{ matrix.stage }}
       - name: Keep the logs and databases of failed tests
         if: failure()
         uses: actions/upload-artifact@v7
         with:
-          name: evidence
+          name: evidence-${{ matrix.stage }}
           path: |
             build/evidence
             build/log

@@ -1,3 +1,4 @@
+# shellcheck shell=dash
 # Switches the files that both this package and pve-cluster contain: the daemon, its unit and its manual page.
 #
 # One package's file is in place. The other's is diverted to a spare beside it, named after that package. While the

@@ -1,3 +1,4 @@
+# shellcheck shell=dash
 # Hands /etc/pve from one daemon to the other. build-deb.sh puts diversions.sh and this file into each maintainer script.
 
 UNIT=pve-cluster.service

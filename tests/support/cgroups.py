@@ -20,6 +20,12 @@ def parent_of_limits():
     return None
 
 
+def _own_group(top):
+    """Return the group of this process. In a container, the top group may accept no processes."""
+    lists = (Path(folder, "cgroup.procs") for folder, _, _ in os.walk(top))
+    return next(path.parent for path in lists if str(os.getpid()) in path.read_text().split())
+
+
 @contextmanager
 def no_more_processes(pid, *, but=0):
     """Prevent a process from starting threads or children, even to replace one that has exited.
@@ -36,5 +42,5 @@ def no_more_processes(pid, *, but=0):
         yield
     finally:
         for left in (group / "cgroup.procs").read_text().split():
-            (parent / "cgroup.procs").write_text(left)
+            (_own_group(parent) / "cgroup.procs").write_text(left)
         group.rmdir()

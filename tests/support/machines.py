@@ -104,6 +104,7 @@ def package_for(release, revision="", *, is_compiled=True):
         if not is_compiled:
             environment |= {"OUT": str(BUILT / revision / "uncompiled"), "PMXCFS_MYPYC": ""}
             environment["DPKG_DEB_COMPRESSOR_LEVEL"] = "0"
+            environment |= {"CFLAGS": "-O0 -g0", "PIP_NO_CACHE_DIR": "1"}  # mainly for pyfuse3
         if not sources.exists():
             clone = ["git", "clone", "--quiet", "--shared", "--no-checkout", REPOSITORY, sources]
             subprocess.run(clone, check=True)
