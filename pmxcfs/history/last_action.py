@@ -15,6 +15,7 @@ from typing import NamedTuple
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.history.timeline import (
     ABSENT,
+    DIRECTORY,
     EMPTY,
     PAUSE_MS,
     ActionId,
@@ -23,6 +24,9 @@ from pmxcfs.history.timeline import (
     Transition,
 )
 from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
+
+SERIES_PAUSE_MS = 600_000
+"""Removals that are further apart than this are unrelated."""
 
 
 class Ambiguity(Enum):
@@ -143,6 +147,37 @@ def last_step(timeline: Timeline, action: Action, scopes: Collection[bytes]) -> 
         if is_own and has_content and not goal.is_unchanged and not is_temporary_file(goal.path):
             return start
     return None
+
+
+def earlier_removals(timeline: Timeline, scopes: Collection[bytes]) -> dict[bytes, Revision]:
+    """Return the files that are still missing if only the last of a series of removals is undone.
+
+    A series is one person's consecutive actions that each removed a file. Each file comes with the
+    first revision of the action that removed it.
+    """
+
+    def removed_by(action: Action) -> list[bytes]:
+        before = {change.path: change.before for change in reversed(action.changes)}
+        return [
+            change.path
+            for change in action.changes
+            if change.revision.action == "delete" and change == timeline.paths[change.path][-1]
+            if before[change.path] not in (ABSENT, DIRECTORY) and not is_temporary_file(change.path)
+        ]
+
+    *earlier, later = actions_on(timeline, scopes)
+    removals: dict[bytes, Revision] = {}
+    if later.last.author.is_undo or not removed_by(later):
+        return removals
+    for action in reversed(earlier):
+        if action.last.author.person != later.last.author.person:
+            continue
+        is_recent = later.first.time_ms - action.last.time_ms <= SERIES_PAUSE_MS
+        if not is_recent or action.last.author.is_undo or not (paths := removed_by(action)):
+            break
+        removals |= dict.fromkeys(paths, action.first)
+        later = action
+    return removals
 
 
 def _ambiguity_of(timeline: Timeline, action: Action, previous: Action | None) -> Ambiguity | None:

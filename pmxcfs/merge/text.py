@@ -2,8 +2,8 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from difflib import SequenceMatcher
+from collections.abc import Iterable
+from itertools import pairwise
 from typing import Final
 
 from merge3 import Merge3
@@ -14,7 +14,6 @@ LINES_MAX: Final = 20_000
 _KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
 
 _HEADING: Final = re.compile(rb"\[.*\]|\S.*\n(?=[ \t]+\S)")
-_CONTEXT_LINES: Final = 1
 
 _Line = tuple[bytes, bytes]
 """A line with the ``[heading]`` above it, because its meaning depends on that heading."""
@@ -62,42 +61,10 @@ def changed_lines(old: bytes, new: bytes) -> list[bytes]:
     ]
 
 
-def unified_diff(old: bytes, new: bytes) -> Iterator[bytes]:
-    """Yield the lines of a diff from ``old`` to ``new``.
-
-    A hunk header looks like ``@@ line 12, in dir: local``. It gives the line number in ``old``, and
-    the heading of the configuration section around that line, if there is one. There are no hunks
-    if either text is empty, or has more than ``LINES_MAX`` lines.
-    """
-    before, after = old.splitlines(keepends=True), new.splitlines(keepends=True)
-    if not before or not after:
-        yield from _prefixed(b"-", before) + _prefixed(b"+", after)
-        return
-    if max(len(before), len(after)) > LINES_MAX:
-        yield b"@@ too long to compare in order; these lines are removed and added"
-        yield from changed_lines(old, new)
-        return
-    headings = _headings(before)
-    for hunk in SequenceMatcher(None, before, after).get_grouped_opcodes(_CONTEXT_LINES):
-        first = hunk[0][1]
-        yield b"@@ line %d%b" % (first + 1, b", in " + headings[first] if headings[first] else b"")
-        for tag, start, end, new_start, new_end in hunk:
-            if tag == "equal":
-                yield from _prefixed(b" ", before[start:end])
-            else:
-                yield from _prefixed(b"-", before[start:end]) + _prefixed(
-                    b"+", after[new_start:new_end]
-                )
-
-
-def _prefixed(sign: bytes, lines: list[bytes]) -> list[bytes]:
-    return [sign + line.removesuffix(b"\n") for line in lines]
-
-
-def _headings(lines: list[bytes]) -> list[bytes]:
+def section_headings(lines: list[bytes]) -> list[bytes]:
     """Return the heading of the section that each line is in; empty for a heading line itself."""
     heading, headings = b"", []
-    for line, following in zip(lines, [*lines[1:], b""], strict=True):
+    for line, following in pairwise([*lines, b""]):
         found = _HEADING.match(line + following)
         if found or not (line.strip() or heading.startswith(b"[")):  # a blank line ends a section
             heading = found[0].strip() if found else b""

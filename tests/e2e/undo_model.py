@@ -203,8 +203,9 @@ class Model:
     def judge_plain(self, node):
         """Make one mistake in a directory, and undo it without giving a moment."""
         chance, place = self.chance, f"{self.top}p"
-        prepare = f"mkdir -p {place}; for f in a b; do echo {self.count}$f >{place}/$f; done"
-        self.run(chance.choice(self.up), prepare)
+        self.run(node, f"mkdir -p {place}; echo first | tee {place}/a {place}/b")
+        time.sleep(ACTION_PAUSE_S)
+        self.run(chance.choice(self.up), f"for f in a b; do echo {self.count}$f >{place}/$f; done")
         wanted = self.copy()
         time.sleep(ACTION_PAUSE_S)
         others = (f"rm -r {place}", f"sed -i s/a/bad/ {place}/*", f"mv {place}/a {place}/b")
@@ -214,10 +215,11 @@ class Model:
         scope = chance.choice([place, "/etc/pve", f"{place}/a {place}/b"])
         status, said = self.run(node, f"{CTL} undo --yes {scope}")
         self.story.append(said)
-        if f"{place}/b: an earlier action changed it" in said:
-            self.require(status == 1, "a named path was left, but undo exited with 0")
-            status = 0  # b must stay as it is
-        if status:
+        asks = "run one of the commands listed above" in said
+        leaves_b = scope.endswith("/b") and mistake not in others and not asks
+        self.require(status == int(asks or leaves_b), f"undo exited with {status}")
+        self.require((f"{place}/b: an earlier action" in said) == leaves_b, "b is misreported")
+        if asks:
             # A write without truncation looks like the second half of a slow save.
             may_ask = mistake == SLOW_SAVE or ">>" in mistake or "--inplace" in mistake
             self.require(may_ask, "an ordinary mistake takes more than one command")
@@ -225,10 +227,11 @@ class Model:
             choice = printed_commands(said)[0 if mistake == SLOW_SAVE else 1]
             status, said = self.run(node, choice.replace("pmxcfs-ctl", CTL, 1))
             self.story.append(said)
+            self.require(status == 0, "the offered command failed")
             self.tally["choices"] += 1
         after = self.copy()
         after.pop(f"{place}/a.bak", None)  # it is new
-        self.require((status, after) == (0, wanted), "undo did not restore the earlier tree")
+        self.require(after == wanted, "undo did not restore the earlier tree")
         status, said = self.run(node, f"{CTL} undo --yes {place}")
         self.require(status == 1 and "itself an undo" in said, f"a second undo said: {said}")
         self.run(node, f"rm -r {place}")

@@ -1,7 +1,6 @@
 """The output of ``pmxcfs-db``: findings, entries, differences and plans, as text or as JSON."""
 
 import base64
-import difflib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 from rich.table import Table
 
 from pmxcfs.cli.db.findings import Examination, RejectedEntry, Severity
+from pmxcfs.cli.diff import print_diff, unified_diff
 from pmxcfs.cli.output import format_time, out, printable
 from pmxcfs.conf.parser import excerpt, settings_of
 from pmxcfs.tree.entry import Entry
@@ -72,7 +72,7 @@ def compare(first: Tree, second: Tree) -> Iterator[Difference]:
             yield difference
 
 
-def text_difference(difference: Difference) -> list[str] | None:
+def text_difference(difference: Difference) -> list[bytes] | None:
     """Return a unified diff of a file as lines without newlines; None if a version is not text."""
     sides = [side.data if side else b"" for side in (difference.before, difference.after)]
     try:
@@ -84,8 +84,7 @@ def text_difference(difference: Difference) -> list[str] | None:
     path = printable(difference.path)
     old_name = f"a/{path}" if difference.before else "/dev/null"
     new_name = f"b/{path}" if difference.after else "/dev/null"
-    old, new = map(_lines, texts)
-    return list(difflib.unified_diff(old, new, old_name, new_name, lineterm=""))
+    return list(unified_diff(sides[0], sides[1], (old_name, new_name)))
 
 
 def show_findings(database: Path, examination: Examination) -> None:
@@ -198,14 +197,6 @@ def show_plan(examination: Examination, lost_and_found: Path) -> None:
         )
 
 
-def _lines(text: str) -> list[str]:
-    """Split text into escaped lines for a diff, with a marker if the final newline is missing."""
-    lines = [printable(line.encode()).replace("\\t", "\t") for line in text.split("\n")]
-    if lines[-1]:
-        return [*lines[:-1], lines[-1] + " \\ no line end"]
-    return lines[:-1]
-
-
 def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:
     """Return all paths with their entries, each directory before its content."""
     pairs = ((tree.path_of(entry.inode), entry) for entry in tree.entries())
@@ -246,9 +237,9 @@ def _show_content(difference: Difference) -> None:
     lines = text_difference(difference)
     if lines is None:
         sizes = " -> ".join(f"{side.size} bytes" for side in sides)
-        lines = [f"  not text: {sizes}"]
-    for line in lines:
-        out.print(line, style={"+": "green", "-": "red"}.get(line[:1]))
+        out.print(f"  not text: {sizes}")
+    else:
+        print_diff(lines)
 
 
 def _describe(rejected: RejectedEntry) -> str:

@@ -6,6 +6,7 @@ import pytest
 
 from pmxcfs.cli.db.report import DifferenceKind, compare, text_difference
 from pmxcfs.cli.db.snapshots import build
+from pmxcfs.cli.diff import print_diff
 
 
 def test_equal_trees_have_no_difference(tree):
@@ -25,7 +26,7 @@ def test_each_kind_of_difference_is_reported(make_tree):
     ]
 
 
-def test_text_files_are_compared_line_by_line(make_tree):
+def test_text_files_are_compared_line_by_line(make_tree, capsys):
     (difference,) = (
         difference
         for difference in compare(
@@ -33,13 +34,15 @@ def test_text_files_are_compared_line_by_line(make_tree):
         )
         if difference.path == b"f"
     )
-    assert text_difference(difference) == [
+    print_diff(text_difference(difference))
+    assert capsys.readouterr().out.splitlines() == [
         "--- a/f",
         "+++ b/f",
         "@@ -1,2 +1,2 @@",
         " one",
         "-two",
-        "+\tthree\\x1b[0m \\ no line end",
+        "+\tthree\\x1b[0m",
+        "\\ No newline at end of file",
     ]
 
 

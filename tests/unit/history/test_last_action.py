@@ -1,5 +1,7 @@
 """A plain undo acts only if it is unambiguous, and otherwise lists commands to choose from."""
 
+import re
+
 import pytest
 
 from pmxcfs.history.author_lookup import Author
@@ -111,7 +113,9 @@ def test_all_named_paths_revert_to_the_same_time(node):
     assert node.undone(b"rewritten") is Ambiguity.NO_EFFECT
     status, said = node.run("undo --yes altered rewritten untouched")
     assert (status, node.files()) == (1, wanted)
-    assert "untouched: an earlier action changed it" in said
+    assert re.findall("^leave +(.*?),", said, re.M) == ["untouched: an earlier action changed it"]
+    (command,) = printed_commands(said)
+    assert after(node, command) == wanted | {b"untouched": b"old"}
 
 
 @pytest.mark.parametrize("pause_s", [3, 3600])

@@ -51,3 +51,32 @@ def test_paths_of_earlier_actions_are_listed_with_their_commands(node, paths):
     assert (status, len(node.files())) == (1, 1)
     assert [node.run(command)[0] for command in printed_commands(said)] == [0, 0]
     assert node.files() == before
+
+
+@pytest.mark.parametrize(("count", "pause_s"), [(3, 3), (3, 500), (25, 3)])
+def test_a_series_of_removals_in_a_directory_gets_one_command_for_the_rest(node, count, pause_s):
+    paths = [b"d/%d" % number for number in range(count)]
+    for path in (b"d/obsolete", *paths):
+        node.save(path, path)
+    node.pause()
+    node.do(Delete(b"d/obsolete"))
+    node.pause(3600)
+    before = node.files()
+    for path in paths:
+        node.pause(pause_s)
+        node.do(Delete(path))
+    status, said = node.run("undo --yes d")
+    assert (status, set(node.files())) == (1, {b"d", paths[-1]})
+    assert [node.run(command)[0] for command in printed_commands(said)] == [0]
+    assert node.files() == before
+
+
+def test_an_earlier_removal_does_not_fail_the_undo_of_an_edit(node):
+    for path in (b"d/a", b"d/b"):
+        node.save(path, b"good")
+    node.pause()
+    node.do(Delete(b"d/a"))
+    node.pause()
+    node.save(b"d/b", b"bad")
+    assert node.run("undo --yes d")[0] == 0
+    assert node.files() == {b"d": None, b"d/b": b"good"}

@@ -2,7 +2,8 @@
 
 import pytest
 
-from pmxcfs.merge.text import LINES_MAX, merged_text, unified_diff
+from pmxcfs.cli.ctl.merge.report import section_diff
+from pmxcfs.merge.text import LINES_MAX, merged_text
 
 RULES = b"[group a]\n\nIN DROP\nIN REJECT\nOUT DROP\n"
 
@@ -47,4 +48,4 @@ def test_overlapping_changes_are_not_merged(base, kept, current):
     ],
 )
 def test_a_diff_shows_the_order_of_lines_and_their_section(old, new, diff):
-    assert b"|".join(unified_diff(old, new)) == diff
+    assert b"|".join(section_diff(old, new)) == diff

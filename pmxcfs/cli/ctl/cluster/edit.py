@@ -5,7 +5,6 @@ corosync, and against the nodes that are online. Only then is it published. It i
 corosync does not load it.
 """
 
-import difflib
 import os
 import shlex
 import shutil
@@ -22,6 +21,7 @@ from pmxcfs.cli.ctl.cluster.host import CONF, TREE_CONF
 from pmxcfs.cli.ctl.cluster_view import quote_argument
 from pmxcfs.cli.ctl.explain.proxmox_advice import START_HA, STOP_HA
 from pmxcfs.cli.ctl.proxmox import is_proxmox_host
+from pmxcfs.cli.diff import print_diff, unified_diff
 from pmxcfs.cli.output import join_words, notes, out, printable
 from pmxcfs.conf import editing, impact, running, this_host
 from pmxcfs.conf.dry_run import dry_run
@@ -170,10 +170,7 @@ def _validate_and_report(before: str, after: str, options: EditOptions) -> Valid
     """Print the diff, validate the new configuration, and print its errors and warnings."""
     if _is_unchanged(before, after) and not (options.is_dry_run or options.is_local):
         return ValidationResult()
-    old, new = before.splitlines(), after.splitlines()
-    for line in difflib.unified_diff(old, new, "in use", "new", lineterm="", n=2):
-        style = {"+": "green", "-": "red"}.get(line[0])
-        out.print(printable(encode(line.expandtabs())), style=style)
+    print_diff(unified_diff(encode(before), encode(after), ("in use", "new"), context=2))
     review = _validate(before, after, is_local=options.is_local)
     restarts = [f"corosync must be restarted: {each}" for each in review.restarts]
     for kind, sentences in (

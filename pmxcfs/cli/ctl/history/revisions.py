@@ -3,7 +3,6 @@
 These commands read history.db directly, so they need root, but work without a running daemon.
 """
 
-import difflib
 import json
 import shlex
 import sys
@@ -19,6 +18,7 @@ import typer
 from pmxcfs.cli.ctl.client import UnreachableError, ask
 from pmxcfs.cli.ctl.history.time_parsing import parse_time_ms
 from pmxcfs.cli.ctl.paths import expand, fixed_part, tree_path
+from pmxcfs.cli.diff import print_diff, unified_diff
 from pmxcfs.cli.output import (
     AsJson,
     MountPoint,
@@ -210,7 +210,7 @@ def diff(
             before = _before_last_change(timeline, inner)
         else:
             before = change_of(timeline, inner, old).after
-        print_diff(inner, *(_public_content(found, inner, state) for state in (before, after)))
+        print_change(inner, *(_public_content(found, inner, state) for state in (before, after)))
 
 
 def parse_since(text: str) -> int:
@@ -291,18 +291,10 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
     )
 
 
-def print_diff(path: bytes, old: bytes, new: bytes) -> None:
+def print_change(path: bytes, old: bytes, new: bytes) -> None:
     """Print the difference between two versions of a file's content."""
     name = printable(path)
-    before, after = (text.decode(errors="replace").splitlines(True) for text in (old, new))
-    is_terminal = sys.stdout.isatty()
-    for line in difflib.unified_diff(before, after, f"{name} (before)", f"{name} (after)"):
-        text = line.removesuffix("\n")
-        if is_terminal:  # escape control characters, which a terminal would interpret
-            text = "\t".join(printable(part.encode()) for part in text.split("\t"))
-        end = "\n" if line.endswith("\n") else "\n\\ No newline at end of file\n"
-        sys.stdout.write(text + end)
-    sys.stdout.flush()
+    print_diff(unified_diff(old, new, (f"{name} (before)", f"{name} (after)")), is_patch=True)
 
 
 def format_watched_change(change: Mapping[str, Any]) -> str:

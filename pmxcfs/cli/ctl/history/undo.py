@@ -1,8 +1,9 @@
 """``pmxcfs-ctl undo``: restores an earlier state of files and directories."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -36,6 +37,19 @@ from pmxcfs.history.timeline import (
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.tree.paths import is_recorded
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """The steps of an undo, and whether they do all that was requested."""
+
+    request: Request
+    steps: Sequence[UndoStep]
+    is_complete: bool
+
+    @property
+    def doable(self) -> list[UndoStep]:
+        return [step for step in self.steps if not step.refusal]
 
 
 def undo(
@@ -105,8 +119,9 @@ def undo(
     the command that undoes it anyway. Disks and snapshots of guests are never restored.
 
     The exit status is 1 if you have to choose an action, if a path is skipped (except for new files
-    in a directory) or was last changed by an earlier action, or if the history does not cover the
-    requested time or revision. An undo needs quorum.
+    in a directory) or was last changed by an earlier action, if only the last of a series of
+    removals is undone, or if the history does not cover the requested time or revision. An undo
+    needs quorum.
 
     \b
     Examples:
@@ -135,33 +150,56 @@ def undo(
             request = _last_action(timeline, request, report, is_current=is_current)
         is_known = report.target(request, history.state("steady_ms") or 0)
         is_known &= is_current or isinstance(target, ToRevision)
-        steps = planner.plan(request)
-        report.plan(steps, request)
-        doable = [step for step in steps if not step.refusal]
-        is_complete = is_known and not any(_makes_incomplete(step, scopes) for step in steps)
-        if target is None and doable and report.earlier_actions(request):
-            is_complete = False
-        if target is None and not doable:  # the operator probably means an earlier action
-            report.choices(request)
-            if not steps:
-                raise _ambiguity_error(Ambiguity.NO_EFFECT)
-            is_complete = False
-
+        plan = _plan(planner, request, report, is_known=is_known, is_last_action=target is None)
     if is_dry_run:
-        echo(f"dry run: {plural(len(doable), 'change')} would be made")
-        if not is_complete:
-            raise CommandError("the undo would not be complete, for the reasons shown above")
+        _report_dry_run(plan)
         return
-    if doable and not assume_yes:
-        try:
-            question = f"{plural(len(doable), 'change')} in {mountpoint}: continue?"
-            typer.confirm(question, err=True, abort=True)
-        except typer.Abort:
-            echo(f"\nTo run this without confirmation: {report.command(request, assume_yes=True)}")
-            raise
-    if failures := mount.apply(doable):
-        echo(f"To try again: {report.command(request)}")
-    if failures or not is_complete:
+    if plan.doable and not assume_yes:
+        _ask(plan, report, mountpoint)
+    failures = mount.apply(plan.doable)
+    _report_result(plan, failures, report)
+
+
+def _plan(
+    planner: Planner, request: Request, report: Report, *, is_known: bool, is_last_action: bool
+) -> _Plan:
+    """Plan the steps, and print them. ``is_known`` says whether the history covers the target."""
+    steps = planner.plan(request)
+    report.plan(steps, request)
+    is_complete = is_known and not any(_makes_incomplete(step, request.paths) for step in steps)
+    plan = _Plan(request, steps, is_complete)
+    if not is_last_action:
+        return plan
+    if plan.doable:
+        return replace(plan, is_complete=False) if report.earlier_actions(request) else plan
+    report.choices(request)  # the operator probably means an earlier action
+    if not steps:
+        raise _ambiguity_error(Ambiguity.NO_EFFECT)
+    return replace(plan, is_complete=False)
+
+
+def _ask(plan: _Plan, report: Report, mountpoint: Path) -> None:
+    """Abort unless the operator confirms the plan."""
+    try:
+        question = f"{plural(len(plan.doable), 'change')} in {mountpoint}: continue?"
+        typer.confirm(question, err=True, abort=True)
+    except typer.Abort:
+        echo(f"\nTo run this without confirmation: {report.command(plan.request, assume_yes=True)}")
+        raise
+
+
+def _report_dry_run(plan: _Plan) -> None:
+    echo(f"dry run: {plural(len(plan.doable), 'change')} would be made")
+    if not plan.is_complete:
+        raise CommandError("the undo would not be complete, for the reasons shown above")
+
+
+def _report_result(plan: _Plan, failures: int, report: Report) -> None:
+    """Print what was changed; raise CommandError if that is less than was requested."""
+    doable, scopes = plan.doable, list(plan.request.paths)
+    if failures:
+        echo(f"To try again: {report.command(plan.request)}")
+    if failures or not plan.is_complete:
         made = plural(len(doable) - failures, "change")
         raise CommandError(f"the undo is not complete ({made} made), for the reasons shown above")
     if [step.goal.path if step.verb != "remove" else None for step in doable] == scopes:
@@ -171,7 +209,7 @@ def undo(
     else:
         echo(
             "nothing was changed"
-            if steps
+            if plan.steps
             else "nothing to undo: the files are already in the requested state"
         )
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from typer import echo
 
-from pmxcfs.cli.ctl.history.revisions import format_author, print_diff
+from pmxcfs.cli.ctl.history.revisions import format_author, print_change
 from pmxcfs.cli.ctl.history.time_parsing import format_time_with_zone
 from pmxcfs.cli.output import format_time, plural, printable, shell_quote
 from pmxcfs.history.db_reader import Revision
-from pmxcfs.history.last_action import Action, actions_on, last_step
+from pmxcfs.history.last_action import Action, actions_on, earlier_removals, last_step
 from pmxcfs.history.timeline import ABSENT, DIRECTORY, EMPTY, BeforeRevision, SinceTime, ToRevision
 from pmxcfs.history.undo_plan import Cause, Planner, Request, UndoStep
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
@@ -182,7 +182,8 @@ class Report:
     def earlier_actions(self, request: Request) -> bool:
         """List the given paths whose last change precedes the action that is undone.
 
-        Each comes with the command that undoes that change. Return whether there are any.
+        Each comes with the command that undoes that change. So do the files in a given directory
+        that were removed just before. Return whether there are any.
         """
         timeline, has_any = self._timeline, False
         for path in request.paths:
@@ -204,7 +205,16 @@ class Report:
             self._offer(
                 "to undo that too", self._rollback_command(start, replace(request, paths=[path]))
             )
-        return has_any
+        return self._earlier_removals(request) or has_any
+
+    def _earlier_removals(self, request: Request) -> bool:
+        removals = earlier_removals(self._timeline, request.paths)
+        paths = sorted(removals.keys() - set(request.paths))
+        if paths:
+            echo(f"Removed by earlier actions, and not restored: {_abbreviate_paths(paths)}")
+            rest = replace(request, paths=paths) if len(paths) <= SHOWN_MAX else request
+            self._offer("to restore them too", self._rollback_command(min(removals.values()), rest))
+        return bool(paths)
 
     def choices(self, request: Request) -> None:
         """List the latest groups of changes (actions) on the requested paths.
@@ -302,7 +312,7 @@ class Report:
         elif b"\0" in both or len(both) > 2**19:
             echo(f"{printable(path)} is binary or too large: its content is not shown")
         else:
-            print_diff(path, step.text, step.content)
+            print_change(path, step.text, step.content)
 
     def _offer_override(self, step: UndoStep, request: Request) -> None:
         """Print the command that forces a skipped undo step.

@@ -1,15 +1,17 @@
 """Prints the plan and the result of ``pmxcfs-ctl merge``."""
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.cli.ctl.merge.conflict_commands import quote_path
 from pmxcfs.cli.ctl.proxmox import GuestActivity
+from pmxcfs.cli.diff import escaped, unified_diff
 from pmxcfs.cli.output import format_period, join_words, out, plural, printable
 from pmxcfs.merge.files import File
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
-from pmxcfs.merge.text import changed_lines, is_text, unified_diff
+from pmxcfs.merge.text import LINES_MAX, changed_lines, is_text, section_headings
 from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.tree.paths import is_secret
 
@@ -147,8 +149,23 @@ def _change_lines(change: MergeChange) -> Iterator[str]:
         yield "    (keys, certificates and binary content are not shown)"
     else:
         yield from (
-            f"    {printable(line.expandtabs(4))}".rstrip() for line in unified_diff(old, new)
+            f"    {escaped(line.expandtabs(4))}".rstrip() for line in section_diff(old, new)
         )
+
+
+def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
+    """Yield a short diff whose hunks name their section, as in ``@@ line 12, in dir: local``."""
+    if old and new and max(old.count(b"\n"), new.count(b"\n")) > LINES_MAX:
+        yield b"@@ too long to compare in order; these lines are removed and added"
+        yield from changed_lines(old, new)
+        return
+    headings = section_headings(old.splitlines(keepends=True))
+    for line in unified_diff(old, new, context=1):
+        if not line.startswith((b"@", b"\\")):
+            yield line
+        elif old and new and (start := re.match(rb"@@ -(\d+)", line)):
+            heading = headings[int(start[1]) - 1]
+            yield b"@@ line " + start[1] + (b", in " + heading if heading else b"")
 
 
 def _is_private(file: File) -> bool:
