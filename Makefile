@@ -125,9 +125,10 @@ engine-stop: ## stop Docker, if this checkout started it and no container is run
 
 # Fail before the setup, which takes minutes.
 lab-provider:
-	@case "$$PROVIDER" in '' | namespaces | docker) ;; \
+	@case "$$PROVIDER" in '') ;; \
 	    vagrant) command -v vagrant >/dev/null || { echo 'Vagrant is not installed: see docs/vagrant.md.' >&2; exit 1; } ;; \
-	    *) echo "There is no provider \"$$PROVIDER\": use namespaces, docker or vagrant. For Podman see docs/lab.md." >&2; exit 1 ;; esac
+	    *) ! grep -rqxF "    name = \"$$PROVIDER\"" lab/pmxcfs_lab/providers || exit 0; \
+	        echo "There is no provider \"$$PROVIDER\": use namespaces, docker or vagrant. For Podman see docs/lab.md." >&2; exit 1 ;; esac
 
 lab-setup:
 	@ci/setup.sh lab
@@ -186,7 +187,7 @@ MACHINE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring openssh
 e2e-machines: setup ## run the part of make test-machines that tests the lab
 	@$(MACHINE_TOOLS)
 	@cd examples/ansible && ../../$(BIN)/pytest -p no:cacheprovider --pmxcfs-evidence=$(CURDIR)/build/evidence
-	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py
+	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py tests/e2e/test_provider_contract.py
 
 deb-test-quick: setup ## run the part of make test-machines that tests the package
 	@$(MACHINE_TOOLS)
@@ -198,7 +199,7 @@ bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make 
 
 e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
 	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) \
-	    $(patsubst %,tests/e2e/test_%.py,cluster lab locks) $(ARGS)
+	    $(patsubst %,tests/e2e/test_%.py,cluster lab locks provider_contract) $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
 	@ci/example.sh $(ARGS)
@@ -235,6 +236,7 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
 	@ci/libvirt.sh $(BIN)/pytest -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant $(ARGS)
+	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --timeout=0 tests/e2e/test_provider_contract.py)
 
 vm-test: vagrant-test ## the same as vagrant-test
 

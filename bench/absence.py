@@ -11,10 +11,9 @@ import argparse
 import os
 import time
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers import open_lab
 
 MIB = 2**20
 WRITTEN = "awk '/^wchar/ {print $2}' /proc/$(cat /run/pve-cluster.pid)/io"

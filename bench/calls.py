@@ -19,9 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 TIMES = 9
 """The number of repetitions of each change."""

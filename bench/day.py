@@ -21,9 +21,8 @@ from pathlib import Path
 
 import pmxcfs_lab
 from pmxcfs_lab.eventually import wait_while
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 from bench.life import probe
 

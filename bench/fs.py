@@ -23,9 +23,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 from bench.goals import GOALS
 from bench.slow_disk import SlowDisk

@@ -14,8 +14,8 @@ import statistics
 import sys
 from pathlib import Path
 
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 from bench.fs import program_with
 

@@ -10,9 +10,8 @@ import os
 import sys
 from pathlib import Path
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 TURNS = 3
 OURS, THEIRS = "node1", "node2"

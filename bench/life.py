@@ -24,10 +24,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers import open_lab
 
 from bench.content import Content, make_database
 

@@ -17,9 +17,8 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 from bench.life import cpu_s
 

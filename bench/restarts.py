@@ -23,10 +23,9 @@ from itertools import pairwise
 from pathlib import Path
 
 from pmxcfs_lab.eventually import wait_while
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import Options, absolute_image, make_plan
 from pmxcfs_lab.provider import on_all
-from pmxcfs_lab.providers import open_lab
 
 CALLER = Path(__file__).with_name("restart_caller.pl")
 KINDS = ("read", "write", "ipc")

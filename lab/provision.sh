@@ -33,7 +33,7 @@ describe_cluster() {
 import os
 from dataclasses import replace
 from pathlib import Path
-from pmxcfs_lab import corosync_conf
+from pmxcfs_lab.node import corosync_conf
 from pmxcfs_lab.node import agent
 
 plan = agent.plan_from(os.environ)

@@ -12,7 +12,11 @@ Result = TypeVar("Result")
 PATIENCE = float(os.environ.get("PMXCFS_LAB_PATIENCE") or 1)
 """The factor by which the lab's timeouts are multiplied, for slow or emulated hosts."""
 
+SETTLED_WITHIN_S = 60.0 * PATIENCE
+"""The default timeout for nodes to get in sync. It usually takes 3 s, but can take over 30."""
+
 POLL_S = 0.1 * PATIENCE
+QUICK_POLL_S = 0.02 * PATIENCE
 LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
 
 
@@ -48,3 +52,16 @@ def wait_while(
         if time.monotonic() > deadline_s:
             raise LabError(f"{complaint} within {within_s:g} s: {why}.", hint)
         time.sleep(every_s)
+
+
+def wait_for_server(name: str, ask: Callable[[], object], within_s: float) -> None:
+    """Call `ask` until it no longer raises LabError, which means that a server has started."""
+
+    def reason() -> str | None:
+        try:
+            ask()
+        except LabError as error:
+            return str(error).removesuffix(".")
+        return None
+
+    wait_while(reason, within_s, f"{name} did not start", every_s=QUICK_POLL_S)

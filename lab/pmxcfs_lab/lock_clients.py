@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Self
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.eventually import wait_while
+from pmxcfs_lab.eventually import SETTLED_WITHIN_S, wait_while
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.provider import SETTLED_WITHIN_S
+from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.runs import clients
 from pmxcfs_lab.runs.renewing import RENEW
 from pmxcfs_lab.runs.run_data import Call, calls_of, renewal_gaps
@@ -28,7 +28,7 @@ class LockClients:
     def __init__(
         self, lab: Lab, nodes: Sequence[str] = (), *, every_s: float = 1.0, watchdog: bool = False
     ) -> None:
-        if watchdog and not lab.plan.options.image:
+        if watchdog and Capability.WATCHDOG not in lab.provider.capabilities:
             raise LabError("Only machines have a watchdog.", "Start the lab with an image.")
         self._lab = lab
         self._nodes = self._named(nodes) or lab.plan.names

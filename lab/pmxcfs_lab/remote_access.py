@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.providers import open_lab
+from pmxcfs_lab.lab import Lab, open_lab
+from pmxcfs_lab.provider import Capability
 
 GROUP = "pmxcfs"
 
@@ -34,7 +34,7 @@ def shell_argv(lab: Lab, node: str, command: Sequence[str]) -> list[str]:
 
     If `command` is empty, the host command opens a login shell.
     """
-    if not lab.plan.options.image:
+    if Capability.SSH not in lab.provider.capabilities:
         script = " ".join(command) or 'exec "$(command -v bash || echo sh)"'
         return lab.attach_argv(node, ["sh", "-c", f"cd; {script}"])
     lab.attach_argv(node, [])  # raises LabError if the machine is off
@@ -49,7 +49,7 @@ def shell_argv(lab: Lab, node: str, command: Sequence[str]) -> list[str]:
 def inventory(lab: Lab) -> str:
     """Return an inventory for Ansible as JSON, which is also YAML."""
     plan = lab.plan
-    variables = _for_machine if plan.options.image else _for_light_node
+    variables = _with_ssh if Capability.SSH in lab.provider.capabilities else _without_ssh
     hosts = {
         node: {"pmxcfs_address": plan.address(node), **variables(lab, node)} for node in plan.names
     }
@@ -57,7 +57,7 @@ def inventory(lab: Lab) -> str:
     return json.dumps({GROUP: {"hosts": hosts, "vars": shared}}, indent=2)
 
 
-def _for_machine(lab: Lab, node: str) -> dict[str, object]:
+def _with_ssh(lab: Lab, node: str) -> dict[str, object]:
     access = lab.access(node)
     return {
         "ansible_host": access.host,
@@ -70,7 +70,7 @@ def _for_machine(lab: Lab, node: str) -> dict[str, object]:
     }
 
 
-def _for_light_node(lab: Lab, _node: str) -> dict[str, object]:
+def _without_ssh(lab: Lab, _node: str) -> dict[str, object]:
     program = lab.folder / "ssh"
     if not program.exists():
         words = shlex.join([sys.executable, "-P", "-m", __spec__.name, lab.name])
@@ -80,7 +80,7 @@ def _for_light_node(lab: Lab, _node: str) -> dict[str, object]:
         "ansible_ssh_executable": str(program),
         "ansible_ssh_transfer_method": "piped",
         "ansible_ssh_args": "",  # no ssh connection sharing
-        "ansible_python_interpreter": lab.python,
+        "ansible_python_interpreter": lab.interpreter,
         "ansible_remote_tmp": "/run/ansible/tmp",  # the default is in /root, which is the host's
         "ansible_async_dir": "/run/ansible/async",
     }

@@ -11,14 +11,14 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pmxcfs_lab.configuring import configure
-from pmxcfs_lab.corosync_conf import corosync_conf
+from pmxcfs_lab.cluster.configuring import configure
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.host.record import LabRecord, Layout, existing_labs, lab_lock
+from pmxcfs_lab.lab import open_lab
+from pmxcfs_lab.node.corosync_conf import corosync_conf
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers.namespaces import NamespacesLab
-from pmxcfs_lab.record import LabRecord, Layout, existing_labs, lab_lock
 
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 
@@ -37,7 +37,7 @@ class Corosyncs:
     def __init__(self, node_count):
         self._layout = Layout(f"{PREFIX}{os.getpid()}")
         self._plan = make_plan(self._layout.lab, node_count)
-        self._lab = NamespacesLab(self._layout)
+        self._lab = open_lab(self._layout.lab, print)
         self.node_ids = tuple(node.node_id for node in self._plan.nodes)
 
     @property
@@ -50,8 +50,9 @@ class Corosyncs:
         record = LabRecord(self._plan, "namespaces", is_complete=False, is_owned=True)
         record.write(self._layout.record)
         with lab_lock(self._layout.run) as guard_fd:
-            self._lab.make_nodes(self._plan, guard_fd)
-            configure(self._lab, self._plan)
+            self._layout.run.mkdir(parents=True, exist_ok=True)
+            self._lab.provider.make_nodes(self._plan, guard_fd)
+            configure(self._lab.provider, self._plan)
         self.make_whole()
 
     def down(self):
@@ -275,6 +276,5 @@ def remove_abandoned_labs():
     """Remove the labs that killed test runs have left behind."""
     for name in existing_labs():
         if name.startswith(PREFIX):
-            layout = Layout(name)
             with suppress(LabError):  # the lab is being built right now, so it is not abandoned
-                NamespacesLab(layout).down(only_if_orphaned=True)
+                open_lab(name, print).down(only_if_orphaned=True)

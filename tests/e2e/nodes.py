@@ -12,7 +12,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.lab import ALL
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers import DEFAULT, PROVIDERS
+from pmxcfs_lab.providers.registry import DEFAULT, named
 from testinfra.host import Host
 
 from tests.support import ipc_tool
@@ -22,9 +22,9 @@ REPOSITORY = Path(__file__).parents[2]
 PROVIDER = os.environ.get("PROVIDER") or DEFAULT
 """The provider that creates the nodes, as in `make e2e PROVIDER=docker`."""
 
-CAPABILITIES = PROVIDERS[PROVIDER].capabilities
+CAPABILITIES = named(PROVIDER)[0].capabilities
 
-PYTHON = PROVIDERS[PROVIDER].python
+PYTHON = named(PROVIDER)[0].python
 """The path, on a node, of the Python interpreter that has our packages."""
 
 Nodes = dict[str, Host]

@@ -9,7 +9,7 @@ import shlex
 from dataclasses import replace
 from pathlib import Path
 
-from pmxcfs_lab.configuring import start_quorum_device
+from pmxcfs_lab.cluster.daemons import start_quorum_device
 from pmxcfs_lab.eventually import eventually
 
 from tests.support.recipes import is_printed
@@ -53,7 +53,7 @@ class Cook:
             self._run(replace(step, command=local), stdin=self.run(host, command))
             return
         if step.command == START_QDEVICE:  # the lab's systemctl only knows its own services
-            start_quorum_device(self._lab, step.node)
+            start_quorum_device(self._lab.provider, step.node)
             return
         if step.command.startswith("scp "):
             self._scp(step.node, shlex.split(step.command)[1:])

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.provider import SYSTEM_PATH
+from pmxcfs_lab.node.paths import SYSTEM_PATH
 
 REPOSITORY = Path(__file__).parents[2]
 SYSTEM = ("/etc", "/usr", "/opt", "/var", "/root", "/home")

@@ -112,7 +112,7 @@ def work(lab, helpers):
         assert lab.exec(NODE, "sh", "-c", f"ls {files}").exit_status == 0
 
     eventually(has_stored, within_s=WITHIN_S)
-    lab.run(NODE, lab.python, "-c", CONTROL)
+    lab.run(NODE, lab.interpreter, "-c", CONTROL)
     lab.exec(NODE, "sync", "/etc/pve")  # fails, since a change was lost
 
 

@@ -31,7 +31,17 @@ def test_an_edit_that_one_node_cannot_load_is_rolled_back_on_all_nodes(pmxcfs_cl
         r"/to_logfile:/d; /logfile:/d; /^logging/a to_logfile: yes\nlogfile: /var/log/partial/log"
     )
     edited = lab.run("node1", "sed", script, TREE_FILE)
-    command = (lab.python, "-P", "-c", IMPATIENT_CTL, "cluster", "edit", "--file", "-", "--yes")
+    command = (
+        lab.interpreter,
+        "-P",
+        "-c",
+        IMPATIENT_CTL,
+        "cluster",
+        "edit",
+        "--file",
+        "-",
+        "--yes",
+    )
 
     ended = lab.exec("node1", *command, stdin=edited, timeout_s=180 * PATIENCE)
 

@@ -3,8 +3,8 @@
 import secrets
 
 import pytest
-from pmxcfs_lab.images import store
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.providers.machines.images import store
 
 from tests.support.daemon import Daemon
 

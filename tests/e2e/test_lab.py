@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab import processes
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.host import processes
+from pmxcfs_lab.host.record import Layout
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.provider import Capability
-from pmxcfs_lab.providers import open_lab
-from pmxcfs_lab.record import Layout
 
 PROGRAM = [sys.executable, "-m", "pmxcfs_lab"]
 

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.provider import Capability
-from pmxcfs_lab.providers.docker import MOUNTS
+from pmxcfs_lab.provider import MOUNTS, Capability
 from pmxcfs_lab.runs.run_format import fault_events, read_faults, read_run
 from pmxcfs_lab.runs.scenario import BRISK
 

@@ -11,7 +11,7 @@ from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.faults.disks import DiskFull, PowerOff
 from pmxcfs_lab.faults.flapping import Flap
 from pmxcfs_lab.faults.stalls import ColdCache, DiskStall, RootFreeze, SlowSyncs
-from pmxcfs_lab.processes import pid_of
+from pmxcfs_lab.host.processes import pid_of
 from pmxcfs_lab.provider import Capability
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
@@ -120,5 +120,5 @@ def test_a_link_flaps_until_it_is_healed(pmxcfs_clusters, switch):
 
         eventually(has_changed, within_s=WITHIN_S)
     Active(lab).heal(fault)
-    assert (lab.links().shapes(), pid_of(lab.link_process("node2"))) == ({}, None)
+    assert (lab.links().shapes(), pid_of(lab.layout.link_process("node2"))) == ({}, None)
     pmxcfs_clusters.remove(lab)

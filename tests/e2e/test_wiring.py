@@ -54,7 +54,7 @@ cs_error_t cpg_join(cpg_handle_t handle, const struct cpg_name *group) {
 
 
 def status_of(lab, node):
-    asked = lab.exec(node, lab.python, "-I", "-S", "-c", ASK)
+    asked = lab.exec(node, lab.interpreter, "-I", "-S", "-c", ASK)
     assert asked.stdout.strip(), asked.stderr
     return json.loads(asked.stdout)["status"]
 

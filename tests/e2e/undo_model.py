@@ -18,9 +18,9 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from random import Random
 
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers import open_lab
 
 from tests.support.login_shell import ACCOUNTS, CTL, Shell
 from tests.support.scenes.history import printed_commands

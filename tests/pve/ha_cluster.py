@@ -17,9 +17,9 @@ from unittest.mock import patch
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, eventually
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.provider import MOUNTS, on_all
-from pmxcfs_lab.providers import open_lab
 
 TOKEN_MS = 3000
 """corosync's default. The lab's own is shorter."""

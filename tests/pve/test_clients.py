@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from pmxcfs_lab.images import store
+from pmxcfs_lab.providers.machines.images import store
 
 from tests.support.machines import REPOSITORY, booted, package_for
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
-from pmxcfs_lab.providers import open_lab
 
 pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
 

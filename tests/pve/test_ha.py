@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from pmxcfs_lab.eventually import eventually
-from pmxcfs_lab.images import store
+from pmxcfs_lab.providers.machines.images import store
 
 from tests.pve.ha_cases import CASES, SICK
 from tests.pve.ha_cluster import running_cluster

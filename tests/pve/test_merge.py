@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
 

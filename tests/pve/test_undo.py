@@ -12,8 +12,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 from tests.support.login_shell import CTL, Shell
 from tests.support.scenes.history import printed_commands

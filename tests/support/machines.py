@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE, eventually
+from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.plan import Options, make_plan
-from pmxcfs_lab.providers import open_lab
 
 from tests.support.debian import debian_root
 

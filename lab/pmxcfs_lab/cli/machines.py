@@ -17,8 +17,8 @@ from pmxcfs_lab.cli.view import (
     say,
     show,
 )
-from pmxcfs_lab.images import store
-from pmxcfs_lab.images.building import Recipe, describe
+from pmxcfs_lab.providers.machines.images import store
+from pmxcfs_lab.providers.machines.images.building import Recipe, describe
 
 
 def image(

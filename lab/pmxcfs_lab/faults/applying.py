@@ -6,11 +6,11 @@ The active faults are recorded in a file, so that a later command can heal them.
 import json
 from collections.abc import Sequence
 
+from pmxcfs_lab.cluster.status import EXITED
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_json, to_json
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.status import EXITED
 
 
 class Active:
@@ -22,7 +22,9 @@ class Active:
     def faults(self) -> list[Fault]:
         """Return the active faults, the oldest first."""
         try:
-            return [from_json(value) for value in json.loads(self._lab.active_faults.read_text())]
+            return [
+                from_json(value) for value in json.loads(self._lab.layout.active_faults.read_text())
+            ]
         except FileNotFoundError:
             return []
 
@@ -81,7 +83,7 @@ class Active:
         return healed
 
     def _write(self, active: Sequence[Fault]) -> None:
-        path = self._lab.active_faults
+        path = self._lab.layout.active_faults
         new = path.with_suffix(".new")
         new.write_text(json.dumps([to_json(fault) for fault in active]))
         new.rename(path)

@@ -16,13 +16,12 @@ from typing import Annotated, Self
 
 import msgspec
 
-from pmxcfs_lab import processes
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import Partition
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.host import processes
+from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.providers import open_lab
 
 Duration = Annotated[float, msgspec.Meta(ge=0.1, le=3600)]
 
@@ -64,7 +63,7 @@ class Flap(Fault):
         lab.links().shape(f"{self.name} {','.join(self.one)}", rules)
 
     def _pid_file(self, lab: Lab) -> Path:
-        return lab.link_process("-".join(self.one))
+        return lab.layout.link_process("-".join(self.one))
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ from msgspec import Meta
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import ALL_NODES, Fault
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.links import ANY_LINK, CUT, Quality, Rule, cuts_between
+from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between
 from pmxcfs_lab.plan import Plan
 
 Probability = Annotated[float, Meta(ge=0, le=1)]

@@ -7,11 +7,11 @@ from typing import Annotated, Literal, Self, get_args
 
 from msgspec import Meta
 
-from pmxcfs_lab import configuring
+from pmxcfs_lab.cluster import configuring
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.provider import MOUNTS, Service, on_all, services_named
+from pmxcfs_lab.provider import MOUNTS, Capability, Service, on_all, services_named
 
 Daemon = Literal["pmxcfs", "corosync"]
 Daemons = Literal["pmxcfs", "corosync", "all"]
@@ -215,7 +215,7 @@ class OtherBinary(NodeFault):
         reason = NodeFault.available(self, lab)
         if reason is None and lab.exec(self.node, "test", "-x", self.program).exit_status != 0:
             reason = f"{self.node} cannot run {self.program}."
-            if lab.plan.options.image:
+            if Capability.SHARED_FOLDERS in lab.provider.capabilities:
                 reason += (
                     f" Copy the file to the node, or add its folder to ${MOUNTS} "
                     "before you run `up`."
@@ -246,7 +246,7 @@ class OldConfiguration(NodeFault):
         lab.stop(self.node)
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
-        configuring.publish(lab, lab.plan, others)
+        configuring.publish(lab.provider, lab.plan, others)
         # The node may briefly join before its corosync exits. Corosync on the other nodes then
         # keeps listing the node's pmxcfs as a member of the process group (CPG).
         for service in Service:  # corosync exits at once, so don't wait for it as `start` would
@@ -255,5 +255,5 @@ class OldConfiguration(NodeFault):
     def heal(self, lab: Lab) -> None:
         lab.kill(self.node)
         other = next(name for name in lab.plan.names if name != self.node)
-        configuring.copy(lab, other, self.node)
+        configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)

@@ -16,7 +16,8 @@ from typing import Literal, Self, get_args
 from pmxcfs_lab.faults.disks import PowerOff
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.faults.split_brain import force_quorum, restore_quorum
-from pmxcfs_lab.lab import DATABASE, PARTITION, Lab
+from pmxcfs_lab.lab import PARTITION, Lab
+from pmxcfs_lab.node.paths import DATABASE
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Service, on_all
 

@@ -1,6 +1,7 @@
 """Faults in which a node's disk reports no error, but makes its callers wait."""
 
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 from typing import Annotated, Self
 
@@ -29,18 +30,21 @@ class _Stall(NodeFault):
         raise NotImplementedError
 
     def inject(self, lab: Lab) -> None:
-        lab.stall_marker(self.node, self.name).touch()
+        self._marker(lab).touch()
         self.apply(lab, is_on=True)
 
     def heal(self, lab: Lab) -> None:
         """Let the disk continue, and start the daemons that were killed or stopped meanwhile."""
-        lab.stall_marker(self.node, self.name).unlink(missing_ok=True)
+        self._marker(lab).unlink(missing_ok=True)
         if self.node in lab.running():  # switching a machine off has ended the fault
             self.apply(lab, is_on=False)
             pids = [str(state["pid"]) for state in lab.services(self.node).values() if state["pid"]]
-            if not lab.is_stalled(self.node):
+            if not lab.layout.is_stalled(lab.plan.node(self.node).name):
                 lab.run(self.node, "sh", "-c", WAIT_IF_KILLED, "sh", *pids)
                 lab.start(self.node)
+
+    def _marker(self, lab: Lab) -> Path:
+        return lab.layout.stall_marker(lab.plan.node(self.node).name, self.name)
 
 
 @dataclass(frozen=True, slots=True)

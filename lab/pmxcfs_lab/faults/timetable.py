@@ -18,8 +18,8 @@ from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.network.switch import TimetableEntry, frame_at
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.switch import TimetableEntry, frame_at
 
 FRAMES_LATER_MAX = 15
 """The largest random offset of a scheduled fault, in Ethernet frames, within a 10 ms clock tick.

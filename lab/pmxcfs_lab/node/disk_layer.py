@@ -19,8 +19,8 @@ from pathlib import Path
 from random import Random
 from typing import Concatenate, ParamSpec, TypeVar
 
-from pmxcfs_lab import control
-from pmxcfs_lab.node.agent import FOLDER as AGENT
+from pmxcfs_lab.node import control
+from pmxcfs_lab.node.paths import AGENT_FOLDER
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -154,7 +154,7 @@ class DiskLayer:
 
     def init(self, path: str) -> None:
         """Start a thread that accepts disk fault requests. libfuse calls this after mounting."""
-        listener = control.listen(AGENT / SOCKET)
+        listener = control.listen(AGENT_FOLDER / SOCKET)
         threading.Thread(target=answer, args=(self, listener), daemon=True).start()
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, int]:

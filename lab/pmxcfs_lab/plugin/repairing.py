@@ -4,14 +4,15 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from pmxcfs_lab.configuring import KEY
-from pmxcfs_lab.corosync_conf import CONF
+from pmxcfs_lab.cluster.configuring import KEY
+from pmxcfs_lab.cluster.daemons import unusual_services
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
 from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.lab import ALL, Lab
+from pmxcfs_lab.node.corosync_conf import CONF
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.provider import SETTLED_WITHIN_S, on_all
+from pmxcfs_lab.provider import Capability, on_all
 
 RESTORED_WITHIN_S = 20.0 * PATIENCE
 """The timeout for restoring a cluster. Beyond it, creating a new one is faster."""
@@ -55,11 +56,11 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     executable, arguments and environment.
     """
     names = lab.plan.names
-    if lab.plan.options.image:
+    if Capability.POWER in lab.provider.capabilities:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
     on_all(names, lambda name: lab.signal(name, ALL, "SIGCONT"))
     Active(lab).heal_all(waits=False)
-    on_all(names, lambda name: lab.kill(name, lab.unusual_services(name)))
+    on_all(names, lambda name: lab.kill(name, unusual_services(lab.provider, name)))
     on_all(names, lab.start)
     lab.wait(within_s=within_s, give_up_on_exit=True)
     lab.fenced(clear=True)

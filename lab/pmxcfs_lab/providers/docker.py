@@ -11,31 +11,34 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import cache
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import pmxcfs_lab
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.eventually import wait_for_server
+from pmxcfs_lab.host.processes import run_within
+from pmxcfs_lab.host.record import Layout
+from pmxcfs_lab.node.paths import BINDS
 from pmxcfs_lab.plan import NodePlan, Options, Plan
-from pmxcfs_lab.processes import run_within
-from pmxcfs_lab.provider import BINDS, MOUNTS, Capability, ProgressCallback
-from pmxcfs_lab.record import Layout
+from pmxcfs_lab.provider import (
+    CHECKOUT,
+    CHECKOUT_ADVICE,
+    MOUNTS,
+    Capability,
+    ProgressCallback,
+    Provider,
+)
 
 if TYPE_CHECKING:
     from docker import DockerClient
-
-FOLDER = Path(pmxcfs_lab.__file__).parent.parent
-"""The repository's lab/ folder, which contains docker-compose.yml and build-image.sh."""
-
 
 PRIVILEGED = "PMXCFS_LAB_PRIVILEGED"
 """The environment variable that enables docker-compose.privileged.yml."""
 
 INSTALL = "To install and start Docker (Debian: docker.io, docker-compose), run `make engine`."
-CHECKOUT_ADVICE = "install from a checkout with `pip install -e '.[lab]'` to use this provider"
 READY_WITHIN_S = 30.0
 ANSWER_WITHIN_S = 10.0
 WORK_WITHIN_S = 60.0
@@ -67,22 +70,26 @@ def engine() -> Iterator["DockerClient"]:
         raise LabError(f"A request to the container engine failed: {error}", INSTALL) from None
 
 
-class DockerLab(Lab):
-    """A lab whose nodes are containers. Their network is visible on the host."""
+class Docker(Provider):
+    """Nodes that are containers. Their network is visible on the host."""
 
-    provider = "docker"
+    name = "docker"
+    python = "/opt/pmxcfs/bin/python3"
     capabilities = frozenset({Capability.SHARED_FOLDERS})
 
     def __init__(self, layout: Layout, say: ProgressCallback = lambda _: None) -> None:
         super().__init__(layout, say)
         self._project = f"pmxcfs-lab-{layout.lab}"
+
+    def assign_addresses(self, plan: Plan) -> AbstractContextManager[Plan]:
         # 10.97.0 is reserved for using compose without the lab.
-        self.network = f"10.97.{1 + zlib.crc32(layout.lab.encode()) % 254}"
+        network = f"10.97.{1 + zlib.crc32(self.layout.lab.encode()) % 254}"
+        return nullcontext(replace(plan, network=network, offset=0))
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
         if os.geteuid() != 0:
             yield "root", "run this with sudo"
-        if not (FOLDER / "docker-compose.yml").is_file():
+        if not (CHECKOUT / "docker-compose.yml").is_file():
             yield "lab/docker-compose.yml", CHECKOUT_ADVICE
         if not Path("/dev/fuse").is_char_device():
             yield "FUSE", "run `modprobe fuse`"
@@ -100,22 +107,21 @@ class DockerLab(Lab):
             yield "docker compose", "run `apt-get install docker-compose`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
-        self._say("preparing the nodes' container image (the first build takes minutes)")
+        self.say("preparing the nodes' container image (the first build takes minutes)")
         image = _build_image()
-        self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
         services = {node.name: self._service(plan, node) for node in plan.nodes}
-        override = self._layout.run / "compose.override.yml"
+        override = self.layout.run / "compose.override.yml"
         override.write_text(json.dumps({"services": services}, indent=2))
-        files = [FOLDER / "docker-compose.yml", override]
+        files = [CHECKOUT / "docker-compose.yml", override]
         if os.environ.get(PRIVILEGED):
-            files.insert(1, FOLDER / "docker-compose.privileged.yml")
-        self._say(f"creating {', '.join(plan.names)}")
+            files.insert(1, CHECKOUT / "docker-compose.privileged.yml")
+        self.say(f"creating {', '.join(plan.names)}")
         words = [word for file in files for word in ("--file", str(file))]
         words += ["--project-name", self._project, "up", "--detach", "--no-build", *plan.names]
         _compose(words, {"IMAGE": image, "SUBNET": plan.network}, guard_fd)
         for name in plan.names:
             try:
-                self._wait_until_ready(name, READY_WITHIN_S)
+                wait_for_server(name, partial(self.ask, name, "states"), READY_WITHIN_S)
             except LabError as error:
                 with engine() as found:
                     said = found.containers.get(self._name(name)).logs(tail=5).decode()
@@ -127,7 +133,6 @@ class DockerLab(Lab):
                 container.remove(force=True, v=True)
             for network in found.networks.list(filters=self._project_filter):
                 network.remove()
-        shutil.rmtree(self._layout.run, ignore_errors=True)
 
     def running(self) -> tuple[str, ...]:
         with engine() as found:
@@ -147,7 +152,7 @@ class DockerLab(Lab):
 
     def _service(self, plan: Plan, node: NodePlan) -> dict[str, object]:
         """Return the settings that override a node's service definition in docker-compose.yml."""
-        state = self._make_state_folder(node.name)
+        state = self.layout.make_node_state(node.name)
         shared = {path for path in os.environ.get(MOUNTS, "").split(":") if path}
         if node.binary is not None:
             shared.add(str(Path(node.binary).parent))
@@ -197,7 +202,7 @@ def _build_image() -> str:
     """Return the name of the container image for this checkout, building it if necessary."""
     done = run_within(
         IMAGE_WITHIN_S,
-        [str(FOLDER / "build-image.sh")],
+        [str(CHECKOUT / "build-image.sh")],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
     )

@@ -11,6 +11,8 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Network
 from math import ceil
 from pathlib import Path
@@ -18,22 +20,21 @@ from socket import ntohl
 from typing import Any
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.node import agent
+from pmxcfs_lab.eventually import PATIENCE, wait_for_server
+from pmxcfs_lab.host.record import Layout, claim, existing_labs, read_record
+from pmxcfs_lab.node.paths import AGENT_FOLDER, SYSTEM_PATH
 from pmxcfs_lab.plan import NodePlan, Options, Plan
 from pmxcfs_lab.provider import (
     ANSWER_WITHIN_S,
+    CHECKOUT,
+    CHECKOUT_ADVICE,
     EXEC_WITHIN_S,
     LOGS,
-    SETTLED_WITHIN_S,
-    SYSTEM_PATH,
     Completed,
     ProgressCallback,
+    Provider,
     on_all,
 )
-from pmxcfs_lab.providers.docker import CHECKOUT_ADVICE, FOLDER
-from pmxcfs_lab.record import Layout, claim, existing_labs, read_record
 
 LAST_LINES = 5
 
@@ -51,6 +52,9 @@ NETWORKS = tuple(f"192.168.{octet}" for octet in range(57, 121))
 
 By default, VirtualBox only allows subnets up to 192.168.63.
 """
+
+OFFSET = 10
+"""Node addresses start at .11, since the host has .1 in their subnet."""
 
 ROUTES = Path("/proc/net/route")
 
@@ -106,11 +110,10 @@ EXIT_STATUS_WRAPPER = '"$@"; exit $?'
 """A wrapper that exits with 128 + N after signal N, which ssh and sudo would otherwise hide."""
 
 
-class VagrantLab(Lab):
-    """A lab whose nodes are virtual machines, managed by Vagrant."""
+class Vagrant(Provider):
+    """Nodes that are virtual machines, managed by Vagrant."""
 
-    provider = "vagrant"
-    offset = 10  # node addresses start at .11, since the host has .1 in their subnet
+    name = "vagrant"
     python = "/usr/lib/pmxcfs/bin/python"
     path = SYSTEM_PATH
 
@@ -118,25 +121,11 @@ class VagrantLab(Lab):
         super().__init__(layout, say)
         self._dotfile_folder = layout.state / "vagrant"
         self._config = self._dotfile_folder / "ssh-config"
-        record = read_record(layout.record)
-        self.network = record.plan.network if record else NETWORKS[0]
-
-    def up(
-        self,
-        plan: Plan,
-        databases: Mapping[str, Path] | None = None,
-        *,
-        is_owned: bool = False,
-        within_s: float = SETTLED_WITHIN_S,
-    ) -> None:
-        """Create or repair the lab. A new lab gets a subnet that nothing else on the host uses."""
-        with self._reserved_network() as self.network:
-            super().up(plan, databases, is_owned=is_owned, within_s=within_s)
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
         if os.geteuid() != 0:
             yield "root", "run this with sudo"
-        if not (FOLDER / "Vagrantfile").is_file():
+        if not (CHECKOUT / "Vagrantfile").is_file():
             yield "lab/Vagrantfile", CHECKOUT_ADVICE
         for program, package in TOOLS.items():
             if shutil.which(program) is None:
@@ -146,11 +135,8 @@ class VagrantLab(Lab):
             yield "libvirt or VirtualBox", f"run `apt-get install {packages}`"
 
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
-        self._layout.run.mkdir(mode=0o755, parents=True, exist_ok=True)
         self._dotfile_folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._say(
-            f"vagrant is starting {', '.join(plan.names)} (creating a VM takes a few minutes)"
-        )
+        self.say(f"vagrant is starting {', '.join(plan.names)} (creating a VM takes a few minutes)")
         vagrant = ["vagrant", "up", "--no-color", *plan.names]
         done = subprocess.run(
             vagrant, stdout=sys.stderr, env=self._environment, pass_fds=[guard_fd]
@@ -158,16 +144,15 @@ class VagrantLab(Lab):
         if done.returncode != 0:
             raise LabError("vagrant up failed.", "See its output above.")
         machines = self._vagrant("ssh-config", *plan.names)
-        for shared in self._layout.run.glob("ssh-*"):  # connections from before a reboot
+        for shared in self.layout.run.glob("ssh-*"):  # connections from before a reboot
             shared.unlink(missing_ok=True)
-        self._config.write_text(SSH_SHARING.format(folder=self._layout.run) + machines)
+        self._config.write_text(SSH_SHARING.format(folder=self.layout.run) + machines)
         on_all(plan.names, lambda name: self._start_agent(plan, plan.node(name)))
 
     def remove_nodes(self) -> None:
         if any(self._dotfile_folder.glob("machines/*/*/id")):
             self._vagrant("destroy", "--force")
         shutil.rmtree(self._dotfile_folder, ignore_errors=True)
-        shutil.rmtree(self._layout.run, ignore_errors=True)
 
     def running(self) -> tuple[str, ...]:
         lines = self._vagrant("status", "--machine-readable").splitlines()
@@ -199,8 +184,8 @@ class VagrantLab(Lab):
         command = ["sudo", "--", "env", *environment, "sh", "-c", EXIT_STATUS_WRAPPER, "sh", *argv]
         return ["ssh", "-F", str(self._config), *SSH_TIMEOUTS, terminal, node, shlex.join(command)]
 
-    def _send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401
-        path = str(agent.FOLDER / socket)
+    def send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401
+        path = str(AGENT_FOLDER / socket)
         line = f"{json.dumps(request)}\n".encode()
         done = self.exec(node, self.python, "-ISc", RELAY, path, stdin=line, timeout_s=within_s)
         if done.exit_status != 0 or not done.stdout.endswith(b"\n"):
@@ -216,7 +201,7 @@ class VagrantLab(Lab):
 
         If the VM is unreachable, the earlier copies are returned.
         """
-        state = self._layout.node_state(node)
+        state = self.layout.node_state(node)
         (state / "log" / "corosync").mkdir(mode=0o755, parents=True, exist_ok=True)
         with suppress(LabError):
             for name, command in SHOW_LOG.items():
@@ -226,17 +211,13 @@ class VagrantLab(Lab):
         return super().logs(node)
 
     @contextmanager
-    def _reserved_network(self) -> Iterator[str]:
-        """Yield the lab's subnet, choosing a free subnet for a new lab.
-
-        A newly chosen subnet is locked during the `with` block, so that no other lab can choose it
-        before the caller has saved it in lab.json.
-        """
-        root = self._layout.state_root
-        labs = existing_labs(root, self._layout.run_root)
+    def assign_addresses(self, plan: Plan) -> Iterator[Plan]:
+        """Give a new lab a subnet that nothing else on the host uses."""
+        root = self.layout.state_root
+        labs = existing_labs(root, self.layout.run_root)
         records = {name: read_record(Layout(name, state_root=root).record) for name in labs}
-        if own := records.get(self.name):
-            yield own.plan.network
+        if own := records.get(self.layout.lab):
+            yield replace(plan, network=own.plan.network, offset=OFFSET)
             return
         taken = {record.plan.network for record in records.values() if record}
         attached = list(_attached_networks())
@@ -244,7 +225,7 @@ class VagrantLab(Lab):
             is_attached = any(map(IPv4Network(f"{network}.0/24").overlaps, attached))
             if network not in taken and not is_attached and (held := claim(root / network)):
                 with held:
-                    yield network
+                    yield replace(plan, network=network, offset=OFFSET)
                 return
         advice = "Remove a lab with `pmxcfs-lab down`. To see all labs, run `pmxcfs-lab list`."
         raise LabError(f"All subnets from {NETWORKS[0]} to {NETWORKS[-1]} are in use.", advice)
@@ -252,15 +233,15 @@ class VagrantLab(Lab):
     @property
     def _environment(self) -> dict[str, str]:
         """The environment variables for vagrant and the Vagrantfile."""
-        record = read_record(self._layout.record)
+        record = read_record(self.layout.record)
         return {
             **os.environ,
             "VAGRANT_CHECKPOINT_DISABLE": "1",
-            "VAGRANT_CWD": str(FOLDER),
+            "VAGRANT_CWD": str(CHECKOUT),
             "VAGRANT_DOTFILE_PATH": str(self._dotfile_folder),
             "NODES": str(len(record.plan.nodes) if record else self.nodes_max),
-            "SUBNET": self.network,
-            "CLUSTER": self._layout.lab,
+            "SUBNET": record.plan.network if record else NETWORKS[0],
+            "CLUSTER": self.layout.lab,
             "AUTOSTART": "no",
         }
 
@@ -293,7 +274,7 @@ class VagrantLab(Lab):
             self.write(node.name, "/etc/default/pmxcfs", defaults.encode())
         settings = [f"--setenv={name}={value}" for name, value in variables.items()]
         self.run(node.name, "sh", "-c", START_AGENT, "sh", *settings, self.python, "-c", AGENT)
-        self._wait_until_ready(node.name, EXEC_WITHIN_S)
+        wait_for_server(node.name, partial(self.ask, node.name, "states"), EXEC_WITHIN_S)
 
 
 def _attached_networks() -> Iterator[IPv4Network]:

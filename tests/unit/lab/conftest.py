@@ -1,9 +1,9 @@
 """A fixture for a fake lab, which starts no processes."""
 
 import pytest
-from pmxcfs_lab.record import Layout
+from pmxcfs_lab.host.record import Layout
 
-from .fake_provider import FakeLab
+from .fake_provider import fake_lab
 
 
 @pytest.fixture
@@ -13,4 +13,4 @@ def layout(tmp_path):
 
 @pytest.fixture
 def lab(layout):
-    return FakeLab(layout)
+    return fake_lab(layout)

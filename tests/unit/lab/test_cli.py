@@ -2,9 +2,10 @@
 
 import pytest
 import typer.main
-from pmxcfs_lab import cli, record
+from pmxcfs_lab import cli
 from pmxcfs_lab.cli import runs, view
-from pmxcfs_lab.status import NodeStatus
+from pmxcfs_lab.cluster.status import NodeStatus
+from pmxcfs_lab.host import record
 from rich.console import Console
 from typer.testing import CliRunner
 

@@ -1,6 +1,6 @@
 """corosync.conf and /etc/hosts of a lab."""
 
-from pmxcfs_lab.corosync_conf import corosync_conf
+from pmxcfs_lab.node.corosync_conf import corosync_conf
 from pmxcfs_lab.plan import Options, make_plan
 
 

@@ -36,7 +36,7 @@ SWITCHED = make_plan(
 @pytest.fixture
 def lab(lab):
     lab.up(PLAN)
-    lab.asked.clear()
+    lab.provider.asked.clear()
     return lab
 
 
@@ -182,7 +182,7 @@ def test_draw_fails_if_no_requested_kind_is_available():
 def test_unavailable_fault_is_refused_with_a_reason_and_has_no_effect(lab, fault, reason):
     with pytest.raises(LabError, match=reason):
         Active(lab).inject(fault)
-    assert lab.asked == []
+    assert lab.provider.asked == []
 
 
 def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
@@ -195,10 +195,12 @@ def test_a_side_or_a_ring_of_the_wrong_nodes_is_refused():
 def test_another_process_heals_active_faults_in_reverse_order(lab):
     Active(lab).inject(Hang("node1"))
     Active(lab).inject(Kill("node2", "pmxcfs"))
-    lab.asked.clear()
+    lab.provider.asked.clear()
     last_first = [Kill("node2", "pmxcfs"), Hang("node1")]
     assert Active(lab).heal_all() == last_first
-    assert lab.asked.index("start node2 pmxcfs") < lab.asked.index("SIGCONT node1 pmxcfs")
+    assert lab.provider.asked.index("start node2 pmxcfs") < lab.provider.asked.index(
+        "SIGCONT node1 pmxcfs"
+    )
     assert Active(lab).faults() == []
 
 
@@ -209,8 +211,8 @@ def test_inactive_fault_cannot_be_healed(lab):
 
 def test_service_exit_on_an_unaffected_node_is_an_error(lab, monkeypatch):
     def kill(node, services):
-        lab.exits.add("node1")
-        lab.serving.clear()
+        lab.provider.exits.add("node1")
+        lab.provider.serving.clear()
 
     monkeypatch.setattr(lab, "kill", kill)
     with pytest.raises(LabError, match=r"corosync on node1 has exited \(exited 255\)"):
@@ -221,9 +223,9 @@ def test_two_faults_of_one_link_add_up_and_heal_one_by_one(lab):
     active = Active(lab)
     active.inject(Isolate("node2"))
     active.inject(OneWayLoss("node1", "node2", 0.25))
-    assert "ip saddr 10.97.0.1 drop" in lab.filters["node2"]
+    assert "ip saddr 10.97.0.1 drop" in lab.provider.filters["node2"]
     active.heal(Isolate("node2"))
-    assert "ip saddr 10.97.0.1 numgen random mod 10000 < 2500 drop" in lab.filters["node2"]
-    assert "saddr" not in lab.filters["node1"]
+    assert "ip saddr 10.97.0.1 numgen random mod 10000 < 2500 drop" in lab.provider.filters["node2"]
+    assert "saddr" not in lab.provider.filters["node1"]
     active.heal(OneWayLoss("node1", "node2", 0.25))
-    assert "saddr" not in lab.filters["node2"]
+    assert "saddr" not in lab.provider.filters["node2"]

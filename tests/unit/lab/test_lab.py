@@ -2,10 +2,10 @@
 
 import pytest
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host.record import LabRecord
 from pmxcfs_lab.plan import Options, make_plan
-from pmxcfs_lab.record import LabRecord
 
-from tests.unit.lab.fake_provider import PLAN, FakeLab
+from tests.unit.lab.fake_provider import PLAN, fake_lab
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def database(tmp_path):
 
 def test_node_with_given_database_starts_standalone_to_get_corosync_conf(lab, database):
     lab.up(PLAN, {"node1": database})
-    assert lab.asked[3:7] == [
+    assert lab.provider.asked[3:7] == [
         "exec node1 /var/lib/pve-cluster/config.db",
         "start node1 pmxcfs -l",
         "exec node1 /etc/pve/corosync.conf",
@@ -27,16 +27,16 @@ def test_node_with_given_database_starts_standalone_to_get_corosync_conf(lab, da
 
 def test_standalone_nodes_start_no_corosync_and_keep_their_tree(lab, database):
     lab.up(make_plan("lab", 2, local=True), {"node1": database})
-    assert lab.asked[1] == "exec node1 /var/lib/pve-cluster/config.db"
-    assert {*lab.asked[2:]} == {"start node1 pmxcfs -l", "start node2 pmxcfs -l"}
+    assert lab.provider.asked[1] == "exec node1 /var/lib/pve-cluster/config.db"
+    assert {*lab.provider.asked[2:]} == {"start node1 pmxcfs -l", "start node2 pmxcfs -l"}
 
 
 def test_a_second_up_with_another_plan_is_refused_and_changes_nothing(lab):
     lab.up(PLAN)
-    lab.asked.clear()
+    lab.provider.asked.clear()
     with pytest.raises(LabError, match="already exists"):
         lab.up(make_plan("lab", 3))
-    assert lab.asked == []
+    assert lab.provider.asked == []
 
 
 def test_a_database_for_a_lab_that_exists_is_refused(lab, database):
@@ -46,7 +46,7 @@ def test_a_database_for_a_lab_that_exists_is_refused(lab, database):
 
 
 def test_missing_prerequisites_are_reported_before_anything_is_built(lab, layout):
-    lab.lacking = [("corosync", "run `apt-get install corosync`")]
+    lab.provider.lacking = [("corosync", "run `apt-get install corosync`")]
     with pytest.raises(LabError) as caught:
         lab.up(PLAN)
     assert str(caught.value) == "A lab needs corosync: run `apt-get install corosync`."
@@ -54,7 +54,7 @@ def test_missing_prerequisites_are_reported_before_anything_is_built(lab, layout
 
 
 def test_daemon_exit_is_reported_immediately(lab):
-    lab.exits.add("node2")
+    lab.provider.exits.add("node2")
     with pytest.raises(LabError, match="node2: corosync exited 255"):
         lab.up(PLAN)
 
@@ -65,12 +65,12 @@ def test_invalid_database_is_refused_before_anything_is_built(lab, tmp_path, con
     path.write_bytes(content)
     with pytest.raises(LabError):
         lab.up(PLAN, {"node1": path})
-    assert lab.asked == []
+    assert lab.provider.asked == []
 
 
 def test_only_if_orphaned_keeps_a_lab_with_a_live_owner(lab, layout):
     lab.up(PLAN, is_owned=True)
-    another = FakeLab(layout)
+    another = fake_lab(layout)
     assert not another.down(only_if_orphaned=True)
     assert layout.record.exists()
     lab.down()
@@ -78,14 +78,14 @@ def test_only_if_orphaned_keeps_a_lab_with_a_live_owner(lab, layout):
 
 def test_an_orphan_is_removed(layout):
     LabRecord(PLAN, "paper", is_complete=True, is_owned=True).write(layout.record)
-    assert FakeLab(layout).down(only_if_orphaned=True)
+    assert fake_lab(layout).down(only_if_orphaned=True)
 
 
 def test_services_are_stopped_in_reverse(lab):
     lab.up(PLAN)
-    lab.asked.clear()
+    lab.provider.asked.clear()
     lab.stop("node2")
-    assert lab.asked == ["SIGTERM node2 pmxcfs", "SIGTERM node2 corosync"]
+    assert lab.provider.asked == ["SIGTERM node2 pmxcfs", "SIGTERM node2 corosync"]
 
 
 def test_action_on_an_unknown_node_is_refused(lab):
@@ -103,7 +103,7 @@ def test_more_nodes_than_the_provider_has_are_refused(lab):
 def test_option_unsupported_by_the_provider_is_refused(lab, options):
     with pytest.raises(LabError, match="Only the namespaces provider supports"):
         lab.up(make_plan("lab", 2, options=options))
-    assert lab.asked == []
+    assert lab.provider.asked == []
 
 
 @pytest.mark.parametrize(("token_ms", "links"), [(1, 1), (1000, 0), (1000, 3)])
@@ -125,12 +125,12 @@ def test_adding_and_removing_nodes_keeps_their_order():
 
 def test_unsupported_resize_is_refused_and_changes_nothing(lab):
     lab.up(PLAN)
-    lab.asked.clear()
+    lab.provider.asked.clear()
     with pytest.raises(LabError, match="cannot join or leave"):
         lab.join("node3")
     with pytest.raises(LabError, match="cannot join or leave"):
         lab.remove("node2")
-    assert lab.asked == []
+    assert lab.provider.asked == []
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """Kernel rules for link faults without the lab's switch, and a container's environment."""
 
 import pytest
-from pmxcfs_lab.links import CUT, Quality, Rule, commands, cuts_between, table
+from pmxcfs_lab.network.kernel import commands
+from pmxcfs_lab.network.links import CUT, Quality, Rule, cuts_between, table
 from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import make_plan
 

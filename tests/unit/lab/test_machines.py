@@ -14,17 +14,18 @@ from pmxcfs_lab import remote_access
 from pmxcfs_lab.cli import app
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.services import OtherBinary
-from pmxcfs_lab.images import building, own_package, store
+from pmxcfs_lab.host.record import LabRecord, Layout
+from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node import boot, host, units
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.plugin import repairing
-from pmxcfs_lab.provider import Completed, Service
-from pmxcfs_lab.providers import machine_parts
-from pmxcfs_lab.providers.namespaces import NamespacesLab
-from pmxcfs_lab.record import LabRecord, Layout
+from pmxcfs_lab.provider import Capability, Completed, Service
+from pmxcfs_lab.providers.machines import parts
+from pmxcfs_lab.providers.machines.images import building, own_package, store
+from pmxcfs_lab.providers.registry import named
 from typer.testing import CliRunner
 
-from tests.unit.lab.fake_provider import PLAN, FakeLab
+from tests.unit.lab.fake_provider import PLAN, fake_lab
 
 SHOWN = "MainPID={}\nControlPID=0\nExecMainCode={}\nExecMainStatus={}\nJob={}\n"
 NEVER_STARTED = SHOWN.format(0, 0, 0, "")
@@ -37,7 +38,7 @@ def layout(tmp_path):
 
 @pytest.fixture
 def paper(layout):
-    lab = FakeLab(layout)
+    lab = fake_lab(layout)
     lab.up(PLAN)
     return lab
 
@@ -129,7 +130,7 @@ def test_forwarder_relays_data_and_eof_in_both_directions():
 def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
     def ports():
         with ExitStack() as stack:
-            machine_parts.listen(layout, "node1", stack, said.append)
+            parts.listen(layout, "node1", stack, said.append)
         return json.loads(layout.ports("node1").read_text())
 
     said = []
@@ -228,15 +229,15 @@ def test_node_number_is_accepted_for_a_node_name(paper):
         paper.attach_argv("2", ["ls"]) == paper.attach_argv(2, ["ls"]) == ["enter", "node2", "ls"]
     )
     paper.kill("2", [Service.PMXCFS])
-    assert paper.asked[-1] == "SIGKILL node2 pmxcfs"
+    assert paper.provider.asked[-1] == "SIGKILL node2 pmxcfs"
 
 
 def test_a_corosync_that_exits_is_reported_at_once_with_its_reason(layout, tmp_path):
     log = tmp_path / "log"
     log.write_text("--- lab: starting\nold\n--- lab: starting\nparse error in config\n")
-    lab = FakeLab(layout)
-    lab.exits.add("node2")
-    lab.logs = lambda _: {"corosync output": log}
+    lab = fake_lab(layout)
+    lab.provider.exits.add("node2")
+    lab.provider.logs = lambda _: {"corosync output": log}
     with pytest.raises(LabError, match=r"corosync exited 255\. Its log ends with: parse error"):
         lab.up(PLAN)
 
@@ -260,7 +261,7 @@ def test_request_to_a_stopped_node_suggests_how_to_start_it(layout, image, comma
     plan = replace(PLAN, options=Options(image=image))
     LabRecord(plan, "namespaces", is_complete=True).write(layout.record)
     with pytest.raises(LabError, match="node2 is not running") as caught:
-        NamespacesLab(layout).start("node2")
+        Lab(layout, [kind(layout) for kind in named("namespaces")]).start("node2")
     assert f"`pmxcfs-lab {command}`" in caught.value.hint
 
 
@@ -271,35 +272,34 @@ def test_request_to_a_stopped_node_suggests_how_to_start_it(layout, image, comma
 def test_up_without_options_repairs_a_lab_with_its_existing_plan(
     layout, monkeypatch, words, is_repaired
 ):
-    lab = FakeLab(layout)
+    lab = fake_lab(layout)
     plan = make_plan("lab", 2, options=Options(token_ms=3000))
     lab.up(plan)
     lab.kill("node2")
     monkeypatch.setattr("pmxcfs_lab.cli.command_line.open_selected_lab", lambda _: lab)
     result = CliRunner().invoke(app, ["up", *words])
-    assert (result.exit_code == 0) == (("node2", "pmxcfs") in lab.serving) == is_repaired
+    assert (result.exit_code == 0) == (("node2", "pmxcfs") in lab.provider.serving) == is_repaired
     assert lab.plan == plan
     assert is_repaired or "`up` without options" in result.exception.hint
 
 
-def test_a_binary_that_a_machine_does_not_see_is_refused_with_advice(paper, layout):
-    plan = replace(PLAN, options=Options(image="/image"))
-    LabRecord(plan, "paper", is_complete=True).write(layout.record)
+def test_a_binary_that_a_machine_does_not_see_is_refused_with_advice(paper):
+    paper.provider.capabilities = {Capability.SHARED_FOLDERS}
     paper.exec = lambda *_: Completed(1, b"", b"")
     assert "PMXCFS_LAB_MOUNTS" in OtherBinary("node2", "/srv/pmxcfs").available(paper)
 
 
 def test_a_machine_that_is_off_can_be_removed(layout, monkeypatch):
-    monkeypatch.setattr("pmxcfs_lab.configuring.publish", lambda *_: None)
-    lab = FakeLab(layout)
+    monkeypatch.setattr("pmxcfs_lab.cluster.configuring.publish", lambda *_: None)
+    lab = fake_lab(layout)
     lab.up(PLAN)
-    lab.asked.clear()
-    lab.capabilities = NamespacesLab.capabilities
-    lab.running = lambda: ("node1",)
+    lab.provider.asked.clear()
+    lab.provider.capabilities = {Capability.RESIZE}
+    lab.provider.running = lambda: ("node1",)
     lab.wait = lambda *_: None
-    lab.remove_node = lambda node: lab.asked.append(f"remove {node}")
+    lab.provider.remove_node = lambda node: lab.provider.asked.append(f"remove {node}")
     lab.remove("2")
-    assert [request for request in lab.asked if "node2" in request] == ["remove node2"]
+    assert [request for request in lab.provider.asked if "node2" in request] == ["remove node2"]
     assert lab.plan.names == ("node1",)
 
 

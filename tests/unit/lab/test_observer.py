@@ -1,9 +1,10 @@
 """When a lab reads all files of a node, which is slow, and when it uses the node's checksum."""
 
+from pmxcfs_lab.cluster.observing import statuses
+from pmxcfs_lab.host.record import Layout
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.record import Layout
 
-from .fake_provider import FakeLab
+from .fake_provider import FakeProvider
 
 RUNS = {"pid": 1, "exit_status": None}
 MOUNT = {"quorate": True, "members": {"node1": {"online": 1}}}
@@ -26,7 +27,7 @@ def kinds(seen, *theirs):
     """Return the kinds of fingerprints that two nodes show, and whether files were read."""
     was_read = []
 
-    class Shown(FakeLab):
+    class Shown(FakeProvider):
         plan = make_plan("test", 2, dict.fromkeys(theirs, "/their/binary"))
 
         def ask(self, node, verb, **arguments):
@@ -34,7 +35,7 @@ def kinds(seen, *theirs):
             tree = {} if arguments["with_tree"] else None
             return {**SEEN, **seen.get(node, {}), "tree": tree}
 
-    rows = Shown(Layout("test")).statuses()
+    rows = statuses(Shown(Layout("test")))
     return {row.fingerprint_kind for row in rows}, any(was_read)
 
 

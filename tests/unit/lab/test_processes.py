@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab import processes
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.host import processes
 
 
 @pytest.fixture

@@ -3,11 +3,9 @@
 import os
 
 import pytest
-from pmxcfs_lab import record
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.node import agent
-from pmxcfs_lab.plan import Options, make_plan
-from pmxcfs_lab.record import (
+from pmxcfs_lab.host import record
+from pmxcfs_lab.host.record import (
     LabRecord,
     Layout,
     claim,
@@ -16,6 +14,8 @@ from pmxcfs_lab.record import (
     read_record,
     require_record,
 )
+from pmxcfs_lab.node.paths import AGENT_SOCKET
+from pmxcfs_lab.plan import Options, make_plan
 
 PLAN = make_plan(
     "lab", 3, {"node2": "/opt/pmxcfs"}, options=Options(token_ms=500, daemon=("--history", "64"))
@@ -69,7 +69,7 @@ def test_a_name_that_could_leave_the_folder_or_break_a_path_is_refused(name):
 
 def test_the_longest_name_still_fits_into_a_socket_address():
     folder = Layout("a" * 32).node_state("node9") / "agent"
-    assert len(str(folder / agent.SOCKET)) < 108
+    assert len(str(folder / AGENT_SOCKET)) < 108
 
 
 def test_labs_are_found_in_state_and_run_directories(tmp_path):

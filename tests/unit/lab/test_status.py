@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from pmxcfs_lab.status import (
+from pmxcfs_lab.cluster.status import (
     NodeStatus,
     compare_trees,
     read_probe,

@@ -4,8 +4,8 @@ import socket
 from random import Random
 
 import pytest
-from pmxcfs_lab.links import CUT, Quality, Rule, combine, ethernet_address, sides, table
-from pmxcfs_lab.switch import DirectionState, Port, Switch, TimetableEntry
+from pmxcfs_lab.network.links import CUT, Quality, Rule, combine, ethernet_address, sides, table
+from pmxcfs_lab.network.switch import DirectionState, Port, Switch, TimetableEntry
 
 FRAME = bytes(1000)
 MANY = 4000

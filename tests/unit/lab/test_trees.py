@@ -1,6 +1,6 @@
 """Comparing trees entry by entry."""
 
-from pmxcfs_lab.status import describe, differences
+from pmxcfs_lab.cluster.status import describe, differences
 
 FILE = {"mode": "0o100640", "size": 3, "sha256": "abc"}
 

@@ -9,11 +9,12 @@ import sys
 
 import pytest
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host.record import LabRecord, Layout
+from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.provider import Service
 from pmxcfs_lab.providers import vagrant
-from pmxcfs_lab.providers.vagrant import SSH_FAILED, VagrantLab
-from pmxcfs_lab.record import LabRecord, Layout
+from pmxcfs_lab.providers.vagrant import SSH_FAILED, Vagrant
 
 STATES = {service: {"pid": None, "exit_status": 0} for service in Service}
 
@@ -65,7 +66,7 @@ class Host:
 def host(tmp_path, monkeypatch):
     host = Host(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setattr(VagrantLab, "path", os.environ["PATH"])
+    monkeypatch.setattr(Vagrant, "path", os.environ["PATH"])
     return host
 
 
@@ -76,8 +77,8 @@ def layout(tmp_path):
 
 @pytest.fixture
 def provider(layout):
-    provider = VagrantLab(layout)
-    LabRecord(placed(provider), "vagrant", is_complete=True).write(layout.record)
+    provider = Vagrant(layout)
+    LabRecord(placed(), "vagrant", is_complete=True).write(layout.record)
     layout.run.mkdir(parents=True)
     (layout.state / "vagrant").mkdir(parents=True)
     return provider
@@ -90,8 +91,8 @@ def reached(provider, layout):
     return provider
 
 
-def placed(provider, nodes=2, **binaries):
-    return make_plan("lab", nodes, binaries, network=provider.network, offset=provider.offset)
+def placed(nodes=2, **binaries):
+    return make_plan("lab", nodes, binaries, network=vagrant.NETWORKS[0], offset=vagrant.OFFSET)
 
 
 def test_node_with_another_binary_gets_it_before_its_agent_starts(host, provider, tmp_path):
@@ -99,7 +100,7 @@ def test_node_with_another_binary_gets_it_before_its_agent_starts(host, provider
     other.write_text("#!/bin/sh\n")
     host.set(**{"ssh-config": (0, "Host node2\n", "")}, up=(0, "", ""))
     host.set(ssh=(0, json.dumps({"value": STATES}) + "\n", ""))
-    provider.make_nodes(placed(provider, node2=str(other)), guard_fd=0)
+    provider.make_nodes(placed(node2=str(other)), guard_fd=0)
     told = [argv[-1] for argv in host.asked("ssh") if argv[-2] == "node2"]
     for words, line in zip([str(other), "systemd-run", "agent.sock"], told, strict=True):
         assert words in line
@@ -109,12 +110,13 @@ def test_node_with_another_binary_gets_it_before_its_agent_starts(host, provider
 def subnet_of(host, tmp_path, monkeypatch):
     """Return a function that begins `up` of a lab, and returns the subnet that it has recorded."""
     host.set(up=(1, "", ""))
-    monkeypatch.setattr(VagrantLab, "missing", lambda *_: ())
+    monkeypatch.setattr(Vagrant, "missing", lambda *_: ())
     monkeypatch.setattr(vagrant, "ROUTES", tmp_path / "routes")
     vagrant.ROUTES.write_text("Iface Destination Gateway Flags RefCnt Use Metric Mask\n")
 
     def begin(name):
-        lab = VagrantLab(Layout(name, tmp_path / "run", tmp_path / "state"))
+        layout = Layout(name, tmp_path / "run", tmp_path / "state")
+        lab = Lab(layout, [Vagrant(layout)])
         with pytest.raises(LabError, match="vagrant up failed"):
             lab.up(make_plan(name, 1))
         return lab.plan.network
@@ -139,7 +141,7 @@ def test_lab_avoids_the_subnets_of_the_host(subnet_of):
 def test_output_of_a_failed_vagrant_command_is_shown(host, provider, capfd):
     host.set(up=(1, "==> node1: Booting VM...\nno such box\n", ""))
     with pytest.raises(LabError, match="vagrant up failed"):
-        provider.make_nodes(placed(provider), guard_fd=0)
+        provider.make_nodes(placed(), guard_fd=0)
     assert "no such box" in capfd.readouterr().err
 
 

@@ -4,7 +4,7 @@ import hashlib
 import re
 from collections import Counter
 
-from pmxcfs_lab import status
+from pmxcfs_lab.cluster import status
 from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Recording, digests
 from pmxcfs_lab.runs.run_format import VALUES_OF
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S

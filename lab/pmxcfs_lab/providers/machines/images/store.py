@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.images import building
+from pmxcfs_lab.host.record import IS_ROOT, LAB_NAME, Layout, existing_labs, read_record
 from pmxcfs_lab.plan import absolute_image
 from pmxcfs_lab.provider import ProgressCallback
-from pmxcfs_lab.record import IS_ROOT, LAB_NAME, Layout, existing_labs, read_record
+from pmxcfs_lab.providers.machines.images import building
 
 ROOT = Path(os.environ.get("PMXCFS_LAB_IMAGES") or "/var/cache/pmxcfs-lab").absolute()
 

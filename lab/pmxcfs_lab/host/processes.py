@@ -1,6 +1,6 @@
-"""Starts, finds and kills background processes that outlive the command that started them.
+"""Runs commands, and starts, finds and kills processes that outlive the one that started them.
 
-Each process keeps its PID file locked, so that a reused PID is never mistaken for it.
+Each such process keeps its PID file locked, so that a reused PID is never mistaken for it.
 """
 
 import fcntl
@@ -9,14 +9,33 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 
 DEATH_WITHIN_S = 10.0 * PATIENCE
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True, slots=True)
+class Completed:
+    """The result of a command on a node. As in a shell, signal N gives exit status 128 + N."""
+
+    exit_status: int
+    stdout: bytes
+    stderr: bytes
+
+
+def on_all(names: Sequence[str], work: Callable[[str], Result]) -> dict[str, Result]:
+    """Call a function for several nodes at the same time; return the results by node."""
+    with ThreadPoolExecutor(max_workers=max(1, len(names))) as pool:
+        return dict(zip(names, pool.map(work, names), strict=True))
 
 
 def spawn(

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
-from pmxcfs_lab import cgroups, processes
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.provider import SYSTEM_PATH
-from pmxcfs_lab.record import Layout
+from pmxcfs_lab.host import cgroups, processes
+from pmxcfs_lab.host.record import Layout
+from pmxcfs_lab.node.paths import SYSTEM_PATH
 
 FILE = "root.ext4"
 WITHIN_S = 600.0 * PATIENCE

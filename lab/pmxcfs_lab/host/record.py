@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.node.paths import BINDS
 from pmxcfs_lab.plan import Plan
 
 IS_ROOT = os.geteuid() == 0
@@ -64,6 +65,31 @@ class Layout:
     def node_state(self, node: str) -> Path:
         """Return a node's persistent folder, with its database, logs and /etc/corosync."""
         return self.state / node
+
+    def make_node_state(self, node: str) -> Path:
+        """Create the host folder for a node's database, logs and configuration; return its path."""
+        state = self.node_state(node)
+        for folder in BINDS:
+            (state / folder).mkdir(mode=0o755, parents=True, exist_ok=True)
+        (state / "pve-cluster").chmod(0o750)
+        return state
+
+    @property
+    def active_faults(self) -> Path:
+        """The path of the file that lists the active faults."""
+        return self.run / "faults.json"
+
+    def stall_marker(self, node: str, fault: str) -> Path:
+        """Return the file that exists while a fault makes a node wait for its disk."""
+        return self.run / f"{node}.{fault}.stall"
+
+    def is_stalled(self, node: str) -> bool:
+        """Return whether a fault makes a node wait for its disk."""
+        return any(self.run.glob(self.stall_marker(node, "*").name))
+
+    def link_process(self, name: str) -> Path:
+        """Return the PID file for a process that keeps changing links. `heal` ends the process."""
+        return self.run / f"{name}.link"
 
     @property
     def secrets(self) -> Path:

@@ -15,10 +15,10 @@ import sys
 import time
 from pathlib import Path
 
-from pmxcfs_lab import processes
+from pmxcfs_lab.host import processes
+from pmxcfs_lab.host.record import FENCES, Layout
+from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import watchdog
-from pmxcfs_lab.record import FENCES, Layout
-from pmxcfs_lab.root_disk import RootDisk
 
 SUFFIX = ".keeper"
 

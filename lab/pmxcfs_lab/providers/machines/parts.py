@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import shlex
 import socket
 import subprocess
@@ -9,13 +10,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from pmxcfs_lab import cgroups, machines
-from pmxcfs_lab.corosync_conf import hosts
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host import cgroups, root_disk
+from pmxcfs_lab.host.record import STATE_ROOT, Layout
+from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import boot, host
+from pmxcfs_lab.node.corosync_conf import hosts
+from pmxcfs_lab.node.paths import BINDS
 from pmxcfs_lab.plan import Options, Plan
-from pmxcfs_lab.provider import BINDS, ProgressCallback
-from pmxcfs_lab.record import STATE_ROOT, Layout
-from pmxcfs_lab.root_disk import RootDisk
+from pmxcfs_lab.provider import Access, ProgressCallback
+
+HOST = "127.0.0.1"
+SSH, API = 22, 8006
+
+MOUNT_OVERLAY = 'mount -t overlay -o "lowerdir=$1,upperdir=upper,workdir=work" overlay root'
 
 
 def missing(image: str, options: Options) -> Iterator[tuple[str, str]]:
@@ -61,7 +69,7 @@ def prepare(
     `shared` lists the host folders to mount in the node. `listeners` maps each forwarded TCP port
     of the node to the descriptor of a listening socket on the host.
     """
-    machines.make_secrets(layout.secrets)
+    _make_secrets(layout.secrets)
     cgroups.remove(layout, node)  # a cgroup with systemd's controllers cannot be entered
     state = layout.node_state(node)
     state.chmod(0o700)  # its overlay may have setuid programs
@@ -80,7 +88,7 @@ def prepare(
     binds |= {each.binary: each.binary for each in plan.nodes if each.binary}
     return boot.BootParameters(
         image=str(plan.options.image),
-        has_root_disk=plan.options.root_disk,
+        mount_root=root_disk.MOUNT if plan.options.root_disk else MOUNT_OVERLAY,
         state=str(state),
         cgroup=str(cgroups.folder(layout, node)),
         secrets=str(layout.secrets) if is_new else None,
@@ -102,20 +110,38 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -
     path = layout.ports(node)
     before = json.loads(path.read_text()) if path.exists() else {}
     sockets = {}
-    for port in (str(machines.SSH), str(machines.API)):
+    for port in (str(SSH), str(API)):
         try:
-            listener = socket.create_server((machines.HOST, before.get(port, 0)))
+            listener = socket.create_server((HOST, before.get(port, 0)))
         except OSError:
             say(
                 f"{node}: host port {before.get(port)} is in use, so another port is forwarded; "
                 f"to see the new port, run `pmxcfs-lab access {node}`"
             )
-            listener = socket.create_server((machines.HOST, 0))
+            listener = socket.create_server((HOST, 0))
         sockets[port] = stack.enter_context(listener)
     new = path.with_suffix(".new")
     new.write_text(json.dumps({port: one.getsockname()[1] for port, one in sockets.items()}))
     new.rename(path)
     return {port: one.fileno() for port, one in sockets.items()}
+
+
+def access(layout: Layout, node: str) -> Access:
+    """Return a machine's forwarded ports, and root's credentials."""
+    if not layout.ports(node).exists():
+        raise LabError(f"{node} has never booted.", "Start it with `pmxcfs-lab up`.")
+    ports = json.loads(layout.ports(node).read_text())
+    ssh_port, api_port = ports[str(SSH)], ports[str(API)]
+    password, key = (layout.secrets / "password").read_text(), layout.secrets / "key"
+    return Access(HOST, ssh_port, api_port, password, str(key), f"https://{HOST}:{api_port}")
+
+
+def _make_secrets(folder: Path) -> None:
+    """Create a folder with a new root password and ssh key, unless it exists."""
+    if not folder.exists():
+        folder.mkdir(mode=0o700)
+        (folder / "password").write_text(secrets.token_hex(16))
+        subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", folder / "key"], check=True)
 
 
 def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.record import Layout
+from pmxcfs_lab.host.record import Layout
 
 UNIFIED, BLKIO = "cgroup2", "blkio"
 """The hierarchies in use. Only a host that still mounts cgroup v1 has the second one."""

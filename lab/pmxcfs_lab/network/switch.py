@@ -3,7 +3,7 @@
 It also starts and ends network faults on a schedule, with a precision of one Ethernet frame. An
 example is "wait 50 ms, forward three more frames, then cut the link".
 
-`python -m pmxcfs_lab.switch SOCKET` runs until killed, and its network interfaces disappear with
+`python -m pmxcfs_lab.network.switch SOCKET` runs until killed, and its interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
 """
 
@@ -25,8 +25,8 @@ from typing import Any, BinaryIO, get_type_hints
 
 import msgspec
 
-from pmxcfs_lab import control
-from pmxcfs_lab.links import Direction, Quality, Rule, ethernet_address, table
+from pmxcfs_lab.network.links import Direction, Quality, Rule, ethernet_address, table
+from pmxcfs_lab.node import control
 
 TICKS_PER_S = 100
 FRAMES_PER_TICK = 1000

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.images import own_package
 from pmxcfs_lab.node import host
-from pmxcfs_lab.provider import SYSTEM_PATH, ProgressCallback
+from pmxcfs_lab.node.paths import SYSTEM_PATH
+from pmxcfs_lab.provider import ProgressCallback
+from pmxcfs_lab.providers.machines.images import own_package
 
 RELEASES = ("bookworm", "trixie")
 

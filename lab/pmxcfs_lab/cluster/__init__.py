@@ -1,0 +1,1 @@
+"""Configures, runs and observes corosync and pmxcfs on the nodes of any provider."""

@@ -1,0 +1,113 @@
+"""Starts, stops and signals the daemons of a node, through its agent."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from pmxcfs_lab.cluster.observing import wait_for_corosync
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
+from pmxcfs_lab.node import disk_layer
+from pmxcfs_lab.plan import WITNESS
+from pmxcfs_lab.provider import Provider, Service
+
+STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
+
+ALL = tuple(Service)
+
+START_ONCE = 'pidof "$1" >/dev/null || { mkdir -p "/run/$1" && exec "$@"; }'
+
+
+def start(
+    provider: Provider,
+    node: str,
+    services: Sequence[Service] = ALL,
+    *,
+    local: bool = False,
+    program: str | None = None,
+    environment: Mapping[str, str] | None = None,
+) -> None:
+    """Start the stopped services of a node, corosync first."""
+    plan, services = provider.plan, _parse_services(services)
+    ask = partial(provider.ask, node, "start", program=program, environment=environment)
+    if Service.COROSYNC in services and not plan.local:
+        ask(service=Service.COROSYNC)
+        wait_for_corosync(provider, node)
+        if plan.options.qdevice:
+            start_quorum_device(provider, node)
+    if Service.PMXCFS in services:
+        if plan.options.disk:
+            provider.run(node, "sh", "-c", disk_layer.MOUNT, "sh", provider.python)
+        ask(service=Service.PMXCFS, extra=["-l"] if local or plan.local else [])
+
+
+def unusual_services(provider: Provider, node: str) -> list[Service]:
+    """Return a node's services that were last started with non-default settings.
+
+    These settings are the arguments `local`, `program` and `environment` of `start`.
+    """
+    usual = {
+        Service.COROSYNC: [[], None, None],
+        Service.PMXCFS: [["-l"] if provider.plan.local else [], None, None],
+    }
+    started_with = provider.ask(node, "started_with")
+    return [name for name in ALL if started_with.get(name, usual[name]) != usual[name]]
+
+
+def stop(provider: Provider, node: str, services: Sequence[Service] = ALL) -> None:
+    """Stop a node's services cleanly, pmxcfs first."""
+    for service in reversed(Service):
+        if service in _parse_services(services):
+            signal(provider, node, [service], "SIGTERM")
+            wait_for_exit(provider, node, [service], STOPPED_WITHIN_S)
+
+
+def kill(provider: Provider, node: str, services: Sequence[Service] = ALL) -> None:
+    """Send SIGKILL to a node's services simultaneously, and wait until they have exited.
+
+    While the node's disk is stalled they may be unable to exit, so the wait is short.
+    """
+    services = _parse_services(services)
+    signal(provider, node, services, "SIGKILL")
+    if provider.layout.is_stalled(node):
+        with suppress(LabError):
+            wait_for_exit(provider, node, services, KILLED_IN_STALL_S)
+    else:
+        wait_for_exit(provider, node, services)
+
+
+def signal(provider: Provider, node: str, services: Sequence[Service], signal: str) -> None:
+    """Send a signal, for example "SIGSTOP", to a node's services, if they are running."""
+    provider.ask(node, "signal", services=_parse_services(services), signal=signal)
+
+
+def wait_for_exit(
+    provider: Provider, node: str, services: Sequence[Service], within_s: float = KILLED_WITHIN_S
+) -> None:
+    """Wait until a node's services have exited after a signal."""
+
+    def reason() -> str | None:
+        states = provider.ask(node, "states")
+        running = [service for service in services if states[service]["pid"] is not None]
+        return f"{running[0]} is still running" if running else None
+
+    wait_while(reason, within_s, f"The services of {node} did not exit", every_s=QUICK_POLL_S)
+
+
+def start_quorum_device(provider: Provider, host: str) -> None:
+    """Start the quorum device daemon on `host` in the background, unless it is already running.
+
+    `host` is either a cluster node or the external host that provides the tie-breaking vote. A
+    cluster node runs corosync-qdevice, and the external host runs corosync-qnetd.
+    """
+    # Nothing supervises either daemon. corosync-qdevice exits together with corosync.
+    command = "corosync-qnetd -4 -s off -c off" if host == WITNESS else "corosync-qdevice"
+    provider.run(host, "sh", "-c", START_ONCE, "sh", *command.split())
+
+
+def _parse_services(services: Sequence[Service]) -> list[Service]:
+    """Convert one or several service names to `Service`s; LabError for an unknown name."""
+    try:
+        return [Service(name) for name in ([services] if isinstance(services, str) else services)]
+    except ValueError as error:
+        raise LabError(f'{error}: the services are "corosync" and "pmxcfs".') from None

@@ -1,0 +1,187 @@
+"""Probes the nodes, and waits until they are in sync, have lost quorum, or show equal files."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pmxcfs_lab.cluster.status import (
+    EXITED,
+    NodeStatus,
+    Tree,
+    compare_trees,
+    describe,
+    differences,
+    read_probe,
+    why_not_settled,
+)
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S, eventually, wait_while
+from pmxcfs_lab.provider import Provider, Service, on_all
+
+COROSYNC_WITHIN_S = 30.0 * PATIENCE
+PROBE_WITHIN_S = 8.0 * PATIENCE
+TREE_PROBE_WITHIN_S = 60.0 * PATIENCE
+TREES_POLL_S = 0.5 * PATIENCE
+
+LOG_TAIL_LINES = 3
+FOREIGN_LOG_LINE = re.compile(r"--- lab: |.* systemd\[1\]: |\s*$")
+"""Matches the lines in a service's log that are blank, or come from the lab or systemd."""
+
+ProbeResult = Mapping[str, Any] | None
+"""The result of `probe.inspect_node` plus the key "services"; None if the node did not respond."""
+
+
+def statuses(provider: Provider, nodes: Sequence[str] | None = None) -> list[NodeStatus]:
+    """Return the status of each node, and whether its /etc/pve matches that of most nodes.
+
+    The comparison uses the checksums that the daemons report. The C daemon reports none. So if
+    checksums are missing, and only on nodes that may run another daemon, the files in
+    /etc/pve are read and hashed instead.
+    """
+    plan, rows = provider.plan, quick_statuses(provider, nodes)
+    # Other daemons report no checksum, so all their files must be read, which is slow.
+    # This project's daemon reports a checksum shortly after its start.
+    without_checksum = [row.name for row in rows if row.pmxcfs == "up" and row.fingerprint is None]
+    if without_checksum and all(
+        plan.node(name).binary or not provider.installs_our_daemon for name in without_checksum
+    ):
+        rows = quick_statuses(provider, nodes, with_tree=True)
+    return compare_trees(rows)
+
+
+def quick_statuses(
+    provider: Provider, nodes: Sequence[str] | None = None, *, with_tree: bool = False
+) -> list[NodeStatus]:
+    """Return a `NodeStatus` for each node.
+
+    `NodeStatus.fingerprint` is a checksum of /etc/pve. By default, the daemon is asked for it,
+    which is quick. The C daemon has no such checksum, so the field is None there. With
+    `with_tree`, the checksum is computed by reading all files instead.
+    """
+    probes = _probes(provider, nodes, with_tree=with_tree)
+    return [read_probe(name, seen) for name, seen in probes.items()]
+
+
+def wait(
+    provider: Provider,
+    nodes: Sequence[str] | None = None,
+    *,
+    within_s: float = SETTLED_WITHIN_S,
+    give_up_on_exit: bool = False,
+    busy: bool = False,
+    alone: bool = False,
+) -> None:
+    """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve."""
+    plan = provider.plan
+
+    def reason() -> str | None:
+        rows = statuses(provider, nodes)
+        if give_up_on_exit:
+            _require_all_running(provider, rows)
+        return why_not_settled(rows, local=alone or plan.local or plan.options.sample, busy=busy)
+
+    wait_while(reason, within_s, "The nodes did not synchronise")
+
+
+def wait_for_quorum_loss(
+    provider: Provider, nodes: Sequence[str], *, within_s: float = SETTLED_WITHIN_S
+) -> None:
+    """Wait until pmxcfs on each of these nodes has noticed that it has no quorum."""
+
+    def reason() -> str | None:
+        for row in quick_statuses(provider, nodes):
+            if row.quorate is not False:
+                why = "is still quorate" if row.quorate else f"has no mount ({row.pmxcfs})"
+                return f"{row.name} {why}"
+        return None
+
+    wait_while(reason, within_s, "The nodes did not lose quorum")
+
+
+def wait_for_corosync(provider: Provider, node: str) -> None:
+    """Wait until corosync responds on a node, quorate or not; LabError if it fails."""
+
+    def reason() -> str | None:
+        [row] = quick_statuses(provider, [node])
+        if row.corosync.startswith(EXITED):
+            raise _failure(provider, row.name, Service.COROSYNC, row.corosync)
+        return None if row.corosync == "up" else "it does not answer"
+
+    wait_while(reason, COROSYNC_WITHIN_S, f"{node}: corosync did not start")
+
+
+def trees(provider: Provider, nodes: Sequence[str] | None = None) -> dict[str, Tree]:
+    """Return all entries of /etc/pve by node; AssertionError if a mount cannot be read."""
+    found: dict[str, Tree] = {}
+    for name, seen in _probes(provider, nodes, with_tree=True).items():
+        assert seen is not None, f"{name} does not respond"
+        assert not seen.get("hangs"), f"/etc/pve on {name} does not respond"
+        assert seen["tree"] is not None, f"/etc/pve is not mounted on {name}"
+        found[name] = seen["tree"]
+    return found
+
+
+def trees_are_equal(
+    provider: Provider, nodes: Sequence[str] | None = None, *, within_s: float = SETTLED_WITHIN_S
+) -> None:
+    """Assert that /etc/pve becomes identical on these nodes within `within_s` seconds.
+
+    The mode, owner, size, mtime and content of every entry must match. So must the checksum of
+    /etc/pve in each daemon's status (the C daemon has none). The AssertionError lists the first
+    differences.
+    """
+
+    def check() -> None:
+        lines = differences(trees(provider, nodes))
+        assert not lines, describe(lines)
+        rows = quick_statuses(provider, nodes)
+        checksums = {row.fingerprint for row in rows if row.fingerprint_kind == "checksum"}
+        assert len(checksums) <= 1, f"checksums differ: {sorted(map(str, checksums))}"
+
+    eventually(check, within_s=within_s, every_s=TREES_POLL_S)
+
+
+def _probes(
+    provider: Provider, nodes: Sequence[str] | None, *, with_tree: bool
+) -> dict[str, ProbeResult]:
+    """Probe nodes in parallel, so that a hanging node does not delay the other nodes."""
+
+    def probe(name: str) -> ProbeResult:
+        within_s = TREE_PROBE_WITHIN_S if with_tree else PROBE_WITHIN_S
+        try:
+            seen: ProbeResult = provider.ask(name, "probe", within_s=within_s, with_tree=with_tree)
+        except LabError:
+            return None
+        return seen
+
+    plan = provider.plan
+    if isinstance(nodes, str):
+        raise LabError(f'Pass the nodes as a list, such as ["{nodes}"].')
+    names = plan.names if nodes is None else [plan.node(name).name for name in nodes]
+    return on_all(names, probe)
+
+
+def _require_all_running(provider: Provider, rows: Sequence[NodeStatus]) -> None:
+    """Raise LabError if a service has failed. The error quotes the end of the service's log."""
+    for row in rows:
+        for service, word in row.services.items():
+            if word.startswith(EXITED):
+                raise _failure(provider, row.name, service, word)
+
+
+def _failure(provider: Provider, node: str, service: str, word: str) -> LabError:
+    """Return the error for a failed service, with the last lines of its log.
+
+    `word` is the service's state, which the message quotes: "node1: corosync <word>."
+    """
+    lines: list[str] = []
+    for title, log in provider.logs(node).items():
+        if title.startswith(service):
+            since_start = log.read_text(errors="replace").rpartition("--- lab: ")
+            written = "".join(since_start[1:]).splitlines()
+            own = [line for line in written if not FOREIGN_LOG_LINE.match(line)]
+            lines += own[-LOG_TAIL_LINES:]
+    last = " Its log ends with: " + "\n".join(dict.fromkeys(lines)) if lines else ""
+    return LabError(
+        f"{node}: {service} {word}.{last}", f"For details, run `pmxcfs-lab logs {node}`."
+    )

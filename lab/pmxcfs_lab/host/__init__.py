@@ -1,0 +1,1 @@
+"""What a lab keeps on the host: its record, background processes, cgroups and disks."""

@@ -1,0 +1,1 @@
+"""Network faults: their rules, and the kernel filters and the switch that apply them."""

@@ -1,0 +1,44 @@
+"""Light nodes: namespaces that run corosync and pmxcfs on the host's files, without systemd."""
+
+import grp
+import os
+import shutil
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from pmxcfs_lab.host import processes
+from pmxcfs_lab.node import corosync_conf, host, init
+from pmxcfs_lab.node.init import PATH
+from pmxcfs_lab.plan import Options, Plan
+from pmxcfs_lab.providers.namespaces import Namespaces
+
+COROSYNC = {"corosync": "corosync", "corosync-quorumtool": "corosync"}
+QUORUM_DEVICE = {name: name for name in ("corosync-qnetd", "corosync-qdevice")}
+
+
+class LightNodes(Namespaces):
+    """Nodes whose process 1 is `node.init`."""
+
+    python = sys.executable
+
+    _dropped_capability = "sys_boot"
+    _start_command = "up"
+
+    def missing(self, options: Options) -> Iterator[tuple[str, str]]:
+        yield from super().missing(options)
+        if "www-data" not in {group.gr_name for group in grp.getgrall()}:
+            yield "the group www-data", "run `groupadd --system www-data`"
+        if shutil.which("pmxcfs", path=PATH) is None:
+            yield "the command pmxcfs", f"install the package with `{sys.executable} -m pip`"
+
+    def _programs(self, options: Options) -> Mapping[str, str]:
+        return COROSYNC | (QUORUM_DEVICE if options.qdevice else {})
+
+    def _spawn(self, plan: Plan, node: str, python: Sequence[str], log: Path) -> None:
+        shared = host.shareable([os.path.realpath("/proc/self/cwd"), *self._shared()])
+        arguments = [node, str(self.layout.node_state(node)), corosync_conf.hosts(plan), *shared]
+        processes.spawn([*python, init.__name__, *arguments], self.layout.process(node), log)
+
+    def _environment(self) -> list[str]:
+        return [f"PATH={PATH}", "HOME=/root"]
