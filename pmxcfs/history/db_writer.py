@@ -294,7 +294,11 @@ class HistoryStore:
 
         On a full disk the WAL checkpoint is skipped, since it could cause SIGBUS on btrfs.
         """
-        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not self._has_free_space())
+        has_space = self._has_free_space()
+        if has_space:
+            with suppress(*WRITE_ERRORS):  # in ``close``, apsw would hold the GIL during the syncs
+                self._execute("PRAGMA wal_checkpoint").fetchall()
+        self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not has_space)
         self._connection.close(True)
 
     def abandon(self) -> None:
@@ -329,7 +333,8 @@ class HistoryStore:
     def _prepare(self) -> None:
         self._execute(
             "PRAGMA page_size = 1024;"  # a small change writes one page of each table and index
-            "PRAGMA auto_vacuum = incremental; PRAGMA journal_mode = wal; PRAGMA synchronous = off;"
+            "PRAGMA auto_vacuum = incremental; PRAGMA journal_mode = wal;"
+            "PRAGMA synchronous = normal;"  # only checkpoints sync, or a reset would corrupt it
             "PRAGMA secure_delete = on; PRAGMA journal_size_limit = 1048576"
         ).fetchall()
         with self._atomically():
