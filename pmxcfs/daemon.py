@@ -39,6 +39,7 @@ from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
 from pmxcfs.node import virtual_files
+from pmxcfs.node.disk_troubles import announce_disk_troubles
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.kept_trees import announce_kept_trees
@@ -313,6 +314,7 @@ async def _serve(
         if not replica.is_standalone:
             kept_trees, jobs = components.kept_trees, components.storage.merge_jobs
             services.start_soon(announce_kept_trees, replica, components.status, kept_trees, jobs)
+            services.start_soon(announce_disk_troubles, components.status, components.storage)
         # IPC starts first, since clients of the status and control sockets may use it at once.
         await services.start(components.ipc.run)
         await services.start(

@@ -210,6 +210,7 @@ class DatabaseReport(TypedDict):
         silent_s: for how long the daemon has been waiting for the disk to respond.
         timeout_s: the value of ``silent_s`` at which changes are refused (``--disk-timeout``).
         unsaved_trees: the number of kept trees that are only in memory.
+        spool_error: why the spool cannot be written, so that changes wait for the disk.
     """
 
     path: str
@@ -229,6 +230,7 @@ class DatabaseReport(TypedDict):
     silent_s: NotRequired[float]
     timeout_s: NotRequired[float]
     unsaved_trees: NotRequired[int]
+    spool_error: NotRequired[str | None]
 
 
 class ProcessReport(TypedDict):
@@ -369,6 +371,7 @@ class NodeReport(TypedDict):
     kept_trees: Sequence[str]
     lost_trees: NotRequired[Sequence[KeptTreeReport]]
     unmerged_elsewhere: NotRequired[Sequence[str]]
+    disk_troubles_elsewhere: NotRequired[Mapping[str, Sequence[str]]]
     left_out_journals: NotRequired[Sequence[str]]
     found_below_mount: NotRequired[Sequence[str]]
     unshared_since: int | None

@@ -28,7 +28,9 @@ from pmxcfs.admin.node_report import (
 )
 from pmxcfs.conf.cluster_identity import awaited_names, tree_hosts
 from pmxcfs.ids import LOCAL_NODE_ID, NodeId, value
+from pmxcfs.node.announcements import announcements
 from pmxcfs.node.callers import CALLERS_MAX
+from pmxcfs.node.disk_troubles import DISK_KEY
 from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
@@ -149,6 +151,7 @@ def status_report(
         "lost_trees": files.lost_trees,
         "unshared_since": replica.unshared_since,
         "unmerged_elsewhere": nodes_with_unmerged_trees(replica, status),
+        "disk_troubles_elsewhere": announcements(replica, status, DISK_KEY),
         "restart_flag": files.restart_flag,
         "mountpoint": str(components.options.mountpoint),
         "forced_local": components.options.is_local,
@@ -358,6 +361,7 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
         "silent_s": round(progress.silent_s, 1),
         "timeout_s": progress.timeout_s,
         "unsaved_trees": storage.merge_jobs.unsaved_trees,
+        "spool_error": storage.spool_error,
     }
 
 

@@ -9,13 +9,12 @@ For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 """
 
 import math
-import os
-from syslog import LOG_WARNING
 
 import trio
 
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.merge.paths import MERGED_TREES
+from pmxcfs.node.announcements import announce, announcements, warn_cluster
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.jobs import MergeJobs
@@ -42,18 +41,10 @@ async def announce_kept_trees(
         kept = await in_thread(kept_trees.unmerged, abandon_on_cancel=True)
         unmerged = sorted(set(kept) - merged_checksums(replica))[:PUBLISHED_MAX]
         if unmerged != published:
-            # The process id lets other nodes ignore a value from before this daemon's restart.
-            text = f"{os.getpid()} {' '.join(unmerged)}\0" if unmerged else ""
-            status.publish(UNMERGED_KEY, text.encode())
+            announce(status, UNMERGED_KEY, unmerged)
             published = unmerged
         if is_new and published:
-            status.log(
-                priority=LOG_WARNING,
-                ident=b"root",
-                tag=b"pmxcfs",
-                text=UNMERGED_LOG_TEXT,
-                pid=os.getpid(),
-            )
+            warn_cluster(status, UNMERGED_LOG_TEXT)
         with trio.move_on_after(CHECK_PERIOD_S if published else math.inf):
             await jobs.loss_kept.wait()
 
@@ -74,16 +65,5 @@ def nodes_with_unmerged_trees(replica: Replica, status: StatusDriver) -> list[st
     Such a node has saved its old file tree as ``config.db.lost-DATE``, and nobody has merged that
     back into /etc/pve yet (``pmxcfs-ctl merge``).
     """
-    known = status.node.status
-    pid_of = {member.node_id: str(member.pid) for member in replica.members}
-    names = []
-    for node in known.membership.nodes:
-        table = known.values.get(node.node_id)
-        value = None if table is None else table.values.get(UNMERGED_KEY)
-        if value is None or node.node_id == replica.node_id:
-            continue
-        pid, _, checksums = value.data.rstrip(b"\0").decode(errors="replace").partition(" ")
-        is_current = pid_of.get(node.node_id, pid) == pid
-        if is_current and set(checksums.split()) - merged_checksums(replica):
-            names.append(node.name)
-    return names
+    merged, checksums_of = merged_checksums(replica), announcements(replica, status, UNMERGED_KEY)
+    return [name for name, checksums in checksums_of.items() if not merged.issuperset(checksums)]

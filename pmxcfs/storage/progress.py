@@ -28,12 +28,14 @@ class DiskProgress:
         stored: the newest batch that is in the state directory, with all before it.
         trouble: why the last update of the database has failed; None if it has succeeded.
         timeout_s: how long the disk may be silent before changes are refused.
+        checked: set and replaced every second while the writer is busy, and once afterwards.
     """
 
     def __init__(self, timeout_s: float = DISK_TIMEOUT_S) -> None:
         self.added = self.taken = self.stored = 0
         self.trouble: TemporaryStorageError | None = None
         self.timeout_s = timeout_s
+        self.checked = trio.Event()
         # The number and time of the first batch after each ``take``, until it is stored.
         self._firsts: deque[tuple[int, float]] = deque()
         self._failures = 0
@@ -129,3 +131,5 @@ class DiskProgress:
                     refuses_after_s=round(self.timeout_s),
                 )
             on_check()
+            self.checked.set()
+            self.checked = trio.Event()

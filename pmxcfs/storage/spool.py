@@ -64,17 +64,18 @@ class Spool:
 
     Attributes:
         is_intact: whether it has every record. After an error, only ``rewrite`` restores that.
+        error: why it is not intact; None if no write has failed.
         last_mark: the number of the last ``Mark`` that it has taken; None if there is none.
     """
 
     def __init__(self, path: Path) -> None:
         self.is_intact = False
+        self.error: str | None = None
         self.last_mark: int | None = None
         self._path = path
         self._header = MAGIC + boot_id()
         self._descriptor = -1
         self._size_bytes = self._size_bytes_max = 0
-        self._has_warned = False
 
     @property
     def needs_compaction(self) -> bool:
@@ -110,7 +111,7 @@ class Spool:
             self._warn(error)
         else:
             descriptor, self._descriptor = self._descriptor, descriptor
-            self._size_bytes, self.is_intact, self._has_warned = size_bytes, True, False
+            self._size_bytes, self.is_intact, self.error = size_bytes, True, None
             self.last_mark = [each.number for each in effects if isinstance(each, Mark)][-1]
         if descriptor >= 0:
             os.close(descriptor)
@@ -126,8 +127,8 @@ class Spool:
                 self._path.unlink()
 
     def _warn(self, error: OSError) -> None:
-        if not (self.is_intact or self._has_warned):
-            self._has_warned = True
+        if not (self.is_intact or self.error):
+            self.error = f"{self._path}: {error.strerror}"
             log.warning(
                 "cannot write the spool: each change of this node waits for the disk until the run "
                 "directory has free space",

@@ -141,6 +141,11 @@ class Writer:
                 self.merge_jobs.put(tree)
         self._compact_spool()
 
+    @property
+    def spool_error(self) -> str | None:
+        """Why the spool cannot be written; None if it can."""
+        return self._spool.error
+
     def commit(self, effects: Sequence[Effect], is_only_copy: bool = False) -> None:
         """Queue the effects that concern the storage, as one batch.
 

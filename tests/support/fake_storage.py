@@ -24,6 +24,7 @@ class Disk:
         self.commits = []
         self.is_stalled = False
         self.awaited = 0
+        self.spool_error = None
         self.progress = DiskProgress()
         self.merge_jobs = MergeJobs()
 

@@ -136,6 +136,20 @@ def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
     pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
     details = [sentence]
+    if state == "Z" and len(list(Path(f"/proc/{pid}").glob("task/*"))) > 1:
+        return Advice(
+            "exit-blocked",
+            "pmxcfs has ended, but one of its threads is still waiting for the disk",
+            (
+                "the disk is stalled, or its file system is frozen. Repair that first: pmxcfs "
+                "cannot start without it. If HA is active, it fences this node meanwhile",
+            ),
+            (
+                "dmesg | tail -n 30",
+                f"cat /proc/{pid}/task/*/stack",
+                "systemctl start pve-cluster   # once the disk responds",
+            ),
+        )
     if state is not None:
         details.append(f"its process {pid} exists" + _state_description(state))
     commands = [f"cat /proc/{pid}/stack /proc/{pid}/wchan", LOGS]
@@ -156,7 +170,8 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
         return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
     pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
-    if state is not None and isinstance(error, BlockingIOError | ConnectionRefusedError):
+    has_socket = isinstance(error, BlockingIOError | ConnectionRefusedError)
+    if state == "Z" or (state is not None and has_socket):
         return _hanging_advice(
             run_dir, f"connecting to the control socket failed: {error.strerror}"
         )

@@ -35,6 +35,7 @@ def lock(*, is_running, age_s=30, name="file-storage_cfg"):
         ({"database__behind_because": "the disk is full"}, [], ["database-behind"], []),
         ({"database__behind_s": 2.0}, [], [], []),
         ({"database__behind_s": 40.0}, [], ["disk-behind"], []),
+        ({"disk_troubles_elsewhere": {"node2": ["refusing"]}}, [], ["disk-elsewhere"], []),
         ({"database__unsaved_trees": 1}, [], ["unsaved-tree"], []),
         ({"database__state": "refusing", "database__silent_s": 301.0}, ["disk-silent"], [], []),
         ({"locks__held": [lock(is_running=True)]}, [], [], []),

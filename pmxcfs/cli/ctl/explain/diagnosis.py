@@ -12,7 +12,7 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import LOGS, CorosyncState
 from pmxcfs.cli.ctl.explain.conf_findings import conf_concerns, conf_notices
 from pmxcfs.cli.ctl.explain.corosync_findings import corosync_causes, corosync_concerns
-from pmxcfs.cli.ctl.explain.disk_findings import database_causes, disk_concerns
+from pmxcfs.cli.ctl.explain.disk_findings import database_causes, disk_concerns, peer_disk_concerns
 from pmxcfs.cli.ctl.explain.file_findings import file_concerns, file_notices
 from pmxcfs.cli.ctl.explain.host_findings import (
     address_concerns,
@@ -117,6 +117,7 @@ def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     yield from conf_concerns(status, corosync)
     yield from member_concerns(status, corosync)
     yield from disk_concerns(status["database"])
+    yield from peer_disk_concerns(status)
     yield from wait_concerns(status)
     yield from name_concerns(status)
     yield from file_concerns(status)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import DatabaseReport, NodeReport
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.cluster_view import format_since, ssh_command
+from pmxcfs.cli.ctl.cluster_view import format_since, quote_argument, ssh_command
 from pmxcfs.cli.output import format_bytes, format_duration, join_words
 from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
 
@@ -47,7 +47,34 @@ def disk_concerns(database: DatabaseReport) -> Iterator[Advice]:
             ("do not reboot. Once the disk has stored them, run pmxcfs-ctl merge",),
             DISK_COMMANDS,
         )
+    if spool_error := database.get("spool_error"):
+        yield Advice(
+            "spool",
+            "the run directory cannot be written: each change of this node waits for the disk",
+            (spool_error, "free some space there; pmxcfs needs no restart"),
+            ("df -h /run/pve-cluster", "du -ax /run | sort -n | tail"),
+        )
     yield from _check_space(database)
+
+
+def peer_disk_concerns(status: NodeReport) -> Iterator[Advice]:
+    """Pass on what other nodes have last reported of their disks."""
+    for name, troubles in status.get("disk_troubles_elsewhere", {}).items():
+        commands = (f"ssh {quote_argument(name)} pmxcfs-ctl explain",)
+        effect = "refuses writes" if "refusing" in troubles else "holds changes in memory"
+        yield Advice(
+            "disk-elsewhere",
+            f"{name} has reported that it {effect}, because its disk is stalled, slow or full",
+            ("HA fences a node that refuses writes: repair that disk, or migrate the guests",),
+            commands,
+        )
+        if "unsaved" in troubles:
+            yield Advice(
+                "unsaved-elsewhere",
+                f"{name} has changes that the cluster does not have, and they are only in memory",
+                ("do not reboot it. Once its disk has stored them, run pmxcfs-ctl merge there",),
+                commands,
+            )
 
 
 def _check_space(database: DatabaseReport) -> Iterator[Advice]:

@@ -1,0 +1,87 @@
+"""What `explain` says about a sick disk, on its own node and on the others."""
+
+import json
+
+import pytest
+from pmxcfs_lab.eventually import PATIENCE, eventually
+from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.faults.disks import PowerOff
+from pmxcfs_lab.faults.split_brain import ForcedQuorum
+from pmxcfs_lab.faults.stalls import DiskStall
+from pmxcfs_lab.provider import Capability
+
+pytestmark = [
+    pytest.mark.lab_has(Capability.NAMESPACES),
+    pytest.mark.pmxcfs(disk=True, fresh=True),
+]
+
+WITHIN_S = 40 * PATIENCE
+
+
+@pytest.fixture
+def lab(pmxcfs_cluster):
+    return pmxcfs_cluster
+
+
+def shell(lab, node, script):
+    return lab.run(node, "sh", "-ec", script).decode()
+
+
+def wait_for_findings(lab, node, *codes, without=()):
+    def check():
+        report = json.loads(lab.exec(node, "pmxcfs-ctl", "explain", "--json").stdout)
+        findings = [report["error"]] if "error" in report else report["causes"] + report["concerns"]
+        assert {each["code"] for each in findings} & {*codes, *without} == {*codes}
+
+    eventually(check, within_s=WITHIN_S)
+
+
+@pytest.mark.thorough
+def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(lab):
+    stall, split = DiskStall("node3"), ForcedQuorum((("node3",),))
+    troubles = ("disk-elsewhere", "unsaved-elsewhere")
+    Active(lab).inject(stall)
+    split.split(lab)
+    shell(lab, "node3", "echo lost >/etc/pve/minority")
+    shell(lab, "node1", "for name in $(seq 20); do echo won >/etc/pve/$name; done")
+    lab.heal()
+    wait_for_findings(lab, "node1", *troubles)
+    assert "a reboot or reset loses them" in shell(lab, "node1", "cat /etc/pve/.clusterlog")
+    stall.heal(lab)
+    wait_for_findings(lab, "node1", "unmerged-elsewhere", without=troubles)
+
+
+@pytest.mark.pmxcfs(nodes=1)
+def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
+    Active(lab).inject(DiskStall("node1"))
+    shell(lab, "node1", "echo text >/etc/pve/file; timeout 1 sync /etc/pve/file || true")
+    lab.kill("node1", ["pmxcfs"])
+    wait_for_findings(lab, "node1", "exit-blocked")
+
+
+@pytest.mark.pmxcfs(nodes=1)
+def test_a_full_run_directory_is_reported_until_it_has_space_again(lab):
+    lab.stop("node1", ["pmxcfs"])
+    shell(lab, "node1", "mount -t tmpfs -o size=256k,mode=755 small /run/pve-cluster")
+    lab.start("node1", ["pmxcfs"])
+    lab.wait()
+    Active(lab).inject(DiskStall("node1"))
+    lab.exec("node1", "dd", "if=/dev/zero", "of=/run/pve-cluster/filler")
+    lab.exec("node1", "sh", "-c", "timeout 1 seq 9999 >/etc/pve/file")
+    wait_for_findings(lab, "node1", "spool")
+    shell(lab, "node1", "rm /run/pve-cluster/filler")
+    Active(lab).heal_all()
+    wait_for_findings(lab, "node1", without=["spool"])
+
+
+@pytest.mark.pmxcfs(nodes=1)
+def test_the_history_survives_a_power_failure(lab):
+    shell(lab, "node1", "for name in $(seq 50); do seq $name >/etc/pve/file$name; done")
+    lab.stop("node1", ["pmxcfs"])
+    lab.start("node1", ["pmxcfs"])
+    lab.wait()
+    shell(lab, "node1", "rm /etc/pve/file1*; pmxcfs-ctl history")
+    Active(lab).inject(PowerOff(("node1",), keep=0.5))
+    Active(lab).heal_all()
+    assert "file50" in shell(lab, "node1", "pmxcfs-ctl history file50")
+    assert "unusable" not in shell(lab, "node1", "ls /var/lib/pve-cluster")
