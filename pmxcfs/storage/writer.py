@@ -83,6 +83,26 @@ class _Released:
             await self._lock.acquire()
 
 
+class _Alarm:
+    """Lets a worker sleep until its work is due, which ``due_s`` tells by the monotonic clock."""
+
+    def __init__(self, due_s: Callable[[], float]) -> None:
+        self._due_s = due_s
+        self._set_for_s = inf
+        self._wakeup = trio.Event()
+
+    async def sleep(self) -> None:
+        """Sleep until the work may be due."""
+        self._set_for_s, self._wakeup = self._due_s(), trio.Event()
+        with trio.move_on_after(max(0.0, self._set_for_s - monotonic())):
+            await self._wakeup.wait()
+
+    def check(self) -> None:
+        """Wake the worker if it would oversleep. A needless wakeup would delay changes."""
+        if self._due_s() < self._set_for_s:
+            self._wakeup.set()
+
+
 class Writer:
     """Takes the replica's effects without blocking, and stores them while ``run`` is active.
 
@@ -131,7 +151,7 @@ class Writer:
         self._on_progress: Callable[[], None] = lambda: None
         self._on_failure: Callable[[StorageError], None] = lambda error: None
         self._turn = trio.Lock()
-        self._wakeup = trio.Event()
+        self._alarms: list[_Alarm] = []
         self._progressed = trio.Event()
         recovered.has_gap = True  # the journal opens after the first transaction
         if recovered.has_changes:
@@ -160,7 +180,7 @@ class Writer:
                 has_past = True
             elif isinstance(effect, (KeepTree, StoreCommonTree, DropCommonTrees)):
                 self.merge_jobs.put(effect)
-                self._wakeup.set()
+                self._wake_workers()
         if not (has_changes or has_past):
             return
         began_ns, now_s, backlog, spool = perf_counter_ns(), monotonic(), self._backlog, self._spool
@@ -205,7 +225,7 @@ class Writer:
     async def run(
         self, on_progress: Callable[[], None], on_failure: Callable[[StorageError], None]
     ) -> None:
-        """Write to the disk until cancelled, or until it has failed permanently.
+        """Write to the disk until cancelled. After a permanent failure, write nothing more.
 
         ``on_progress`` is called whenever ``progress`` may have changed.
         """
@@ -279,31 +299,33 @@ class Writer:
 
     def _hurry(self) -> None:
         self._is_append_due = self.progress.taken < self.progress.added
-        self._wakeup.set()
+        self._wake_workers()
+
+    def _wake_workers(self) -> None:
+        for alarm in self._alarms:
+            alarm.check()
 
     def _note_reserve(self) -> None:
         self._reserved_bytes = self.journal.reserved_bytes if self.journal.is_open else 0
 
     def _announce(self) -> None:
         self._note_reserve()
-        self._wakeup.set()
+        self._wake_workers()
         self._progressed.set()
         self._progressed = trio.Event()
         self._on_progress()
 
     async def _work(self, due_s: Callable[[], float], work: Callable[[], DiskCalls]) -> None:
         """Run one worker: do its work whenever that is due."""
+        alarm = _Alarm(due_s)
+        self._alarms.append(alarm)
         with closing(ReserveThread()) as thread:
             while self._failure is None:
-                delay_s = due_s() - monotonic()
-                if delay_s <= 0:
-                    async with self._turn:
-                        await self._make_calls(work(), thread)
+                if due_s() > monotonic():
+                    await alarm.sleep()
                     continue
-                if self._wakeup.is_set():
-                    self._wakeup = trio.Event()
-                with trio.move_on_after(delay_s):
-                    await self._wakeup.wait()
+                async with self._turn:
+                    await self._make_calls(work(), thread)
 
     async def _make_calls(self, calls: DiskCalls, thread: ReserveThread) -> None:
         try:
