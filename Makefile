@@ -308,6 +308,9 @@ bench-life: compile ## startup time, join time, memory and idle load, compared w
 bench-day: compile ## a typical day's load at normal and 20-fold speed, compared with the C daemon (PMXCFS_REFERENCE): ARGS='--minutes 5'
 	@$(COMPILED)/python -m bench.day $(ARGS)
 
+bench-large: compile ## 16 nodes with 5 008 guests, and the metrics of 20 000, compared with the C daemon (PMXCFS_REFERENCE): ARGS='--turns 1'
+	@$(COMPILED)/python -m bench.large $(ARGS)
+
 bench-pvestatd: compile ## CPU time under Proxmox's pvestatd (PVE_PERL_LIB), compared with the C daemon (PMXCFS_REFERENCE): ARGS='--guests 100'
 	@$(COMPILED)/python -m bench.pvestatd $(ARGS)
 

@@ -33,6 +33,11 @@ def make_database(content: Content, folder: Path) -> Path:
             (b"%08d\n" % number * (content.size_bytes // 9 + 1))[: content.size_bytes]
         )
     (tree / "last").write_bytes(b"all is there\n")
+    return import_tree(tree, database)
+
+
+def import_tree(tree: Path, database: Path) -> Path:
+    """Create a config.db with the files of a directory, and return its path."""
     program = [
         sys.executable,
         "-m",
