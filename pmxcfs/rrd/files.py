@@ -22,6 +22,7 @@ import struct
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
@@ -42,7 +43,7 @@ _STEPS_AND_ROWS_OF_8 = ((1, 70), (30, 70), (180, 70), (720, 70), (10080, 70))
 _UNKNOWN = "U"
 _NOW = "N"
 
-_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:@+-]{0,200}")
+_NAME = r"[A-Za-z0-9_][A-Za-z0-9._:@+-]{0,200}"
 """Matches a valid name of a node, guest or storage, which becomes the name of a file."""
 
 _TIME = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
@@ -185,7 +186,7 @@ _FORMATS = (
 """The known layouts. The first one whose prefix matches a key is used."""
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class ArchiveUpdate:
     """One sample of metrics, and the RRD file to write it to.
 
@@ -195,9 +196,14 @@ class ArchiveUpdate:
         text: ``time:value:value...``, as ``rrdtool update`` takes it.
     """
 
-    file: str
-    schema: Schema
-    text: str
+    file: Final[str]
+    schema: Final[Schema]
+    text: Final[str]
+
+    def __init__(self, file: str, schema: Schema, text: str) -> None:
+        self.file = file
+        self.schema = schema
+        self.text = text
 
 
 def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
@@ -208,10 +214,13 @@ def archive_update(key: bytes, text: bytes, now_s: int) -> ArchiveUpdate:
     Raises:
         ProtocolError: the key does not map to an RRD file, or the fields do not match its schema.
     """
-    form, names = _parse_key(key)
+    kind, _, names = _ascii(key).partition("/")
+    form, valid_names, usual_values = _format_of(kind)
+    if not valid_names.fullmatch(names):
+        raise ProtocolError("the metrics key is not a valid file name")
     *live, written = text.split(b":", form.live)
     stamp, _, values = _ascii(written if len(live) == form.live else b"").partition(":")
-    if not _fast_path_pattern(form).fullmatch(values):
+    if not usual_values.fullmatch(values):
         values = ":".join(_check_values(form, values.split(":")))
     padding = f":{_UNKNOWN}" * (len(form.schema.columns) - form.columns)
     fields = f"{_check_time(stamp, now_s)}:{values}{padding}"
@@ -235,13 +244,14 @@ class RrdFiles:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._prefix = f"{directory}/"
         self._count: int | None = None
         self._counted_s = 0.0
-        self._checked: dict[str, tuple[Path, tuple[int, int, int]]] = {}
+        self._checked: dict[str, tuple[str, int]] = {}
         # Otherwise librrd would contact rrdcached itself, without a timeout.
         os.environ.pop("RRDCACHED_ADDRESS", None)
 
-    def prepare(self, update: ArchiveUpdate, now_s: int) -> Path:
+    def prepare(self, update: ArchiveUpdate, now_s: int) -> str:
         """Return the path of the RRD file for a sample, and create the file if it is missing.
 
         An existing file's header and column count are checked on first use, and again if the file
@@ -254,17 +264,17 @@ class RrdFiles:
         """
         # Use the configured path, not the resolved one: an operator can move the whole directory.
         try:
-            found = os.stat(f"{self._directory}/{update.file}")  # noqa: PTH116  # twice as fast
+            found = os.stat(self._prefix + update.file)  # noqa: PTH116  # twice as fast
         except OSError:
             return self._check(update, now_s)
-        identity = found.st_dev, found.st_ino, found.st_size  # size depends on the columns
+        identity = hash((found.st_dev, found.st_ino, found.st_size))  # columns change the size
         path, known = self._checked.get(update.file, (None, None))
         if path is None or identity != known:
             path = self._check(update, now_s)
             self._checked[update.file] = path, identity
         return path
 
-    def _check(self, update: ArchiveUpdate, now_s: int) -> Path:
+    def _check(self, update: ArchiveUpdate, now_s: int) -> str:
         """Create a sample's RRD file, or check the existing file's header; return its real path.
 
         Raise DirectoryMissingError, NoRoomError or FileRefusedError if the file cannot be used.
@@ -289,9 +299,9 @@ class RrdFiles:
                 _create(path, update, now_s)
         except OSError as error:
             raise FileRefusedError(str(error)) from error
-        return path
+        return str(path)
 
-    def rewind(self, path: Path, last_s: int) -> Path:
+    def rewind(self, path: str, last_s: int) -> Path:
         """Rebuild an RRD file without its samples after ``last_s``; return the old file's new path.
 
         Raise NoRoomError or FileRefusedError, and leave the file as it is, if that fails.
@@ -299,7 +309,7 @@ class RrdFiles:
         new, kept = Path(f"{path}.new"), Path(f"{path}.ahead")
         try:
             self._reserve_file()
-            sources = ("--template", str(path), "--source", str(path))
+            sources = ("--template", path, "--source", path)
             call_librrd("create", str(new), "--start", str(last_s), "--step", str(STEP_S), *sources)
             kept.unlink(missing_ok=True)
             kept.hardlink_to(path)
@@ -339,27 +349,20 @@ def times_of(error: TooOldError) -> tuple[int, int]:
     return (0, 0) if times is None else (int(times[1]), int(times[2]))
 
 
-@functools.lru_cache(4096)  # each key is published every ten seconds
-def _parse_key(key: bytes) -> tuple[_ValueFormat, str]:
-    """Parse a metrics key; return its value format and the name of its node, guest or storage."""
-    name = _ascii(key)
-    form = next((form for form in _FORMATS if name.startswith(form.prefix)), None)
+@functools.lru_cache
+def _format_of(kind: str) -> tuple[_ValueFormat, re.Pattern[str], re.Pattern[str]]:
+    """Return the format for a key's first component, and patterns for its names and its values.
+
+    Values that match need no further checks.
+    """
+    form = next((form for form in _FORMATS if f"{kind}/".startswith(form.prefix)), None)
     if form is None:
         raise ProtocolError("unknown kind of metrics")
-    names = name.partition("/")[2].split("/")
-    if len(names) != form.schema.names or not all(map(_NAME.fullmatch, names)):
-        raise ProtocolError("the metrics key is not a valid file name")
-    return form, "/".join(names)
-
-
-@functools.cache
-def _fast_path_pattern(form: _ValueFormat) -> re.Pattern[str]:
-    """Return a regular expression for a complete, valid sample; a match needs no further checks."""
     patterns = (
         _USUAL_INTEGER if name in form.schema.counters else _USUAL_NUMBER
         for name in form.schema.columns[: form.columns]
     )
-    return re.compile(":".join(patterns))
+    return form, re.compile("/".join([_NAME] * form.schema.names)), re.compile(":".join(patterns))
 
 
 def _check_time(stamp: str, now_s: int) -> str:

@@ -13,8 +13,8 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from errno import ECONNREFUSED, ENOENT
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.log import get_logger
 from pmxcfs.process import proxmox
 from pmxcfs.rrd.files import (
+    FILES_MAX,
     FUTURE_S_MAX,
     DirectoryMissingError,
     FileRefusedError,
@@ -66,7 +67,7 @@ class Rrdcached:
         self._deadline_s = 0.0
         self._buffer = b""
 
-    def update(self, path: Path, text: str) -> None:
+    def update(self, path: str, text: str) -> None:
         """Send one sample (``time:value:...``) to rrdcached, for the existing RRD file ``path``.
 
         Raises:
@@ -75,16 +76,16 @@ class Rrdcached:
             TooOldError: it already has a value with the same or a later timestamp.
             FileRefusedError: rrdcached has refused the value.
         """
-        self._command("UPDATE", str(path), text)
+        self._command("UPDATE", path, text)
 
-    def update_all(self, values: Sequence[tuple[Path, str]]) -> set[int]:
+    def update_all(self, values: Sequence[tuple[str, str]]) -> set[int]:
         """Send several samples to rrdcached in one batch; return the indexes of the accepted ones.
 
         If rrdcached does not answer, the result is empty, although it may still write the samples.
         """
         if self._socket is None:
             return set()
-        requests = [_request("UPDATE", str(path), text) for path, text in values]
+        requests = [_request("UPDATE", path, text) for path, text in values]
         self._deadline_s = time.monotonic() + ANSWER_S_MAX
         try:
             self._socket_with_timeout().sendall(b"".join((_BATCH, *requests, _END_OF_BATCH)))
@@ -103,20 +104,20 @@ class Rrdcached:
         self.answered_s = time.monotonic()
         return set(range(len(requests))) - refused
 
-    def flush(self, path: Path) -> None:
+    def flush(self, path: str) -> None:
         """Make rrdcached write all cached values of a file to disk.
 
         Raise NotRunningError or NoResponseError as ``update`` does. A refusal is ignored, since
         rrdcached may not know the file.
         """
         with suppress(FileRefusedError):  # rrdcached does not know this file
-            self._command("FLUSH", str(path))
+            self._command("FLUSH", path)
 
-    def forget(self, path: Path) -> None:
+    def forget(self, path: str) -> None:
         """Make rrdcached, if it runs, flush a file and forget the time of its last sample."""
         with suppress(FileRefusedError, NotRunningError):
             self.flush(path)
-            self._command("FORGET", str(path))
+            self._command("FORGET", path)
 
     def _command(self, *words: str) -> None:
         self._deadline_s = time.monotonic() + ANSWER_S_MAX
@@ -203,8 +204,8 @@ def _request(command: str, *words: str) -> bytes:
 log = get_logger("status")
 
 
-QUEUE_MAX = 4096
-"""The limit of queued samples. A large cluster publishes that many in some tens of seconds."""
+QUEUE_MAX = FILES_MAX
+"""The limit of queued samples: one for each file, since all nodes may publish at the same time."""
 
 RETRY_S = 5.0
 """How long samples are dropped after rrdcached did not answer, before it is tried again."""
@@ -251,7 +252,7 @@ class RrdWriter:
         self._rrdcached = Rrdcached(rrdcached)
         self._retry_at_s = 0.0
         self._is_release_8 = False
-        self._rewound_s: dict[Path, float] = {}
+        self._rewound_s: dict[str, float] = {}
         self._queue: deque[tuple[bytes, bytes, int]] = deque()
         self._lock = threading.Lock()
         self._has_values = threading.Event()
@@ -282,7 +283,8 @@ class RrdWriter:
             self._drop("RRD files are being written too slowly", waiting=len(self._queue))
             return
         self._queue.append((key, text, int(self._clock())))
-        self._has_values.set()
+        if not self._has_values.is_set():
+            self._has_values.set()
 
     def _run(self) -> None:
         self.pve_cluster_version = proxmox.log_installed_version()
@@ -297,13 +299,15 @@ class RrdWriter:
         self._rrdcached.close()
 
     def _write(self, values: Sequence[tuple[bytes, bytes, int]]) -> None:
-        updates: list[tuple[bytes, Path, str]] = []
+        updates: list[tuple[bytes, str, str]] = []
         for key, text, queued_s in values:
-            with self._count_failures(key):
+            try:
                 update = archive_update(key, text, queued_s)
                 if self._is_release_8:
                     update = for_release_8(update)
                 updates.append((key, self._files.prepare(update, queued_s), update.text))
+            except Exception as error:
+                self._count_failure(key, error)
         is_backing_off = time.monotonic() < self._retry_at_s
         together = [] if is_backing_off else [(path, fields) for _, path, fields in updates]
         accepted = self._rrdcached.update_all(together)
@@ -313,47 +317,46 @@ class RrdWriter:
             elif time.monotonic() < self._retry_at_s:
                 self._count_dropped()
             else:
-                with self._count_failures(key):
+                try:
                     self._write_or_rewind(path, fields)
                     self.written += 1
+                except Exception as error:
+                    self._count_failure(key, error)
 
-    @contextmanager
-    def _count_failures(self, key: bytes) -> Iterator[None]:
-        """Catch any error from writing a sample in the ``with`` block; log it, and count it."""
+    def _count_failure(self, key: bytes, error: Exception) -> None:
+        """Log and count the error with which writing a sample has failed."""
         name = key.decode(errors="backslashreplace")
-        try:
-            yield
-        except ProtocolError as error:
+        if isinstance(error, ProtocolError):
             self._refuse("RRD update error: unknown/wrong key or value", name, error)
-        except TooOldError as error:  # two updates in one second, as after a guest migration
+        elif isinstance(error, TooOldError):  # two in one second, as after a guest migration
             log.debug(
                 "ignored metrics that are not newer than the last update of their RRD file",
                 key=name,
                 reason=str(error),
             )
             self.refused += 1
-        except FileRefusedError as error:
+        elif isinstance(error, FileRefusedError):
             self._refuse("RRD update error", name, error)
-        except DirectoryMissingError as error:
+        elif isinstance(error, DirectoryMissingError):
             self._drop(
                 "the directory for RRD files does not exist; create it, "
                 "or specify another one with --rrd-dir",
                 directory=str(error),
             )
-        except NoRoomError as error:
+        elif isinstance(error, NoRoomError):
             self._drop(
                 "no room for more RRD files; remove the RRD files of deleted guests",
                 reason=str(error),
                 key=name,
             )
-        except NoResponseError as error:
+        elif isinstance(error, NoResponseError):
             self._retry_at_s = time.monotonic() + RETRY_S
             self._drop("rrdcached is not responding", reason=str(error))
-        except Exception:
-            log.exception("unexpected error while writing metrics", key=name)
+        else:
+            log.exception("unexpected error while writing metrics", key=name, exc_info=error)
             self.refused += 1
 
-    def _write_or_rewind(self, path: Path, text: str) -> None:
+    def _write_or_rewind(self, path: str, text: str) -> None:
         """Write one sample, and repair its file if a sample from the future blocks it."""
         try:
             self._write_sample(path, text)
@@ -375,13 +378,13 @@ class RrdWriter:
             kept = self._files.rewind(path, sample_s - 1)
             log.warning(
                 "removed samples dated in the future from an RRD file: check the nodes' clocks",
-                path=path,
+                path=Path(path),
                 ahead_s=ahead_s,
                 kept=kept,
             )
             self._write_sample(path, text)
 
-    def _write_sample(self, path: Path, text: str) -> None:
+    def _write_sample(self, path: str, text: str) -> None:
         """Write one sample to its RRD file through rrdcached.
 
         If rrdcached is not running or refuses the file, write the sample directly with librrd.
@@ -392,11 +395,11 @@ class RrdWriter:
             raise
         except FileRefusedError:  # rrdcached may be unable to see or write the file
             self._rrdcached.flush(path)
-            call_librrd("update", str(path), text)
+            call_librrd("update", path, text)
         except NotRunningError:
-            call_librrd("update", str(path), text)
+            call_librrd("update", path, text)
 
-    def _update_cached(self, path: Path, text: str) -> None:
+    def _update_cached(self, path: str, text: str) -> None:
         """Send a value to rrdcached. If rrdcached stopped only recently, wait for it to restart."""
         while True:
             try:
