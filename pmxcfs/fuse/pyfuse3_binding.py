@@ -233,7 +233,7 @@ class _Handlers(pyfuse3.Operations):
         """
         (directory, listing), inodes = self._fs.readdir(handle, offset), self._fs.inodes
         for index in range(offset, len(listing.names)):
-            name, is_dot = listing.names[index][0], index < 2
+            name, is_dot = listing.names[index], index < 2
             found = inodes.attributes(directory) if is_dot else inodes.lookup(directory, name)
             if found and not pyfuse3.readdir_reply(token, name, _entry(found), index + 1):
                 if not is_dot:

@@ -143,15 +143,19 @@ class StepCoalescer:
             former: entries of an earlier tree, in which the previous contents of files are looked
                 up.
         """
-        present = {
-            path_of(one, self.entries.get): one for one in self.entries.values() if one.inode
-        }
-        lost = {(entry.name, stamp_of(entry)): entry for entry in former}
+        changed: dict[bytes, Entry] = {}
+        outdated = dict(manifest)
+        for entry in self.entries.values():
+            path = path_of(entry, self.entries.get)
+            if manifest.get(path) == stamp_of(entry):
+                outdated.pop(path, None)
+            elif entry.inode:
+                changed[path] = entry
+        stamps = set(outdated.values())
+        lost = {(one.name, stamp_of(one)): one for one in former if stamp_of(one) in stamps}
         steps = []
-        for path in sorted(manifest.keys() | present.keys()):
-            stamp, after = manifest.get(path), present.get(path)
-            if not is_recorded(path) or (after is not None and stamp == stamp_of(after)):
-                continue
+        for path in sorted(filter(is_recorded, outdated | changed)):
+            stamp, after = outdated.get(path), changed.get(path)
             before = None if stamp is None else lost.get((path.rpartition(b"/")[2], stamp))
             if stamp == b"":
                 before = self.entries[ROOT_INODE]  # any directory entry will do

@@ -20,7 +20,7 @@ async def scene():
 
 def names(scene, number):
     _, listing = scene.fs.readdir(scene.fs.opendir(number), 0)
-    return [name for name, *_ in listing.names]
+    return listing.names
 
 
 async def test_own_write_keeps_the_inode_id(scene):
