@@ -16,7 +16,7 @@ from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, req
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.corosync.sender import RETRY_S_MAX, Sender
-from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler, serve_readable
+from pmxcfs.loop.event_loop import CallbackScheduler, Rank, callback_scheduler, serve_readable
 from pmxcfs.process.counters import MessageCounts
 from pmxcfs.replication.events import (
     ConfigurationChange,
@@ -55,6 +55,7 @@ class CpgGroup(ServiceClient):
         admission: awaited before each attempt to join; returns when this node may join.
         on_change: called on every membership change. The sink receives an event too.
         guard: ends the membership if this process dies, but cannot exit.
+        rank: the precedence of the events in the event loop. Only FIRST raises its priority.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -69,10 +70,12 @@ class CpgGroup(ServiceClient):
         admission: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_change: Callable[[], None] = lambda: None,
         guard: MembershipGuard | None = None,
+        rank: Rank = Rank.FIRST,
     ) -> None:
         super().__init__(log_domain)
         self._name = name
         self._sink = sink
+        self._rank = rank
         self._admission = admission
         self._on_change = on_change
         self._guard = guard or MembershipGuard()
@@ -154,7 +157,7 @@ class CpgGroup(ServiceClient):
         Raise CorosyncError if the connection is lost.
         """
         take = partial(self._dispatch_events, handle, membership, callback_scheduler())
-        await serve_readable(handle.fd, take, is_first=True)
+        await serve_readable(handle.fd, take, rank=self._rank)
 
     def _dispatch_events(
         self, handle: CpgHandle, membership: trio.CancelScope, loop: CallbackScheduler
@@ -165,7 +168,7 @@ class CpgGroup(ServiceClient):
         this connection's tasks) and return false.
         """
         events = handle.dispatch()
-        if events:
+        if events and self._rank is Rank.FIRST:
             loop.raise_priority()  # otherwise corosync preempts us for each further message
         if self._quorum is not None:
             # Quorum notifications that precede these events have arrived by now.

@@ -6,8 +6,8 @@ calls and two system calls per wakeup. So this loop handles requests and message
 callbacks. Everything else runs in trio tasks, and trio waits for their I/O in a separate thread
 ("guest mode").
 
-Messages from other nodes are handled before any request, so a request sees all changes that have
-already arrived.
+Changes from other nodes are handled before any request, so a request sees all changes that have
+already arrived. Their status messages are handled last.
 
 Make blocking calls with ``threads.in_thread``, not with trio's functions for threads and processes.
 Those can make the event loop fail when the system is at its process limit.
@@ -23,13 +23,14 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from enum import Enum
 from time import monotonic
 from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 import trio
 
-from pmxcfs.loop.priority import Priority
 from pmxcfs.loop.threads import ReserveThread, reserve_of_run
+from pmxcfs.process.boost import LoopPriority
 
 READY_MAX = 16
 """The maximum number of events per epoll call. By default, Python allocates room for a thousand."""
@@ -39,8 +40,21 @@ SWITCH_INTERVAL_S = 0.0002
 which is longer than most changes take.
 """
 
+DEFERRALS_MAX = 8
+"""How many turns in a row a background descriptor is passed over. corosync queues unread messages
+in its own memory, so they cannot wait for ever.
+"""
+
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
+
+
+class Rank(Enum):
+    """The order in which readable descriptors are served. BACKGROUND waits for an idle turn."""
+
+    FIRST = 0
+    NORMAL = 1
+    BACKGROUND = 2
 
 
 class _Outcome(Protocol):
@@ -71,7 +85,7 @@ def run(main: Callable[[Unpack[Arguments]], Awaitable[Result]], *arguments: *Arg
 
 
 async def serve_readable(
-    descriptor: int, serve: Callable[[], bool], *, is_first: bool = False
+    descriptor: int, serve: Callable[[], bool], *, rank: Rank = Rank.NORMAL
 ) -> None:
     """Call a function whenever a descriptor is readable, until it returns false.
 
@@ -81,7 +95,7 @@ async def serve_readable(
     Args:
         descriptor: must stay open until this returns.
         serve: the callback. It runs outside of any task.
-        is_first: whether it takes priority over other descriptors that are ready at the same time.
+        rank: its precedence over other work.
     """
     loop = _loop_of_run.get(None)
     if loop is None:  # running under plain trio.run
@@ -90,7 +104,7 @@ async def serve_readable(
             await trio.lowlevel.wait_readable(descriptor)
         await trio.lowlevel.checkpoint()  # other tasks run first, as below
         return
-    server = _ReadHandler(serve, is_first=is_first)
+    server = _ReadHandler(serve, rank)
     loop.add(descriptor, server)
     try:
         await server.ended.wait()
@@ -128,13 +142,15 @@ def callback_scheduler() -> CallbackScheduler:
 class _ReadHandler:
     """The callback for a readable file descriptor, and its state.
 
-    ``is_first`` gives it priority over other callbacks. ``ended`` is set once the callback has
-    finished for good, and ``error`` holds its exception, if any.
+    ``ended`` is set once the callback has finished for good, and ``error`` holds its exception, if
+    any.
     """
 
-    def __init__(self, serve: Callable[[], bool], *, is_first: bool) -> None:
+    def __init__(self, serve: Callable[[], bool], rank: Rank) -> None:
         self.serve = serve
-        self.is_first = is_first
+        self.is_first = rank is Rank.FIRST
+        self.is_background = rank is Rank.BACKGROUND
+        self.deferrals = 0
         self.ended = trio.Event()
         self.error: Exception | None = None
 
@@ -151,7 +167,7 @@ class _Loop(CallbackScheduler):
         self._servers: dict[int, _ReadHandler] = {}
         self._first: set[int] = set()
         self._poll = select.epoll()
-        self._priority = Priority(self.call_later)
+        self._priority = LoopPriority(self.call_later)
         self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._poll.register(self._wakeup_fd, select.EPOLLIN)
         self._later: list[tuple[float, Callable[[], object]]] = []
@@ -218,7 +234,7 @@ class _Loop(CallbackScheduler):
             if len(ready) > 1:
                 ready.sort(key=lambda event: event[0] not in self._first)
             for descriptor, _ in ready:
-                self._serve(descriptor)
+                self._serve(descriptor, is_idle=len(ready) == 1 and not self.calls)
             for _ in range(len(self.calls)):
                 self.calls.popleft()()
         return self._outcome
@@ -234,12 +250,18 @@ class _Loop(CallbackScheduler):
             self._next_s = min((due_s for due_s, _ in self._later), default=now_s)
         return 0.0 if self.calls else max(0.0, self._next_s - now_s)
 
-    def _serve(self, descriptor: int) -> None:
+    def _serve(self, descriptor: int, *, is_idle: bool) -> None:
         server = self._servers.get(descriptor)
         if server is None:  # it was just removed, or this is the loop's own wakeup eventfd
             if descriptor == self._wakeup_fd:
                 os.eventfd_read(descriptor)
             return
+        if server.is_background:
+            if not is_idle and server.deferrals < DEFERRALS_MAX:
+                server.deferrals += 1
+                return
+            server.deferrals = 0
+            self._priority.note_background_turn()
         try:
             if server.serve():
                 return

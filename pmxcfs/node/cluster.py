@@ -19,6 +19,7 @@ from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Outage
 from pmxcfs.history.author_messages import AUTHORS_GROUP, AuthorAnnouncer
 from pmxcfs.ids import NodeId
+from pmxcfs.loop.event_loop import Rank
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
@@ -75,7 +76,9 @@ class ClusterConnection:
             "tree": new_group(
                 DCDB_GROUP, driver.feed, quorum=self._quorum, admission=self._admission.wait
             ),
-            "status": new_group(KVSTORE_GROUP, status.feed, log_domain="status"),
+            "status": new_group(
+                KVSTORE_GROUP, status.feed, log_domain="status", rank=Rank.BACKGROUND
+            ),
         }
         if fsyncs is not None:
             self.groups["durable"] = new_group(

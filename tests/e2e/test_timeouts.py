@@ -266,6 +266,24 @@ def test_daemon_has_real_time_priority_while_a_change_is_pending(lab, nodes):
     eventually(partial(is_urgent, expected=False), within_s=SLACK_S)
 
 
+POLICY_UNDER_STATUS_TRAFFIC = """
+import os, pathlib, time
+from pmxcfs_lab.ipc_client import SET_STATUS, IpcConnection
+daemon, pid = IpcConnection(), int(pathlib.Path("/run/pve-cluster.pid").read_text())
+ordinary = 0
+while ordinary < 20:
+    assert daemon.ask(SET_STATUS, b"kv/traffic".ljust(256, bytes(1)))[0] == 0
+    time.sleep(0.03)
+    is_ordinary = os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK == os.SCHED_OTHER
+    ordinary = ordinary + 1 if is_ordinary else 0
+print("ordinary")
+"""
+
+
+def test_status_traffic_leaves_the_daemon_at_its_ordinary_priority(lab):
+    assert lab.run("node1", lab.interpreter, "-c", POLICY_UNDER_STATUS_TRAFFIC) == b"ordinary\n"
+
+
 def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab, nodes):
     with stopped(lab, "node2", service=Service.COROSYNC):
         assert ask(nodes["node2"], "late")[0] in ("EIO", "EBUSY")

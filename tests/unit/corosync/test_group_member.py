@@ -14,6 +14,7 @@ from pmxcfs.corosync.group_member import CpgGroup
 from pmxcfs.corosync.handle import ANSWER_S_MAX, DISPATCH_EVENTS_MAX, Code, CorosyncError
 from pmxcfs.corosync.sender import MESSAGES_IN_FLIGHT_MAX
 from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.loop.event_loop import CallbackScheduler, Rank
 from pmxcfs.replication.events import (
     ConfigurationChange,
     Connected,
@@ -118,11 +119,11 @@ class FakeHandle:
 class Rig:
     """A running group member, its current connection, and the batches that its sink received."""
 
-    def __init__(self, world):
+    def __init__(self, world, **options):
         self.world = world
         self.batches = []
         self.react = lambda events: None
-        self.group = CpgGroup(b"test\0", self._sink)
+        self.group = CpgGroup(b"test\0", self._sink, **options)
 
     def _sink(self, events):
         self.batches.append(list(events))
@@ -171,6 +172,17 @@ async def rig(world, nursery):
     rig = Rig(world)
     nursery.start_soon(rig.group.run)
     return rig
+
+
+@pytest.mark.parametrize("rank", [Rank.FIRST, Rank.BACKGROUND])
+async def test_a_background_group_does_not_raise_the_priority(world, nursery, monkeypatch, rank):
+    raised, rig = [], Rig(world, rank=rank)
+    monkeypatch.setattr(CallbackScheduler, "raise_priority", lambda loop: raised.append(loop))
+    nursery.start_soon(rig.group.run)
+    await rig.join()
+    rig.handle.tell(Delivered(OTHER, b"sample"))
+    await rig.heard(3)
+    assert bool(raised) is (rank is Rank.FIRST)
 
 
 async def test_message_flood_yields_to_other_tasks_after_each_batch(rig, nursery):

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from pmxcfs.loop import event_loop
-from pmxcfs.loop.event_loop import serve_readable
+from pmxcfs.loop.event_loop import Rank, serve_readable
 from pmxcfs.loop.threads import in_thread
 
 WITHIN_S = 20.0
@@ -152,7 +152,7 @@ async def test_priority_descriptor_is_served_before_earlier_events(pipes):
         nursery.start_soon(serve_readable, request.reader, partial(take, "request", request))
         nursery.start_soon(
             partial(
-                serve_readable, message.reader, partial(take, "message", message), is_first=True
+                serve_readable, message.reader, partial(take, "message", message), rank=Rank.FIRST
             )
         )
         await trio.testing.wait_all_tasks_blocked()
@@ -175,3 +175,23 @@ async def test_abandoned_call_holds_its_limiter_token_until_it_ends():
     may_end.set()
     with trio.fail_after(WITHIN_S):
         await hang()
+
+
+@pytest.mark.parametrize("requests", [3, 100])
+@in_loop
+async def test_background_descriptor_waits_for_requests_but_is_not_starved(pipes, requests):
+    request, status = pipes
+    answered = []
+
+    def take_status():
+        answered.append(len(request.served))
+        return status.take()
+
+    async with trio.open_nursery() as nursery:
+        in_background = partial(serve_readable, rank=Rank.BACKGROUND)
+        nursery.start_soon(in_background, status.reader, take_status)
+        nursery.start_soon(serve_readable, request.reader, request.take)
+        await trio.testing.wait_all_tasks_blocked()
+        status.write(b".")
+        request.write(b".".rjust(requests))
+    assert 3 <= answered[0] < 20
