@@ -368,6 +368,11 @@ def _rrd(components: Components) -> Families:
     rrd = components.rrd
     counts = {name: getattr(rrd, name) for name in ("written", "refused", "dropped")}
     yield counters("pmxcfs_rrd_updates", "RRD file updates, by result.", "result", counts)
+    yield Counter(
+        "pmxcfs_samples_coalesced",
+        "Samples that were not sent to the other nodes, because a newer one replaced them.",
+        components.status.node.coalesced,
+    )
 
 
 def _disk() -> Families:

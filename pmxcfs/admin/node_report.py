@@ -332,12 +332,14 @@ class CompatibilityReport(TypedDict):
     """The installed version of pve-cluster, and the signs of a newer Proxmox VE since the start.
 
     ``unapplied_changes`` says, by sender, why its last such change could not be applied.
+    ``metrics_bytes`` is the size of ``.rrd``, which must fit into the buffer of Proxmox's client.
     """
 
     pve_cluster: str | None
     unknown_requests: Sequence[int]
     unapplied_changes: Mapping[str, str]
     has_larger_files: bool
+    metrics_bytes: int
 
 
 class NodeReport(TypedDict):

@@ -130,7 +130,7 @@ def status_report(
         "host_has_corosync_conf": files.conf.text is not None,
         "corosync_conf": conf,
         "members": [_member(node, replica, status, answers, now_s) for node in membership.nodes],
-        "compatibility": _compatibility(components, membership),
+        "compatibility": _compatibility(components, membership, now_s),
         "tree": _tree(replica),
         "large_files": _large_files(replica, include_private=include_private),
         "foreign_address": files.foreign_address,
@@ -215,7 +215,9 @@ def _sync(replica: Replica, status: StatusDriver) -> SyncReport:
     }
 
 
-def _compatibility(components: Components, membership: ClusterMembers) -> CompatibilityReport:
+def _compatibility(
+    components: Components, membership: ClusterMembers, now_s: int
+) -> CompatibilityReport:
     replica = components.driver.replica
     unapplied = replica.application.unapplied
     return {
@@ -226,6 +228,7 @@ def _compatibility(components: Components, membership: ClusterMembers) -> Compat
             for node, reason in unapplied.reasons.items()
         },
         "has_larger_files": unapplied.has_larger_files,
+        "metrics_bytes": components.status.node.status.metrics.size_bytes(now_s),
     }
 
 

@@ -22,6 +22,11 @@ BATCH_DELAY_S = 0.02
 and corosync sends them together for the cost of one message.
 """
 
+SAMPLE_DELAY_S = 0.25
+"""The same for samples of metrics. After any message, corosync's token circles 30 times without a
+pause. A slow trickle of samples would keep it busy on all nodes.
+"""
+
 
 class StatusDriver:
     """Does the I/O for this node's status values and cluster log, and for their replication.
@@ -43,6 +48,7 @@ class StatusDriver:
         self._clock = clock
         self._recorder = recorder
         self._unsent: list[Effect] = []
+        self._delay_s = 0.0
         self._loop: CallbackScheduler | None = None
 
     @property
@@ -52,11 +58,12 @@ class StatusDriver:
 
     def feed(self, events: Iterable[StatusEvent]) -> None:
         """Pass events to the status state machine in order, and do the I/O that it asks for."""
+        now_s = self._clock()
         for event in events:
             # Any event but a delivery may end the membership that the queued messages are for.
             if not isinstance(event, Delivered):
                 self.send_pending()
-            self._perform(self.node.step(event, self._clock()))
+            self._perform(self.node.step(event, now_s))
         self._note_change()
 
     def learn_nodes(self, info: ClusterInfo) -> None:
@@ -73,7 +80,8 @@ class StatusDriver:
             OperationError: EFBIG if this one value is too long. ENOMEM if it would exceed a limit
                 of the status store. A malformed value also gives ENOMEM, as in the C daemon.
         """
-        self._queue_effects(self.node.publish(key, value, self._clock()))
+        delay_s = SAMPLE_DELAY_S if key.startswith(METRICS_PREFIX) else BATCH_DELAY_S
+        self._queue_effects(self.node.publish(key, value, self._clock()), delay_s)
 
     def log(self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int) -> None:
         """Add an entry to the cluster log; ``send_pending`` later sends it to the other nodes."""
@@ -110,9 +118,10 @@ class StatusDriver:
             self._loop = None
             self.send_pending()
 
-    def _queue_effects(self, effects: Sequence[Effect]) -> None:
-        if effects and not self._unsent and self._loop is not None:
-            self._loop.call_later(BATCH_DELAY_S, self.send_pending)
+    def _queue_effects(self, effects: Sequence[Effect], delay_s: float = BATCH_DELAY_S) -> None:
+        if effects and self._loop is not None and (not self._unsent or delay_s < self._delay_s):
+            self._delay_s = delay_s
+            self._loop.call_later(delay_s, self.send_pending)
         self._unsent += effects
         self._note_change()
 

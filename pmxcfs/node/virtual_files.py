@@ -206,8 +206,10 @@ def sync_mode_name(mode: Mode) -> str:
 
 
 def _table(node_name: str, table: Table) -> str:
-    versions = [f"{quote(key)}: {value.version}" for key, value in table.values.items()]
-    return f"{quote(node_name)}: {{\n" + ",\n".join(versions) + "}\n"
+    if table.text is None:
+        versions = [f"{quote(key)}: {value.version}" for key, value in table.values.items()]
+        table.text = ",\n".join(versions)
+    return f"{quote(node_name)}: {{\n{table.text}}}\n"
 
 
 def _node(node: ClusterNode, status: ClusterStatus) -> str:

@@ -4,11 +4,15 @@ This node's values and log entries are applied locally at once, and then sent to
 entries are queued while that is impossible, and values are resent in each synchronisation. This
 group (in the C daemon: kvstore) has no leader: each member sends its own values to all others.
 
+corosync sends the messages of all groups through one queue. So it only gets a few samples of
+metrics at a time, and a change of /etc/pve never waits behind a whole round of them.
+
 Source: docs/protocol/status.md, "Key-value group".
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, Pid, value
@@ -17,11 +21,14 @@ from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Application,
     Comparison,
+    ConfigurationChange,
     Connected,
+    Delivered,
     Delivery,
     Effect,
     GroupEvent,
     Send,
+    SendFailed,
     Ticket,
 )
 from pmxcfs.replication.monitor import CurrentWait, Monitor, MonitorEvent
@@ -35,11 +42,14 @@ log = get_logger("status")
 STATUS_PROTOCOL_VERSION = 0
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class RecordMetrics(Effect):
     """Effect: write a metrics update, from this or another node, to its RRD file."""
 
-    update: Update
+    update: Final[Update]
+
+    def __init__(self, update: Update) -> None:
+        self.update = update
 
 
 class StatusApplication(Application):
@@ -124,6 +134,9 @@ StatusEvent = GroupEvent | MonitorEvent
 UNSENT_ENTRIES_MAX = 256
 """How many unsent log entries are queued. Older entries are sent in the next synchronisation."""
 
+SAMPLES_IN_FLIGHT_MAX = 48
+"""How many samples may be sent but not yet delivered: about what one visit of the token carries."""
+
 START_TAG = b"cluster"
 START_IDENT = b"root"
 START_TEXT = b"starting cluster log"
@@ -134,6 +147,9 @@ class StatusNode:
     """This node's copy of the cluster status, with the state machine that replicates it.
 
     Without a group, as in standalone mode, it only has the status of this node.
+
+    Attributes:
+        coalesced: how many samples the group never got, because a newer one replaced them.
     """
 
     def __init__(self, status: ClusterStatus) -> None:
@@ -142,6 +158,7 @@ class StatusNode:
         self._machine = Machine(
             self._application, protocol_version=STATUS_PROTOCOL_VERSION, domain="status"
         )
+        self._machine.core.chain.is_wanted = False
         self._monitor = Monitor(
             self._machine,
             self._process_event,
@@ -149,6 +166,9 @@ class StatusNode:
             consequence="status data from other nodes is not being updated",
         )
         self._unsent_updates: dict[bytes, Update] = {}
+        self._unsent_samples: OrderedDict[bytes, Update] = OrderedDict()
+        self._samples_in_flight = 0
+        self.coalesced = 0
         self._unsent_entries: deque[LogEntry] = deque(maxlen=UNSENT_ENTRIES_MAX)
 
     @property
@@ -179,6 +199,8 @@ class StatusNode:
 
     def step(self, event: StatusEvent, now_s: int) -> list[Effect]:
         """Process an event and return the effects."""
+        if isinstance(event, Delivered) and self._monitor.allows_fast_path:
+            return self._finish(self._process_event(event, now_s), now_s)
         return self._finish(self._monitor.step(event, now_s, is_quorate=True), now_s)
 
     def publish(self, key: bytes, value: bytes, now_s: int) -> list[Effect]:
@@ -189,13 +211,17 @@ class StatusNode:
                 An invalid value also gives ENOMEM, for compatibility with the C daemon.
         """
         update = self.status.publish(key, value, now_s)
+        if is_metrics(update):
+            if update.key in self._unsent_samples and self._application.me is not None:
+                self.coalesced += 1
+            self._unsent_samples[update.key] = update
+            return self._finish([RecordMetrics(update)], now_s)
         self._unsent_updates.pop(update.key, None)
-        effects: list[Effect] = [RecordMetrics(update)] if is_metrics(update) else []
         if self._machine.may_send:
-            effects.append(self._machine.core.message(*encode_update(update), now_s))
-        elif self.mode is Mode.SYNCED or not self.status.is_sent_at_sync(update):
+            return [self._machine.core.message(*encode_update(update), now_s)]
+        if self.mode is Mode.SYNCED or not self.status.is_sent_at_sync(update):
             self._unsent_updates[update.key] = update
-        return effects
+        return []
 
     def log(
         self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int, now_s: int
@@ -212,6 +238,13 @@ class StatusNode:
     def _process_event(self, event: GroupEvent, now_s: int) -> list[Effect]:
         if isinstance(event, Connected):
             self._application.me = event.me
+        elif isinstance(event, ConfigurationChange):  # messages may have been lost
+            self._samples_in_flight = 0
+        elif isinstance(event, SendFailed) or (
+            isinstance(event, Delivered) and event.sender == self._application.me
+        ):
+            # If the message was no sample, one sample too many is sent, which does no harm.
+            self._samples_in_flight = max(0, self._samples_in_flight - 1)
         return self._machine.step(event, now_s)
 
     def _finish(self, effects: list[Effect], now_s: int) -> list[Effect]:
@@ -219,12 +252,16 @@ class StatusNode:
 
         If this node cannot send to the group now, the values and entries stay queued.
         """
-        finished = list(effects)
-        if self._machine.may_send:
-            messages = [*map(encode_update, self._unsent_updates.values())]
-            messages += map(encode_log, self._unsent_entries)
-            self._unsent_updates.clear()
-            self._unsent_entries.clear()
-            for subtype, payload in messages:
-                finished.append(self._machine.core.message(subtype, payload, now_s))
-        return finished
+        has_unsent = self._unsent_updates or self._unsent_entries or self._unsent_samples
+        if not (has_unsent and self._machine.may_send):
+            return effects
+        messages = [*map(encode_update, self._unsent_updates.values())]
+        messages += map(encode_log, self._unsent_entries)
+        self._unsent_updates.clear()
+        self._unsent_entries.clear()
+        while self._unsent_samples and self._samples_in_flight < SAMPLES_IN_FLIGHT_MAX:
+            self._samples_in_flight += 1
+            messages.append(encode_update(self._unsent_samples.popitem(last=False)[1]))
+        for subtype, payload in messages:
+            effects.append(self._machine.core.message(subtype, payload, now_s))
+        return effects

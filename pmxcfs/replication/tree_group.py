@@ -263,7 +263,8 @@ class TreeApplication(Application):
         Raises:
             ProtocolError: a member sent something that is not an index.
         """
-        index_by_member = {member: Index.decode(blob) for member, blob in states.items()}
+        indexes = {blob: Index.decode(blob) for blob in dict.fromkeys(states.values())}
+        index_by_member = {member: indexes[blob] for member, blob in states.items()}
         leader = choose_leader(index_by_member)
         index = index_by_member[leader]
         self.leader, self._leader_index = leader, index
@@ -277,7 +278,7 @@ class TreeApplication(Application):
         )
         if leader != self.me:
             return Comparison(synced=synced, leader=leader, updates=None)
-        others = [index_by_member[member] for member in states if member not in synced]
+        others = [other for other in indexes.values() if other is not index]
         wanted = [self.memdb.tree.get(inode) for inode in differing_inodes(index, others)]
         return Comparison(synced=synced, leader=leader, updates=_updates_of(wanted))
 

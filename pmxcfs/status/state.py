@@ -227,12 +227,14 @@ class ClusterMembers:
         self.info: ClusterInfo | None = None
         self.nodes: tuple[ClusterNode, ...] = ()
         self.version = 0
+        self._names: dict[NodeId, str] = {}
         self._online: frozenset[NodeId] = frozenset()
         self._ips: dict[str, bytes] = {}
 
     def learn_nodes(self, info: ClusterInfo) -> None:
         """Adopt a new list of configured nodes from corosync."""
         self.info, self.nodes = info, info.nodes
+        self._names = {node.node_id: node.name for node in info.nodes}
         self.version += 1
 
     def learn_online(self, node_ids: Iterable[NodeId]) -> None:
@@ -257,7 +259,7 @@ class ClusterMembers:
 
     def name_of(self, node_id: NodeId) -> str | None:
         """Return the configured name of a node; None if it is not configured."""
-        return next((node.name for node in self.nodes if node.node_id == node_id), None)
+        return self._names.get(node_id)
 
 
 def is_metrics(update: Update) -> bool:

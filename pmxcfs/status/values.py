@@ -6,6 +6,7 @@ Source: docs/protocol/status.md, "Key-value group" and "Status texts".
 """
 
 from enum import IntEnum
+from typing import Final
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
@@ -48,10 +49,15 @@ class Value:
 
 
 class Table:
-    """The key-value store of one node. ``owner`` names the node in error messages."""
+    """The key-value store of one node. ``owner`` names the node in error messages.
+
+    Attributes:
+        text: its part of ``.version``, cached until the next change.
+    """
 
     def __init__(self, owner: str) -> None:
         self.values: dict[bytes, Value] = {}
+        self.text: str | None = None
         self._owner = owner
         self._size_bytes = 0
 
@@ -77,13 +83,7 @@ class Table:
             )
         else:
             self.values[key] = Value(data, 0 if before is None else (before.version + 1) % 2**32)
-        self._size_bytes = size_bytes
-
-
-@value(frozen=True, slots=True)
-class _Sample:
-    text: bytes
-    arrived_s: int
+        self._size_bytes, self.text = size_bytes, None
 
 
 @value(frozen=True, slots=True)
@@ -103,7 +103,9 @@ class Metrics:
     """The latest metrics sample for each key, such as ``pve2-vm/100``."""
 
     def __init__(self) -> None:
-        self._samples: dict[bytes, _Sample] = {}
+        self._lines: dict[bytes, bytes] = {}
+        self._arrived_s: dict[bytes, int] = {}
+        self._expired_s: int | None = None
         self._text = b""
         self._dumped_s: int | None = None
 
@@ -119,13 +121,14 @@ class Metrics:
         """
         if not value.endswith(b"\0") or len(value) > METRICS_BYTES_MAX:
             raise ProtocolError(f"invalid metrics of {len(value)} bytes")
-        if key not in self._samples and len(self._samples) >= SAMPLES_MAX:
+        if key not in self._lines and len(self._lines) >= SAMPLES_MAX:
             self._drop_outdated(now_s)
-            if len(self._samples) >= SAMPLES_MAX:
+            if len(self._lines) >= SAMPLES_MAX:
                 raise LimitExceededError(
-                    f"too many metrics: there are already {len(self._samples)} keys"
+                    f"too many metrics: there are already {len(self._lines)} keys"
                 )
-        self._samples[key] = _Sample(value.partition(b"\0")[0], now_s)
+        self._lines[key] = b"".join((key, b":", value.partition(b"\0")[0], b"\n"))
+        self._arrived_s[key] = now_s
 
     def dump(self, now_s: int) -> MetricsDump:
         """Return ``key:value`` lines of all recent metrics; the text is cached for a moment.
@@ -135,16 +138,19 @@ class Metrics:
         if self._dumped_s is not None and 0 <= now_s - self._dumped_s < DUMP_CACHE_S:
             return MetricsDump(self._text, is_new=False)
         self._drop_outdated(now_s)
-        lines = [key + b":" + sample.text + b"\n" for key, sample in self._samples.items()]
-        self._text, self._dumped_s = b"".join(lines), now_s
+        self._text, self._dumped_s = b"".join(self._lines.values()), now_s
         return MetricsDump(self._text, is_new=True)
 
+    def size_bytes(self, now_s: int) -> int:
+        """Return the size that a new dump would have."""
+        self._drop_outdated(now_s)
+        return sum(map(len, self._lines.values()))
+
     def _drop_outdated(self, now_s: int) -> None:
-        self._samples = {
-            key: sample
-            for key, sample in self._samples.items()
-            if now_s - sample.arrived_s <= SAMPLE_TTL_S
-        }
+        if now_s != self._expired_s:  # at the limit, each refused sample gets here
+            self._expired_s, oldest_s = now_s, now_s - SAMPLE_TTL_S
+            for key in [key for key, at_s in self._arrived_s.items() if at_s < oldest_s]:
+                del self._lines[key], self._arrived_s[key]
 
 
 class StatusSubtype(IntEnum):
@@ -154,12 +160,16 @@ class StatusSubtype(IntEnum):
     LOG = 3  # 2 is reserved, and never sent
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class Update:
     """A key-value pair from a node. The key has at most 255 bytes; an empty value removes it."""
 
-    key: bytes
-    value: bytes
+    key: Final[bytes]
+    value: Final[bytes]
+
+    def __init__(self, key: bytes, value: bytes) -> None:
+        self.key = key
+        self.value = value
 
 
 def encode_update(update: Update) -> tuple[int, bytes]:

@@ -45,3 +45,14 @@ def test_an_unknown_ipc_request_is_logged_and_explained(running):
     assert status == 1
     assert "unknown-request" in concerns
     assert any("unknown IPC request" in line and "id=14" in line for line in running.log)
+
+
+def test_explain_warns_before_the_metrics_outgrow_the_buffer_of_proxmox(running):
+    explain, client = ("explain", "--run-dir", running.run_dir), connect(running)
+    assert "metrics-size" not in codes_from(*explain, keys=["notices"])[1]
+    for guest in range(220):
+        client.ask(4, (b"rrd/%d" % guest).ljust(256, b"\0") + b"1" * 4000 + b"\0")
+    error, _ = client.ask(10)
+    client.close()
+    assert not error, "the request for all metrics still works"
+    assert "metrics-size" in codes_from(*explain, keys=["notices"])[1]

@@ -111,6 +111,19 @@ def test_deliveries_do_not_split_a_batch_and_order_is_preserved():
     assert group.sent[0].endswith(b"published")
 
 
+async def test_samples_are_batched_for_longer_but_do_not_hold_up_a_value(autojump_clock, nursery):
+    group = Recorder()
+    driver = StatusDriver(StatusNode(ClusterStatus("node1")), clock=lambda: NOW_S)
+    driver.wiring = Wiring(group)
+    driver.feed([Connected(ONE), ConfigurationChange((ONE,), joined=(ONE,))])
+    nursery.start_soon(driver.send_in_batches)
+    await trio.sleep(1)
+    for key, sent in ((b"rrd/1", 0), (b"rrd/2", 0), (b"kv/x", 3)):
+        driver.publish(key, b"1\0")
+        await trio.sleep(0.05)
+        assert len(group.sent) == sent
+
+
 def test_group_effect_without_a_group_is_an_assertion_error():
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
     with pytest.raises(AssertionError):

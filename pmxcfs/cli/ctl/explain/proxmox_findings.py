@@ -10,6 +10,11 @@ from pmxcfs.cli.output import join_words
 from pmxcfs.options import RRD_DIR
 from pmxcfs.process import proxmox
 
+CLIENT_BUFFER_BYTES = 2**20
+"""The size of the largest IPC response that Proxmox's programs can receive."""
+
+METRICS_WARNING_PERCENT = 80
+
 
 def proxmox_concerns(status: NodeReport) -> Iterator[Advice]:
     """Yield the requests and changes that are known to need a newer pmxcfs."""
@@ -49,6 +54,17 @@ def proxmox_notices(status: NodeReport) -> Iterator[Advice]:
     if (report := status.get("compatibility")) is None:
         return
     yield from proxmox.check_version(report["pve_cluster"])
+    percent = 100 * report.get("metrics_bytes", 0) // CLIENT_BUFFER_BYTES
+    if percent >= METRICS_WARNING_PERCENT:
+        yield Advice(
+            "metrics-size",
+            f"the cluster's metrics take {percent} % of the 1 MiB that Proxmox VE can receive",
+            (
+                "beyond that, its request for the state of all guests fails, as with the C daemon",
+                "remove unused guests and storages, or move guests to another cluster",
+            ),
+            (f"wc {status['mountpoint']}/.rrd",),
+        )
     if reasons := report["unapplied_changes"]:
         yield Advice(
             "unapplied-changes",
