@@ -141,7 +141,7 @@ setup: ## install Debian packages, and build .venv with the C extensions (other 
 compile: setup ## compile pmxcfs with mypyc, in a separate environment: build/compiled/bin/pmxcfs
 	@ci/compile.sh
 
-install: ## install commands, manual pages and the service: PREFIX=/usr/local, DESTDIR=, PYTHON=python3 (docs/install.md)
+install: ## install commands, manual pages and the service: PREFIX=/usr/local, DESTDIR=, PYTHON=python3 (docs/building.md)
 	@packaging/install.sh install
 
 uninstall: ## remove the files of make install, and keep the data

@@ -1,6 +1,6 @@
 """The daemon's metrics in Prometheus' format, collected from its components on request.
 
-Source: docs/monitoring.md.
+Source: docs/protocol/metrics.md.
 """
 
 import time

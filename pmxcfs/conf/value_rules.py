@@ -1,6 +1,6 @@
 """Finds the values in a corosync.conf that every supported version of corosync rejects.
 
-Source: docs/compatibility.md, "corosync.conf".
+Source: docs/protocol/interfaces.md, "Validation of corosync.conf".
 """
 
 import re

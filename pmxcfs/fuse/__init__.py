@@ -41,5 +41,5 @@ content, and a directory's id identifies its path.**
 =======================  ==========================================================================
 
 ``tests/e2e/test_turns.py`` tries to break the caching rule, and ``make test-kernels`` does so on
-Debian's kernels. docs/guarantees.md lists the resulting guarantees for programs.
+Debian's kernels. docs/protocol/system-calls.md lists the resulting guarantees for programs.
 """

@@ -11,7 +11,7 @@ When a client disconnects, libqb deletes the connection's files. It reads their 
 memory, so a malicious client could make it delete other files. Therefore this process first drops
 most capabilities, and access to all files except shared memory.
 
-Source: docs/security.md.
+Source: docs/protocol/hardening.md.
 """
 
 import ctypes
@@ -75,7 +75,11 @@ class IpcProxy:
         try:
             confine()
         except OSError as error:  # continue like the C daemon, which is never confined
-            print(f"not confined ({error}), see docs/security.md", file=sys.stderr, flush=True)
+            print(
+                f"not confined ({error}), see docs/protocol/hardening.md",
+                file=sys.stderr,
+                flush=True,
+            )
         self._server.poll.register(self._channel.socket, select.EPOLLIN)
         self._channel.send(PONG)
         boost.drop()  # never serve clients at the real-time priority inherited from the daemon

@@ -1,4 +1,4 @@
-"""The ways to install the daemon, typed from README.md and docs/install.md."""
+"""The ways to install the daemon, typed from the README and the manual."""
 
 import os
 import shutil
@@ -12,6 +12,7 @@ from tests.support.pages import for_release, install_libraries, typed
 pytestmark = pytest.mark.needs("root", "fuse")
 
 INSTALL = "docs/install.md"
+BUILDING = "docs/building.md"
 
 
 def assert_stores_a_file(machine, restart):
@@ -51,10 +52,10 @@ def test_package_for_the_other_release_runs_on_a_node_without_build_tools(boot, 
 
 
 def test_make_install_runs_and_uninstall_keeps_only_the_data(machine):
-    installation, removal = typed(INSTALL, "make install")
+    installation, removal = typed(BUILDING, "make install")
     status, output = machine.attempt(installation[0])
     assert status != 0
-    assert "docs/install.md" in output
+    assert BUILDING in output
 
     machine.run(install_libraries())
     files = "find /usr/local /etc/default /etc/systemd/system ! -type d | sort"
@@ -73,7 +74,7 @@ def test_make_install_runs_and_uninstall_keeps_only_the_data(machine):
 
 def test_pip_installs_a_daemon_that_runs(machine):
     machine.run(install_libraries())
-    (commands,) = typed(INSTALL, "pip install")
+    (commands,) = typed(BUILDING, "pip install")
     for command in commands:
         machine.run(command)
     stop = "kill $(cat /run/pve-cluster.pid) && while mountpoint -q /etc/pve; do sleep 0.1; done"

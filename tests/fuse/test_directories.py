@@ -38,7 +38,7 @@ def test_listing_has_entry_types_and_inode_numbers(place, binding):
     found = {entry.name: entry for entry in os.scandir(place)}
     assert found["d"].is_dir(follow_symlinks=False)
     assert found["f"].is_file(follow_symlinks=False)
-    if binding == "lowlevel":  # pyfuse3 lists the kernel's ids, see docs/guarantees.md
+    if binding == "lowlevel":  # pyfuse3 lists the kernel's ids, see docs/protocol/system-calls.md
         for name, entry in found.items():
             assert entry.inode() == (place / name).stat().st_ino
 

@@ -34,7 +34,7 @@ WEIGHTS = {
 class RestartsLoseNothing(Checker):
     """A synchronisation only replaces a tree with a descendant of it, and keeps no tree.
 
-    There is one exception, which docs/guarantees.md lists. A process that dies between storing a
+    There is one exception (docs/protocol/merge.md). A process that dies between storing a
     copy and storing its lineage cannot show that it has the others' changes, so they keep a tree.
     """
 

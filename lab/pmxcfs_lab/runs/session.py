@@ -30,7 +30,7 @@ UNKNOWN = frozenset(
         *(errno.ENOTCONN, errno.ECONNABORTED, errno.ESHUTDOWN, errno.EPIPE, errno.ESTALE),
     }
 )
-"""Errors after which a change may still have taken effect. Source: docs/guarantees.md."""
+"""Errors after which a change may have taken effect. Source: docs/protocol/system-calls.md."""
 
 PAUSE_WITHOUT_MOUNT_S = 0.2
 

@@ -37,7 +37,7 @@ BOUNDS_S: Mapping[str, float] = {
 }
 """The time limits of calls, by name. All other calls have `BOUND_S`.
 
-A change is answered within 30 s, and an fsync within 10 s (docs/guarantees.md, "Timeouts"). An
+A change is answered within 30 s, and an fsync within 10 s (docs/protocol/timeouts.md). An
 update consists of two consecutive changes. A read may wait for the kernel's lock on a directory in
 which a change is pending. The remainder is a margin for busy machines.
 """

@@ -1,6 +1,6 @@
 """Renews a lock on each node as Proxmox HA does, and checks how long that takes.
 
-Source of the bounds: docs/guarantees.md, "Timeouts".
+Source of the bounds: docs/protocol/timeouts.md.
 """
 
 from contextlib import suppress
