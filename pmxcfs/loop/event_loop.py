@@ -7,7 +7,7 @@ callbacks. Everything else runs in trio tasks, and trio waits for their I/O in a
 ("guest mode").
 
 Changes from other nodes are handled before any request, so a request sees all changes that have
-already arrived. Their status messages are handled last.
+already arrived. Their status messages are handled after the requests, one batch in each turn.
 
 Make blocking calls with ``threads.in_thread``, not with trio's functions for threads and processes.
 Those can make the event loop fail when the system is at its process limit.
@@ -40,17 +40,12 @@ SWITCH_INTERVAL_S = 0.0002
 which is longer than most changes take.
 """
 
-DEFERRALS_MAX = 8
-"""How many turns in a row a background descriptor is passed over. corosync queues unread messages
-in its own memory, so they cannot wait for ever.
-"""
-
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
 
 class Rank(Enum):
-    """The order in which readable descriptors are served. BACKGROUND waits for an idle turn."""
+    """The order in which readable descriptors are served. Tasks run after all of them."""
 
     FIRST = 0
     NORMAL = 1
@@ -148,9 +143,7 @@ class _ReadHandler:
 
     def __init__(self, serve: Callable[[], bool], rank: Rank) -> None:
         self.serve = serve
-        self.is_first = rank is Rank.FIRST
-        self.is_background = rank is Rank.BACKGROUND
-        self.deferrals = 0
+        self.rank = rank
         self.ended = trio.Event()
         self.error: Exception | None = None
 
@@ -165,7 +158,7 @@ class _Loop(CallbackScheduler):
     def __init__(self) -> None:
         self.calls: deque[Callable[[], object]] = deque()
         self._servers: dict[int, _ReadHandler] = {}
-        self._first: set[int] = set()
+        self._order: dict[int, int] = {}
         self._poll = select.epoll()
         self._priority = LoopPriority(self.call_later)
         self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -214,14 +207,12 @@ class _Loop(CallbackScheduler):
         """Call ``server.serve()`` from now on whenever the file descriptor is readable."""
         self._servers[descriptor] = server
         self._poll.register(descriptor, select.EPOLLIN)
-        if server.is_first:
-            self._first.add(descriptor)
+        self._order[descriptor] = server.rank.value
 
     def remove(self, descriptor: int, server: _ReadHandler) -> None:
         """Stop polling a descriptor, if ``server`` is still its registered read handler."""
         if self._servers.get(descriptor) is server:
-            del self._servers[descriptor]
-            self._first.discard(descriptor)
+            del self._servers[descriptor], self._order[descriptor]
             with suppress(OSError):  # it was closed too early, which must not stop the loop
                 self._poll.unregister(descriptor)
             server.ended.set()
@@ -232,9 +223,9 @@ class _Loop(CallbackScheduler):
             ready = self._poll.poll(self._wait_s(), READY_MAX)
             self._priority.share()
             if len(ready) > 1:
-                ready.sort(key=lambda event: event[0] not in self._first)
+                ready.sort(key=lambda event: self._order.get(event[0], 0))
             for descriptor, _ in ready:
-                self._serve(descriptor, is_idle=len(ready) == 1 and not self.calls)
+                self._serve(descriptor)
             for _ in range(len(self.calls)):
                 self.calls.popleft()()
         return self._outcome
@@ -250,17 +241,13 @@ class _Loop(CallbackScheduler):
             self._next_s = min((due_s for due_s, _ in self._later), default=now_s)
         return 0.0 if self.calls else max(0.0, self._next_s - now_s)
 
-    def _serve(self, descriptor: int, *, is_idle: bool) -> None:
+    def _serve(self, descriptor: int) -> None:
         server = self._servers.get(descriptor)
         if server is None:  # it was just removed, or this is the loop's own wakeup eventfd
             if descriptor == self._wakeup_fd:
                 os.eventfd_read(descriptor)
             return
-        if server.is_background:
-            if not is_idle and server.deferrals < DEFERRALS_MAX:
-                server.deferrals += 1
-                return
-            server.deferrals = 0
+        if server.rank is Rank.BACKGROUND:
             self._priority.note_background_turn()
         try:
             if server.serve():

@@ -177,9 +177,8 @@ async def test_abandoned_call_holds_its_limiter_token_until_it_ends():
         await hang()
 
 
-@pytest.mark.parametrize("requests", [3, 100])
 @in_loop
-async def test_background_descriptor_waits_for_requests_but_is_not_starved(pipes, requests):
+async def test_background_descriptor_gets_one_call_after_each_request(pipes):
     request, status = pipes
     answered = []
 
@@ -192,6 +191,6 @@ async def test_background_descriptor_waits_for_requests_but_is_not_starved(pipes
         nursery.start_soon(in_background, status.reader, take_status)
         nursery.start_soon(serve_readable, request.reader, request.take)
         await trio.testing.wait_all_tasks_blocked()
-        status.write(b".")
-        request.write(b".".rjust(requests))
-    assert 3 <= answered[0] < 20
+        status.write(b"abcd.")
+        request.write(b"ab.")
+    assert answered == [1, 2, 3, 3, 3]
