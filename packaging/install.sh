@@ -124,6 +124,13 @@ add_motd() {
     printf '%s\n' "$link" >>"$LIST"
 }
 
+# Make the system use the environment in TARGET. The lab's images call this for an environment of their own.
+integrate() {
+    add_commands
+    add_unit
+    add_motd
+}
+
 install_all() {
     local wheels=${WHEELS:-$PWD/build/wheels}
     [ -n "$DESTDIR" ] || [ ! -e /var/lib/dpkg/info/pmxcfs.list ] ||
@@ -135,10 +142,8 @@ install_all() {
     make_environment "$wheels"
     "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon' || fail "the installed daemon cannot be imported: run make clean, then make install again"
     : >"$LIST"
-    add_commands
+    integrate
     add_manual
-    add_unit
-    add_motd
     [ -e "$DEFAULTS" ] || install -D -m 644 packaging/default/pmxcfs "$DEFAULTS"
     [ -n "$DESTDIR" ] || "$TARGET/bin/python" -m compileall -q "$TARGET/lib"
     say "pmxcfs is installed in $DESTDIR$PREFIX. Next: docs/install.md, \"The first start\"."
@@ -172,5 +177,6 @@ uninstall_all() {
 case ${1:-} in
 install) install_all ;;
 uninstall) uninstall_all ;;
+integrate) integrate ;;
 *) sed -n '2,7s/^# \{0,1\}//p' "$0" && exit 2 ;;
 esac

@@ -248,12 +248,20 @@ def test_a_variable_of_the_caller_does_not_choose_the_daemon():
     assert not environment["BINARY"]
 
 
-def test_an_image_from_the_wheel_has_all_units_of_the_package():
-    packaged = Path(__file__).parents[3] / "packaging/systemd"
-    beside = Path(own_package.__file__).parent
-    assert {name: (beside / name).read_text() for name in own_package.UNITS} == {
-        path.name: path.read_text() for path in packaged.iterdir()
+@pytest.fixture
+def staged(tmp_path):
+    (tmp_path / own_package.HOME / "bin").mkdir(parents=True)
+    own_package.integrate(tmp_path)
+    return tmp_path
+
+
+def test_an_image_from_the_wheel_has_the_units_and_launchers_of_the_package(staged):
+    packaged = (Path(__file__).parents[3] / "packaging/systemd").iterdir()
+    installed = filter(Path.is_file, (staged / "usr/lib/systemd").rglob("*"))
+    assert {path.read_text() for path in installed} == {
+        path.read_text().replace("@BINDIR@", "/usr/bin") for path in packaged
     }
+    assert "wait_until_unpacked()" in (staged / "usr/bin/pmxcfs").read_text()
 
 
 @pytest.mark.parametrize(("image", "command"), [("/image", "boot node2"), (None, "up")])

@@ -125,7 +125,7 @@ def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
             (sources / f"lab-{number}.list").write_text(f"{source}\n")
         else:
             shutil.copy(source, sources / f"lab-{number}{Path(source).suffix}")
-    packages = list(PACKAGES)
+    packages = [*PACKAGES, *own_package.dependencies()]
     for number, package in enumerate(recipe.packages):
         is_file = package.endswith(".deb")
         packages.append(

@@ -2,7 +2,7 @@
 
 This serves users who have only the wheel and no .deb. The extension modules were compiled for the
 host's interpreter and libraries, so the package includes that interpreter and any libraries that
-the image lacks. The package has the name and paths of the regular Debian package, so the regular
+the image lacks. Its commands, units and dependencies come from the real packaging, so the regular
 package can be installed over it as an upgrade.
 """
 
@@ -17,22 +17,13 @@ from importlib import metadata
 from pathlib import Path
 
 import pmxcfs
+from pmxcfs_lab.node.paths import SYSTEM_PATH
 
 STAGE = "var/tmp/pmxcfs"
 HOME = "usr/lib/pmxcfs"
 
-UNITS = {
-    "pve-cluster.service": "pve-cluster.service",
-    "pmxcfs-watch@.service": "pmxcfs-watch@.service",
-    "corosync.conf": "corosync.service.d/pmxcfs.conf",
-}
-"""Maps each unit file next to this module to its path below /usr/lib/systemd/system."""
-
-COMMANDS = {
-    "pmxcfs": "pmxcfs.__main__",
-    "pmxcfs-ctl": "pmxcfs.cli.ctl.command_line",
-    "pmxcfs-db": "pmxcfs.cli.db.command_line",
-}
+PACKAGING = Path(__file__).with_name("packaging")
+"""Links into the repository's packaging/. A wheel has copies."""
 
 UNUSED = ("site-packages", "dist-packages", "test", "idlelib", "config-*", "_tk*", "*.opt-?.pyc")
 """The parts of the standard library that the package omits."""
@@ -41,7 +32,8 @@ CONTROL = """\
 Package: pmxcfs
 Version: {version}~lab
 Architecture: all
-Maintainer: pmxcfs developers <pmxcfs@localhost.localdomain>
+Maintainer: {maintainer}
+Depends: {depends}
 Description: pmxcfs, as copied from a Python environment by pmxcfs-lab
 """
 
@@ -91,16 +83,34 @@ def stage(image: Path) -> str:
         if is_pythons_own or needed.name not in present:
             _copy(needed, home / "lib" / needed.name)
     _write(root / "etc/ld.so.conf.d/zz-pmxcfs.conf", f"/{HOME}/lib\n")
-    for name, module in COMMANDS.items():
-        script = f"#!/{HOME}/bin/python -I\nfrom {module} import main\n\nmain()\n"
-        _write(root / "usr/bin" / name, script)
-    for name, path in UNITS.items():
-        unit = Path(__file__).with_name(name).read_text()
-        _write(root / "usr/lib/systemd/system" / path, unit.replace("@BINDIR@", "/usr/bin"))
-    _write(root / "DEBIAN/control", CONTROL.format(version=metadata.version("pmxcfs")))
     for each in (root, *root.rglob("*")):  # regardless of the user's umask
         each.chmod(0o755 if each.is_dir() or each.parent.name == "bin" else 0o644)
+    integrate(root)
     return INSTALL
+
+
+def integrate(root: Path) -> None:
+    """Add the commands, units and control file to a package's folder, which has the interpreter."""
+    variables = {"PATH": SYSTEM_PATH, "PREFIX": "/usr", "DESTDIR": str(root)}
+    argv = ["bash", str(PACKAGING / "install.sh"), "integrate"]
+    subprocess.run(argv, env=variables, umask=0o022, check=True)
+    (root / HOME / "installed-files").unlink()  # only for `make uninstall`
+    control = CONTROL.format(
+        version=metadata.version("pmxcfs"),
+        maintainer=_control_field("Maintainer"),
+        depends=", ".join(dependencies()),
+    )
+    _write(root / "DEBIAN/control", control)
+    (root / "DEBIAN").chmod(0o755)
+
+
+def dependencies() -> list[str]:
+    """Return the packages that the regular package names as its dependencies."""
+    return [each.split()[0] for each in _control_field("Depends").split(",") if "$" not in each]
+
+
+def _control_field(name: str) -> str:
+    return (PACKAGING / "control.in").read_text().split(f"\n{name}: ")[1].splitlines()[0]
 
 
 def _files_of_dependencies(name: str, seen: set[str]) -> Iterator[tuple[Path, str]]:
