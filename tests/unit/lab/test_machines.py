@@ -324,3 +324,9 @@ def test_a_cluster_is_not_reused_after_a_test_has_disabled_the_daemon(paper, tmp
     assert repairing.snapshot_of(paper) == initial_state
     link.unlink()
     assert repairing.snapshot_of(paper) != initial_state
+
+
+@pytest.mark.parametrize("regular", ["0.1.0~deb12", "0.2.0~~dev1+g0~~pure~deb12", "0.2.0~deb13"])
+def test_every_regular_package_is_an_upgrade_for_an_image(staged, regular):
+    own = (staged / "DEBIAN/control").read_text().split("Version: ")[1].split()[0]
+    assert subprocess.call(["dpkg", "--compare-versions", own, "lt", regular]) == 0

@@ -25,6 +25,7 @@ PACKAGES = (
     *("systemd", "systemd-sysv", "dbus", "openssh-server", "iproute2", "procps"),
     *("corosync", "corosync-qdevice", "corosync-qnetd"),
     *("python3", "python3-apt", "sudo"),  # for Ansible
+    "librrd8",  # the only library of the regular package that nothing else here needs
     *("libfaketime", "fuse3"),  # for clock skew and disk faults
 )
 

@@ -30,12 +30,13 @@ UNUSED = ("site-packages", "dist-packages", "test", "idlelib", "config-*", "_tk*
 
 CONTROL = """\
 Package: pmxcfs
-Version: {version}~lab
+Version: 0~lab+{version}
 Architecture: all
 Maintainer: {maintainer}
 Depends: {depends}
 Description: pmxcfs, as copied from a Python environment by pmxcfs-lab
 """
+"""The control file. Its version sorts before that of every regular package."""
 
 INSTALL = f"""
 dpkg-deb -Znone --build /{STAGE} /{STAGE}.deb
