@@ -1,5 +1,6 @@
 """The lab's lifecycle: startup, repair and complete cleanup, even after processes are killed."""
 
+import json
 import os
 import signal
 import subprocess
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.host import processes
 from pmxcfs_lab.host.record import Layout
 from pmxcfs_lab.lab import open_lab
@@ -229,3 +232,16 @@ def test_nodes_started_in_a_chroot_see_that_root(name, tmp_path):
         check=False,
     )
     assert "10.97.0.1 node1" in ended.stdout, ended.stderr
+
+
+@pytest.mark.pmxcfs(nodes=1)
+@pytest.mark.parametrize("kind", ["kill", "hang", "edit_alone"])
+def test_status_notices_that_a_restart_on_the_node_has_ended_a_fault(pmxcfs_cluster, kind):
+    lab = pmxcfs_cluster
+    Active(lab).inject(from_words(kind, ["node=1"]))
+    assert Active(lab).lapses() == []
+    lab.signal("node1", ["pmxcfs"], "SIGCONT")
+    lab.run("node1", "systemctl", "restart", "corosync", "pve-cluster")
+    [lapse] = json.loads(succeed(lab.name, "status", "--json"))["lapses"]
+    assert lapse.startswith(kind)
+    assert f"NO LONGER IN FORCE: {lapse}" in succeed(lab.name, "status")

@@ -157,6 +157,21 @@ def test_a_link_is_cut_until_its_rule_is_removed(provider):
     assert reaches(provider, *NODES)
 
 
+def test_a_firewall_reload_ends_no_cut_or_is_noticed(provider):
+    links = provider.links()
+    links.shape("cut", [Rule("node1", "node2", CUT)])
+    assert links.lapsed() == []
+    if Capability.NAMESPACES in provider.capabilities:  # an image may lack nft
+        network = provider.root_of("node2").with_name("ns") / "net"
+        subprocess.run(["nsenter", f"--net={network}", "nft", "flush", "ruleset"], check=True)
+        assert not reaches(provider, *NODES)
+    else:
+        provider.run("node2", "nft", "flush", "ruleset")
+    assert links.lapsed() == (["node2"] if reaches(provider, *NODES) else [])
+    links.shape("cut", ())
+    assert links.lapsed() == []
+
+
 def test_a_power_cycle_keeps_files_and_network_faults_or_is_refused(provider):
     if offers(provider, Capability.POWER, provider.power):
         provider.write("node2", KEPT, b"before the power cycle")

@@ -5,10 +5,11 @@ The active faults are recorded in a file, so that a later command can heal them.
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 
 from pmxcfs_lab.cluster.status import EXITED
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults.catalogue import from_json, to_json
+from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.lab import Lab
 
@@ -27,6 +28,18 @@ class Active:
             ]
         except FileNotFoundError:
             return []
+
+    def lapses(self) -> list[str]:
+        """Return a line for each partition or active fault that is no longer in force."""
+        lines = [
+            f"network faults: {node} has lost its rules, as by a firewall reload"
+            for node in self._lab.links().lapsed()
+        ]
+        for fault in self.faults():
+            with suppress(LabError):  # the status shows a node that does not answer
+                if reason := fault.lapse(self._lab):
+                    lines.append(f"{to_words(fault)}: {reason}")
+        return lines
 
     def inject(self, fault: Fault) -> None:
         """Inject a fault.

@@ -72,6 +72,10 @@ class Fault:
         """Inject this fault into the lab. The fault lasts until `heal` is called."""
         raise NotImplementedError
 
+    def lapse(self, lab: Lab) -> str | None:
+        """Return what shows that something on a node has ended this fault, or None."""
+        return None
+
     def heal(self, lab: Lab) -> None:
         """End the fault, and restart any daemons that it has stopped.
 

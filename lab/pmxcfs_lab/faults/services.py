@@ -1,5 +1,6 @@
 """Faults of a node's daemons: killed, stopped, hung, or restarted with other settings."""
 
+import re
 import time
 from dataclasses import dataclass
 from random import Random
@@ -8,6 +9,7 @@ from typing import Annotated, Literal, Self, get_args
 from msgspec import Meta
 
 from pmxcfs_lab.cluster import configuring
+from pmxcfs_lab.cluster.daemons import unusual_services
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
@@ -20,6 +22,9 @@ EDIT = """
 mkdir -p /etc/pve/"$1"
 for number in $(seq "$2"); do printf 'edit %s' "$number" >/etc/pve/"$1/$number" || exit; done
 """
+
+HALTED = re.compile(rb"^(State:\s+[TtZ]|ShdPnd:.*([13579bdf]..|[4-7c-f]....)$)", re.MULTILINE)
+"""Matches /proc/PID/status if the process is stopped or dead, or SIGKILL or SIGSTOP is pending."""
 
 FAKETIME = "/usr/$LIB/faketime/libfaketimeMT.so.1"
 """The path of libfaketime. The dynamic loader expands $LIB."""
@@ -43,6 +48,15 @@ class _DaemonFault(NodeFault):
         if lab.plan.local and self.service == "corosync":
             return "The nodes of this lab run standalone, without corosync."
         return NodeFault.available(self, lab)
+
+    def lapse(self, lab: Lab) -> str | None:
+        states = lab.services(self.node)
+        for service in services_named(self.service):
+            if pid := states[service]["pid"]:
+                status = lab.run(self.node, "cat", f"/proc/{pid}/status")
+                if not HALTED.search(status):
+                    return f"{service} runs on {self.node}"
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +167,9 @@ class StandaloneEdit(NodeFault):
         lab.wait([self.node], alone=True)
         lab.run(self.node, "sh", "-c", EDIT, "sh", f"edits-{self.node}", str(self.files))
 
+    def lapse(self, lab: Lab) -> str | None:
+        return _restarted_as_usual(lab, self.node, Service.PMXCFS)
+
     def heal(self, lab: Lab) -> None:
         lab.stop(self.node, [Service.PMXCFS])
         lab.start(self.node)
@@ -184,6 +201,9 @@ class ClockSkew(NodeFault):
         }
         lab.stop(self.node, [Service(self.service)])
         lab.start(self.node, [Service(self.service)], environment=environment)
+
+    def lapse(self, lab: Lab) -> str | None:
+        return _restarted_as_usual(lab, self.node, Service(self.service))
 
     def heal(self, lab: Lab) -> None:
         lab.stop(self.node, [Service(self.service)])
@@ -226,6 +246,9 @@ class OtherBinary(NodeFault):
         lab.stop(self.node, [Service.PMXCFS])
         lab.start(self.node, [Service.PMXCFS], program=self.program)
 
+    def lapse(self, lab: Lab) -> str | None:
+        return _restarted_as_usual(lab, self.node, Service.PMXCFS)
+
     def heal(self, lab: Lab) -> None:
         lab.stop(self.node, [Service.PMXCFS])
         lab.start(self.node)
@@ -257,3 +280,9 @@ class OldConfiguration(NodeFault):
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)
+
+
+def _restarted_as_usual(lab: Lab, node: str, service: Service) -> str | None:
+    if service in unusual_services(lab.provider, lab.plan.node(node).name):
+        return None
+    return f"{service} on {node} was restarted with its usual settings"

@@ -7,10 +7,13 @@ from typing import Annotated, Self
 
 from msgspec import Meta
 
-from pmxcfs_lab.faults.disks import set_failures
+from pmxcfs_lab.faults.disks import disk_lapse, set_failures
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node.disk_layer import Failures
 from pmxcfs_lab.plan import Plan
+
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 WAIT_IF_KILLED = """
 for pid; do
@@ -30,8 +33,14 @@ class _Stall(NodeFault):
         raise NotImplementedError
 
     def inject(self, lab: Lab) -> None:
-        self._marker(lab).touch()
+        self._marker(lab).write_bytes(lab.run(self.node, "cat", BOOT_ID))
         self.apply(lab, is_on=True)
+
+    def lapse(self, lab: Lab) -> str | None:
+        marker = self._marker(lab)
+        if marker.exists() and marker.read_bytes() != lab.run(self.node, "cat", BOOT_ID):
+            return f"{self.node} has rebooted"
+        return None
 
     def heal(self, lab: Lab) -> None:
         """Let the disk continue, and start the daemons that were killed or stopped meanwhile."""
@@ -57,6 +66,9 @@ class DiskStall(_Stall):
     def apply(self, lab: Lab, *, is_on: bool) -> None:
         set_failures(lab, self.node, stalled=is_on)
 
+    def lapse(self, lab: Lab) -> str | None:
+        return disk_lapse(lab, self.node, Failures(stalled=True))
+
 
 @dataclass(frozen=True, slots=True)
 class SlowSyncs(_Stall):
@@ -72,6 +84,9 @@ class SlowSyncs(_Stall):
 
     def apply(self, lab: Lab, *, is_on: bool) -> None:
         set_failures(lab, self.node, sync_delay_s=self.delay_s if is_on else 0.0)
+
+    def lapse(self, lab: Lab) -> str | None:
+        return disk_lapse(lab, self.node, Failures(sync_delay_s=self.delay_s))
 
 
 @dataclass(frozen=True, slots=True)

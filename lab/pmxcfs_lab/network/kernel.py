@@ -1,7 +1,13 @@
-"""Applies link rules with the kernel: nftables for packet loss, netem for everything else."""
+"""Applies link rules with the kernel: nftables for packet loss, netem for everything else.
+
+`BridgeLinks` does so between the nodes, where nothing on a node can undo it. `NodeLinks` is for
+networks that the lab does not own. It works inside the nodes, and so has to check its rules.
+"""
 
 import fcntl
-from collections.abc import Callable, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -11,19 +17,24 @@ from pmxcfs_lab.host.processes import Completed, on_all
 from pmxcfs_lab.network.links import Direction, Quality, Rule, table
 from pmxcfs_lab.plan import Plan
 
-COMMANDS = """\
+FILTER = """\
 nft -f - <<END
-table inet lab
-delete table inet lab
-table inet lab {{
-  chain arriving {{
-    type filter hook input priority -300;
+table {family} lab
+delete table {family} lab
+table {family} lab {{
+  chain faults {{
+    type filter hook {hook} priority -300;
 {drops}
   }}
 }}
 END
-{delays}
 """
+
+TRY_BRIDGE_FILTER = FILTER.format(family="bridge", hook="forward", drops='iifname "none" drop;')
+"""A script that fails if the kernel cannot filter on bridges."""
+
+SHOW_RULES = "nft list table inet lab || true; tc qdisc show | grep netem || true"
+
 LOSS_RESOLUTION = 10_000
 """The range of nftables' random numbers, and thus the resolution of loss rates."""
 
@@ -38,33 +49,19 @@ NO_NETEM = (
 )
 
 
-class KernelLinks:
-    """Applies link rules with the kernel: nftables for packet loss, netem for everything else.
+class KernelLinks(ABC):
+    """Stores the rules in `folder` under one key per fault, so that each can be healed alone."""
 
-    Both are configured in the nodes' network namespaces, and disappear with those namespaces. The
-    rules are stored in a file under one key per fault, so that each fault can be healed
-    independently.
-    """
-
-    def __init__(
-        self,
-        plan: Plan,
-        record: Path,
-        running: Callable[[], Sequence[str]],
-        shell: Callable[[str, str], Completed],
-    ) -> None:
-        self._running = running
-        self._shell = shell
+    def __init__(self, plan: Plan, folder: Path) -> None:
         self._plan = plan
-        self._record = record
+        self._record = folder / "links.json"
 
     def lacks(self, quality: Quality) -> str | None:
         """Return why the kernel cannot apply the impairments in `quality`, or None if it can."""
-        check = "command -v nft" if quality.is_loss_only else TRY_NETEM
-        found = self._shell(self._any_node(), check)
-        if found.exit_status == 0:
-            return None
-        return NO_NFT if quality.is_loss_only else NO_NETEM
+        check, reason = (
+            ("command -v nft", NO_NFT) if quality.is_loss_only else (TRY_NETEM, NO_NETEM)
+        )
+        return None if self._try(check).exit_status == 0 else reason
 
     def shapes(self) -> dict[str, tuple[Rule, ...]]:
         """Return the active traffic rules (loss, delay, ...), keyed by the fault that set them."""
@@ -78,63 +75,178 @@ class KernelLinks:
 
         They replace that fault's earlier rules, so empty `rules` end the fault.
         """
-        with self._record.with_suffix(".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # a flapping link has a process of its own
+        with self._locked():
             wanted = {**self.shapes(), key: tuple(rules)}
             shapes = {name: kept for name, kept in wanted.items() if kept}
             new = self._record.with_suffix(".new")
             new.write_bytes(msgspec.json.encode(shapes))
             new.rename(self._record)
-            on_all(self._running(), self.apply)
+            self._apply(table(shapes))
 
-    def apply(self, node: str) -> None:
-        """Configure nftables and netem on one node so that all active network faults affect it."""
-        script = commands(self._plan, table(self.shapes()), node)
-        done = self._shell(node, script)
-        if done.exit_status != 0:
-            reason = done.stderr.decode().strip()
-            raise LabError(
-                f"{node}: the nftables or netem fault rules could not be applied: {reason}"
-            )
+    def refresh(self) -> None:
+        """Apply the active rules again, after nodes were created."""
+        with self._locked():
+            if shapes := self.shapes():
+                self._apply(table(shapes))
 
-    def _any_node(self) -> str:
-        return next(iter(self._running()), self._plan.names[0])
+    @abstractmethod
+    def _try(self, script: str) -> Completed:
+        """Run a script in a place where rules are applied."""
+
+    @abstractmethod
+    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
+        """Replace all impairments in the kernel."""
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        with self._record.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # a flapping link has a process of its own
+            yield
 
 
-def commands(plan: Plan, qualities: Mapping[Direction, Quality], node: str) -> str:
-    """Return the shell script that applies the network impairments in `qualities` on one node.
+class BridgeLinks(KernelLinks):
+    """Applies rules to the ports of the lab's bridges. `shell` runs a script in their namespace."""
 
-    Packet loss is applied to incoming traffic with nftables. All other impairments are applied to
-    outgoing traffic with netem.
+    def __init__(self, plan: Plan, folder: Path, shell: Callable[[str], Completed]) -> None:
+        super().__init__(plan, folder)
+        self._shell = shell
+
+    def lapsed(self) -> list[str]:
+        """Return no node, as none can reach the bridges' rules."""
+        return []
+
+    def _try(self, script: str) -> Completed:
+        return self._shell(script)
+
+    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
+        _output(self._shell(bridge_commands(self._plan, qualities)), "the lab's bridges")
+
+
+class NodeLinks(KernelLinks):
+    """Applies rules inside each running node. `shell` runs a script in a node's network."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        folder: Path,
+        running: Callable[[], Sequence[str]],
+        shell: Callable[[str, str], Completed],
+    ) -> None:
+        super().__init__(plan, folder)
+        self._running = running
+        self._shell = shell
+
+    def lapsed(self) -> list[str]:
+        """Return the nodes that no longer have the rules which they were given."""
+
+        def has_lapsed(node: str) -> bool:
+            try:
+                applied = self._applied(node).read_bytes()
+                is_needed = b"drop" in applied or b"netem" in applied
+                return is_needed and self._shell(node, SHOW_RULES).stdout != applied
+            except (FileNotFoundError, LabError):  # the status shows a node that does not answer
+                return False
+
+        if not self.shapes():
+            return []
+        with self._locked():
+            return [node for node, has in on_all(self._running(), has_lapsed).items() if has]
+
+    def _try(self, script: str) -> Completed:
+        return self._shell(next(iter(self._running()), self._plan.names[0]), script)
+
+    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
+        def apply(node: str) -> None:
+            script = f"{node_commands(self._plan, qualities, node)}\n{SHOW_RULES}"
+            self._applied(node).write_bytes(_output(self._shell(node, script), node))
+
+        on_all(self._running(), apply)
+
+    def _applied(self, node: str) -> Path:
+        return self._record.with_name(f"{node}.rules")
+
+
+def port_prefix(node_id: int, link: int) -> str:
+    """Return how the name of a node's port on a bridge must begin."""
+    return f"n{node_id}l{link}p"
+
+
+def bridge_commands(plan: Plan, qualities: Mapping[Direction, Quality]) -> str:
+    """Return the script that impairs frames as they leave a bridge for their receiver.
+
+    Loss goes by port, so it also hits addresses that a node adds. ARP passes: otherwise a cut in
+    one direction would soon stop both.
     """
     drops, delays = [], []
-    for from_, to, link in sorted(qualities):
-        loss = qualities[from_, to, link].loss
-        if to == node and loss > 0:
-            share = (
-                ""
-                if loss >= 1
-                else f"numgen random mod {LOSS_RESOLUTION} < {round(loss * LOSS_RESOLUTION)} "
-            )
-            drops.append(f"    ip saddr {plan.address(from_, link)} {share}drop;")
     for link in range(plan.options.links):
-        device = f"dev eth{link}"
-        delays.append(f"tc qdisc del {device} root 2>/dev/null || true")
-        impaired = [
-            (to, qualities[from_, to, on])
-            for from_, to, on in sorted(qualities)
-            if (from_, on) == (node, link) and not qualities[from_, to, on].is_loss_only
-        ]
-        if impaired:
-            bands = f"prio bands 16 priomap{' 0' * 16}"
-            delays.append(f"tc qdisc add {device} root handle 1: {bands}")
-        for band, (to, quality) in enumerate(impaired, start=2):
-            match = f"protocol ip u32 match ip dst {plan.address(to, link)}"
-            delays += [
-                f"tc qdisc add {device} parent 1:{band} netem {_netem_arguments(quality)}",
-                f"tc filter add {device} parent 1: {match} flowid 1:{band}",
+        ports = {node.name: port_prefix(node.node_id, link) for node in plan.machines}
+        for to, port in ports.items():
+            senders = {
+                name: qualities[name, to, link] for name in ports if (name, to, link) in qualities
+            }
+            drops += [
+                f'iifname "{ports[name]}*" oifname "{port}*" ether type != arp {_drop(quality)}'
+                for name, quality in senders.items()
+                if quality.loss
             ]
-    return COMMANDS.format(drops="\n".join(drops), delays="\n".join(delays))
+            matches = {f"src {plan.address(name, link)}": each for name, each in senders.items()}
+            if lines := _delays("$port", matches):
+                delays += [
+                    f"for port in $(grep -o '{port}[0-9]*' /proc/net/dev); do",
+                    *lines,
+                    "done",
+                ]
+    reset = "for port in $(tc qdisc show | grep '^qdisc prio' | cut -d' ' -f5); do"
+    filters = FILTER.format(family="bridge", hook="forward", drops="\n".join(drops))
+    return "\n".join([filters, reset, _no_delays("$port"), "done", *delays])
+
+
+def node_commands(plan: Plan, qualities: Mapping[Direction, Quality], node: str) -> str:
+    """Return the script that makes a node drop incoming packets, and delay outgoing ones."""
+    drops = [
+        f"ip saddr {plan.address(from_, link)} {_drop(quality)}"
+        for (from_, to, link), quality in qualities.items()
+        if to == node and quality.loss
+    ]
+    lines = [FILTER.format(family="inet", hook="input", drops="\n".join(drops))]
+    for link in range(plan.options.links):
+        matches = {
+            f"dst {plan.address(to, link)}": quality
+            for (from_, to, on), quality in qualities.items()
+            if (from_, on) == (node, link)
+        }
+        lines += [_no_delays(f"eth{link}"), *_delays(f"eth{link}", matches)]
+    return "\n".join(lines)
+
+
+def _output(done: Completed, where: str) -> bytes:
+    if done.exit_status != 0:
+        reason = done.stderr.decode().strip()
+        raise LabError(f"{where}: the nftables or netem fault rules could not be applied: {reason}")
+    return done.stdout
+
+
+def _drop(quality: Quality) -> str:
+    if quality.loss >= 1:
+        return "drop;"
+    return f"numgen random mod {LOSS_RESOLUTION} < {round(quality.loss * LOSS_RESOLUTION)} drop;"
+
+
+def _no_delays(device: str) -> str:
+    return f"tc qdisc del dev {device} root 2>/dev/null || true"
+
+
+def _delays(device: str, matches: Mapping[str, Quality]) -> list[str]:
+    """Return the commands that impair what a device sends, by matches such as "dst ADDRESS"."""
+    impaired = [(match, each) for match, each in matches.items() if not each.is_loss_only]
+    lines = [f"tc qdisc add dev {device} root handle 1: prio bands 16 priomap{' 0' * 16}"]
+    for band, (match, quality) in enumerate(impaired, start=2):
+        selector = f"protocol ip u32 match ip {match}"
+        lines += [
+            f"tc qdisc add dev {device} parent 1:{band:x} netem {_netem_arguments(quality)}",
+            f"tc filter add dev {device} parent 1: {selector} flowid 1:{band:x}",
+        ]
+    return lines if impaired else []
 
 
 def _netem_arguments(quality: Quality) -> str:

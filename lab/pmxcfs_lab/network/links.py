@@ -120,6 +120,12 @@ class Links(Protocol):
     def shape(self, key: str, rules: Sequence[Rule]) -> None:
         """Replace the rules of the fault named `key`. Empty `rules` end the fault."""
 
+    def refresh(self) -> None:
+        """Make the active rules apply to nodes that were just created."""
+
+    def lapsed(self) -> list[str]:
+        """Return the nodes on which something has removed or changed the active rules."""
+
 
 def ethernet_address(link: int, node_id: int) -> bytes:
     """Return the MAC address of a node's interface on the lab's own switch."""
@@ -146,6 +152,13 @@ class SwitchControl:
         They replace that fault's earlier rules, so empty `rules` end the fault.
         """
         self.ask("shape", key=key, rules=rules)
+
+    def refresh(self) -> None:
+        """Do nothing, as the switch finds its rules by the names of the nodes."""
+
+    def lapsed(self) -> list[str]:
+        """Return no node, as none can reach the switch's rules."""
+        return []
 
     def capture(self, path: Path | None) -> None:
         """Start capturing all frames to a pcap file, or stop capturing if `path` is None."""

@@ -319,14 +319,15 @@ class DiskLayer:
 
 
 def answer(layer: DiskLayer, listener: socket.socket) -> None:
-    """Answer control requests forever: cut the power, or change the failure settings."""
+    """Answer control requests forever: cut the power, or change or show the failure settings."""
 
-    def perform() -> None:
+    def perform() -> Failures:
         operation, arguments = control.read(connection)
         if operation == "cut_power":
             layer.cut_power(**arguments)
-        else:
+        elif operation == "fail":
             layer.fail(replace(layer.failures, **arguments))
+        return layer.failures
 
     while True:
         connection, _ = listener.accept()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.provider import on_all
 from pmxcfs_lab.runs.collecting import save_files
@@ -50,6 +51,7 @@ def _status(lab: Lab) -> str:
     ]
     if len(groups := lab.groups()) > 1:
         lines.append(f"The network is partitioned: {' | '.join(map(', '.join, groups))}")
+    lines += [f"NO LONGER IN FORCE: {lapse}" for lapse in Active(lab).lapses()]
     return "\n".join(lines)
 
 

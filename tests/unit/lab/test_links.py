@@ -1,7 +1,7 @@
 """Kernel rules for link faults without the lab's switch, and a container's environment."""
 
 import pytest
-from pmxcfs_lab.network.kernel import commands
+from pmxcfs_lab.network.kernel import bridge_commands, node_commands
 from pmxcfs_lab.network.links import CUT, Quality, Rule, cuts_between, table
 from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import make_plan
@@ -11,17 +11,25 @@ PLAN = make_plan("lab", 3, network="10.97.9")
 
 def test_node_drops_packets_from_other_sides():
     ways = table({"cut": cuts_between((("node3",), ("node1", "node2")))})
-    text = commands(PLAN, ways, "node1")
+    text = node_commands(PLAN, ways, "node1")
     assert "ip saddr 10.97.9.3 drop;" in text
     assert "10.97.9.2" not in text
 
 
 def test_delay_applies_to_one_destination_only():
     rules = [Rule("node1", "node2", Quality(delay_ms=40.0)), Rule("node1", "node3", CUT)]
-    text = commands(PLAN, table({"late": rules}), "node1")
+    text = node_commands(PLAN, table({"late": rules}), "node1")
     assert "netem delay 40.0ms" in text
     assert "match ip dst 10.97.9.2 " in text
     assert "10.97.9.3" not in text
+
+
+def test_a_bridge_delays_one_sender_at_the_port_of_the_receiver():
+    rules = [Rule("node1", "node2", Quality(delay_ms=40.0)), Rule("node3", "node2", CUT)]
+    _, delays = bridge_commands(PLAN, table({"late": rules})).split("grep -o ")
+    assert delays.startswith("'n2l0p")
+    assert "match ip src 10.97.9.1 " in delays
+    assert "10.97.9.3" not in delays
 
 
 @pytest.mark.parametrize(
