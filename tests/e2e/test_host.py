@@ -124,6 +124,16 @@ def test_node_cannot_change_host_clock_or_kernel_settings(image, pmxcfs_clusters
     pmxcfs_clusters.remove(lab)
 
 
+def test_a_chmod_of_a_device_does_not_reach_the_host(image, host, name):
+    host.run("mknod -m 600 /run/fuse c 10 229 && mount --bind /run/fuse /dev/fuse")
+    try:
+        host.run('pmxcfs-lab up --nodes 1 --local --image="$IMAGE"', IMAGE=image, LAB=name)
+        host.run("pmxcfs-lab exec 1 -- chmod 666 /dev/fuse", LAB=name)
+        assert host.run("stat -c %a /dev/fuse") == "600\n"
+    finally:
+        host.run("pmxcfs-lab down", LAB=name)
+
+
 def test_a_node_does_not_inherit_a_mount_of_pmxcfs(pmxcfs_clusters, tmp_path):
     daemon = Daemon(tmp_path)
     daemon.start("-l")

@@ -9,6 +9,9 @@ from pathlib import Path
 DROPPED = ("sys_time", "wake_alarm", "sys_module", "sys_rawio", "sys_pacct", "syslog", "mac_admin")
 """Linux capabilities dropped on nodes, so that chrony or watchdog-mux cannot alter the host."""
 
+DEVICES = ("null", "zero", "full", "random", "urandom", "tty", "fuse")
+"""The devices for which each node has its own file in /dev. udev changes their modes at boot."""
+
 SYSTEM_FOLDERS = frozenset(
     Path("/", name)
     for name in (
@@ -26,7 +29,7 @@ def without_capabilities(*further: str) -> list[str]:
     It drops Linux capabilities such as setting the clock (see DROPPED), plus those in `further`.
     """
     dropped = ",".join(f"-{name}" for name in (*DROPPED, *further))
-    return ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}"]
+    return ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped},-mknod"]
 
 
 def shareable(paths: Iterable[str]) -> list[str]:

@@ -22,7 +22,7 @@ class LightNodes(Namespaces):
 
     python = sys.executable
 
-    _dropped_capability = "sys_boot"
+    _dropped_at_start = _dropped_on_entry = ("sys_boot",)
     _start_command = "up"
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:

@@ -45,7 +45,8 @@ class Machines(Namespaces, Power):
     installs_our_daemon = False
 
     # Keeping CAP_SYS_BOOT is safe: in a PID namespace, reboot(2) only terminates that namespace.
-    _dropped_capability = "mknod"
+    _dropped_at_start = ()  # `node.boot` drops CAP_MKNOD once it has filled /dev
+    _dropped_on_entry = ("mknod",)
     _start_command = "boot {node}"
 
     def missing(self, options: Options) -> Iterator[tuple[str, str]]:
