@@ -88,6 +88,10 @@ def test_each_node_has_its_own_name_address_and_files(provider):
         assert f" {provider.plan.address(node)}/24 " in provider.run(node, "ip", "addr").decode()
 
 
+def test_a_node_has_a_default_route(provider):
+    assert provider.run("node1", "ip", "-4", "route", "show", "default").startswith(b"default via ")
+
+
 def test_arguments_and_streams_of_a_command_pass_unchanged(provider):
     words, data = ["a b", "'c'", '"$HOME"', "", "*", "d\ne"], bytes(range(256))
     done = provider.exec(

@@ -126,6 +126,9 @@ class Docker(Provider):
                 with engine() as found:
                     said = found.containers.get(self._name(name)).logs(tail=5).decode()
                 raise LabError(f"{name} did not start: {error}", said) from None
+            self.run(
+                name, "ip", "route", "replace", "default", "via", plan.gateway, "metric", "1000"
+            )
 
     def remove_nodes(self) -> None:
         with engine() as found:

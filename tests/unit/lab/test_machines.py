@@ -144,8 +144,12 @@ def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
 
 def test_static_address_is_configured_only_for_ifupdown2():
     addresses = {"eth0": "10.97.0.2"}
-    assert "static\n\taddress 10.97.0.2/24\n" in boot.interfaces(addresses, is_ifupdown2=True)
-    assert "iface eth0 inet manual\n" in boot.interfaces(addresses, is_ifupdown2=False)
+    assert "static\n\taddress 10.97.0.2/24\n" in boot.interfaces(
+        addresses, "10.97.0.253", is_ifupdown2=True
+    )
+    assert "iface eth0 inet manual\n" in boot.interfaces(
+        addresses, "10.97.0.253", is_ifupdown2=False
+    )
 
 
 def test_system_folders_are_never_shared(tmp_path):

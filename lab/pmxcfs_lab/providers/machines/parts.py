@@ -96,6 +96,7 @@ def prepare(
         binds=binds,
         listeners=listeners,
         addresses={f"eth{link}": plan.address(node, link) for link in range(plan.options.links)},
+        gateway=plan.gateway,
         target="default.target" if plan.options.bare else "basic.target",
     )
 
@@ -149,6 +150,7 @@ def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
         "/etc/hostname": f"{node}\n",
         "/etc/hosts": hosts(plan),
         "/etc/machine-id": f"{os.urandom(16).hex()}\n",
+        "/etc/resolv.conf": "",  # each lookup would wait for the image's servers
         "/etc/fstab": "",  # the disks that the image lists do not exist here
     }
     if plan.options.daemon:
