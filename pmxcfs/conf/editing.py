@@ -84,8 +84,10 @@ def with_version(text: str, version: int) -> str:
     return _insert(text, totem.line, [f"  config_version: {version}"])
 
 
-def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False) -> str:
-    """Return the configuration with a node added under an unused node id.
+def with_node(
+    text: str, name: str, addresses: Sequence[str], *, is_invited: bool = False, node_id: int = 0
+) -> str:
+    """Return the configuration with a node added under ``node_id``, or else an unused id.
 
     With ``is_invited``, the node is marked as not yet joined, and gets no vote.
     """
@@ -100,7 +102,7 @@ def with_node(text: str, name: str, addresses: Sequence[str], *, is_invited: boo
     for word in (name, *addresses):
         if not _WORD.fullmatch(word):
             raise ConfError(f"{word!r} is not a valid host name or address")
-    node_id = max((host.node_id for host in hosts), default=0) + 1
+    node_id = node_id or max((host.node_id for host in hosts), default=0) + 1
     lines = [
         "  node {",
         f"    name: {name}",

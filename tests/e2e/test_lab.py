@@ -245,3 +245,20 @@ def test_status_notices_that_a_restart_on_the_node_has_ended_a_fault(pmxcfs_clus
     [lapse] = json.loads(succeed(lab.name, "status", "--json"))["lapses"]
     assert lapse.startswith(kind)
     assert f"NO LONGER IN FORCE: {lapse}" in succeed(lab.name, "status")
+
+
+@pytest.mark.lab_has(Capability.RESIZE)
+@pytest.mark.pmxcfs(nodes=2, fresh=True)
+def test_join_and_remove_keep_what_a_test_has_edited(pmxcfs_cluster):
+    lab, path = pmxcfs_cluster, "/etc/pve/corosync.conf"
+    edited = lab.run("node1", "cat", path).replace(b"token: 1000", b"token: 1500")
+    lab.write("node1", path, edited.replace(b"config_version: 1", b"config_version: 2"))
+    lab.run("node2", "sh", "-c", "printf '10.97.0.77 backup' >>/etc/hosts")
+    lab.join("node5")
+    assert lab.run("node2", "cat", "/etc/hosts").endswith(b"10.97.0.77 backup\n10.97.0.5 node5\n")
+    assert b"= 1500" in lab.run("node5", "corosync-cmapctl", "-g", "totem.token")
+    assert b"nodeid: 5" in lab.run("node5", "cat", path)
+    lab.remove("node5")
+    assert lab.run("node1", "cat", path) == edited.replace(
+        b"config_version: 1", b"config_version: 4"
+    )

@@ -9,7 +9,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from pmxcfs.conf import editing
+from pmxcfs.conf.parser import version_of
 from pmxcfs_lab.cluster import daemons, observing
+from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.node.corosync_conf import CONF, SAMPLE, corosync_conf, hosts
 from pmxcfs_lab.node.paths import DATABASE
@@ -20,6 +23,12 @@ SHARED_CONF = "/etc/pve/corosync.conf"
 KEY = "/etc/corosync/authkey"
 KEY_SIZE = 256
 COPIED_WITHIN_S = 20.0 * PATIENCE
+
+ADD_HOST = """
+getent -s files hosts "$2" && exit
+[ -z "$(tail -c 1 /etc/hosts)" ] || echo >>/etc/hosts
+echo "$1 $2" >>/etc/hosts
+"""
 
 FOLDERS = """
 cd /etc/pve && mkdir -p priv/lock priv/acme firewall ha mapping sdn virtual-guest &&
@@ -59,15 +68,38 @@ def make_folders(provider: Provider, plan: Plan) -> None:
         provider.run(name, "sh", "-c", FOLDERS, "sh", name)
 
 
-def publish(provider: Provider, plan: Plan, members: Sequence[str]) -> None:
-    """Write a new corosync.conf for the nodes in `plan`, and make the running cluster load it.
+def next_conf(
+    provider: Provider, member: str, *, adding: str | None = None, removing: str | None = None
+) -> bytes:
+    """Return a member's corosync.conf with the next config_version, and a node added or removed.
 
-    The file gets the next config_version. `members` are the running nodes. They must be quorate and
-    able to reach each other.
+    All other lines stay, as a test may have edited them.
     """
-    before = provider.run(members[0], "cat", CONF).decode()
-    version = int(before.split("config_version:")[1].split()[0])
-    text = corosync_conf(plan, version + 1).encode()
+    shown = (provider.exec(member, "cat", path).stdout for path in (SHARED_CONF, CONF))
+    text = max(shown, key=version_of).decode(errors="surrogateescape")
+    try:
+        if adding and not editing.parse(text).host(adding):
+            plan = provider.plan.with_node(adding)
+            addresses = [plan.address(adding, link) for link in range(plan.options.links)]
+            text = editing.with_node(text, adding, addresses, node_id=plan.node(adding).node_id)
+        if removing and editing.parse(text).host(removing):
+            text = editing.without_node(text, removing)
+        return editing.encode(editing.raise_version(text))
+    except editing.ConfError as error:
+        raise LabError(f"The corosync.conf of {member} cannot be changed: {error}.") from None
+
+
+def add_to_hosts(provider: Provider, node: str, members: Sequence[str]) -> None:
+    """Add a node to the /etc/hosts of each member that cannot resolve its name yet."""
+    for name in members:
+        provider.run(name, "sh", "-c", ADD_HOST, "sh", provider.plan.address(node), node)
+
+
+def publish(provider: Provider, text: bytes, members: Sequence[str]) -> None:
+    """Write a new corosync.conf, and make the running cluster load it.
+
+    `members` are the running nodes. They must be quorate and able to reach each other.
+    """
     provider.write(members[0], SHARED_CONF, text)
 
     def reason() -> str | None:

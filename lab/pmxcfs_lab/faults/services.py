@@ -269,7 +269,7 @@ class OldConfiguration(NodeFault):
         lab.stop(self.node)
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
-        configuring.publish(lab.provider, lab.plan, others)
+        configuring.publish(lab.provider, configuring.next_conf(lab.provider, others[0]), others)
         # The node may briefly join before its corosync exits. Corosync on the other nodes then
         # keeps listing the node's pmxcfs as a member of the process group (CPG).
         for service in Service:  # corosync exits at once, so don't wait for it as `start` would

@@ -302,6 +302,7 @@ def test_a_binary_that_a_machine_does_not_see_is_refused_with_advice(paper):
 
 
 def test_a_machine_that_is_off_can_be_removed(layout, monkeypatch):
+    monkeypatch.setattr("pmxcfs_lab.cluster.configuring.next_conf", lambda *_, removing: b"")
     monkeypatch.setattr("pmxcfs_lab.cluster.configuring.publish", lambda *_: None)
     lab = fake_lab(layout)
     lab.up(PLAN)
