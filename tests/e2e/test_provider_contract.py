@@ -4,7 +4,6 @@ The tests of a provider share two nodes, and the last test removes them.
 """
 
 import secrets
-import socket
 import subprocess
 from dataclasses import replace
 
@@ -17,6 +16,7 @@ from pmxcfs_lab.network.links import CUT, Rule
 from pmxcfs_lab.plan import TOKEN_MS, Options, make_plan
 from pmxcfs_lab.provider import MOUNTS, Capability
 from pmxcfs_lab.providers.registry import named
+from pmxcfs_lab.remote_access import shell_argv
 
 from .nodes import PROVIDER
 
@@ -148,8 +148,9 @@ def test_the_files_of_a_node_are_shown_or_refused(provider):
 def test_ssh_answers_or_is_refused(provider):
     if offers(provider, Capability.SSH, lambda: provider.access("node1")):
         access = provider.access("node1")
-        with socket.create_connection((access.host, access.ssh_port), 60 * PATIENCE) as connection:
-            assert connection.recv(4) == b"SSH-"
+        argv = shell_argv(open_lab(provider.layout.lab, print), "node1", ["hostname"])
+        assert str(access.ssh_port) in argv
+        assert subprocess.check_output(argv, stdin=subprocess.DEVNULL) == b"node1\n"
 
 
 def test_a_link_is_cut_until_its_rule_is_removed(provider):

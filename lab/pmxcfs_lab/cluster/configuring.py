@@ -37,15 +37,14 @@ cd /etc/pve && mkdir -p priv/lock priv/acme firewall ha mapping sdn virtual-gues
 
 
 def configure(provider: Provider, plan: Plan) -> None:
-    """Write corosync.conf, and the authkey if needed, to every node before corosync starts."""
+    """Write corosync.conf and the authkey to every node before corosync starts."""
     if plan.options.sample:
         _install_debian_defaults(provider, plan)
         return
     conf, key = corosync_conf(plan).encode(), os.urandom(KEY_SIZE)
     for name in () if plan.local else plan.names:
         provider.write(name, CONF, conf)
-        if plan.options.crypto:
-            provider.write(name, KEY, key)
+        provider.write(name, KEY, key)  # Proxmox VE needs it to add a node, even without encryption
 
 
 def _install_debian_defaults(provider: Provider, plan: Plan) -> None:

@@ -17,7 +17,7 @@ def database(tmp_path):
 
 def test_node_with_given_database_starts_standalone_to_get_corosync_conf(lab, database):
     lab.up(PLAN, {"node1": database})
-    assert lab.provider.asked[3:7] == [
+    assert lab.provider.asked[5:9] == [
         "exec node1 /var/lib/pve-cluster/config.db",
         "start node1 pmxcfs -l",
         "exec node1 /etc/pve/corosync.conf",

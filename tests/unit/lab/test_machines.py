@@ -130,7 +130,7 @@ def test_forwarder_relays_data_and_eof_in_both_directions():
 def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
     def ports():
         with ExitStack() as stack:
-            parts.listen(layout, "node1", stack, said.append)
+            parts.bind_ports(layout, "node1", stack, said.append)
         return json.loads(layout.ports("node1").read_text())
 
     said = []

@@ -6,14 +6,26 @@ no knowledge of Proxmox VE. In a Proxmox VE image, for example, pveproxy's unit 
 certificates.
 """
 
+import re
+import socket
+import ssl
 import time
 from collections.abc import Sequence
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while
-from pmxcfs_lab.provider import Provider, on_all
+from pmxcfs_lab.provider import Access, Provider, on_all
+from pmxcfs_lab.providers.machines.parts import API, SSH
 
 BOOTED_WITHIN_S = 180.0 * PATIENCE
+ANSWER_WITHIN_S = 10.0 * PATIENCE
+HINT = "For details, run `pmxcfs-lab exec {node} -- journalctl`."
+
+LISTENER = re.compile(rb": (?:0+|0100007F):(\w{4}) 0+:0000 0A ")
+"""Matches the port of a server in /proc/net/tcp that can be reached at 127.0.0.1."""
+
+NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+"""OpenSSL's errors for a server that answers in plain text, as a mock of the API may."""
 
 QUORUM_WITHIN_S = 15.0 * PATIENCE
 """How long to wait for a machine without quorum to boot; some Proxmox VE units wait forever."""
@@ -31,6 +43,7 @@ def finish(provider: Provider, nodes: Sequence[str]) -> None:
         failed = provider.run(node, "systemctl", "--failed", "--plain", "--no-legend").decode()
         for line in failed.splitlines():
             provider.say(f"{node}: {line.split()[0]} has failed")
+        _wait_for_servers(provider, node)
 
     provider.say("starting the image's other services")
     finish_one(nodes[0])
@@ -51,18 +64,63 @@ def _wait_for_jobs(provider: Provider, node: str) -> None:
         if not any(words[1].endswith(".target") for words in jobs):
             return None
         waiting = ", ".join(words[1] for words in jobs if words[-1] == "running")
-        if time.monotonic() > give_up_s and _lacks_quorum(provider, node):
+        if time.monotonic() > give_up_s and _quorate(provider, node) is False:
             provider.say(f"{node} has no quorum, and these units are still starting: {waiting}")
             return None
         return f"these units are still starting: {waiting}"
 
-    hint = f"For details, run `pmxcfs-lab exec {node} -- journalctl`."
+    hint = HINT.format(node=node)
     wait_while(reason, BOOTED_WITHIN_S, f"{node} did not finish booting", hint, every_s=0.2)
 
 
-def _lacks_quorum(provider: Provider, node: str) -> bool:
+def _wait_for_servers(provider: Provider, node: str) -> None:
+    """Wait until ssh and the API answer on the host, if the node listens on their ports.
+
+    A started unit is not enough: pveproxy accepts connections before it can serve them. It needs
+    /etc/pve for its certificates, so a node without quorum is only reported.
+    """
+    access, give_up_s = provider.access(node), time.monotonic() + QUORUM_WITHIN_S
+
+    def reason() -> str | None:
+        sockets = provider.exec(node, "cat", "/proc/net/tcp", "/proc/net/tcp6").stdout
+        ports = {int(port, 16) for port in LISTENER.findall(sockets)}
+        if SSH in ports and not _ssh_answers(access):
+            return "its ssh server does not answer"
+        if API in ports and not _api_answers(access):
+            if time.monotonic() < give_up_s or _quorate(provider, node):
+                return f"its API listens on port {API}, but does not answer"
+            provider.say(f"{node} has no quorum, and its API does not answer")
+        return None
+
+    wait_while(reason, BOOTED_WITHIN_S, f"{node} did not become ready", HINT.format(node=node))
+
+
+def _ssh_answers(access: Access) -> bool:
+    try:
+        with socket.create_connection((access.host, access.ssh_port), ANSWER_WITHIN_S) as server:
+            return bool(server.recv(256))
+    except OSError:
+        return False
+
+
+def _api_answers(access: Access) -> bool:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # the cluster signs for itself
+    try:
+        with (
+            socket.create_connection((access.host, access.api_port), ANSWER_WITHIN_S) as plain,
+            tls.wrap_socket(plain) as server,
+        ):
+            server.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            return bool(server.recv(256))
+    except OSError as error:
+        return getattr(error, "reason", None) in NO_TLS
+
+
+def _quorate(provider: Provider, node: str) -> bool | None:
+    """Return whether a node has quorum, or None if its pmxcfs does not say."""
     try:
         seen = provider.ask(node, "probe", with_tree=False)
     except LabError:
-        return False
-    return (seen["daemon"] or seen["mount"] or {}).get("quorate") is False
+        return None
+    return (seen["daemon"] or seen["mount"] or {}).get("quorate")

@@ -67,7 +67,7 @@ def prepare(
     """Create the password, ssh key and folders for booting a node; return its boot parameters.
 
     `shared` lists the host folders to mount in the node. `listeners` maps each forwarded TCP port
-    of the node to the descriptor of a listening socket on the host.
+    of the node to the descriptor of a bound socket on the host.
     """
     _make_secrets(layout.secrets)
     cgroups.remove(layout, node)  # a cgroup with systemd's controllers cannot be entered
@@ -101,8 +101,10 @@ def prepare(
     )
 
 
-def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -> dict[str, int]:
-    """Open listening sockets on the host for a machine's forwarded ssh and API ports.
+def bind_ports(
+    layout: Layout, node: str, stack: ExitStack, say: ProgressCallback
+) -> dict[str, int]:
+    """Bind sockets on the host for a machine's forwarded ssh and API ports.
 
     Returns the sockets' descriptors, keyed by the port number on the machine.
 
@@ -113,13 +115,13 @@ def listen(layout: Layout, node: str, stack: ExitStack, say: ProgressCallback) -
     sockets = {}
     for port in (str(SSH), str(API)):
         try:
-            listener = socket.create_server((HOST, before.get(port, 0)))
+            listener = _bound_socket(before.get(port, 0))
         except OSError:
             say(
                 f"{node}: host port {before.get(port)} is in use, so another port is forwarded; "
                 f"to see the new port, run `pmxcfs-lab access {node}`"
             )
-            listener = socket.create_server((HOST, 0))
+            listener = _bound_socket(0)
         sockets[port] = stack.enter_context(listener)
     new = path.with_suffix(".new")
     new.write_text(json.dumps({port: one.getsockname()[1] for port, one in sockets.items()}))
@@ -135,6 +137,15 @@ def access(layout: Layout, node: str) -> Access:
     ssh_port, api_port = ports[str(SSH)], ports[str(API)]
     password, key = (layout.secrets / "password").read_text(), layout.secrets / "key"
     return Access(HOST, ssh_port, api_port, password, str(key), f"https://{HOST}:{api_port}")
+
+
+def _bound_socket(port: int) -> socket.socket:
+    """Return a socket that holds a port, or any free one for 0, but does not listen."""
+    with socket.socket() as bound:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        bound.bind((HOST, port))
+        # A socket only keeps its port after it has stopped listening if it asked for that number.
+        return bound.dup() if port else _bound_socket(bound.getsockname()[1])
 
 
 def _make_secrets(folder: Path) -> None:

@@ -120,7 +120,7 @@ class Machines(Namespaces, Power):
     def _spawn(self, plan: Plan, node: str, python: Sequence[str], log: Path) -> None:
         layout = self.layout
         with ExitStack() as stack:
-            listeners = parts.listen(layout, node, stack, self.say)
+            listeners = parts.bind_ports(layout, node, stack, self.say)
             parameters = parts.prepare(layout, plan, node, self._shared(), listeners)
             argv = [*python, boot.__name__, json.dumps(asdict(parameters))]
             within = [sys.executable, "-m", keeper.__name__, layout.lab, node, str(layout.run)]
