@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from pmxcfs_lab.host import processes
-from pmxcfs_lab.host.record import FENCES, Layout
+from pmxcfs_lab.host.record import FENCES, Layout, claim
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import watchdog
 
@@ -50,8 +50,10 @@ def main() -> None:
     os.closerange(timer.fd + 1, os.sysconf("SC_OPEN_MAX"))
 
     disk = RootDisk(Layout(lab), node)
+    locks = []  # held until this process is replaced
 
     def reset() -> None:
+        locks.append(claim(Path(folder, node)))  # `boot` must not take a dying machine for running
         with Path(folder, FENCES).open("a") as fences:
             fences.write(f"{node} {time.time()}\n")
         processes.kill_namespace(machine.pid)
