@@ -1,16 +1,20 @@
 """Staged emergencies: the first finding of `explain` is the cause, and its commands end it.
 
-The daemons' own failures are in test_diagnosis.py, and those under HA in tests/pve.
+The daemons' own failures are in test_diagnosis.py, and those under Proxmox's own HA in tests/pve.
 """
 
 import json
-from dataclasses import dataclass, field
+import re
+from dataclasses import dataclass, field, replace
+from functools import partial
 
 import pytest
 from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.plan import Options
+from pmxcfs_lab.provider import on_all
 
 from .diagnosis import judge
+from .ha_machines import HaMachines, image
 from .recipes import Cook
 
 pytestmark = pytest.mark.lab_has("namespaces")
@@ -20,7 +24,13 @@ MEND = "nft delete table inet broken"
 WRITE = "(head -c 50000 /dev/zero >/etc/pve/large) >/dev/null 2>&1 &"
 KEEP_WRITING = "while sleep .3; do head -c 9000 /dev/zero >/etc/pve/f; done >/dev/null 2>&1 &"
 ONLY_LOOKS = ("ping ", "journalctl ")
-ON_PROXMOX = "touch /run/bin/pvecm; chmod +x /run/bin/pvecm"
+ON_PROXMOX = "install /dev/null /usr/local/bin/pvecm"
+TAKE_OVER = """
+cd /etc/pve; until mkdir -p nodes/node3/lxc; do sleep 1; done
+for lock in priv/lock/ha_agent_node[12]_lock; do rmdir $lock; mkdir $lock; done
+mv nodes/node1/lxc/100.conf nodes/node3/lxc; for i in $(seq 500); do echo $i >notes; done
+"""
+"""Takes the others' locks and guests, as HA does on a lone node, in a tree that wins."""
 
 
 def drop(packets):
@@ -42,7 +52,8 @@ class Emergency:
     """Scripts that break node3, and a part of the first finding on some nodes.
 
     The commands of the first node's finding are run. Of those with a condition in a comment, only
-    the ones with `condition` are. `repair` stands for work that no command does, as on a cable.
+    those matching `condition` are. `repair` stands for work that no command does, as on a cable.
+    With `under_ha`, it is also staged on machines with HA, where that script runs last.
     """
 
     scripts: list[str]
@@ -52,6 +63,7 @@ class Emergency:
     links: int = 1
     alerts: set[str] = field(default_factory=set)
     is_remembered: bool = False
+    under_ha: str | None = None
 
 
 EMERGENCIES = {
@@ -65,6 +77,7 @@ EMERGENCIES = {
     "wrong-key": Emergency(
         ["corosync-keygen; systemctl restart corosync"],
         {"node3": "different keys", "node1": "cannot decrypt the packets of node3"},
+        under_ha="",
     ),
     "interface-down": Emergency(["ip link set eth0 down"], {"node3": "the interface eth0"}),
     "port-blocked": Emergency(
@@ -73,6 +86,19 @@ EMERGENCIES = {
             "node3": "a firewall rule on this host",
             "node1": "link 0 to node3 works in one direction",
         },
+    ),
+    "port-blocked-by-iptables": Emergency(
+        [
+            "iptables -A INPUT -p udp -m multiport --dports 53,5404:5412 "
+            "-m comment --comment 'a b' -j REJECT"
+        ],
+        {"node3": "a firewall rule on this host"},
+    ),
+    "mtu-differs": Emergency(
+        [f'ssh node1 "{drop("iifname eth1 meta length > 1200")}"', "systemctl restart corosync"],
+        {"node3": "link 1 to node1 drops large frames"},
+        repair=f"ssh node1 {MEND}",
+        links=2,
     ),
     "large-frames-dropped": Emergency(
         [drop("meta length > 1200"), f"ssh node1 '{WRITE}'"],
@@ -97,6 +123,7 @@ EMERGENCIES = {
         repeat("iifname eth1", "corosync-cfgtool -s | grep -q disconnected"),
         {"node1": "link 1 to node3 went down 4 times"},
         links=2,
+        under_ha="",
         is_remembered=True,
     ),
     "wrong-address-in-hosts": Emergency(
@@ -105,6 +132,7 @@ EMERGENCIES = {
             "systemctl restart pve-cluster",
         ],
         {"node3": "node3 in /etc/hosts"},
+        under_ha="",
     ),
     "forced-quorum": Emergency(
         [
@@ -113,24 +141,30 @@ EMERGENCIES = {
             "corosync-quorumtool -e 1",
         ],
         {"node3": "quorum is forced"},
-        condition="other nodes are running",
+        condition="other nodes",
+        under_ha=TAKE_OVER,
         repair=MEND,
     ),
     "corosync-conf-deleted": Emergency(
         ["rm /etc/pve/corosync.conf; systemctl restart pve-cluster"],
         {"node3": "runs standalone", "node1": "no corosync.conf in /etc/pve"},
-        condition="the node belongs",
+        condition="the node belongs|have quorum",
+        under_ha=TAKE_OVER,
     ),
     "local-mode": Emergency(
         ["systemctl stop pve-cluster; pmxcfs -l </dev/null >/dev/null 2>&1"],
         {"node3": "local mode"},
+        condition="have quorum",
+        under_ha=TAKE_OVER,
     ),
     "removed-host-boots": Emergency(
         [
+            "systemctl stop pve-ha-lrm || true",
             "systemctl stop corosync; ssh node1 pmxcfs-ctl cluster remove node3 --yes",
             f"systemctl start corosync; {ON_PROXMOX}",
         ],
-        {"node3": "no quorum"},  # corosync does not know why, but a printed command tells
+        {"node3": "this host was removed from the cluster"},
+        under_ha="systemctl start pve-ha-lrm",
         condition="this host was removed",
     ),
 }
@@ -141,10 +175,14 @@ IN_CI = ("one-link-dead", "wrong-key", "corosync-conf-deleted")
 def start(make_lab):
     labs = []
 
-    def start(links):
-        labs.append(lab := make_lab(3, options=Options(crypto=True, links=links)))
-        cook = Cook(lab)
-        cook.connect(*lab.plan.names)
+    def start(links=1, *, has_ha=False):
+        options = Options(crypto=True, links=links)
+        if has_ha:
+            options = replace(options, image=image(), token_ms=3000)
+        labs.append(lab := make_lab(3, options=options))
+        cook = HaMachines(lab) if has_ha else Cook(lab)
+        if not has_ha:
+            cook.connect(*lab.plan.names)
         for node in lab.plan.names:
             cook.run(node, "while corosync-cfgtool -s | grep -q disconnected; do sleep 0.2; done")
         cook.run("node1", "mkdir -p /etc/pve/nodes/node1/lxc; : >/etc/pve/nodes/node1/lxc/100.conf")
@@ -168,6 +206,32 @@ def first_finding(cook, node, text):
     return eventually(find, within_s=WITHIN_S, every_s=1)
 
 
+def handle(lab, cook, emergency, last_script=""):
+    """Stage an emergency, check the findings, and run the commands. Return those that were run."""
+    for script in (*emergency.scripts, last_script or "true"):
+        cook.run("node3", script)
+    findings = {node: first_finding(cook, node, text) for node, text in emergency.findings.items()}
+    print(json.dumps(findings, indent=1))
+    node, finding = next(iter(findings.items()))
+    if emergency.alerts:
+        assert judge(lab)[1][node] >= emergency.alerts
+    typed = []
+    for command in finding["commands"]:
+        comment = command.partition("   # ")[2]
+        applies = not comment or re.search(emergency.condition, comment)
+        if applies and not command.startswith(ONLY_LOOKS):
+            print(cook.shell(node, f"EDITOR='cp /run/hosts'; {command}").stdout.decode())
+            typed.append(command)
+    cook.run("node3", emergency.repair or "true")
+    return typed
+
+
+def wait_for_health(lab, cook, *, is_remembered=False, within_s=WITHIN_S):
+    check = "pmxcfs-ctl status" + " | grep 'state  *writable'" * is_remembered
+    for node in lab.plan.names:
+        eventually(lambda node=node: cook.run(node, check), within_s=within_s, every_s=2)
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -178,25 +242,86 @@ def first_finding(cook, node, text):
 def test_the_first_finding_is_the_cause_and_its_commands_lead_to_health(start, name):
     emergency = EMERGENCIES[name]
     lab, cook = start(emergency.links)
-    for script in emergency.scripts:
-        cook.run("node3", script)
-    findings = {node: first_finding(cook, node, text) for node, text in emergency.findings.items()}
-    print(json.dumps(findings, indent=1))
-    node, finding = next(iter(findings.items()))
-    if emergency.alerts:
-        assert judge(lab)[1][node] >= emergency.alerts
-    for command in finding["commands"]:
-        comment = command.partition("   # ")[2]
-        if (not comment or emergency.condition in comment) and not command.startswith(ONLY_LOOKS):
-            print(cook.shell(node, f"EDITOR='cp /run/hosts'; {command}").stdout.decode())
-    cook.run("node3", emergency.repair or "true")
-    check = (
-        "pmxcfs-ctl status | grep 'state  *writable'"
-        if emergency.is_remembered
-        else "pmxcfs-ctl status"
-    )
-    for node in lab.plan.names:
-        eventually(lambda node=node: cook.run(node, check), within_s=WITHIN_S, every_s=1)
+    typed = handle(lab, cook, emergency)
+    wait_for_health(lab, cook, is_remembered=emergency.is_remembered)
+    if re.search("systemctl (stop|restart)|kill ", str(typed)):
+        assert emergency.under_ha is not None, "advice that stops anything must be run under HA"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "name", [name for name, each in EMERGENCIES.items() if each.under_ha is not None]
+)
+def test_under_ha_the_commands_get_no_node_fenced_and_move_no_guest(start, name):
+    emergency = EMERGENCIES[name]
+    lab, machines = start(emergency.links, has_ha=True)
+    handle(lab, machines, emergency, emergency.under_ha)
+    # A node that was cut off finds its old lock in the cluster, which lasts for two minutes.
+    wait_for_health(lab, machines, is_remembered=emergency.is_remembered, within_s=3 * WITHIN_S)
+    machines.assert_survive("node1", "node2")
+    assert not lab.fenced()
+    machines.run("node1", "ls /etc/pve/nodes/node1/lxc/100.conf")
+
+
+@pytest.mark.thorough
+def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
+    lab, machines = start(has_ha=True)
+
+    def explained(node, code):
+        said = json.loads(machines.shell(node, "pmxcfs-ctl explain --json").stdout)
+        return [each for each in (*said["concerns"], *said["notices"]) if each["code"] == code]
+
+    def is_announced():
+        assert explained("node1", "ha-lock-late")
+
+    def is_fenced():
+        assert list(lab.fenced()) == ["node3"]
+
+    lab.partition("3")
+    eventually(is_announced, within_s=WITHIN_S, every_s=3)
+    assert not lab.fenced()
+    eventually(is_fenced, within_s=WITHIN_S, every_s=1)
+    lab.heal()
+    lab.wait(busy=True)
+    (reset,) = explained("node3", "reset")
+    for event in ("a link went down", "quorum was lost", "the HA lock was not renewed"):
+        assert event in reset["sentence"]
+    assert re.search("seen by node1: .*does not reach it", str(reset["details"]))
+    lab.reboot("node3")
+    lab.wait(busy=True)
+    assert not explained("node3", "reset")
+
+
+@pytest.mark.thorough
+def test_an_edit_that_restarts_corosync_is_refused_until_ha_is_stopped(start):
+    lab, machines = start(has_ha=True)
+    edit = "sed 's/secauth: on/secauth: off/; s/knet$/udpu/' /etc/pve/corosync.conf | "
+    edit += "pmxcfs-ctl cluster edit --yes --file -"
+    refusal = machines.shell("node1", edit)
+    assert refusal.exit_status == 1
+    assert b"HA is active on node1, node2 and node3" in refusal.stdout
+    machines.run("node1", "grep 'transport: knet' /etc/pve/corosync.conf")
+    *stopping, starting = re.findall("'(systemctl .*?)'", refusal.stdout.decode())
+    for command in stopping:
+        on_all(lab.plan.names, partial(machines.run, command=command))
+    for command in re.findall(".*systemctl restart.*", machines.run("node1", edit).decode()):
+        machines.run("node1", command)
+    on_all(lab.plan.names, partial(machines.run, command=starting))
+    machines.assert_survive(*lab.plan.names)
+    wait_for_health(lab, machines)
+
+
+@pytest.mark.thorough
+def test_undo_restores_a_deleted_corosync_conf_on_a_node_that_has_restarted(start):
+    lab, cook = start()
+    cook.run("node3", *EMERGENCIES["corosync-conf-deleted"].scripts)
+    first_finding(cook, "node3", "runs standalone")
+    cook.run("node3", "pmxcfs-ctl undo --yes /etc/pve/corosync.conf")
+    for command in first_finding(cook, "node3", "runs standalone")["commands"]:
+        if "no longer" not in command:
+            cook.run("node3", command)
+    wait_for_health(lab, cook)
+    lab.trees_are_equal()
 
 
 @pytest.mark.thorough

@@ -5,6 +5,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
 
 from tests.support.recipes import recipes_in
+from tests.support.scenes.history import printed_commands
 
 from .recipes import Cook
 
@@ -74,3 +75,30 @@ def test_the_manuals_recipe_merges_the_changes_of_both_sides(lab):
     assert b"nothing to merge" in cook.run("node1", "pmxcfs-ctl merge")
     for node in ("node1", "node2"):
         assert cook.run(node, "pmxcfs-ctl explain") == b"%b is writable.\n" % node.encode()
+
+
+@pytest.mark.thorough
+@pytest.mark.lab_has("namespaces")
+def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
+    cook = Cook(lab := make_lab(2))
+    cook.run("node1", BEFORE)
+    pid_file, conf = "/run/qemu-server/101.pid", f"{GUESTS}/101.conf"
+    qemu = f"qemu-system-x86_64 -S -machine none -display none -daemonize -pidfile {pid_file}"
+    cook.run("node1", f"mkdir /run/qemu-server; {qemu}")
+    undo = cook.shell("node1", f"pmxcfs-ctl undo --yes --exact {conf}")
+    lab.trees_are_equal()
+    fault = ForcedQuorum((("node1",),))
+    fault.split(lab)
+    cook.run("node1", f"mv {conf} /etc/pve/nodes/node2/qemu-server")
+    cook.run("node2", ON_TWO)
+    fault.reconnect(lab)
+    merge = cook.shell("node1", "pmxcfs-ctl merge --yes")
+    for ended in (undo, merge):
+        assert ended.exit_status == 1
+        assert b"guest 101 is running" in ended.stdout
+    cook.run("node1", f"ls {conf}")
+
+    # A qemu that was killed leaves its PID file behind.
+    cook.run("node1", f"kill -9 $(cat {pid_file})")
+    cook.run("node1", printed_commands(undo.stdout.decode())[0].replace(" --force", ""))
+    cook.run("node1", f"test ! -e {conf}")

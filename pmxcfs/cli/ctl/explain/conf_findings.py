@@ -29,9 +29,9 @@ def conf_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advic
             (EDIT,),
         )
     if tree is None:
-        is_expected = status["forced_local"] or conf.get("is_sample")
-        if status["host_has_corosync_conf"] and not is_expected:
-            yield _missing_conf_advice(status)
+        is_member = status["mode"] == "cluster" and status["host_has_corosync_conf"]
+        if is_member and not conf.get("is_sample"):
+            yield _missing_conf_advice()
     elif conf.get("is_sample"):
         if conf.get("tree_cluster") is None:  # else cluster mode will replace the sample
             yield _sample_conf_advice()
@@ -166,35 +166,15 @@ def _sample_conf_advice() -> Advice:
     )
 
 
-def _missing_conf_advice(status: NodeReport) -> Advice:
-    """Report that /etc/pve/corosync.conf is missing, although /etc/corosync has a corosync.conf.
-
-    As a result, pmxcfs either runs standalone already, or will do so after its next restart.
-    """
-    restore = f"cp {HOST_CONF} {TREE_CONF}"
-    if status["mode"] == "cluster":
-        return Advice(
-            "corosync-conf-missing",
-            "there is no corosync.conf in /etc/pve",
-            (
-                "after a restart of pmxcfs this node would run standalone, without the other "
-                "nodes' changes",
-            ),
-            (restore,),
-        )
+def _missing_conf_advice() -> Advice:
     return Advice(
         "corosync-conf-missing",
-        "this node runs standalone, although its host has a corosync.conf",
+        "there is no corosync.conf in /etc/pve",
         (
-            "/etc/pve has no corosync.conf, so other nodes do not get this node's changes",
-            "when this node rejoins the cluster, the version of /etc/pve with more changes wins; "
-            "the other version is saved in the database's directory",
+            "after a restart of pmxcfs this node would run standalone, without the other "
+            "nodes' changes",
         ),
-        (
-            f"{restore}   # if the node belongs to a cluster",
-            "systemctl restart pve-cluster",
-            f"rm {HOST_CONF}   # if the node no longer belongs to a cluster",
-        ),
+        (f"cp {HOST_CONF} {TREE_CONF}",),
     )
 
 

@@ -254,11 +254,7 @@ def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
     cut_off_s = status["now_s"] - (status["quorum"]["since_s"] or status["started_s"])
     if absent and corosync.age_s is not None and corosync.age_s < cut_off_s + 5:
         details.insert(-1, "this corosync has never had quorum: was the host removed while off?")
-        count = ssh_command(absent[0], f"grep -cw {quote_argument(status['node'])} {HOST_CONF}")
-        commands += [
-            f"{count}   # 0 means that this host was removed",
-            f"{count} | grep -qx 0 && pmxcfs-ctl cluster leave   # only if this host was removed",
-        ]
+        commands += removal_commands(status, absent[0]["name"])
     if absent and sum(member["votes"] for member in absent) >= needed:
         details.append(
             "the other nodes may be working without this node: do not force quorum here "
@@ -277,6 +273,15 @@ def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
         tuple(details),
         tuple(commands),
     )
+
+
+def removal_commands(status: NodeReport, peer: str) -> list[str]:
+    """Return the commands that ask a peer whether this host was removed, and then separate it."""
+    count = f"ssh {quote_argument(peer)} grep -cw {quote_argument(status['node'])} {HOST_CONF}"
+    return [
+        f"{count}   # 0 means that this host was removed",
+        f"{count} | grep -qx 0 && pmxcfs-ctl cluster leave   # only if this host was removed",
+    ]
 
 
 _NO_NODE_LIST = "corosync's node list has not been read yet: try again in a few seconds"

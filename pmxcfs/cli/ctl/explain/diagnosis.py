@@ -21,7 +21,6 @@ from pmxcfs.cli.ctl.explain.host_findings import (
     ipc_concerns,
     mount_causes,
     name_concerns,
-    override_concerns,
     setting_notices,
 )
 from pmxcfs.cli.ctl.explain.lock_findings import lock_concerns, lock_notices
@@ -41,6 +40,7 @@ from pmxcfs.cli.ctl.explain.replication_findings import (
     sync_causes,
     wait_concerns,
 )
+from pmxcfs.cli.ctl.explain.split_findings import split_concerns
 
 _NETWORK_SYMPTOMS = (
     *("no-quorum", "corosync-starts", "corosync-stalled", "newcomer"),
@@ -77,7 +77,8 @@ def findings(status: NodeView, corosync: CorosyncState, network: Network | None 
     causes += queue_causes(status)
     network = network or Network()
     # Root causes come before their consequences.
-    roots = [*override_concerns(status, corosync), *network_faults(status, network)]
+    split = [*split_concerns(status, corosync)]  # these have their own steps for HA
+    roots = [*split, *network_faults(status, network)]
     warnings = [*network_concerns(status, network)]
     if is_writable(status, corosync):
         causes, concerns = [], [*roots, *warnings, *causes]
@@ -98,7 +99,7 @@ def findings(status: NodeView, corosync: CorosyncState, network: Network | None 
     notices = [*ha_notices(status), *network_notices(status, network), *_notices(status)]
 
     def for_this_host(advice: Iterable[Advice]) -> tuple[Advice, ...]:
-        safe = (with_ha(each, status) for each in advice)
+        safe = (each if each in split else with_ha(each, status) for each in advice)
         return tuple(map(with_pvecm, safe) if status.get("is_proxmox") else safe)
 
     notices = [each for each in notices if each.code not in reported]

@@ -4,10 +4,9 @@ from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, NodeReport, NodeView
 from pmxcfs.advice import Advice
-from pmxcfs.cli.ctl.client import LOGS, CorosyncState
-from pmxcfs.cli.ctl.cluster_view import lists_other_cluster, quote_argument, vote_counts
-from pmxcfs.cli.ctl.explain.proxmox_advice import START_HA, STOP_HA, uses_ha
-from pmxcfs.cli.output import format_bytes, join_words, plural
+from pmxcfs.cli.ctl.client import LOGS
+from pmxcfs.cli.ctl.cluster_view import lists_other_cluster, quote_argument
+from pmxcfs.cli.output import format_bytes
 
 SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
 """The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
@@ -16,48 +15,6 @@ _STRAY_FILES = (
     "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
     "next start. To list them afterwards, run pmxcfs-db files"
 )
-
-
-def override_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Report local mode and forced quorum, in which a node accepts changes that it should not."""
-    peers = status.get("corosync_conf", {}).get("peers")
-    stop_ha = STOP_HA if uses_ha(status) else ()
-    ha_warning = ["HA on this node may start guests that run elsewhere"] if stop_ha else []
-    if status["forced_local"] and peers:
-        pid = status["pid"]
-        yield Advice(
-            "local",
-            f"pmxcfs runs in local mode (-l), so this node is cut off from {join_words(peers)}",
-            (
-                *ha_warning,
-                "when it rejoins, the side with more changes wins, and the other can be merged",
-                "if DAEMON_OPTS in /etc/default/pmxcfs has that option, remove it first",
-            ),
-            (
-                *stop_ha,
-                f"kill {pid} && timeout 20 tail --pid={pid} -f /dev/null",
-                "systemctl start pve-cluster corosync",
-                *([START_HA] if stop_ha else []),
-            ),
-        )
-    _, needed, expected = vote_counts(status, corosync)
-    total = sum(member["votes"] for member in status["members"])
-    if status["quorum"]["quorate"] and corosync.votes and expected < total and 2 * needed <= total:
-        yield Advice(
-            "forced-quorum",
-            f"quorum is forced: corosync expects {plural(expected, 'vote')}, but the cluster has "
-            f"{total}",
-            (
-                "if the other nodes are running, this is a split brain: change nothing here, and "
-                'read "End a network partition after forced quorum" in the manual first',
-                *ha_warning,
-                "this ends when the nodes return, or are removed from the cluster",
-            ),
-            (
-                *(f"{command}   # if other nodes are running" for command in stop_ha),
-                "systemctl restart corosync   # if other nodes are running: ends forced quorum",
-            ),
-        )
 
 
 def address_concerns(status: NodeReport) -> Iterator[Advice]:

@@ -25,6 +25,7 @@ REPORTED_S: Final = 7 * 86_400
 BEFORE_S: Final = 180
 """How much of the time before a reset is searched. HA needs a little over a minute for one."""
 
+_OWN_REPORT: Final = "cluster log"
 _SHUTDOWN: Final = ("_PID=1", "UNIT=shutdown.target")
 _JOURNAL_STARTED: Final = "MESSAGE_ID=f77379a8490b408bbe5f6940505a777b"
 _EVIDENCE: Final = {
@@ -33,7 +34,9 @@ _EVIDENCE: Final = {
     "corosync got no CPU time": r"was not scheduled",
     "nodes dropped out": r"Failed to receive the leave message",
     "quorum was lost": r"node lost quorum",
-    "a disk stalled or failed": r"the disk is not responding|blocked for more than|I/O error",
+    "a disk stalled or failed": r"the disk (is not responding|is stalled|cannot be written)"
+    r"|blocked for more than|I/O error",
+    "changes were only in memory": r"a reboot or reset loses them",
     "a disk was full": r"No space left on device|disk is full",
     "memory ran out": r"Out of memory: Kill",
     "pmxcfs stopped": r"pve-cluster\.service: (Deactivated|Failed with|Watchdog timeout)",
@@ -63,15 +66,19 @@ def last_reset(run_dir: Path) -> Iterator[Advice]:
     conf = settings_of(text_in_use(COROSYNC_CONF))
     lines = sorted([*lines, *corosync_log(conf, lines[-1].time_s - BEFORE_S, booted_s)])
     since_s = lines[-1].time_s - BEFORE_S
-    events = _events([line for line in lines if line.time_s >= since_s])
-    witnesses = [line for line in _cluster_log(run_dir) if since_s <= line.time_s <= booted_s]
+    # If the disk stalled, only the other nodes have kept what this node reported afterwards.
+    reports = [line for line in _cluster_log(run_dir) if since_s <= line.time_s <= booted_s]
+    witnesses = [line for line in reports if line.source != _OWN_REPORT]
+    events = _events(sorted(line for line in (*lines, *reports) if line.time_s >= since_s))
     details = [
         f"{format_time(line.time_s)} {line.source}: {line.text}"
-        for line in sorted([*events.values(), *witnesses[-2:]])
+        for line in sorted({*events.values(), *witnesses[-2:]})
     ]
     details.append(f"its log ends at {format_time(lines[-1].time_s)}; later lines may be lost")
     if not events:
-        details.append("a power failure, a kernel crash and a stalled disk all leave no trace")
+        details.append(
+            "a power failure or a kernel crash leaves no trace, and a disk may leave none"
+        )
     if not witnesses:
         details.append("the cluster log has no report of another node about it")
     commands = ["journalctl -b -1 -n 100"]
@@ -99,9 +106,11 @@ def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
 
 
 def _cluster_log(run_dir: Path) -> Iterator[LogLine]:
-    """Yield the cluster log's entries about late renewals of this node's HA lock."""
+    """Yield this daemon's entries in the cluster log, and those of others about its HA lock."""
     with suppress(UnreachableError, CommandError):
         for answer in follow(run_dir, "log", is_endless=False, count=10_000, follow=False):
             entry = answer["entry"]
-            if entry["msg"].startswith(f"{host_name()} has not renewed its HA lock"):
+            if (entry["node"], entry["tag"]) == (host_name(), "pmxcfs"):
+                yield LogLine(entry["time"], _OWN_REPORT, entry["msg"])
+            elif entry["msg"].startswith(f"{host_name()} has not renewed its HA lock"):
                 yield LogLine(entry["time"], f"seen by {entry['node']}", entry["msg"])

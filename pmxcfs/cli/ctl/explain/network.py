@@ -12,11 +12,13 @@ from typing import Final
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
+from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
 from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log
 from pmxcfs.conf.parser import Configuration, as_number, settings_of
 from pmxcfs.conf.running import run_tool
 from pmxcfs.conf.statistics import Link, Statistics, read_statistics
 from pmxcfs.conf.this_host import text_in_use
+from pmxcfs.history.process_identity import read_proc
 from pmxcfs.options import COROSYNC_CONF
 
 RECENT_S: Final = 3600
@@ -31,6 +33,8 @@ class Network:
 
     Attributes:
         one_way: the links that are down, although the peer's heartbeats arrive.
+        ignored: the links on which corosync has never received anything, although the peer's host
+            answers ARP, and does not report a closed port.
         dead_interfaces: the interfaces that are down or have no carrier, by their addresses.
         blocking_rules: the firewall rules that drop corosync's ports, each with the command that
             deletes it.
@@ -41,6 +45,7 @@ class Network:
     statistics: Statistics | None = None
     log: Sequence[LogLine] = ()
     one_way: Sequence[Link] = ()
+    ignored: Sequence[Link] = ()
     dead_interfaces: Mapping[str, str] = field(default_factory=dict)
     blocking_rules: Mapping[str, str] = field(default_factory=dict)
 
@@ -98,8 +103,11 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
     if not down:
         return network
     if listens and not status["waits"]:  # those would be out of date afterwards
+        refusals = _refusals()
         time.sleep(LISTEN_S)
         network = replace(network, statistics=read_statistics(status["node_id"]))
+        if refusals == _refusals() and (corosync.age_s or 0) >= START_S_MAX:
+            network = replace(network, ignored=_ignored_links(network))
     one_way = [
         link
         for link in network.links
@@ -111,6 +119,23 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
     return replace(
         network, one_way=one_way, dead_interfaces=_dead_interfaces(), blocking_rules=rules
     )
+
+
+def _refusals() -> list[bytes]:
+    """Return the counts of ICMP "destination unreachable", as from a host without corosync."""
+    counters = read_proc("/proc/net/snmp") + read_proc("/proc/net/snmp6")
+    return re.findall(rb"^(?:Icmp:(?: \d+){3}|Icmp6InDestUnreachs)\s+(\d+)", counters, re.MULTILINE)
+
+
+def _ignored_links(network: Network) -> list[Link]:
+    neighbours = run_tool("ip", "neighbour") or ""
+    alive = re.findall(r"^(\S+) .* (?:REACHABLE|DELAY)", neighbours, re.MULTILINE)
+    return [
+        link
+        for link in network.links
+        if not link.received_pings + link.received_pongs
+        if network.address(link.node_id, link.number) in alive
+    ]
 
 
 def _dead_interfaces() -> dict[str, str]:

@@ -8,6 +8,7 @@ from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import quote_argument
 from pmxcfs.cli.ctl.explain.conf_findings import HOST_CONF, KEY, LOGS
+from pmxcfs.cli.ctl.explain.corosync_findings import removal_commands
 from pmxcfs.cli.ctl.explain.network import RECENT_S, Network
 from pmxcfs.cli.output import format_time, join_words, plural
 from pmxcfs.conf.statistics import Link
@@ -33,9 +34,12 @@ def network_faults(status: NodeReport, network: Network) -> Iterator[Advice]:
     """Yield the faults that cut nodes off or stop messages now. Other findings follow from them."""
     down = [link for link in network.links if not link.is_up]
     if down:
-        yield from _check_interfaces(status, network, down)
-        yield from _check_key(status, network, down)
-        yield from _check_firewalls(status, network)
+        faults = [
+            *_check_interfaces(status, network, down),
+            *_check_key(status, network, down),
+            *_check_firewalls(status, network),
+        ]
+        yield from faults or _check_ignored(status, network)
     yield from _check_stuck_messages(status, network)
 
 
@@ -136,6 +140,23 @@ def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
                 f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in _peers(status, links)
             ),
         )
+
+
+def _check_ignored(status: NodeReport, network: Network) -> Iterator[Advice]:
+    if not network.ignored or any(link.received_pings for link in network.links):
+        return
+    names = _peers(status, network.ignored)
+    yield Advice(
+        "ignored",
+        f"corosync's packets are ignored by {join_words(names)}: this host was removed from the "
+        "cluster, its corosync.conf is outdated, or a firewall drops them",
+        ("the network reaches them, but corosync has received nothing since it started",),
+        (
+            f"ssh {quote_argument(names[0])} cat {HOST_CONF} | diff - {HOST_CONF}",
+            *removal_commands(status, names[0]),
+            f"ssh {quote_argument(names[0])} pmxcfs-ctl explain",
+        ),
+    )
 
 
 def _check_stuck_messages(status: NodeReport, network: Network) -> Iterator[Advice]:
