@@ -79,6 +79,7 @@ class HaLockWatch:
         now_s, own = steady_s(), self._replica.node_name
         nodes = self._components.status.node.status.membership.nodes
         names = {int(node.node_id): node.name for node in nodes} or {0: own}
+        names.setdefault(self._replica.node_id or 0, own)  # it may have been removed from the list
         # The manager takes the agent lock of a node that it has fenced. That is no renewal.
         owners = {f"ha_agent_{name}_lock": {name} for name in names.values()}
         owners["ha_manager_lock"] = set(names.values())

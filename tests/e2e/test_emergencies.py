@@ -47,6 +47,12 @@ def repeat(packets, is_noticed):
     return [once] * 4
 
 
+def edit_conf(script):
+    """Return a script that changes corosync.conf by hand, as Proxmox's manual describes."""
+    sed = f"sed -z '{script}; s/config_version: /&1/' corosync.conf >corosync.conf.new"
+    return f"cd /etc/pve; {sed}; mv corosync.conf.new corosync.conf"
+
+
 @dataclass
 class Emergency:
     """Scripts that break node3, and a part of the first finding on some nodes.
@@ -167,6 +173,50 @@ EMERGENCIES = {
         under_ha="systemctl start pve-ha-lrm",
         condition="this host was removed",
     ),
+    "address-of-a-link-changed": Emergency(
+        ["ip address flush dev eth1; ip address add 10.98.0.33/24 dev eth1"],
+        {"node3": "lists 10.98.0.3 for this node, but no interface"},
+        condition="to restore",
+        links=2,
+        under_ha="",
+    ),
+    "typo-in-an-address": Emergency(
+        [edit_conf("s/10.97.0.3/10.97.0.33/")],
+        dict.fromkeys(("node1", "node3"), "address of node3 from 10.97.0.3 to 10.97.0.33"),
+        condition="mistake",
+    ),
+    "running-node-removed": Emergency(
+        [edit_conf("s/node {[^}]*node3[^}]*}//")],
+        {"node3": "has been removed"},
+        condition="mistake",
+        under_ha="",
+    ),
+    "corosync-directory-emptied": Emergency(
+        ["systemctl stop corosync; rm -r /etc/corosync/*"],
+        {"node3": "/etc/corosync/corosync.conf is missing"},
+        condition="still exists",
+    ),
+    "host-renamed": Emergency(
+        [
+            "cp /etc/hosts /run; sed s/node3/pve3/g /run/hosts >/etc/hosts",
+            "hostname pve3; systemctl restart pve-cluster",
+        ],
+        {"node3": "this host is called pve3"},
+        under_ha="",
+    ),
+    "guest-of-ha-removed": Emergency(
+        ["cd /etc/pve; mkdir ha; echo 'ct: 100' >ha/resources.cfg; rm -r nodes/node1"],
+        {"node3": "the configuration of guest 100 is missing"},
+    ),
+    "running-guest-moved": Emergency(
+        [
+            "cd /etc/pve/nodes/node1; mkdir qemu-server /run/qemu-server; : >qemu-server/101.conf",
+            "qemu-system-x86_64 -S -machine none -display none -daemonize "
+            "-pidfile /run/qemu-server/101.pid",
+        ],
+        {"node3": "guest 101 runs on this node, but its configuration is on node1"},
+        condition="does not run there",
+    ),
 }
 IN_CI = ("one-link-dead", "wrong-key", "corosync-conf-deleted")
 
@@ -220,7 +270,8 @@ def handle(lab, cook, emergency, last_script=""):
         comment = command.partition("   # ")[2]
         applies = not comment or re.search(emergency.condition, comment)
         if applies and not command.startswith(ONLY_LOOKS):
-            print(cook.shell(node, f"EDITOR='cp /run/hosts'; {command}").stdout.decode())
+            confirmed = command.replace("ctl undo", "ctl undo --yes").replace("ssh -t", "ssh")
+            print(cook.shell(node, f"EDITOR='cp /run/hosts'; {confirmed}").stdout.decode())
             typed.append(command)
     cook.run("node3", emergency.repair or "true")
     return typed

@@ -242,7 +242,7 @@ def last_exit() -> str | None:
     if how is None:
         known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
         how = known.get(status, f"pmxcfs exited with status {status}")
-    status_text = shown.get("StatusText")
+    status_text = shown.get("StatusText", "").partition(". List all problems")[0]
     return f"last exit, {ended}: {how}" + (
         f" ({status_text})" if status_text and status != "0" else ""
     )

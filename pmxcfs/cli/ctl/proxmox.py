@@ -32,12 +32,12 @@ class GuestActivity:
     """
 
     def __init__(self, read: Callable[[bytes], bytes]) -> None:
-        resources = _HA_RESOURCE.findall(read(b"ha/resources.cfg"))
-        self._managed = {int(vmid) for vmid, lines in resources if not _HA_IGNORES.search(lines)}
+        resources = read(b"ha/resources.cfg")
+        self._managed = managed_guests(resources)
         samples = _GUEST_SAMPLE.findall(read(b".rrd"))
         self._reported = {int(vmid) for vmid, _ in samples}
         self._running = {int(vmid) for vmid, state in samples if state != b"stopped"}
-        self._can_run_guests = bool(resources or samples) or is_proxmox_host()
+        self._can_run_guests = bool(_HA_RESOURCE.search(resources) or samples) or is_proxmox_host()
 
     def objection(self, path: bytes) -> str | None:
         """Return why a file must be neither moved nor removed, such as "guest 100 is running"."""
@@ -56,6 +56,18 @@ class GuestActivity:
         if guest is None or guest.vmid in self._reported:
             return None
         return f"guest {guest.vmid} may be running (no pvestatd reports its state)"
+
+
+def managed_guests(resources: bytes) -> set[int]:
+    """Return the guests that HA manages, given the content of ``ha/resources.cfg``."""
+    sections = _HA_RESOURCE.findall(resources)
+    return {int(vmid) for vmid, lines in sections if not _HA_IGNORES.search(lines)}
+
+
+def guests_running_here() -> set[int]:
+    """Return the virtual machines and containers that run on this host."""
+    paths = (*QEMU_PID_FILES.glob("*.pid"), *CONTAINER_CGROUPS.glob("*"))
+    return set(filter(_runs_here, (int(path.stem) for path in paths if path.stem.isdecimal())))
 
 
 def _runs_here(vmid: int) -> bool:

@@ -3,8 +3,8 @@
 import pytest
 
 from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
 from pmxcfs.cli.ctl.explain.diagnosis import findings
+from pmxcfs.cli.ctl.explain.network import START_S_MAX
 from pmxcfs.conf.this_host import missing_on_host
 from tests.unit.cli.reports import DEAD, LONELY, NOW_S, WORKS, member, status
 

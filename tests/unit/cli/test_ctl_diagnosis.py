@@ -389,3 +389,11 @@ def test_changes_that_wait_for_the_disk_come_with_a_remedy():
 def test_a_daemon_outside_the_group_may_be_running():
     members = [member(1), member(2), member(3, in_group=False)]
     assert "has left the process group" in problem_of(members[2], status(members=members))
+
+
+def test_a_synchronisation_that_has_just_begun_blames_no_node():
+    state = status(writable=False, waits=[awaited(waited_s=0.1)], sync__mode="start-sync")
+    state["members"][2]["awaited"] = True
+    found = findings(state, WORKS)
+    assert "restart" not in str(found.causes[0])
+    assert not found.concerns

@@ -39,3 +39,8 @@ def test_a_late_renewal_is_a_warning_and_afterwards_a_notice():
     afterwards = findings(status(ha=ha(2, 45)), WORKS)
     assert afterwards.is_healthy
     assert "45 s" in afterwards.notices[0].sentence
+
+
+def test_a_read_only_node_is_told_of_its_reset_at_once():
+    state = status(writable=False, quorum__quorate=False, ha=ha(3))
+    assert [each.code for each in findings(state, LONELY).concerns] == ["ha-lock-late"]

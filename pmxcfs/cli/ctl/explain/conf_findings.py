@@ -7,6 +7,7 @@ from pmxcfs.admin.node_report import NodeReport, RefusedConf
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.cluster_view import conf_of, is_only_invited, is_removed, quote_argument
+from pmxcfs.cli.ctl.explain.network import Network
 from pmxcfs.cli.output import format_duration, join_words
 
 EDIT = "pmxcfs-ctl cluster edit"
@@ -15,7 +16,9 @@ KEY = "/etc/corosync/authkey"
 LOGS = "journalctl -u corosync -n 50"
 
 
-def conf_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def conf_concerns(
+    status: NodeReport, corosync: CorosyncState, network: Network
+) -> Iterator[Advice]:
     """Yield warnings about corosync's configuration."""
     conf = conf_of(status)
     tree, host, used = conf_versions(status)
@@ -53,7 +56,7 @@ def conf_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advic
         yield _newer_host_conf_advice(status)
     elif host and (tree != host or used not in (None, tree)):
         if used is not None and corosync.state != "dead":  # else corosync reads the file at startup
-            yield _refused_reload_advice(tree, host, used)
+            yield _refused_reload_advice(tree, host, used, network)
     elif conf.get("differences"):
         yield _edited_host_conf_advice(status)
     elif corosync.awaits_restart:
@@ -116,10 +119,12 @@ def _newer_host_conf_advice(status: NodeReport) -> Advice:
     )
 
 
-def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
+def _refused_reload_advice(tree: int, host: int, used: int, network: Network) -> Advice:
+    changes = join_words(network.changed_addresses) if network.changed_addresses else ""
     return Advice(
         "corosync-conf",
-        "corosync is not using the current corosync.conf",
+        "corosync is not using the current corosync.conf"
+        + (changes and f", which changes the address of {changes}"),
         (
             f"config_version is {tree} in /etc/pve, {host} in /etc/corosync, and {used} in the "
             "running corosync",
@@ -127,10 +132,12 @@ def _refused_reload_advice(tree: int, host: int, used: int) -> Advice:
             "need a restart of corosync on all nodes",
         ),
         (
+            f"pmxcfs-ctl diff {TREE_CONF}",
+            f"pmxcfs-ctl undo {TREE_CONF}   # if that change was a mistake",
             "corosync-cfgtool -R",
             f"{LOGS}   # shows why, if the reload fails",
-            "systemctl restart corosync   # only if the log asks for it. Restart one node at a "
-            "time",
+            "systemctl restart corosync   # only if the change is right and the reload fails; "
+            "on all nodes, one at a time",
         ),
     )
 

@@ -26,13 +26,13 @@ from pmxcfs.cli.ctl.explain.conf_findings import (
     authkey_commands,
     conf_versions,
 )
+from pmxcfs.cli.ctl.explain.network import START_S_MAX, Network
 from pmxcfs.cli.output import join_words, plural
 
-START_S_MAX = 15.0
-"""The grace period after corosync's start, in which it is still discovering other nodes."""
 
-
-def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def corosync_causes(
+    status: NodeReport, corosync: CorosyncState, network: Network
+) -> Iterator[Advice]:
     """Yield the reasons why this node has no quorum, starting with the root cause."""
     if status["mode"] != "cluster":
         return
@@ -51,7 +51,7 @@ def corosync_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Adv
     elif conf_of(status).get("other_cluster") is not None:
         yield _other_cluster_advice(status)
     elif is_cut_off and (addresses := conf_of(status).get("absent_addresses")):
-        yield _missing_address_advice(addresses, status)
+        yield _missing_address_advice(addresses, status, network)
     elif is_cut_off and is_removed(status):
         yield _removed_node_advice(status)
     elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
@@ -143,11 +143,15 @@ def _other_members(status: NodeReport) -> list[MemberReport]:
 def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
     conf = conf_of(status)
     flaw = conf.get("host_flaw") or conf.get("lack")
+    is_missing = "host_config_version" in conf and conf["host_config_version"] is None
     broken = [f"corosync cannot use {HOST_CONF}: {flaw}"] if flaw else []
     tree, host, _ = conf_versions(status)
     is_tree_conf_valid = tree and not conf.get("tree_flaw") and not conf.get("lack")
     edit_command = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
-    if not flaw:
+    if is_missing and tree and not conf.get("tree_flaw"):
+        copy = f"install -D -m 644 {TREE_CONF} {HOST_CONF}"
+        commands = [copy, *authkey_commands(status), "systemctl start corosync"]
+    elif not flaw:
         commands = [
             LOGS,
             "systemctl start corosync",
@@ -167,7 +171,8 @@ def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
         commands = [edit_command]
     return Advice(
         "corosync-dead",
-        "corosync is not running on this node, so the node is cut off from its cluster",
+        "corosync is not running on this node, so the node is cut off from its cluster"
+        + f": {HOST_CONF} is missing" * is_missing,
         (*broken, *troubles, "pmxcfs rejoins by itself within a second once corosync works"),
         tuple(commands),
     )
@@ -185,26 +190,25 @@ def _corosync_hanging_advice(corosync: CorosyncState, troubles: list[str]) -> Ad
     )
 
 
-def _missing_address_advice(addresses: Sequence[str], status: NodeReport) -> Advice:
+def _missing_address_advice(
+    addresses: Sequence[str], status: NodeReport, network: Network
+) -> Advice:
     """Explain that this node is isolated because no local interface has its corosync address.
 
     ``addresses`` are the missing addresses, which corosync.conf lists for this node.
     """
-    old = addresses[0]
     return Advice(
         "other-address",
         f"corosync.conf lists {join_words(addresses)} for this node, but no interface here has "
         "that address",
         (
-            "without its address, corosync cannot reach the other nodes, which may be working "
-            "without this node",
+            "without it, corosync cannot use that link",
             "to keep this host's new address, put it into corosync.conf on a writable node; if no "
             "node is writable, run this on this host: pmxcfs-ctl cluster edit --local",
         ),
         (
             "ip -brief address",
-            f"ip address add {quote_argument(old)}/PREFIX dev INTERFACE   # restores the old "
-            "address",
+            *(f"ip address add {network.place_of(each)}   # to restore it" for each in addresses),
             "systemctl restart corosync",
             *(
                 f"ssh -t {quote_argument(other['name'])} {EDIT}   # or configure the new address"
@@ -224,7 +228,12 @@ def _removed_node_advice(status: NodeReport) -> Advice:
         (
             f"cat {TREE_CONF}",
             *(ssh_command(each, "pmxcfs-ctl status") for each in _other_members(status)[:1]),
-            "pmxcfs-ctl cluster leave   # to run this host standalone",
+            *(
+                f"ssh -t {peer} pmxcfs-ctl undo {TREE_CONF} && scp {peer}:{TREE_CONF} {HOST_CONF} "
+                "&& systemctl restart corosync   # if that was a mistake"
+                for peer in map(quote_argument, others[:1])
+            ),
+            "pmxcfs-ctl cluster leave   # or to run this host standalone",
         ),
     )
 
@@ -301,12 +310,18 @@ def _quorum_remedy(present: int, needed: int, absent: list[MemberReport]) -> str
     return f"the node becomes writable once it gets {votes_wanted} from {join_words(names, 'or')}"
 
 
-def corosync_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def corosync_concerns(
+    status: NodeReport, corosync: CorosyncState, network: Network
+) -> Iterator[Advice]:
     """Yield warnings about the quorum device (QDevice) and this node's addresses."""
     yield from _check_qdevice(status, corosync)
     conf = conf_of(status)
-    if status["quorum"]["quorate"] and conf.get("absent_addresses"):
-        yield _missing_address_advice(conf["absent_addresses"], status)
+    if (
+        status["quorum"]["quorate"]
+        and conf.get("absent_addresses")
+        and not network.changed_addresses
+    ):
+        yield _missing_address_advice(conf["absent_addresses"], status, network)
 
 
 def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:

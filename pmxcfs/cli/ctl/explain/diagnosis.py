@@ -69,34 +69,45 @@ class Findings:
         return not self.causes and not self.concerns
 
 
-def findings(status: NodeView, corosync: CorosyncState, network: Network | None = None) -> Findings:
+def findings(
+    status: NodeView,
+    corosync: CorosyncState,
+    network: Network | None = None,
+    of_guests: Iterable[Advice] = (),
+) -> Findings:
     """Diagnose a node. ``causes`` in the result is empty if and only if the node is writable."""
-    of_quorum = [*startup_causes(status, corosync)] or corosync_causes(status, corosync)
+    network = network or Network()
+    of_quorum = [*startup_causes(status, corosync)] or corosync_causes(status, corosync, network)
     causes = [*mount_causes(status), *of_quorum]
     causes += [*sync_causes(status, is_cut_off=bool(causes)), *database_causes(status)]
     causes += queue_causes(status)
-    network = network or Network()
     # Root causes come before their consequences.
     split = [*split_concerns(status, corosync)]  # these have their own steps for HA
     roots = [*split, *network_faults(status, network)]
     warnings = [*network_concerns(status, network)]
+    mistakes = [
+        *of_guests,
+        *corosync_concerns(status, corosync, network),
+        *conf_concerns(status, corosync, network),
+    ]
     if is_writable(status, corosync):
-        causes, concerns = [], [*roots, *warnings, *causes]
+        causes, concerns = [], [*roots, *mistakes, *warnings, *causes]
     elif causes and causes[0].code in _NETWORK_SYMPTOMS:
         if causes[0].code in ("no-quorum", "corosync-stalled"):
             roots += [each for each in warnings if each.code != "link-down"]
-        causes, concerns = [*roots, *causes], [each for each in warnings if each not in roots]
+        causes = [*roots, *causes]
+        concerns = [each for each in (*mistakes, *warnings) if each not in roots]
     else:
         sentence = "writes were refused a moment ago, but the cause has cleared"
         causes = causes or [Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
-        concerns = [*roots, *warnings]
+        concerns = [*roots, *mistakes, *warnings]
     concerns += [*_concerns(status, corosync), *address_concerns(status), *ha_concerns(status)]
     reported = {each.code for each in (*causes, *concerns)} & {
         "local",
         "unstable",
         "retransmissions",
     }
-    notices = [*ha_notices(status), *network_notices(status, network), *_notices(status)]
+    notices = [*ha_notices(status), *_notices(status), *network_notices(status, network)]
 
     def for_this_host(advice: Iterable[Advice]) -> tuple[Advice, ...]:
         safe = (each if each in split else with_ha(each, status) for each in advice)
@@ -114,8 +125,6 @@ def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
 
 def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield the problems that do not make the node read-only."""
-    yield from corosync_concerns(status, corosync)
-    yield from conf_concerns(status, corosync)
     yield from member_concerns(status, corosync)
     yield from disk_concerns(status["database"])
     yield from peer_disk_concerns(status)

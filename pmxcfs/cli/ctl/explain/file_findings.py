@@ -139,11 +139,13 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
                 (
                     "when a host is renamed or removed, its guest configurations stay under its "
                     "old name",
+                    "if that host was removed by mistake: pmxcfs-ctl undo /etc/pve/corosync.conf",
                 ),
                 (
                     f"ls {place}/*/*.conf",
                     f"mkdir -p {ours}/qemu-server && mv {place}/qemu-server/*.conf "
-                    f"{ours}/qemu-server   # if that was this host's name; do the same for lxc",
+                    f"{ours}/qemu-server   # only if that was this host's name, or that host is "
+                    "switched off for good; do the same for lxc",
                 ),
             )
 

@@ -36,7 +36,8 @@ def ha_concerns(status: NodeReport) -> Iterator[Advice]:
     """Report the nodes that HA is about to reset."""
     for node, age_s in status["ha"]["lock_ages_s"].items() if "ha" in status else ():
         is_here = node == status["node"]
-        if age_s < HA_LATE_S or not (is_here or status["writable"]):  # others may have renewed
+        # A read-only node cannot renew its own lock, and does not see the renewals of others.
+        if not (age_s >= HA_LATE_S if status["writable"] else is_here):
             continue
         remote = "" if is_here else f"ssh {quote_argument(node)} "
         yield Advice(
@@ -97,12 +98,21 @@ def name_concerns(status: NodeReport) -> Iterator[Advice]:
     """Report that the host name differs from this node's name in corosync.conf."""
     this = next((member for member in status["members"] if member["is_this_node"]), None)
     if this is not None and this["name"] != status["node"] and not lists_other_cluster(status):
+        name = quote_argument(this["name"])
         yield Advice(
             "other-name",
             f"this host is called {status['node']}, but corosync.conf calls it {this['name']}: "
             "the two names must match",
-            ("tools look for a node's files and address under its host name",),
-            ("hostname", "grep -A 5 'node {' /etc/pve/corosync.conf"),
+            (
+                "tools look for a node's files and address under its host name",
+                'the commands restore the name. To change it properly, see "Rename a host" in the '
+                "manual",
+            ),
+            (
+                f"hostname {name} && hostname >/etc/hostname",
+                f"getent hosts {name} || ${{EDITOR:-editor}} /etc/hosts",
+                "systemctl restart pve-cluster",
+            ),
         )
 
 

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -25,11 +26,14 @@ REPORTED_S: Final = 7 * 86_400
 BEFORE_S: Final = 180
 """How much of the time before a reset is searched. HA needs a little over a minute for one."""
 
+RELEVANT_S: Final = 90
+"""A fault that was repaired longer than this before the log ends did not cause the reset."""
+
 _OWN_REPORT: Final = "cluster log"
 _SHUTDOWN: Final = ("_PID=1", "UNIT=shutdown.target")
 _JOURNAL_STARTED: Final = "MESSAGE_ID=f77379a8490b408bbe5f6940505a777b"
 _EVIDENCE: Final = {
-    "a link went down": r"link: \d+ is down|NIC Link is Down",
+    "a link went down": r"(host: \d+ link: \d+|NIC Link) is [dD]own",
     "corosync resent messages": r"Retransmit List",
     "corosync got no CPU time": r"was not scheduled",
     "nodes dropped out": r"Failed to receive the leave message",
@@ -40,12 +44,13 @@ _EVIDENCE: Final = {
     "a disk was full": r"No space left on device|disk is full",
     "memory ran out": r"Out of memory: Kill",
     "pmxcfs stopped": r"pve-cluster\.service: (Deactivated|Failed with|Watchdog timeout)",
-    "corosync stopped": r"corosync\.service: (Deactivated|Failed with)",
+    "corosync stopped": r"Stopping corosync\.service|corosync\.service: (Deactivated|Failed with)",
     "an HA service failed": r"pve-ha-.rm\.service: Failed with|did not stop watchdog",
     "the HA lock was not renewed": r"\b{node} has not renewed its HA lock|lost lock 'ha_",
     "the watchdog ran out": r"watchdog (expired|is about to expire)",
 }
 _RECOVERIES: Final = {
+    "a link went down": r"\1 is [uU]p|Started corosync.service",
     "quorum was lost": "node has quorum",
     "pmxcfs stopped": "Started pve-cluster.service",
     "corosync stopped": "Started corosync.service",
@@ -93,15 +98,20 @@ def last_reset(run_dir: Path) -> Iterator[Advice]:
 
 
 def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
-    """Return the last line of each kind of evidence, in the order of their times."""
+    """Return the line with which each kind of fault last began, in the order of their times."""
     events: dict[str, LogLine] = {}
     for meaning, pattern in _EVIDENCE.items():
         search = re.compile(pattern.format(node=re.escape(host_name()))).search
-        if matches := [line for line in lines if search(line.text)]:
-            event, recovery = matches[-1], _RECOVERIES.get(meaning)
-            ends = [line for line in lines if recovery and line > event and recovery in line.text]
-            duration = f" for {ends[0].time_s - event.time_s:.0f} s" if ends else ""
-            events[meaning + duration] = event
+        starts: dict[float, LogLine] = {}  # by the time at which the fault ended
+        for index, line in enumerate(lines):
+            if match := search(line.text):
+                recovery = match.expand(_RECOVERIES.get(meaning, ""))
+                later = lines[index:] if recovery else ()
+                ends = (each.time_s for each in later if re.search(recovery, each.text))
+                starts.setdefault(next(ends, inf), line)
+        if starts and (end_s := max(starts)) >= lines[-1].time_s - RELEVANT_S:
+            duration = "" if end_s == inf else f" for {end_s - starts[end_s].time_s:.0f} s"
+            events[meaning + duration] = starts[end_s]
     return dict(sorted(events.items(), key=lambda event: event[1]))
 
 

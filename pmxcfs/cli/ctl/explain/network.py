@@ -5,21 +5,27 @@ node from one that left cleanly, and names packets that it could not decrypt.
 """
 
 import re
+import shlex
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address, ip_interface
 from typing import Final
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.explain.corosync_findings import START_S_MAX
+from pmxcfs.cli.ctl.cluster_view import conf_of
 from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log
 from pmxcfs.conf.parser import Configuration, as_number, settings_of
-from pmxcfs.conf.running import run_tool
+from pmxcfs.conf.running import run_tool, settings
 from pmxcfs.conf.statistics import Link, Statistics, read_statistics
 from pmxcfs.conf.this_host import text_in_use
 from pmxcfs.history.process_identity import read_proc
 from pmxcfs.options import COROSYNC_CONF
+
+START_S_MAX: Final = 15.0
+"""The grace period after corosync's start, in which it is still discovering other nodes."""
 
 RECENT_S: Final = 3600
 FIRST_PORT: Final = 5405
@@ -35,6 +41,8 @@ class Network:
         one_way: the links that are down, although the peer's heartbeats arrive.
         ignored: the links on which corosync has never received anything, although the peer's host
             answers ARP, and does not report a closed port.
+        interfaces: the names of the interfaces, by their addresses with the prefix length.
+        changed_addresses: sentences about those that differ from the running corosync's.
         dead_interfaces: the interfaces that are down or have no carrier, by their addresses.
         blocking_rules: the firewall rules that drop corosync's ports, each with the command that
             deletes it.
@@ -46,6 +54,8 @@ class Network:
     log: Sequence[LogLine] = ()
     one_way: Sequence[Link] = ()
     ignored: Sequence[Link] = ()
+    interfaces: Mapping[str, str] = field(default_factory=dict)
+    changed_addresses: Sequence[str] = ()
     dead_interfaces: Mapping[str, str] = field(default_factory=dict)
     blocking_rules: Mapping[str, str] = field(default_factory=dict)
 
@@ -86,6 +96,14 @@ class Network:
                 return setting.value
         return ""
 
+    def place_of(self, address: str) -> str:
+        """Return the arguments of ``ip address add`` for an address, or placeholders."""
+        for other, name in self.interfaces.items():
+            with suppress(ValueError):
+                if ip_address(address) in (subnet := ip_interface(other).network):
+                    return shlex.join([f"{address}/{subnet.prefixlen}", "dev", name])
+        return f"{shlex.quote(address)}/PREFIX dev INTERFACE"
+
     def port(self, number: int) -> int:
         """Return the UDP port of a link."""
         setting = self.conf.links.get(number, {}).get("mcastport")
@@ -99,6 +117,10 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
     conf, now_s = settings_of(text_in_use(COROSYNC_CONF)), time.time()
     log = corosync_log(conf, now_s - RECENT_S, now_s)
     network = Network(now_s, conf, read_statistics(status["node_id"]), log)
+    if status["cluster"] and status["cluster"]["config_version"] != conf.version:
+        network = replace(network, changed_addresses=_changed_addresses(network))
+    if conf_of(status).get("absent_addresses"):
+        network = replace(network, interfaces=_interfaces())
     down = {(link.node_id, link.number): link for link in network.links if not link.is_up}
     if not down:
         return network
@@ -138,14 +160,29 @@ def _ignored_links(network: Network) -> list[Link]:
     ]
 
 
-def _dead_interfaces() -> dict[str, str]:
+def _changed_addresses(network: Network) -> list[str]:
+    used = settings("nodelist.")
+    return [
+        f"{used.get(f'{name[1]}.name', 'a node')} from {old} to {new}"
+        for key, old in used.items()
+        if (name := re.fullmatch(r"(.*)\.ring(\d)_addr", key))
+        if (new := network.address(as_number(used.get(f"{name[1]}.nodeid", "")), int(name[2])))
+        if new != old
+    ]
+
+
+def _interfaces(state: str = "") -> dict[str, str]:
     rows = map(str.split, (run_tool("ip", "-brief", "address") or "").splitlines())
     return {
-        address.partition("/")[0]: row[0].partition("@")[0]
+        address: row[0].partition("@")[0]
         for row in rows
         for address in row[2:]
-        if row[1].endswith("DOWN")
+        if row[1].endswith(state)
     }
+
+
+def _dead_interfaces() -> dict[str, str]:
+    return {address.partition("/")[0]: name for address, name in _interfaces("DOWN").items()}
 
 
 def _blocking_rules(ports: set[int]) -> dict[str, str]:

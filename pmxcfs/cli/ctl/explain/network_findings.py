@@ -54,8 +54,12 @@ def network_concerns(status: NodeReport, network: Network) -> Iterator[Advice]:
 
 def network_notices(status: NodeReport, network: Network) -> Iterator[Advice]:
     """Yield trouble that is older or milder than that of ``network_concerns``."""
-    yield from _check_stability(status, network, RECENT_S)
-    yield from _check_retransmissions(network, LOSSY_SECONDS_MIN // 4)
+    for advice in (
+        *_check_stability(status, network, RECENT_S),
+        *_check_retransmissions(network, LOSSY_SECONDS_MIN // 4),
+    ):
+        # The evidence alone: it does not justify the verdict before the colon.
+        yield Advice(advice.code, f"earlier, {advice.sentence.partition(': ')[2]}", (), (LOGS,))
 
 
 def peer_name(status: NodeReport, node_id: int) -> str:

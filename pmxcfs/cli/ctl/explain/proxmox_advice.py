@@ -16,6 +16,7 @@ from pmxcfs.cli.ctl.cluster_view import quote_argument
 STOP_HA: Final = ("systemctl stop pve-ha-lrm", "systemctl stop pve-ha-crm")
 START_HA: Final = "systemctl start pve-ha-crm pve-ha-lrm"
 
+_OUTAGE: Final = re.compile(r"systemctl stop pve-cluster|restart corosync .*on all nodes")
 _SEPARATE: Final = (
     "(systemctl stop pve-ha-lrm pve-ha-crm; systemctl stop pve-cluster corosync && pmxcfs -l && "
     "rm -f /etc/pve/corosync.conf /etc/corosync/corosync.conf && "
@@ -61,14 +62,18 @@ def with_ha(advice: Advice, status: NodeReport) -> Advice:
     if not uses_ha(status):
         return advice
     text, commands = "\n".join((*advice.details, *advice.commands)), advice.commands
-    is_outage = re.search(r"systemctl stop pve-cluster|restart.* corosync .*on all nodes", text)
+    outage = next(filter(_OUTAGE.search, commands), None)
     if "corosync-quorumtool -e" in text:
         warning = "with forced quorum, HA starts the absent nodes' guests here, even if they run"
-    elif is_outage and status["writable"]:
+    elif outage and status["writable"]:
         warning = "HA resets a node that is read-only for a minute, so it is stopped meanwhile"
-        stopping, starting = _around_outage(status)
-        commands = (*stopping, *commands, *starting)
-    elif is_outage and status["node"] in status["ha"]["lock_ages_s"]:
+        condition = "".join(re.findall("   # only if [^;]*", outage))
+        stopping, starting = (
+            [each + condition for each in part] for part in _around_outage(status)
+        )
+        first = commands.index(outage)
+        commands = (*commands[:first], *stopping, *commands[first:], *starting)
+    elif outage and status["node"] in status["ha"]["lock_ages_s"]:
         warning = (
             f"HA resets this node {HA_RESET_S} s after its last lock renewal, and cannot be "
             "stopped while the node is read-only"

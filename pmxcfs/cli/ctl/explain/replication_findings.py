@@ -124,7 +124,9 @@ def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...
     ``wait`` is the blocked operation's entry in the status report. The command that shows this
     node's log is always included, even if ``wait`` is None.
     """
-    awaited = [] if wait is None else [str(each) for each in wait["waits_for"]]
+    if wait is None or wait["waited_s"] < WAIT_S_NORMAL:
+        return ("pmxcfs-ctl status   # check again in a few seconds", LOGS)
+    awaited = [str(each) for each in wait["waits_for"]]
     slow = [
         member
         for member in status["members"]
@@ -159,6 +161,8 @@ def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     if not status["quorum"]["quorate"] or not is_in_tree_group(status):
         return  # already reported as a cause
     missing = [member for member in status["members"] if problem_of(member, status)]
+    if any(each["who"] == "tree" and each["waited_s"] < WAIT_S_NORMAL for each in status["waits"]):
+        missing = [member for member in missing if not member["awaited"]]  # they are not late yet
     if not missing:
         return
     details = [f"{node_label(each)}: {problem_of(each, status)}" for each in missing]

@@ -1,0 +1,62 @@
+"""Finds guests that are in use, but whose configuration is missing or on another node."""
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+
+from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.advice import Advice
+from pmxcfs.cli.ctl.cluster_view import quote_argument
+from pmxcfs.cli.ctl.explain.proxmox_advice import uses_ha
+from pmxcfs.cli.ctl.proxmox import guests_running_here, managed_guests
+from pmxcfs.cli.output import join_words
+from pmxcfs.conf.running import run_tool
+
+
+def guest_concerns(status: NodeReport) -> Iterator[Advice]:
+    """Compare the guests that run on this host, and those of HA, with their configurations."""
+    running, mount = guests_running_here(), status["mountpoint"]
+    if not status["writable"] or not (running or uses_ha(status)):
+        return
+    if not (listing := _read(f"{mount}/.vmlist")):
+        return
+    guests = {int(vmid): each for vmid, each in json.loads(listing).get("ids", {}).items()}
+    names = {status["node"], *(each["name"] for each in status["members"] if each["is_this_node"])}
+    for vmid in sorted(running & guests.keys()):
+        if guests[vmid]["node"] not in names:
+            yield from _check_misplaced(status, vmid, guests[vmid]["node"], guests[vmid]["type"])
+    managed = managed_guests(_read(f"{mount}/ha/resources.cfg").encode())
+    if missing := sorted((running | managed) - guests.keys()):
+        patterns = (f"{mount}/nodes/*/*/{vmid}.conf" for vmid in missing)
+        yield Advice(
+            "guest-without-conf",
+            f"the configuration of guest {join_words([*map(str, missing)])} is missing, although "
+            "it runs here or HA manages it",
+            ("undo shows who removed it and what else, and asks before it restores anything",),
+            (shlex.join(["pmxcfs-ctl", "undo", *patterns]),),
+        )
+
+
+def _check_misplaced(status: NodeReport, vmid: int, owner: str, kind: str) -> Iterator[Advice]:
+    folder, tool = ("qemu-server", "qm") if kind == "qemu" else (kind, "pct")
+    theirs, ours = (f"{status['mountpoint']}/nodes/{n}/{folder}" for n in (owner, status["node"]))
+    conf = f"{theirs}/{vmid}.conf"
+    if re.search(r"^lock: *migrate", _read(conf), re.MULTILINE):  # it has a process on both nodes
+        return
+    yield Advice(
+        "guest-misplaced",
+        f"guest {vmid} runs on this node, but its configuration is on {owner}, where it can be "
+        "started a second time",
+        ("if it runs on both nodes, stop one of them at once: they write to the same disks",),
+        (
+            f"ssh {quote_argument(owner)} {tool} status {vmid}",
+            f"mkdir -p {shlex.quote(ours)} && {shlex.join(['mv', conf, ours])}   # only if it "
+            "does not run there",
+        ),
+    )
+
+
+def _read(path: str) -> str:
+    """Read a file of the mount with a timeout; empty if that fails."""
+    return run_tool("cat", "--", path) or ""

@@ -1,0 +1,46 @@
+"""The report after a reset names what led to it, in order."""
+
+import time
+
+import pytest
+
+from pmxcfs.cli.ctl.explain import last_reset
+from pmxcfs.cli.ctl.explain.logs import LogLine
+from pmxcfs.options import host_name
+
+
+@pytest.fixture
+def story(monkeypatch, tmp_path):
+    def tell(journal, cluster_log=()):
+        start_s = time.time() - 200
+        boots = {
+            "--boot=-1": [LogLine(start_s + at_s, "", text) for at_s, text in journal],
+            "--boot=0": [LogLine(time.time(), "", "Journal started")],
+        }
+        own = {"node": host_name(), "tag": "pmxcfs"}
+        entries = [{"entry": own | {"time": start_s + s, "msg": text}} for s, text in cluster_log]
+        monkeypatch.setattr(last_reset, "journal", lambda boot, *_, **__: boots[boot])
+        monkeypatch.setattr(last_reset, "follow", lambda *_, **__: entries)
+        monkeypatch.setattr(last_reset, "run_tool", lambda *_: "")
+        monkeypatch.setattr(last_reset, "corosync_log", lambda *_: [])
+        (advice,) = last_reset.last_reset(tmp_path)
+        return advice.sentence.partition("before that, ")[2]
+
+    return tell
+
+
+@pytest.mark.parametrize(("link", "start"), [(1, ""), (0, "a link went down, then ")])
+def test_a_repaired_link_is_left_out_and_a_cause_precedes_its_effect(story, link, start):
+    journal = [
+        (0, "[KNET  ] link: host: 3 link: 1 is down"),
+        (25, f"[KNET  ] rx: host: 3 link: {link} is up"),
+        (117.0, "Stopping corosync.service - Corosync Cluster Engine..."),
+        (117.1, "[status] notice: node lost quorum"),
+        (117.2, "corosync.service: Deactivated successfully."),
+    ]
+    assert story(journal) == f"{start}corosync stopped, then quorum was lost"
+
+
+def test_a_stalled_disk_is_known_from_the_cluster_log(story):
+    report = "the disk is stalled, slow or full: changes to /etc/pve are held in memory"
+    assert story([(0, "node has quorum")], [(60, report)]) == "a disk stalled or failed"
