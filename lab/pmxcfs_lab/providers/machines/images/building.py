@@ -17,7 +17,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.node import host
 from pmxcfs_lab.node.paths import SYSTEM_PATH
 from pmxcfs_lab.provider import ProgressCallback
-from pmxcfs_lab.providers.machines.images import own_package
+from pmxcfs_lab.providers.machines.images import apt_sources, own_package
 
 RELEASES = ("bookworm", "trixie")
 
@@ -76,14 +76,11 @@ class Recipe:
         if self.release not in (None, *RELEASES):
             raise LabError(f'The release must be {" or ".join(RELEASES)}, not "{self.release}".')
         for source in self.sources:
-            is_file = source.endswith((".list", ".sources")) and Path(source).is_file()
-            if not is_file and not source.startswith("deb "):
-                advice = 'Specify a line such as "deb URL SUITE main", or a .list or .sources file.'
-                raise LabError(f'"{source}" is not an apt source.', advice)
+            apt_sources.read(source)
         for package in self.packages:
-            if package.endswith(".deb") and not Path(package).is_file():
+            if package.lower().endswith(".deb") and not Path(package).is_file():
                 raise LabError(f"There is no file {package}.")
-            if not package.endswith(".deb") and APT_NAME.fullmatch(package) is None:
+            if not package.lower().endswith(".deb") and APT_NAME.fullmatch(package) is None:
                 raise LabError(f'"{package}" is neither the name of a package nor a .deb file.')
 
 
@@ -122,13 +119,11 @@ def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
     sources = scratch / "sources"
     sources.mkdir()
     for number, source in enumerate(recipe.sources):
-        if source.startswith("deb "):
-            (sources / f"lab-{number}.list").write_text(f"{source}\n")
-        else:
-            shutil.copy(source, sources / f"lab-{number}{Path(source).suffix}")
+        suffix, text = apt_sources.read(source)
+        (sources / f"lab-{number}{suffix}").write_text(text, encoding="utf-8")
     packages = [*PACKAGES, *own_package.dependencies()]
     for number, package in enumerate(recipe.packages):
-        is_file = package.endswith(".deb")
+        is_file = package.lower().endswith(".deb")
         packages.append(
             str(shutil.copy(package, scratch / f"{number}.deb")) if is_file else package
         )
