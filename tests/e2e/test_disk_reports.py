@@ -51,6 +51,18 @@ def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(l
     wait_for_findings(lab, "node1", "unmerged-elsewhere", without=troubles)
 
 
+@pytest.mark.thorough
+@pytest.mark.pmxcfs(nodes=2)
+def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
+    Active(lab).inject(DiskStall("node2"))
+    Active(lab).inject(ForcedQuorum((("node2",),)))
+    assert lab.groups() == (("node1",), ("node2",))
+    shell(lab, "node2", "echo merged >/etc/pve/minority")
+    shell(lab, "node1", "for name in $(seq 20); do echo won >/etc/pve/$name; done")
+    Active(lab).heal_all()
+    assert shell(lab, "node1", "cat /etc/pve/minority") == "merged\n"
+
+
 @pytest.mark.pmxcfs(nodes=1)
 def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     Active(lab).inject(DiskStall("node1"))

@@ -16,7 +16,7 @@ from pmxcfs_lab.host.record import Layout
 from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.provider import Capability
 
-PROGRAM = [sys.executable, "-m", "pmxcfs_lab"]
+PROGRAM = [sys.executable, "-P", "-m", "pmxcfs_lab"]
 
 MOMENTS = [
     "switch.process",
@@ -94,6 +94,26 @@ def test_repeated_up_keeps_running_nodes(name):
     succeed(name, "up", "--nodes", "1")
     assert processes.pid_of(Layout(name).process("node1")) == process
     assert succeed(name, "exec", "1", "--", "cat", "/etc/pve/file") == "kept\n"
+
+
+@pytest.mark.lab_has(Capability.NAMESPACES)
+def test_python_files_in_the_current_directory_are_not_imported(name, tmp_path, monkeypatch):
+    for module in ("token", "json"):
+        (tmp_path / f"{module}.py").write_text("raise SystemExit('the wrong module')")
+    monkeypatch.chdir(tmp_path)
+    succeed(name, "up", "--nodes", "1", "--switch")
+    succeed(name, "exec", "1", "--", "env", "-C", str(tmp_path), "systemctl", "status", "corosync")
+
+
+@pytest.mark.lab_has(Capability.NAMESPACES)
+def test_ctrl_c_during_up_removes_the_new_lab_and_says_so(name):
+    argv = [*PROGRAM, "--lab", name, "up", "--nodes", "2"]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True, process_group=0) as command:
+        assert any("starting the daemons" in line for line in command.stderr)
+        os.killpg(command.pid, signal.SIGINT)
+        assert "removing the unfinished lab" in command.stderr.read()
+    assert command.returncode != 0
+    assert traces(name) == []
 
 
 def killed_up(name, moment):

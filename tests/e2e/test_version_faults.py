@@ -36,6 +36,7 @@ def test_node_runs_another_binary_until_healed(lab, nodes):
     active.inject(OtherBinary("node3", "/run/other"))
     lab.wait()
     assert nodes["node3"].run("kill -0 $(cat /run/other.pid)").rc == 0
+    nodes["node3"].run_expect([0], "systemctl restart pve-cluster && kill -0 $(cat /run/other.pid)")
     active.heal(OtherBinary("node3", "/run/other"))
     assert nodes["node3"].run("kill -0 $(cat /run/other.pid)").rc != 0
     lab.trees_are_equal()

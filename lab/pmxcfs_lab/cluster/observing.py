@@ -16,6 +16,7 @@ from pmxcfs_lab.cluster.status import (
 )
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S, eventually, wait_while
+from pmxcfs_lab.plan import node_names
 from pmxcfs_lab.provider import Provider, Service, on_all
 
 COROSYNC_WITHIN_S = 30.0 * PATIENCE
@@ -155,9 +156,7 @@ def _probes(
         return seen
 
     plan = provider.plan
-    if isinstance(nodes, str):
-        raise LabError(f'Pass the nodes as a list, such as ["{nodes}"].')
-    names = plan.names if nodes is None else [plan.node(name).name for name in nodes]
+    names = plan.names if nodes is None else [plan.node(name).name for name in node_names(nodes)]
     return on_all(names, probe)
 
 

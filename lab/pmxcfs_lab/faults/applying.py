@@ -83,9 +83,10 @@ class Active:
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
         """Heal all faults, the newest first, and reconnect the network. Return the healed faults.
 
-        If `waits` is true and any fault was active, wait until all nodes are in sync.
+        Faults with `heals_last` follow the others. If `waits` is true and any fault was active,
+        wait until all nodes are in sync.
         """
-        healed = self.faults()[::-1]
+        healed = sorted(self.faults()[::-1], key=lambda fault: fault.heals_last)
         for fault in healed:
             fault.heal(self._lab)
         self._lab.heal()

@@ -32,6 +32,9 @@ class Fault:
     needs_root_disk: ClassVar[bool] = False
     """The requirements that a lab must meet for this kind of fault."""
 
+    heals_last: ClassVar[bool] = False
+    """Whether `heal` waits for all nodes to synchronise, which other faults can prevent."""
+
     @classmethod
     def lacks(cls, plan: Plan) -> str | None:
         """Return why this kind of fault is impossible in the cluster `plan` describes, or None."""
@@ -79,7 +82,7 @@ class Fault:
     def heal(self, lab: Lab) -> None:
         """End the fault, and restart any daemons that it has stopped.
 
-        This does not wait for the cluster to recover.
+        This does not wait for the cluster to recover, unless `heals_last` is set.
         """
         raise NotImplementedError
 

@@ -50,7 +50,7 @@ class Flap(Fault):
 
     def inject(self, lab: Lab) -> None:
         self.shape(lab, is_down=True)
-        argv = [sys.executable, "-m", __name__, lab.name, msgspec.json.encode(self).decode()]
+        argv = [sys.executable, "-P", "-m", __name__, lab.name, msgspec.json.encode(self).decode()]
         processes.spawn(argv, self._pid_file(lab), lab.folder / "flap.log")
 
     def heal(self, lab: Lab) -> None:

@@ -25,6 +25,7 @@ class ForcedQuorum(Fault):
     name = "forced_quorum"
     nodes_min = 2
     needs_corosync = True
+    heals_last = True
     groups: tuple[tuple[str, ...], ...]  # the remaining nodes form one more side
 
     def available(self, lab: Lab) -> str | None:

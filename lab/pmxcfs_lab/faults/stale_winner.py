@@ -55,6 +55,7 @@ class StaleWinner(NodeFault):
     name = "stale_winner"
     nodes_min = 2
     needs_corosync = True
+    heals_last = True
     way: SequenceName = "late_daemons"
 
     @classmethod

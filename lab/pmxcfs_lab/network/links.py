@@ -6,6 +6,7 @@ several rules for the same direction of a link are combined.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -101,11 +102,18 @@ def cuts_between(groups: Groups) -> tuple[Rule, ...]:
     )
 
 
-def sides(names: Sequence[str], rules: Iterable[Rule]) -> Groups:
-    """Return the sides of the network partition that these rules create."""
-    apart = {(rule.from_, rule.to) for rule in rules}
-    reached = (tuple(to for to in names if (name, to) not in apart) for name in names)
-    return tuple(dict.fromkeys(reached))
+def sides(names: Sequence[str], rules: Iterable[Rule], link_count: int = 1) -> Groups:
+    """Return the sides of the network partition that these rules create.
+
+    Nodes are on one side if a link between them works in both directions, or a chain of such links.
+    """
+    cuts = {way for way, quality in table({"": list(rules)}).items() if quality.loss >= 1}
+    side_of = {name: {name} for name in names}
+    for one, other, link in product(names, names, range(link_count)):
+        if cuts.isdisjoint({(one, other, link), (other, one, link)}):
+            side = side_of[one] | side_of[other]
+            side_of |= dict.fromkeys(side, side)
+    return tuple(dict.fromkeys(tuple(to for to in names if to in side_of[name]) for name in names))
 
 
 class Links(Protocol):

@@ -101,9 +101,10 @@ def tiles(
     open_ = outcomes["unknown"] + outcomes["unanswered"]
     median, late, slowest = map(duration_text, latencies(calls))
     refused = sum(fault.state == REFUSED for fault in faults)
-    known = [part for part in nodes if part.condition != NO_ANSWER]
-    synced = [part for part in known if part.condition == SYNCED]
-    known_s, synced_s = (sum(p.ended_s - p.began_s for p in parts) for parts in (known, synced))
+    whole_s = sum(part.length_s for part in nodes)
+    synced_s = sum(part.length_s for part in nodes if part.condition == SYNCED)
+    silent_s = sum(part.length_s for part in nodes if part.condition == NO_ANSWER)
+    silence = f"; no answer in {_percentage(silent_s, whole_s)}" if silent_s else ""
     return [
         (f"{total:,}", "calls", f"of {len({call.client for call in calls})} clients"),
         (f"{outcomes['ok']:,}", "ok", _percentage(outcomes["ok"], total)),
@@ -112,7 +113,7 @@ def tiles(
         (median, "median", "of ok calls"),
         (late, "99th percentile", f"slowest {slowest}"),
         (f"{len(faults) - refused}", "faults", f"{refused} refused"),
-        (_percentage(synced_s, known_s) or "-", "in sync", "of the nodes' time"),
+        (_percentage(synced_s, whole_s) or "-", "in sync", f"of the nodes' time{silence}"),
     ]
 
 

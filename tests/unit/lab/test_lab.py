@@ -2,6 +2,7 @@
 
 import pytest
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.host.record import LabRecord
 from pmxcfs_lab.plan import Options, make_plan
 
@@ -138,12 +139,49 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
     [
         (lambda lab: lab.stop("node1", ["pve-cluster"]), "not a valid Service"),
         (lambda lab: lab.kill("node1", "pve-cluster"), "not a valid Service"),
-        (lambda lab: lab.wait("node1"), "as a list"),
+        (lambda lab: lab.wait("1,x"), "is not a node"),
         (lambda lab: lab.wait(["node3"]), "has no node3"),
-        (lambda lab: lab.partition(["node1"], ["node2"]), "each group as a string"),
+        (lambda lab: lab.partition(["node1"], "1,2"), "on two sides"),
     ],
 )
 def test_api_misuse_is_reported_immediately(lab, mistake, words):
     lab.up(PLAN)
     with pytest.raises(LabError, match=words):
         mistake(lab)
+
+
+@pytest.mark.parametrize("nodes", ["1,2", "node1, node2", ["node1", "2"], (1, 2)])
+def test_nodes_are_given_as_a_string_or_a_list(lab, nodes):
+    lab.up(PLAN)
+    lab.wait(nodes)
+    assert [row.name for row in lab.statuses(nodes)] == ["node1", "node2"]
+    assert lab.partition(nodes) == (("node1", "node2"),)
+
+
+def test_a_with_block_removes_only_a_lab_that_it_created(layout):
+    with fake_lab(layout) as creator:
+        creator.up(PLAN)
+        with fake_lab(layout) as visitor:
+            visitor.up(PLAN)
+        assert layout.record.exists()
+    assert not layout.state.exists()
+
+
+def test_ctrl_c_during_a_repair_keeps_the_lab(lab, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    lab.up(PLAN)
+    monkeypatch.setattr(lab.provider, "make_nodes", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        lab.up(PLAN)
+    assert lab.existing_plan() == PLAN
+
+
+@pytest.mark.parametrize(
+    ("kind", "field", "count"), [("isolate", "node=2", 2), ("link_quality", "loss=0.5", 1)]
+)
+def test_the_groups_show_a_partition_that_a_fault_made(lab, kind, field, count):
+    lab.up(PLAN)
+    from_words(kind, [field]).inject(lab)
+    assert len(lab.groups()) == count

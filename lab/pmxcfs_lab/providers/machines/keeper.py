@@ -67,7 +67,7 @@ def main() -> None:
     if machine.wait() == -signal.SIGHUP or is_reset:  # replace this process with `pmxcfs-lab boot`
         os.set_inheritable(pid_file_fd, True)
         words = ["--lab", lab, "--provider", "namespaces", "boot", node]
-        os.execv(sys.executable, [sys.executable, "-m", "pmxcfs_lab", *words])
+        os.execv(sys.executable, [sys.executable, "-P", "-m", "pmxcfs_lab", *words])
 
 
 if __name__ == "__main__":

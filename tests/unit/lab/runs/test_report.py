@@ -90,3 +90,12 @@ def test_the_plot_of_renewals_names_the_longest_gap(tmp_path, page):
         writer.finish("ok", 80.0)
     assert "node1: 71 s" in write_report(tmp_path).read_text()
     assert "lock renewal" not in page
+
+
+def test_time_without_an_answer_does_not_count_as_in_sync(tmp_path):
+    with RunWriter(tmp_path, RUN) as writer:
+        for t in (1.0, 2.0, 20.0):
+            writer.observed(Observation(t, "node1", quorate=True, sync="synced"))
+        writer.finish("ok", 20.0)
+    page = write_report(tmp_path).read_text()
+    assert re.findall(r"(?:no answer in )?\d+\.\d %", page) == ["10.0 %", "no answer in 90.0 %"]
