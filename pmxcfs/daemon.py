@@ -163,7 +163,11 @@ async def _build_and_serve(
                     replica, known, identity, now_s, lambda: ipc.page.generation
                 )
                 operations = PmxcfsOperations(
-                    driver, virtual, gid=gid, ignores_chmod=options.ignores_chmod
+                    driver,
+                    virtual,
+                    gid=gid,
+                    ignores_chmod=options.ignores_chmod,
+                    is_strict=options.is_strict,
                 )
                 components = Components(
                     options=options,

@@ -63,6 +63,7 @@ class Options:
         fsync_wait_s: how long fsync waits for a majority of the cluster; 0 disables the wait.
         disk_timeout_s: how long the disk may be silent before local changes are refused.
         ignores_chmod: whether every chmod and chown succeeds without effect.
+        is_strict: whether calls that the C daemon refuses are refused too.
         history_mib: the size limit of the change history; 0 disables the history.
         ignored: one reason for each command-line argument that was ignored.
     """
@@ -87,6 +88,7 @@ class Options:
     fuse_binding: FuseBinding = FuseBinding.LOWLEVEL
     gather_writes: bool = False
     ignores_chmod: bool = False
+    is_strict: bool = False
     ignored: tuple[str, ...] = ()
 
     @property
@@ -200,6 +202,8 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     settings = vars(found)  # the parser's destinations match the fields of Options
     del settings["keep_mounts"], settings["version"]
     name = settings.pop("nodename")
+    if found.is_strict:  # only this binding sees a file being opened and closed
+        settings["fuse_binding"] = FuseBinding.PYFUSE3
     return Options(
         name or host_name(), has_given_name=name is not None, ignored=tuple(ignored), **settings
     )
@@ -334,7 +338,15 @@ def command_line() -> argparse.ArgumentParser:
         action="store_true",
         help="obsolete and without effect: mounts below the mount point are always preserved",
     )
-    parser.add_argument(
+    strictness = parser.add_mutually_exclusive_group()
+    strictness.add_argument(
+        "--strict",
+        dest="is_strict",
+        action="store_true",
+        help="refuse the calls that the C daemon refuses, such as chmod 644, to test tools that "
+        "must work with both daemons. Implies --fuse-binding pyfuse3",
+    )
+    strictness.add_argument(
         "--ignore-chmod",
         dest="ignores_chmod",
         action="store_true",

@@ -16,7 +16,7 @@ pyfuse3 omits some of the kernel's information, which this module works around:
 import os
 import stat
 from collections.abc import Callable, Coroutine, Sequence
-from errno import EINTR, EINVAL, ENOENT
+from errno import EINTR, EINVAL, ENOENT, ENOTEMPTY, EOPNOTSUPP
 from itertools import count
 from pathlib import Path
 from time import perf_counter_ns
@@ -170,8 +170,12 @@ class _Handlers(pyfuse3.Operations):
         return _entry(await self._wait("mkdir", self._fs.mkdir(parent, name, ctx.pid), ctx.pid))
 
     async def rmdir(self, parent: InodeId, name: bytes, ctx: RequestContext) -> None:
-        removing = self._fs.remove(parent, name, EntryType.DIRECTORY, ctx.pid)
-        await self._wait("rmdir", removing, ctx.pid)
+        async def remove() -> None:
+            if self._fs.is_strict and self._has_open_orphan(parent, name):
+                raise OperationError(ENOTEMPTY)
+            await self._fs.remove(parent, name, EntryType.DIRECTORY, ctx.pid)
+
+        await self._wait("rmdir", remove(), ctx.pid)
 
     async def unlink(self, parent: InodeId, name: bytes, ctx: RequestContext) -> None:
         await self._wait("unlink", self._fs.remove(parent, name, EntryType.FILE, ctx.pid), ctx.pid)
@@ -200,7 +204,9 @@ class _Handlers(pyfuse3.Operations):
             )
         else:
             await self._answer("open", self._fs.inodes.get, number)
-        return self._new_handle(number, flags, ctx.pid)
+        handle = self._new_handle(number, flags, ctx.pid)
+        handle.direct_io = self._fs.is_strict  # the kernel then refuses a shared mmap
+        return handle
 
     async def release(self, fh: int) -> None:
         await self._answer("release", self._files.pop, fh)
@@ -213,6 +219,8 @@ class _Handlers(pyfuse3.Operations):
         return await self._wait("write", self._fs.write(number, off, buf, appends, opener), opener)
 
     async def listxattr(self, number: InodeId, ctx: RequestContext) -> Sequence[bytes]:
+        if self._fs.is_strict:
+            raise pyfuse3.FUSEError(EOPNOTSUPP)
         return ()
 
     async def fsync(self, fh: int, datasync: bool) -> None:
@@ -220,6 +228,13 @@ class _Handlers(pyfuse3.Operations):
 
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
         await self._wait("fsyncdir", self._fs.fsyncdir(), self._directory_openers[fh])
+
+    def _has_open_orphan(self, parent: InodeId, name: bytes) -> bool:
+        """Whether a deleted file of a directory is still open. The C daemon only hides it."""
+        inodes = self._fs.inodes
+        prefix = inodes.directory(parent).below(name) + b"/"
+        files = (inodes.file(opened.number) for opened in self._files.values())
+        return any(file.is_orphan and file.path.startswith(prefix) for file in files)
 
     def _new_handle(self, number: InodeId, flags: int, opener: int) -> FileInfo:
         handle = next(self._handles)

@@ -41,6 +41,18 @@ def start(
         ask(service=Service.PMXCFS, extra=["-l"] if local or plan.local else [])
 
 
+def require_strict(provider: Provider, node: str) -> None:
+    """Raise LabError unless a node's daemon refuses a chmod that the C daemon refuses.
+
+    An older pmxcfs in an image would ignore --strict, and let tests pass that should fail.
+    """
+    if provider.exec(node, "chmod", "755", "/etc/pve").exit_status == 0:
+        raise LabError(
+            f"The lab should be strict, but pmxcfs on {node} does not run with --strict.",
+            "Rebuild the image with the current pmxcfs, or use the C daemon as the node's binary.",
+        )
+
+
 def unusual_services(provider: Provider, node: str) -> list[Service]:
     """Return a node's services that were last started with non-default settings.
 

@@ -86,7 +86,8 @@ class Active:
         Faults with `heals_last` follow the others. If `waits` is true and any fault was active,
         wait until all nodes are in sync.
         """
-        healed = sorted(self.faults()[::-1], key=lambda fault: fault.heals_last)
+        healed = self.faults()[::-1]
+        healed.sort(key=lambda fault: fault.heals_last)
         for fault in healed:
             fault.heal(self._lab)
         self._lab.heal()

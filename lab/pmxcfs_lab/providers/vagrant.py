@@ -269,8 +269,8 @@ class Vagrant(Provider):
             program = Path(node.binary).read_bytes()
             self.run(node.name, "sh", "-c", PUT, "sh", node.binary, stdin=program)
         variables = {**plan.settings(node), "PMXCFS_LAB_PATIENCE": str(PATIENCE)}
-        if plan.options.daemon and node.binary is None:
-            defaults = f'DAEMON_OPTS="{shlex.join(plan.options.daemon)}"\n'
+        if plan.options.daemon_arguments and node.binary is None:
+            defaults = f'DAEMON_OPTS="{shlex.join(plan.options.daemon_arguments)}"\n'
             self.write(node.name, "/etc/default/pmxcfs", defaults.encode())
         settings = [f"--setenv={name}={value}" for name, value in variables.items()]
         self.run(node.name, "sh", "-c", START_AGENT, "sh", *settings, self.python, "-c", AGENT)

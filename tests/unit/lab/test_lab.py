@@ -185,3 +185,8 @@ def test_the_groups_show_a_partition_that_a_fault_made(lab, kind, field, count):
     lab.up(PLAN)
     from_words(kind, [field]).inject(lab)
     assert len(lab.groups()) == count
+
+
+def test_a_strict_lab_is_refused_if_its_daemon_accepts_every_chmod(lab):
+    with pytest.raises(LabError, match="node1 does not run with --strict"):
+        lab.up(make_plan("lab", 2, options=Options(strict=True)))

@@ -164,6 +164,8 @@ def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
         "/etc/resolv.conf": "",  # each lookup would wait for the image's servers
         "/etc/fstab": "",  # the disks that the image lists do not exist here
     }
-    if plan.options.daemon:
-        files["/etc/default/pmxcfs"] = f'DAEMON_OPTS="{shlex.join(plan.options.daemon)}"\n'
+    if plan.options.daemon_arguments:
+        files["/etc/default/pmxcfs"] = (
+            f'DAEMON_OPTS="{shlex.join(plan.options.daemon_arguments)}"\n'
+        )
     return files

@@ -123,15 +123,7 @@ class Machines(Namespaces, Power):
             listeners = parts.bind_ports(layout, node, stack, self.say)
             parameters = parts.prepare(layout, plan, node, self._shared(), listeners)
             argv = [*python, boot.__name__, json.dumps(asdict(parameters))]
-            within = [
-                sys.executable,
-                "-P",
-                "-m",
-                keeper.__name__,
-                layout.lab,
-                node,
-                str(layout.run),
-            ]
+            within = [sys.executable, "-Pm", keeper.__name__, layout.lab, node, str(layout.run)]
             processes.spawn(argv, layout.process(node), log, within, list(listeners.values()))
 
     def _environment(self) -> list[str]:
