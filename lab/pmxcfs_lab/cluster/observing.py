@@ -39,13 +39,11 @@ def statuses(provider: Provider, nodes: Sequence[str] | None = None) -> list[Nod
     checksums are missing, and only on nodes that may run another daemon, the files in
     /etc/pve are read and hashed instead.
     """
-    plan, rows = provider.plan, quick_statuses(provider, nodes)
+    rows = quick_statuses(provider, nodes)
     # Other daemons report no checksum, so all their files must be read, which is slow.
     # This project's daemon reports a checksum shortly after its start.
     without_checksum = [row.name for row in rows if row.pmxcfs == "up" and row.fingerprint is None]
-    if without_checksum and all(
-        plan.node(name).binary or not provider.installs_our_daemon for name in without_checksum
-    ):
+    if without_checksum and all(_may_run_other_daemon(provider, name) for name in without_checksum):
         rows = quick_statuses(provider, nodes, with_tree=True)
     return compare_trees(rows)
 
@@ -140,6 +138,18 @@ def trees_are_equal(
         assert len(checksums) <= 1, f"checksums differ: {sorted(map(str, checksums))}"
 
     eventually(check, within_s=within_s, every_s=TREES_POLL_S)
+
+
+def _may_run_other_daemon(provider: Provider, node: str) -> bool:
+    """Whether the plan, the image or a fault has chosen a node's pmxcfs executable."""
+    if provider.plan.node(node).binary or not provider.installs_our_daemon:
+        return True
+    try:
+        started_with = provider.ask(node, "started_with", within_s=PROBE_WITHIN_S)
+    except LabError:
+        return False
+    _, program, _ = started_with.get(Service.PMXCFS, (None, None, None))
+    return program is not None
 
 
 def _probes(

@@ -31,6 +31,8 @@ def kinds(seen, *theirs):
         plan = make_plan("test", 2, dict.fromkeys(theirs, "/their/binary"))
 
         def ask(self, node, verb, **arguments):
+            if verb == "started_with":
+                return {}
             was_read.append(arguments["with_tree"])
             tree = {} if arguments["with_tree"] else None
             return {**SEEN, **seen.get(node, {}), "tree": tree}
