@@ -100,6 +100,9 @@ EMERGENCIES = {
         ],
         {"node3": "a firewall rule on this host"},
     ),
+    "peers-banned": Emergency(
+        ["iptables -A INPUT -s 10.97.0.1,10.97.0.2 -j DROP"], {"node3": "a firewall rule on this"}
+    ),
     "mtu-differs": Emergency(
         [f'ssh node1 "{drop("iifname eth1 meta length > 1200")}"', "systemctl restart corosync"],
         {"node3": "link 1 to node1 drops large frames"},

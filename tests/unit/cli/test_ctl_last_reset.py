@@ -12,7 +12,7 @@ from pmxcfs.options import host_name
 @pytest.fixture
 def story(monkeypatch, tmp_path):
     def tell(journal, cluster_log=()):
-        start_s = time.time() - 200
+        start_s = time.time() - 600
         boots = {
             "--boot=-1": [LogLine(start_s + at_s, "", text) for at_s, text in journal],
             "--boot=0": [LogLine(time.time(), "", "Journal started")],
@@ -43,4 +43,13 @@ def test_a_repaired_link_is_left_out_and_a_cause_precedes_its_effect(story, link
 
 def test_a_stalled_disk_is_known_from_the_cluster_log(story):
     report = "the disk is stalled, slow or full: changes to /etc/pve are held in memory"
-    assert story([(0, "node has quorum")], [(60, report)]) == "a disk stalled or failed"
+    assert story([(0, "node has quorum")], [(60, report)]) == "the disk stalled"
+
+
+def test_an_old_fault_only_counts_if_it_lasted(story):
+    journal = [
+        (0, "[database] warning: the disk is not responding: changes are held in memory"),
+        (10, "[TOTEM ] Retransmit List: 2a"),
+        (292, "[database] crit: cannot write to the database: refusing changes until it works"),
+    ]
+    assert story(journal) == "the disk stalled, then the database could not be written"

@@ -23,11 +23,11 @@ from pmxcfs.errors import CommandError
 from pmxcfs.options import COROSYNC_CONF, host_name
 
 REPORTED_S: Final = 7 * 86_400
-BEFORE_S: Final = 180
-"""How much of the time before a reset is searched. HA needs a little over a minute for one."""
+BEFORE_S: Final = 900
+"""How much of the time before a reset is searched. A stalled disk leads to one in six minutes."""
 
 RELEVANT_S: Final = 90
-"""A fault that was repaired longer than this before the log ends did not cause the reset."""
+"""A fault that ended longer than this before the end of the log did not cause the reset."""
 
 _OWN_REPORT: Final = "cluster log"
 _SHUTDOWN: Final = ("_PID=1", "UNIT=shutdown.target")
@@ -38,8 +38,9 @@ _EVIDENCE: Final = {
     "corosync got no CPU time": r"was not scheduled",
     "nodes dropped out": r"Failed to receive the leave message",
     "quorum was lost": r"node lost quorum",
-    "a disk stalled or failed": r"the disk (is not responding|is stalled|cannot be written)"
-    r"|blocked for more than|I/O error",
+    "the disk stalled": r"the disk is (not responding|stalled)",
+    "the database could not be written": r"refusing changes until|the disk cannot be written",
+    "a disk hung or failed": r"blocked for more than|I/O error",
     "changes were only in memory": r"a reboot or reset loses them",
     "a disk was full": r"No space left on device|disk is full",
     "memory ran out": r"Out of memory: Kill",
@@ -51,6 +52,8 @@ _EVIDENCE: Final = {
 }
 _RECOVERIES: Final = {
     "a link went down": r"\1 is [uU]p|Started corosync.service",
+    "the disk stalled": "the disk is responding again|can be written again|Started pve-cluster",
+    "the database could not be written": "accepting changes|Started pve-cluster",
     "quorum was lost": "node has quorum",
     "pmxcfs stopped": "Started pve-cluster.service",
     "corosync stopped": "Started corosync.service",
@@ -73,7 +76,11 @@ def last_reset(run_dir: Path) -> Iterator[Advice]:
     since_s = lines[-1].time_s - BEFORE_S
     # If the disk stalled, only the other nodes have kept what this node reported afterwards.
     reports = [line for line in _cluster_log(run_dir) if since_s <= line.time_s <= booted_s]
-    witnesses = [line for line in reports if line.source != _OWN_REPORT]
+    witnesses = [
+        line
+        for line in reports
+        if line.source != _OWN_REPORT and line.time_s >= lines[-1].time_s - RELEVANT_S
+    ]
     events = _events(sorted(line for line in (*lines, *reports) if line.time_s >= since_s))
     details = [
         f"{format_time(line.time_s)} {line.source}: {line.text}"
@@ -104,7 +111,8 @@ def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
         search = re.compile(pattern.format(node=re.escape(host_name()))).search
         starts: dict[float, LogLine] = {}  # by the time at which the fault ended
         for index, line in enumerate(lines):
-            if match := search(line.text):
+            may_last = meaning in _RECOVERIES or line.time_s >= lines[-1].time_s - RELEVANT_S
+            if may_last and (match := search(line.text)):
                 recovery = match.expand(_RECOVERIES.get(meaning, ""))
                 later = lines[index:] if recovery else ()
                 ends = (each.time_s for each in later if re.search(recovery, each.text))

@@ -32,6 +32,12 @@ FIRST_PORT: Final = 5405
 LISTEN_S: Final = 2.0
 """How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
 
+_BAN: Final = re.compile(
+    r"-A \S+ -[sd] (\S+)/(?:32|128)(?: -p udp)? -j (?:DROP|REJECT).*"
+    r"|ip6? [sd]addr (\S+)(?: counter packets \d+ bytes \d+)? (?:drop|reject).*"
+)
+"""A rule of iptables or nft that blocks one host, as fail2ban's do."""
+
 
 @dataclass(frozen=True, slots=True)
 class Network:
@@ -137,7 +143,9 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
         if link.received_pings > before.received_pings
         and link.received_pongs == before.received_pongs
     ]
-    rules = _blocking_rules({network.port(number) for _, number in down})
+    rules = _blocking_rules(
+        {network.port(number) for _, number in down}, {network.address(*link) for link in down}
+    )
     return replace(
         network, one_way=one_way, dead_interfaces=_dead_interfaces(), blocking_rules=rules
     )
@@ -185,10 +193,12 @@ def _dead_interfaces() -> dict[str, str]:
     return {address.partition("/")[0]: name for address, name in _interfaces("DOWN").items()}
 
 
-def _blocking_rules(ports: set[int]) -> dict[str, str]:
-    """Find the rules that name one of these UDP ports and drop it. Policies are not evaluated."""
+def _blocking_rules(ports: set[int], peers: set[str]) -> dict[str, str]:
+    """Find the rules that drop one of these UDP ports or peers. Policies are not evaluated."""
 
     def blocks(rule: str) -> bool:
+        if ban := _BAN.fullmatch(rule):
+            return (ban[1] or ban[2]) in peers
         match = re.search(r"udp .*dports? \{? ?([-\d:, ]+).*\b(drop|reject)\b", rule, re.IGNORECASE)
         ranges = re.findall(r"(\d+)(?:[-:](\d+))?", match[1]) if match and "!" not in rule else []
         return any(int(low) <= port <= int(high or low) for low, high in ranges for port in ports)

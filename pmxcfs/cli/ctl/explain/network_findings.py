@@ -129,7 +129,7 @@ def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
     if network.blocking_rules:
         yield Advice(
             "firewall",
-            "a firewall rule on this host drops corosync's UDP port",
+            "a firewall rule on this host drops corosync's packets",
             (*network.blocking_rules, "also remove it from the firewall's configuration"),
             tuple(network.blocking_rules.values()),
         )
