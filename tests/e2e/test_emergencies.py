@@ -70,6 +70,7 @@ class Emergency:
     alerts: set[str] = field(default_factory=set)
     is_remembered: bool = False
     under_ha: str | None = None
+    within_s: float = WITHIN_S
 
 
 EMERGENCIES = {
@@ -107,6 +108,7 @@ EMERGENCIES = {
         [f'ssh node1 "{drop("iifname eth1 meta length > 1200")}"', "systemctl restart corosync"],
         {"node3": "link 1 to node1 drops large frames"},
         repair=f"ssh node1 {MEND}",
+        within_s=5 * WITHIN_S,  # with encryption, path MTU discovery is slow to give up
         links=2,
     ),
     "large-frames-dropped": Emergency(
@@ -246,7 +248,7 @@ def start(make_lab):
         lab.down()
 
 
-def first_finding(cook, node, text):
+def first_finding(cook, node, text, within_s=WITHIN_S):
     def find():
         ended = cook.shell(node, "pmxcfs-ctl explain --json")
         assert ended.exit_status == 1, ended.stdout.decode()
@@ -256,14 +258,17 @@ def first_finding(cook, node, text):
         assert "stray-guests" not in [each["code"] for each in said["notices"]]
         return finding
 
-    return eventually(find, within_s=WITHIN_S, every_s=1)
+    return eventually(find, within_s=within_s, every_s=within_s / WITHIN_S)
 
 
 def handle(lab, cook, emergency, last_script=""):
     """Stage an emergency, check the findings, and run the commands. Return those that were run."""
     for script in (*emergency.scripts, last_script or "true"):
         cook.run("node3", script)
-    findings = {node: first_finding(cook, node, text) for node, text in emergency.findings.items()}
+    findings = {
+        node: first_finding(cook, node, text, emergency.within_s)
+        for node, text in emergency.findings.items()
+    }
     print(json.dumps(findings, indent=1))
     node, finding = next(iter(findings.items()))
     if emergency.alerts:
@@ -297,7 +302,7 @@ def test_the_first_finding_is_the_cause_and_its_commands_lead_to_health(start, n
     emergency = EMERGENCIES[name]
     lab, cook = start(emergency.links)
     typed = handle(lab, cook, emergency)
-    wait_for_health(lab, cook, is_remembered=emergency.is_remembered)
+    wait_for_health(lab, cook, is_remembered=emergency.is_remembered, within_s=emergency.within_s)
     if re.search("systemctl (stop|restart)|kill ", str(typed)):
         assert emergency.under_ha is not None, "advice that stops anything must be run under HA"
 

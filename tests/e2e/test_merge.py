@@ -100,5 +100,5 @@ def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
 
     # A qemu that was killed leaves its PID file behind.
     cook.run("node1", f"kill -9 $(cat {pid_file})")
-    cook.run("node1", printed_commands(undo.stdout.decode())[0].replace(" --force", ""))
+    cook.run("node1", printed_commands(undo.stdout.decode())[-1].replace(" --force", ""))
     cook.run("node1", f"test ! -e {conf}")
