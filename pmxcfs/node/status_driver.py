@@ -131,16 +131,16 @@ class StatusDriver:
 
     def _perform(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            match effect:
-                case RecordMetrics(update):
-                    if self._recorder is not None:
-                        key = update.key.removeprefix(METRICS_PREFIX)
-                        self._recorder.put(key, update.value.partition(b"\0")[0])
-                case Multicast(data):
-                    assert self.wiring.group is not None, "a standalone node has no process group"
-                    self.send_pending()  # earlier messages first
-                    self.wiring.group.multicast(data)
-                case LeaveGroup(permanently):
-                    assert self.wiring.group is not None, "a standalone node has no process group"
-                    self.send_pending()
-                    self.wiring.group.leave(permanently=permanently)
+            # ``isinstance`` is used because ``match`` is slow when compiled with mypyc.
+            if isinstance(effect, RecordMetrics):
+                if self._recorder is not None:
+                    key = effect.update.key.removeprefix(METRICS_PREFIX)
+                    self._recorder.put(key, effect.update.value.partition(b"\0")[0])
+            elif isinstance(effect, Multicast):
+                assert self.wiring.group is not None, "a standalone node has no process group"
+                self.send_pending()  # earlier messages first
+                self.wiring.group.multicast(effect.data)
+            elif isinstance(effect, LeaveGroup):
+                assert self.wiring.group is not None, "a standalone node has no process group"
+                self.send_pending()
+                self.wiring.group.leave(permanently=effect.permanently)

@@ -18,9 +18,11 @@ import functools
 import math
 import os
 import re
+import stat
 import struct
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -248,6 +250,7 @@ class RrdFiles:
         self._count: int | None = None
         self._counted_s = 0.0
         self._checked: dict[str, tuple[str, int]] = {}
+        self._real_folders: dict[str, str] = {}
         # Otherwise librrd would contact rrdcached itself, without a timeout.
         os.environ.pop("RRDCACHED_ADDRESS", None)
 
@@ -270,9 +273,22 @@ class RrdFiles:
         identity = hash((found.st_dev, found.st_ino, found.st_size))  # columns change the size
         path, known = self._checked.get(update.file, (None, None))
         if path is None or identity != known:
-            path = self._check(update, now_s)
+            path = self._check_usual(update, found) or self._check(update, now_s)
             self._checked[update.file] = path, identity
         return path
+
+    def _check_usual(self, update: ArchiveUpdate, found: os.stat_result) -> str | None:
+        """Return the real path of a sound file in a folder that is already checked; else None.
+
+        This is much faster than ``_check``, and after a start every guest's file is checked.
+        """
+        folder, _, name = update.file.rpartition("/")
+        if folder in self._real_folders and stat.S_ISREG(found.st_mode):
+            path = f"{self._real_folders[folder]}/{name}"
+            with suppress(OSError):
+                if os.path.samestat(os.lstat(path), found) and _check_header(path, update):
+                    return path
+        return None
 
     def _check(self, update: ArchiveUpdate, now_s: int) -> str:
         """Create a sample's RRD file, or check the existing file's header; return its real path.
@@ -292,13 +308,14 @@ class RrdFiles:
                 _create(path, update, now_s)
             elif not path.is_file():
                 raise FileRefusedError("the path is not a regular file")
-            elif not _check_header(path, update):
+            elif not _check_header(str(path), update):
                 self._reserve_file()
                 kept = path.replace(f"{path}.damaged")
                 log.warning("replacing a damaged RRD file with a new one", path=path, kept=kept)
                 _create(path, update, now_s)
         except OSError as error:
             raise FileRefusedError(str(error)) from error
+        self._real_folders[update.file.rpartition("/")[0]] = str(path.parent)
         return str(path)
 
     def rewind(self, path: str, last_s: int) -> Path:
@@ -404,12 +421,12 @@ def _ascii(text: bytes) -> str:
         raise ProtocolError("the metrics key or value is not ASCII") from None
 
 
-def _check_header(path: Path, update: ArchiveUpdate) -> bool:
+def _check_header(path: str, update: ArchiveUpdate) -> bool:
     """Return whether a file is an RRD file; refuse it if it has a different number of columns.
 
     rrdcached would accept values for such a file, and lose them when it writes them to disk.
     """
-    with path.open("rb", buffering=0) as file:
+    with open(path, "rb", buffering=0) as file:  # noqa: PTH123
         header = file.read(_HEADER.size)
     if len(header) < _HEADER.size or not header.startswith(_MAGIC):
         return False

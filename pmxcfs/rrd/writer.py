@@ -251,6 +251,7 @@ class RrdWriter:
         self._files = RrdFiles(directory)
         self._rrdcached = Rrdcached(rrdcached)
         self._retry_at_s = 0.0
+        self._overflow_s = 0
         self._is_release_8 = False
         self._rewound_s: dict[str, float] = {}
         self._queue: deque[tuple[bytes, bytes, int]] = deque()
@@ -279,12 +280,16 @@ class RrdWriter:
 
         ``key`` must be passed without its ``rrd/`` prefix, and ``text`` without its final NUL.
         """
-        if len(self._queue) >= QUEUE_MAX:
+        now_s = int(self._clock())
+        if len(self._queue) < QUEUE_MAX:
+            self._queue.append((key, text, now_s))
+            if not self._has_values.is_set():
+                self._has_values.set()
+        elif now_s == self._overflow_s:  # even a suppressed log line costs more than a sample
+            self._count_dropped()
+        else:
+            self._overflow_s = now_s
             self._drop("RRD files are being written too slowly", waiting=len(self._queue))
-            return
-        self._queue.append((key, text, int(self._clock())))
-        if not self._has_values.is_set():
-            self._has_values.set()
 
     def _run(self) -> None:
         self.pve_cluster_version = proxmox.log_installed_version()

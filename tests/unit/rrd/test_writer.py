@@ -375,7 +375,7 @@ def test_full_queue_drops_values_and_logs_it(scene, logs):
     eventually(lambda: _assert(scene.writer.written == 4), within_s=WITHIN_S, every_s=EVERY_S)
     scene.put()
     assert scene.counts == (5, 0, 6)
-    assert [line["waiting"] for line in logs] == 6 * [4]
+    assert [line["waiting"] for line in logs] == [4], "one line a second"
 
 
 def test_a_missing_directory_is_reported_until_it_is_there(scene, logs):
@@ -422,6 +422,21 @@ def test_a_link_that_leads_out_of_the_directory_is_not_followed(scene, logs):
     assert scene.counts == (0, 1, 0)
     assert list(outside.iterdir()) == []
     assert "a symbolic link points outside" in logs[0]["reason"]
+
+
+def test_each_file_in_a_known_folder_is_checked(scene, logs):
+    scene.writer.start()
+    scene.put(60)
+    file, outside = scene.base / FILE, scene.base.parent / "outside"
+    for copy in (outside, file.with_name("s0")):
+        copy.write_bytes(file.read_bytes())
+    file.with_name("s1").symlink_to(outside)
+    file.with_name("s2").touch()
+    for number in range(3):
+        scene.put(key=name_of(number))
+    assert scene.counts == (3, 1, 0)
+    assert "a symbolic link points outside" in logs[0]["reason"]
+    assert logs[1]["kept"] == file.with_name("s2.damaged")
 
 
 def test_replaced_rrd_file_is_checked_again(scene):
