@@ -30,9 +30,10 @@ from pathlib import Path
 from typing import Any
 
 import rrdtool
+from pmxcfs_lab.eventually import wait_while
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.provider import Service
+from pmxcfs_lab.provider import Service, on_all
 from pmxcfs_lab.providers import open_lab
 
 from bench.content import import_tree
@@ -43,9 +44,11 @@ LOAD = ("env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-m", 
 SETTLED_WITHIN_S = 180.0
 WARM_UP_S = 1.2 * ROUND_S
 
-RRDCACHED = """
+PREPARE = """
+rm -rf /var/lib/pve-cluster/* /run/pve-cluster/*
+cp "$1/config.db" /var/lib/pve-cluster
 mkdir -p /var/lib/rrdcached/db /var/lib/rrdcached/journal
-mount --bind "$1" /var/lib/rrdcached/db
+mount --bind "$1/rrd" /var/lib/rrdcached/db
 rrdcached -B -w 86400 -f 172800 -b /var/lib/rrdcached/db -j /var/lib/rrdcached/journal \
     -l unix:/var/run/rrdcached.sock -p /run/rrdcached.pid
 """
@@ -100,7 +103,7 @@ def main() -> None:
 
 
 def _make_files(size: Setting, folder: Path) -> None:
-    """Create a config.db with all guests, and the directory of RRD files that the nodes share."""
+    """Create a tree with all guests, and the directory of RRD files that the nodes share."""
     (folder / "tree/priv/lock").mkdir(parents=True)
     for schema in (NODE, GUEST):
         (folder / "rrd" / schema.folder).mkdir(parents=True)
@@ -112,7 +115,25 @@ def _make_files(size: Setting, folder: Path) -> None:
         for vmid in vmids(number, size.guests):
             (home / f"{vmid}.conf").write_text(f"name: vm{vmid}\ncores: 2\nmemory: 2048\n")
             (folder / f"rrd/{GUEST.folder}/{vmid}").hardlink_to(folder / GUEST.folder)
-    import_tree(folder / "tree", folder / "config.db")
+
+
+def _install_guests(lab: Lab, folder: Path) -> None:
+    """Restart all daemons with the guests. ``Lab.up`` would read each file on each C node."""
+    names, database = lab.plan.names, folder / "config.db"
+    if not database.exists():
+        (folder / "tree/corosync.conf").write_bytes(
+            lab.run("node1", "cat", "/etc/pve/corosync.conf")
+        )
+        import_tree(folder / "tree", database)
+    on_all(names, lambda node: lab.kill(node, [Service.PMXCFS]))
+    on_all(names, lambda node: lab.run(node, "sh", "-ec", PREPARE, "sh", str(folder)))
+    on_all(names, lambda node: lab.start(node, [Service.PMXCFS]))
+
+    def reason() -> str | None:
+        count = lab.exec("node1", "cat", "/etc/pve/.members").stdout.count(b'"ip"')
+        return None if count == len(names) else f"{count} have joined"
+
+    wait_while(reason, SETTLED_WITHIN_S, "The daemons did not start", every_s=0.5)
 
 
 @contextmanager
@@ -126,16 +147,21 @@ def _cluster(
     def start(node: str, *arguments: object) -> Program:
         argv = lab.attach_argv(node, [*LOAD, *map(str, arguments)])
         return programs.enter_context(
-            subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(
+                argv,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                start_new_session=True,
+            )
         )
 
     with ExitStack() as programs:
         try:
             plan = make_plan(lab.name, len(names), dict.fromkeys(names, binary) if binary else {})
-            lab.up(plan, {"node1": folder / "config.db"}, within_s=SETTLED_WITHIN_S)
+            lab.up(plan, is_owned=True, within_s=SETTLED_WITHIN_S)
+            _install_guests(lab, folder)
             lab.run("node1", *LOAD, "fill_log", timeout_s=SETTLED_WITHIN_S)
-            for node in names:
-                lab.run(node, "sh", "-ec", RRDCACHED, "sh", str(folder / "rrd"))
             if size.simulated:
                 start(names[-1], "crowd", size.real + 1, size.nodes, size.guests)
             numbered = enumerate(names, 1)

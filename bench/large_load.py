@@ -21,7 +21,6 @@ from pmxcfs_lab.runs.session import IpcClient, padded
 from bench import life_probe
 from bench.typical_load import (
     GUEST_VALUES,
-    GUESTS,
     MEMBERS,
     MOUNT,
     NODE,
@@ -75,11 +74,12 @@ def node(number: int, nodes: int, guests: int) -> None:
     daemon = IpcClient()
 
     def publish() -> None:
-        for request in (VERSION, MEMBERS, GUESTS):
+        for request in (VERSION, MEMBERS):
             daemon.ask(request)
         for key, value in values(number, guests):
             daemon.ask(SET_STATUS, padded(key) + value)
 
+    rejoined()
     STATE_LOCK.mkdir(exist_ok=True)
     ha = {
         "lock renewal": lambda: os.utime(STATE_LOCK, (0, time.time())),
