@@ -200,12 +200,23 @@ class Model:
             path, command = self.chance.choice(offers)
             self.tally["overrides"] += 1
             if f"to undo that too: {command}\n" in said:  # it reverts an earlier action
-                self.judge_choice(command, lambda each: is_within(each, path))
+                self.judge_earlier_action(command, path)
                 return
             self.require(self.run(command)[0] == 0, "the override is refused too")
             after = self.node.files()
             is_restored = path not in differing(wanted, after)
             self.require(is_restored or is_moved_guest(path, wanted, after), "it is not restored")
+
+    def judge_earlier_action(self, command, path):
+        def is_named(each):  # the command names a guest that has moved by its present path
+            return is_within(each, path) or (each in GUESTS and each.decode() in command)
+
+        commands = reversed(self.commands)
+        last = next(each for each in commands if any(is_within(p, path) for p in each.touched))
+        before = self.node.files()
+        status, said = self.run(command)
+        self.judge_result(before, last.before, status, said, is_named)
+        self.require(status == 0 or left_paths(said), "it failed, but left nothing")
 
     def judge_choice(self, command, is_named):
         """Check that a choice restores an earlier state of the paths, or reports what it skips."""
