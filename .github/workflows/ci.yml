@@ -20,7 +20,8 @@ jobs:
         stage: [checks, e2e, kernels, lab, machines, package, tests]
     container:
       image: debian:bookworm
-      options: --privileged --init  # for namespaces, mounts and /dev/fuse, and to reap orphaned daemons
+      # For namespaces, mounts and /dev/fuse, to reap orphaned daemons, and for the ring buffers of many IPC clients.
+      options: --privileged --init --shm-size=2g
       volumes:  # the tests mount overlays, whose upper layers cannot be on the container's own overlay
         - /tmp
         - /var/tmp
