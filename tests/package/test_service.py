@@ -91,6 +91,7 @@ def test_the_daemon_has_no_capability_that_it_does_not_need(node):
     needed |= 1 << 13  # NET_RAW, for ping in drop-ins
     needed |= 1 << 14  # IPC_LOCK, to stay in memory
     needed |= 1 << 23  # SYS_NICE, for real-time priority
+    needed |= 1 << 28  # LEASE, to tell whether a stray file below the mount is still open
     assert int(fields["CapBnd"], 16) == int(fields["CapEff"], 16) == needed
     assert (fields["NoNewPrivs"], fields["Seccomp"]) == ("1", "2")
 
