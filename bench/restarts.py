@@ -1,10 +1,11 @@
-"""Measures client outages during a restart, crash, upgrade and downgrade, for both daemons.
+"""Measures client outages during a restart, crash, upgrade and rollback, for both daemons.
 
     PVE_IMAGE=/path/to/image make bench-restarts
 
 Three machines boot an image with the C daemon and Proxmox's Perl modules. On node1, three programs
 read a file, replace a file and call by IPC, each every 20 ms. The C daemon is measured first, idle
 and beside busy processes. Then our package is installed on all nodes, and measured in the same way.
+Its removal, the rollback, is compared with an upgrade of the C daemon.
 """
 
 import argparse
@@ -60,6 +61,8 @@ INSTALL = """setsid --wait sh -c 'echo -15 >/proc/self/autogroup
 
 The daemons don't inherit it, since systemd starts them.
 """
+REMOVE = "dpkg --remove pmxcfs"
+"""It has no such advantage: the package's script runs between the two daemons."""
 RESTART = "systemctl restart pve-cluster"
 KILL = "kill -KILL $(cat /run/pve-cluster.pid)"
 BUSY = 'for _ in $(seq "$1"); do setsid sh -c "while :; do :; done" & done; wait'
@@ -143,14 +146,18 @@ class Bench:
             "restart-all": [RESTART] * self._turns,
             "downgrade": [INSTALL.format(who=who, version=1)],
             "upgrade": [INSTALL.format(who=who, version=2)],
+            "remove": [REMOVE if who == "ours" else INSTALL.format(who=who, version=2)],
         }
         for event in events:
-            for command in commands.get(event, ()):
+            for command in commands[event]:
                 self.measure(who, load, event, command)
 
     def measure(self, who: str, load: str, event: str, command: str) -> None:
         """Run a command, and record the outage that it causes for the callers."""
         nodes = self._lab.plan.names if event == "restart-all" else ["node1"]
+        unit_type = self._lab.run("node1", "systemctl", "show", "-P", "Type", "pve-cluster")
+        if (unit_type.strip() == b"notify") != (who == "ours"):
+            raise SystemExit(f"node1 runs the wrong daemon for the measurement of {who}, {event}")
         _shell(self._lab, nodes, "systemctl reset-failed pve-cluster")  # resets the start limit
         self._wait_until_steady()
         began_s = time.monotonic()
@@ -184,10 +191,10 @@ def main() -> None:
             for who in ("reference", "ours"):
                 _shell(lab, lab.plan.names, INSTALL.format(who=who, version=2))
                 bench.measure_all(who, "idle", events)
+                if who == "ours" and "remove" in events:
+                    _shell(lab, ["node1"], INSTALL.format(who=who, version=2))
                 with _busy_processes(lab, wanted.busy):
                     bench.measure_all(who, busy, events)
-                    if who == "ours" and "remove" in events:
-                        bench.measure(who, busy, "remove", "dpkg --remove pmxcfs")
         finally:
             bench.end()
         find = ("find", "/var/lib/pve-cluster", "-name", "config.db.lost-*")
@@ -249,7 +256,7 @@ def _furnish(lab: Lab, files: int) -> None:
 @contextmanager
 def _busy_processes(lab: Lab, count: int) -> Iterator[None]:
     lab.run("node1", "sh", "-c", "cat >/run/busy.sh", stdin=BUSY.encode())
-    _shell(lab, ["node1"], f"systemd-run --unit=busy sh /run/busy.sh {count}")
+    _shell(lab, ["node1"], f"systemd-run --unit=busy --remain-after-exit sh /run/busy.sh {count}")
     try:
         yield
     finally:
@@ -262,8 +269,6 @@ def _shell(lab: Lab, nodes: Sequence[str], command: str) -> None:
 
 def _cells(turns: Sequence[dict[str, Outage]]) -> list[str]:
     """Return the means of some turns, in the order of the table's columns."""
-    if not turns:
-        return ["-"] * (2 + len(KINDS))
     gaps_s = [statistics.mean(turn[kind].gap_s for turn in turns) for kind in ("write", "ipc")]
     failed = [statistics.mean(turn[kind].failed for turn in turns) for kind in KINDS]
     return [*(f"{gap_s:.1f}" for gap_s in gaps_s), *(f"{count:.0f}" for count in failed)]
