@@ -1,0 +1,63 @@
+"""On a lossy network, our daemon logs the phrases that scripts look for in the C daemon's log."""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from pmxcfs_lab.eventually import PATIENCE, eventually
+from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.faults.links import LinkQuality
+from pmxcfs_lab.provider import Capability
+
+from .nodes import PYTHON
+
+pytestmark = [
+    pytest.mark.needs("reference"),
+    pytest.mark.thorough,
+    pytest.mark.lab_has(Capability.NAMESPACES),
+]
+
+OURS, THEIRS = "node1", "node2"
+RETRY, LOST_QUORUM = "cpg_send_message retry", "node lost quorum"
+WITHIN_S = 75 * PATIENCE
+
+PUBLISH = """
+import os, time
+from pmxcfs_lab.ipc_client import SET_STATUS, IpcConnection
+connection = IpcConnection()
+while not os.path.exists("/run/enough"):
+    connection.ask(SET_STATUS, b"kv/beat".ljust(256, bytes(1)) + os.urandom(4000).hex().encode())
+    time.sleep(0.2)
+"""
+
+
+def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
+    binaries = {THEIRS: os.environ["PMXCFS_REFERENCE"]}
+    lab = pmxcfs_clusters.make(3, binaries=binaries, switch=True, token_ms=3000)
+
+    def counts(phrase):
+        return {node: lab.logs(node)["pmxcfs"].read_text().count(phrase) for node in (OURS, THEIRS)}
+
+    def is_logged():
+        assert min(counts(RETRY).values()) >= 3, counts(RETRY)
+
+    def has_lost_quorum():
+        assert all(counts(LOST_QUORUM).values()), counts(LOST_QUORUM)
+
+    with ThreadPoolExecutor() as threads:
+        publishers = [
+            threads.submit(lab.run, node, PYTHON, "-c", PUBLISH, timeout_s=3 * WITHIN_S)
+            for node in (OURS, THEIRS)
+        ]
+        try:
+            Active(lab).inject(LinkQuality(to="node3", loss=0.45))
+            eventually(is_logged, within_s=WITHIN_S)
+            Active(lab).inject(LinkQuality(loss=0.9))
+            eventually(has_lost_quorum, within_s=WITHIN_S)
+        finally:
+            print(f"{RETRY}: {counts(RETRY)}, {LOST_QUORUM}: {counts(LOST_QUORUM)}")
+            for node in (OURS, THEIRS):
+                lab.run(node, "touch", "/run/enough")
+            Active(lab).heal_all(waits=False)
+            for publisher in publishers:
+                publisher.result()
