@@ -16,6 +16,7 @@ if [ -z "${PMXCFS_DETACHED:-}" ]; then
 fi
 
 say() { (printf 'pmxcfs: %s\n' "$@" >&2) || true; }
+inform() { (echo "$1") || true; }
 systemd_runs() { [ -d /run/systemd/system ]; }
 is_active() { systemd_runs && systemctl --quiet is-active "$UNIT"; }
 reload_units() { ! systemd_runs || systemctl --system daemon-reload >/dev/null || true; }

@@ -175,6 +175,13 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
         return _hanging_advice(
             run_dir, f"connecting to the control socket failed: {error.strerror}"
         )
+    if state is not None and _is_c_daemon(pid):
+        return Advice(
+            "no-socket",
+            f"this node runs Proxmox's C daemon (process {pid}), which pmxcfs-ctl cannot query",
+            (),
+            ("dpkg-reconfigure pmxcfs   # to switch to the Python daemon",),
+        )
     if state is not None:
         return Advice(
             "no-socket",
@@ -350,6 +357,14 @@ def _daemon_state(pid: int | None) -> str | None:
     """
     letter = _process_state(pid)
     return letter if letter == "Z" or "pmxcfs" in _read(Path(f"/proc/{pid}/cmdline")) else None
+
+
+def _is_c_daemon(pid: int | None) -> bool:
+    """Whether a process runs an executable named pmxcfs. Ours runs a Python interpreter."""
+    try:
+        return Path(f"/proc/{pid}/exe").readlink().name.startswith("pmxcfs")
+    except OSError:
+        return False
 
 
 def _process_state(pid: int | None) -> str | None:

@@ -5,7 +5,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -13,12 +13,12 @@ import typer
 
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl import status_report as rendering
-from pmxcfs.cli.ctl.client import LOGS, startup_problems
+from pmxcfs.cli.ctl.client import LOGS, SYSTEMD, startup_problems
 from pmxcfs.cli.output import AsJson, out
 from pmxcfs.conf.running import run_tool
 from pmxcfs.errors import CommandError
 from pmxcfs.options import Options, parse
-from pmxcfs.process import proxmox
+from pmxcfs.process import proxmox, start_checks
 from pmxcfs.process.instance import daemon_of
 
 OPTIONS_FILE = Path("/etc/default/pmxcfs")
@@ -32,8 +32,9 @@ def preflight(
 ) -> None:
     """Check whether pmxcfs can replace the running daemon.
 
-    This checks a copy of the database, the directories, the version of Proxmox VE, quorum and HA.
-    It changes nothing. The package runs it before it stops the C daemon or an earlier release.
+    This checks a copy of the database, the directories, the unit, the host's address, the version
+    of Proxmox VE, quorum and HA. It changes nothing. The package runs it before it stops the C
+    daemon or an earlier release.
     The exit status is 1 if there is an obstacle. Warnings do not affect it.
 
     \b
@@ -51,10 +52,16 @@ def preflight(
         sentence = "the database was not checked, because it changes too often to be copied"
         hint = "if the new daemon refuses it, the package starts the C daemon again"
         warnings.append(Advice("database-busy", sentence, (hint,)))
-    if daemon_of(options.database) is not None:
-        # A new release may be the remedy for a sick node, but a trial needs a healthy one.
-        is_upgrade = (options.run_dir / "control.sock").exists()
-        (warnings if is_upgrade else obstacles).extend(_check_cluster(options))
+    obstacles += _check_drop_ins()
+    # A new release may be the remedy for a sick node, but a trial needs a healthy one.
+    is_upgrade = (options.run_dir / "control.sock").exists()
+    ailments = warnings if is_upgrade else obstacles
+    if version and not any(each.code == "no-address" for each in obstacles):
+        ailments.extend(_check_rollback(options))
+    if daemon_of(options.database) is None:
+        warnings.append(Advice("not-running", "no daemon runs, so quorum and HA were not checked"))
+    else:
+        ailments.extend(_check_cluster(options))
         warnings += _check_ha(options)
     if as_json:
         findings = {"obstacles": obstacles, "warnings": warnings}
@@ -90,6 +97,30 @@ def _check_options(options: Options, file: Path) -> Iterator[Advice]:
         yield Advice("options", sentence, options.ignored, (f"editor {shlex.quote(str(file))}",))
 
 
+def _check_drop_ins() -> Iterator[Advice]:
+    """Yield a problem if a drop-in makes the daemon fork, as only the C daemon's unit expects."""
+    if not SYSTEMD.is_dir():
+        return
+    paths = (run_tool("systemctl", "show", "-P", "DropInPaths", "pve-cluster") or "").split()
+    text = "\n".join(run_tool("cat", path) or "" for path in paths).replace("\\\n", " ")
+    settings = dict(re.findall(r"^\s*(\w+) *= *(.*)", text, re.MULTILINE))
+    program, *words = settings.get("ExecStart", "").split() or [""]
+    if not program.endswith("/pmxcfs") or "Type" in settings or "$" in "".join(words):
+        return
+    if not parse(words, is_service=True).is_foreground:
+        yield Advice(
+            "drop-in",
+            "a drop-in of pve-cluster.service overrides ExecStart, so the start would fail",
+            (f"remove its ExecStart lines. Options belong in DAEMON_OPTS in {OPTIONS_FILE}",),
+            (f"grep -H ExecStart= {shlex.join(paths)}", "systemctl daemon-reload   # afterwards"),
+        )
+
+
+def _check_rollback(options: Options) -> Iterator[Advice]:
+    for advice in start_checks.check_address(options.node_name):
+        yield replace(advice, details=("the C daemon could not start again for a rollback",))
+
+
 def _read_from_mount(options: Options, name: str) -> str:
     """Return a file's content; nothing if it is missing, or if the mount hangs."""
     return run_tool("cat", str(options.mountpoint / name)) or ""
@@ -104,8 +135,11 @@ def _check_cluster(options: Options) -> Iterator[Advice]:
         yield Advice(
             "no-quorum",
             "this node has no quorum: restore it first",
-            ("the new daemon would be read-only too, so you could not tell whether it works",),
-            ("corosync-quorumtool -s",),
+            (
+                "the new daemon would be read-only, so you could not tell whether it works",
+                "if pmxcfs was started by hand in local mode (-l), end it and start the service",
+            ),
+            ("corosync-quorumtool -s", "ps -C pmxcfs -o pid,args"),
         )
 
 
