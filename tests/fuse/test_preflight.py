@@ -37,6 +37,19 @@ def test_preflight_warns_of_ha_and_fails_only_for_an_obstacle(running, tmp_path)
     assert codes_from(*check, keys=keys) == (1, ["directory"], warnings)
 
 
+def test_preflight_warns_of_a_disk_that_is_nearly_full(tmp_path):
+    daemon, file = Daemon(tmp_path), tmp_path / "options"
+    file.write_text(f'DAEMON_OPTS="{" ".join(daemon.options)}"\n')
+    daemon.state_dir.mkdir(exist_ok=True)
+    mount = ["mount", "-t", "tmpfs", "-o", "size=1m,mode=750", "none", daemon.state_dir]
+    subprocess.run(mount, check=True)
+    try:
+        result = codes_from("preflight", "--options-file", file, keys=["warnings"])
+    finally:
+        subprocess.run(["umount", daemon.state_dir], check=True)
+    assert result == (0, ["disk-nearly-full", "not-running"])
+
+
 def test_an_unknown_ipc_request_is_logged_and_explained(running):
     client = connect(running)
     client.ask(14)

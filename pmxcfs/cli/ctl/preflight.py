@@ -13,7 +13,8 @@ import typer
 
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl import status_report as rendering
-from pmxcfs.cli.ctl.client import LOGS, SYSTEMD, startup_problems
+from pmxcfs.cli.ctl.client import LOGS, SYSTEMD, free_bytes_of, startup_problems
+from pmxcfs.cli.ctl.explain.disk_findings import check_free_space
 from pmxcfs.cli.output import AsJson, out
 from pmxcfs.conf.running import run_tool
 from pmxcfs.errors import CommandError
@@ -46,6 +47,7 @@ def preflight(
     options, version = _read_options(options_file), proxmox.installed_version()
     obstacles = [each for each in startup_problems(options) if each.code != "other-daemon"]
     warnings = [*proxmox.check_version(version), *_check_options(options, options_file)]
+    warnings += check_free_space(str(options.state_dir), free_bytes_of(options.state_dir))
     if busy := next((each for each in obstacles if "keeps changing" in each.sentence), None):
         # The C daemon holds no locks, so only a pause in its writes gives a consistent copy.
         obstacles.remove(busy)

@@ -96,11 +96,15 @@ def _check_space(database: DatabaseReport) -> Iterator[Advice]:
     elif not database["answers"]:
         sentence = "the disk is slow: it did not report the size of the database within 1 s"
         yield Advice("disk-slow", sentence, (), ("dmesg | tail -n 30",))
-    elif database["free_bytes"] is not None and database["free_bytes"] < FREE_BYTES_MIN:
-        sentence = (
-            f"the database's disk is nearly full: {format_bytes(database['free_bytes'])} left"
-        )
-        yield Advice("disk-nearly-full", sentence, (), (f"df -h {database['path']}",))
+    else:
+        yield from check_free_space(database["path"], database["free_bytes"])
+
+
+def check_free_space(path: str, free_bytes: int | None) -> Iterator[Advice]:
+    """Report that the database's disk is nearly full."""
+    if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
+        sentence = f"the database's disk is nearly full: {format_bytes(free_bytes)} left"
+        yield Advice("disk-nearly-full", sentence, (), (f"df -h {path}",))
 
 
 def database_causes(status: NodeReport) -> Iterator[Advice]:
