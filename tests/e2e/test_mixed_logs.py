@@ -22,11 +22,12 @@ RETRY, LOST_QUORUM = "cpg_send_message retry", "node lost quorum"
 WITHIN_S = 75 * PATIENCE
 
 PUBLISH = """
-import os, time
+import contextlib, os, time
 from pmxcfs_lab.ipc_client import SET_STATUS, IpcConnection
 connection = IpcConnection()
 while not os.path.exists("/run/enough"):
-    connection.ask(SET_STATUS, b"kv/beat".ljust(256, bytes(1)) + os.urandom(4000).hex().encode())
+    with contextlib.suppress(TimeoutError):  # the C daemon does not answer while it retries
+        connection.ask(SET_STATUS, b"kv/beat".ljust(256, bytes(1)) + b"1" * 8000)
     time.sleep(0.2)
 """
 
