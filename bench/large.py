@@ -204,16 +204,24 @@ def _measure(size: Setting, lab: Lab, loads: Sequence[Program], rounds: int) -> 
         row[f"{kind}, median ms"] = statistics.median(took_ms or [math.inf])
         row[f"{kind}, longest ms"] = max(took_ms or [math.inf])
     row["failed calls"] = sum(took_s is None for *_, took_s in calls)
-    return row | {"rejoin, s": _rejoin_s(size, lab, loads[-1])}
+    return row | _rejoin(size, lab, loads[-1])
 
 
-def _rejoin_s(size: Setting, lab: Lab, load: Program) -> float:
+def _rejoin(size: Setting, lab: Lab, load: Program) -> Row:
     node = f"node{size.real}"
     lab.kill(node, [Service.PMXCFS])  # the C daemon does not always exit on SIGTERM
     lab.run("node1", "sh", "-c", "date >/etc/pve/missed", timeout_s=SETTLED_WITHIN_S)
     began_s = time.monotonic()
     lab.start(node, [Service.PMXCFS])
-    return float(_ask([load], "rejoined")[0] - began_s)
+    (ended_s,) = _ask([load], "rejoined")
+    # On saturated processors, the lab itself can take long to start the process.
+    stat = lab.run(node, "cat", f"/proc/{lab.services(node)[Service.PMXCFS]['pid']}/stat")
+    started_s = int(stat.split()[21]) / os.sysconf("SC_CLK_TCK")
+    suspended_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
+    return {
+        "rejoin, s": ended_s - began_s,
+        "rejoin since the process began, s": ended_s + suspended_s - started_s,
+    }
 
 
 def _print(title: str, sides: dict[str, list[Row]]) -> None:
