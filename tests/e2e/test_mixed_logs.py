@@ -40,7 +40,8 @@ def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
         return {node: lab.logs(node)["pmxcfs"].read_text().count(phrase) for node in (OURS, THEIRS)}
 
     def is_logged():
-        assert min(counts(RETRY).values()) >= 3, counts(RETRY)
+        retries = counts(RETRY)  # with random loss, the C daemon sometimes logs none
+        assert retries[OURS] >= max(3, retries[THEIRS] / 2), retries
 
     def has_lost_quorum():
         assert all(counts(LOST_QUORUM).values()), counts(LOST_QUORUM)
