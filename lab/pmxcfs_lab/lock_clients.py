@@ -32,7 +32,8 @@ class LockClients:
             raise LabError("Only machines have a watchdog.", "Start the lab with an image.")
         self._lab = lab
         self._nodes = self._named(nodes) or lab.plan.names
-        name = f"ha-{secrets.token_hex(3)}"  # the locks of earlier clients may not have expired
+        # Earlier clients' locks may not have expired. `explain` never offers to remove ha_* locks.
+        name = f"ha_{secrets.token_hex(3)}"
         self._traffic = Renewals(every_s=every_s, watchdog=watchdog, on=self._nodes, name=name)
         self._began_s = time.monotonic()
         self._ended_s: float | None = None
