@@ -6,9 +6,8 @@ import threading
 
 import pytest
 
-from pmxcfs.loop import event_loop
+from pmxcfs.loop import event_loop, priority
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.process import boost
 
 
 def policy():
@@ -26,7 +25,7 @@ def corosync(monkeypatch, tmp_path):
         os.sched_setscheduler(started[-1].pid, policy, os.sched_param(priority))
         (tmp_path / "corosync.pid").write_text(f"{started[-1].pid}\n")
 
-    monkeypatch.setattr(boost, "COROSYNC_PID_FILE", tmp_path / "corosync.pid")
+    monkeypatch.setattr(priority, "COROSYNC_PID_FILE", tmp_path / "corosync.pid")
     yield start
     for process in started:
         process.kill()
@@ -36,7 +35,7 @@ def corosync(monkeypatch, tmp_path):
 def policies(monkeypatch, prepare=lambda: None):
     """Return the policies of the raised loop, of a thread that it starts, and of the loop later."""
     now_s = 1.0
-    for module in (boost, event_loop):
+    for module in (priority, event_loop):
         monkeypatch.setattr(module, "monotonic", lambda: now_s)
     seen = []
 
@@ -45,7 +44,7 @@ def policies(monkeypatch, prepare=lambda: None):
         event_loop.callback_scheduler().raise_priority()
         seen.append(policy())
         await in_thread(lambda: seen.append(policy()))
-        now_s += boost.PRIORITY_S + 1
+        now_s += priority.PRIORITY_S + 1
         for _ in range(2):  # lets the loop read its clock
             await in_thread(lambda: None)
         seen.append(policy())
@@ -75,8 +74,8 @@ def test_loop_gets_real_time_priority_temporarily(corosync, monkeypatch):
 def test_loop_yields_to_corosync_on_a_single_processor(corosync, monkeypatch, processors):
     corosync()
     turns = []
-    monkeypatch.setattr(boost.os, "sched_yield", lambda: turns.append(policy()))
-    monkeypatch.setattr(boost.os, "sched_getaffinity", lambda pid: set(range(processors)))
+    monkeypatch.setattr(priority.os, "sched_yield", lambda: turns.append(policy()))
+    monkeypatch.setattr(priority.os, "sched_getaffinity", lambda pid: set(range(processors)))
     assert policies(monkeypatch) == [os.SCHED_RR, *ORDINARY[1:]]
     assert set(turns) == ({os.SCHED_RR} if processors == 1 else set())
 
@@ -109,7 +108,7 @@ def test_nothing_changes_where_the_system_forbids_priority(corosync, monkeypatch
         raise PermissionError
 
     corosync()
-    monkeypatch.setattr(boost.os, "sched_setscheduler", refuse)
+    monkeypatch.setattr(priority.os, "sched_setscheduler", refuse)
     assert policies(monkeypatch) == ORDINARY
 
 
@@ -118,7 +117,7 @@ def test_a_backlog_of_status_messages_ends_the_priority_until_the_next_change(
     corosync, monkeypatch
 ):
     corosync()
-    monkeypatch.setattr(boost, "monotonic", lambda: 1.0)
+    monkeypatch.setattr(priority, "monotonic", lambda: 1.0)
     always_readable, seen = os.eventfd(1), []
 
     def serve():
