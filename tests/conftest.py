@@ -113,6 +113,8 @@ PROBES = {
     "pve-collection": partial(_is_set, "PVE_COLLECTION"),
     # An image with Proxmox's HA stack and the C daemon
     "pve-ha-image": partial(_is_set, "PVE_HA_IMAGE"),
+    # The packages of the real pve-cluster
+    "pve-packages": partial(_is_set, "PVE_PACKAGES"),
     # The private libvirt of ci/libvirt.sh, for `make vagrant-test`
     "libvirt": partial(_is_set, "PMXCFS_PRIVATE_LIBVIRT"),
 }

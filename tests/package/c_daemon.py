@@ -5,8 +5,6 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
-
 UNIT = """\
 [Unit]
 Description=a C daemon's unit
@@ -54,9 +52,8 @@ def pack(machine, version, *, unit_directory="lib"):
 
 def copy_real_packages(machine, release, version):
     """Copy pve-cluster 8 or 9 and its dependencies to a machine; return their paths there."""
-    directory = Path(os.environ.get("PVE_PACKAGES", "/nonexistent"), release, version)
-    if not directory.is_dir():
-        pytest.skip(f"needs the packages of pve-cluster in $PVE_PACKAGES/{release}/{version}")
+    directory = Path(os.environ["PVE_PACKAGES"], release, version)
+    assert any(directory.glob(f"pve-cluster_{version}.*.deb")), f"no pve-cluster in {directory}"
     shutil.copytree(directory, machine.disk / "root" / version)
     # apt looks in its cache for the files that Debian's package lists name.
     machine.run(f"ln -f /root/{version}/*.deb /var/cache/apt/archives")

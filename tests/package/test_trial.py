@@ -11,7 +11,7 @@ from tests.package.clusters import INSTALL, all_are_online, running
 from tests.package.sites import type_recipe
 from tests.support.recipes import recipes_in
 
-pytestmark = pytest.mark.needs("root", "fuse")
+pytestmark = pytest.mark.needs("root", "fuse", "pve-packages")
 
 CLIENT = "perl /root/proxmox_client.pl"
 
@@ -33,9 +33,16 @@ class Graphs:
             self._machines[0].until(f"[ $({graphs} | grep -cx '{' '.join(self._values)}') = 3 ]")
 
 
-@pytest.mark.parametrize(("before", "after"), [("8", "8"), ("9", "9"), ("8", "9")])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param("8", "8", marks=pytest.mark.bookworm_only),
+        ("9", "9"),
+        pytest.param("8", "9", marks=pytest.mark.bookworm_only),
+    ],
+)
 def test_a_trial_on_one_node_keeps_all_writes_and_graphs(bare, release, before, after):
-    versions = {"node1": before, "node2": "8", "node3": "9"}
+    versions = {"node1": before, "node2": "8" if release == "bookworm" else "9", "node3": "9"}
 
     def installation_on(machine):
         shutil.copy(Path(__file__).with_name("proxmox_client.pl"), machine.disk / "root")
