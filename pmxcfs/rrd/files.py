@@ -56,7 +56,9 @@ _USUAL_NUMBER = r"(?:-?[0-9]{1,40}+(?:\.[0-9]{1,40}+)?+|U)"
 _NO_NUMBER = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 
 FILES_MAX = 32_768
-"""The limit on RRD files, including those of removed guests. No real cluster has that many."""
+"""The limit on RRD files. Those of removed guests count too, since they fill the disk as well."""
+
+WARNING_PERCENT = 80
 
 FREE_BYTES_MIN = 64 * 1024 * 1024
 """The free space to leave on the disk, which may hold the database too."""
@@ -249,6 +251,7 @@ class RrdFiles:
         self._prefix = f"{directory}/"
         self._count: int | None = None
         self._counted_s = 0.0
+        self._has_warned = False
         self._checked: dict[str, tuple[str, int]] = {}
         self._real_folders: dict[str, str] = {}
         # Otherwise librrd would contact rrdcached itself, without a timeout.
@@ -351,6 +354,14 @@ class RrdFiles:
         disk = os.statvfs(self._directory)
         if disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN:
             raise NoRoomError(f"less than {FREE_BYTES_MIN >> 20} MiB of disk space is free")
+        if 100 * self._count >= WARNING_PERCENT * FILES_MAX and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the number of RRD files is near its limit; remove those of deleted guests",
+                files=self._count,
+                limit=FILES_MAX,
+                directory=self._directory,
+            )
         self._count += 1
 
 

@@ -566,6 +566,14 @@ def test_number_of_rrd_files_is_limited(scene, logs):
     assert logs[0]["reason"] == "there are already 3 RRD files"
 
 
+def test_the_log_warns_once_before_the_file_limit_is_reached(scene, logs):
+    crowded(scene, files_max=10)
+    for number in range(10):
+        scene.put(key=name_of(number))
+    assert scene.counts == (10, 0, 0)
+    assert [(line["files"], line["limit"]) for line in logs] == [(8, 10)]
+
+
 def test_file_limit_counts_existing_files_and_notices_removals(scene, logs, monkeypatch):
     monkeypatch.setattr("pmxcfs.rrd.files.COUNT_PERIOD_S", 0.0)
     (scene.base / "old").write_bytes(b"")
