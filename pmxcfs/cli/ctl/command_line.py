@@ -27,7 +27,7 @@ from pmxcfs.cli.ctl.client import (
 from pmxcfs.cli.ctl.cluster import command_line as cluster
 from pmxcfs.cli.ctl.explain.dead_mounts import dead_mounts
 from pmxcfs.cli.ctl.explain.diagnosis import Findings, findings, is_writable
-from pmxcfs.cli.ctl.explain.guest_findings import guest_concerns
+from pmxcfs.cli.ctl.explain.guest_findings import guest_findings
 from pmxcfs.cli.ctl.explain.last_reset import last_reset
 from pmxcfs.cli.ctl.explain.network import Network, inspect_network
 from pmxcfs.cli.ctl.history import revisions, undo
@@ -288,7 +288,7 @@ def _query_and_diagnose(
     corosync = query_corosync() if state["mode"] == "cluster" else CorosyncState("unknown")
     state["writable"] = is_writable(state, corosync)
     network = inspect_network(state, corosync, listens=listens)
-    found = findings(state, corosync, network, guest_concerns(state))
+    found = findings(state, corosync, network, guest_findings(state))
     return state, corosync, network, found
 
 

@@ -1,7 +1,9 @@
 """Diagnoses corosync: why a node has no quorum, or may lose it."""
 
+import re
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from pmxcfs.admin.node_report import MemberReport, NodeReport
 from pmxcfs.advice import Advice
@@ -43,7 +45,7 @@ def corosync_causes(
     ]
     is_cut_off = not status["quorum"]["quorate"]
     if corosync.state == "dead":
-        yield _corosync_down_advice(status, troubles)
+        yield _with_exit_reason(_corosync_down_advice(status, troubles), status, network)
     elif corosync.state == "hangs":
         yield _corosync_hanging_advice(corosync, troubles)
     elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
@@ -176,6 +178,28 @@ def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
         (*broken, *troubles, "pmxcfs rejoins by itself within a second once corosync works"),
         tuple(commands),
     )
+
+
+def _with_exit_reason(advice: Advice, status: NodeReport, network: Network) -> Advice:
+    """Add why corosync has exited, if the log of its last run says so."""
+    log = "\n".join(network.last_lines).rpartition("starting up")[2]
+    peers = [each["name"] for each in _other_members(status)] or conf_of(status).get("peers")
+    if peers and (line := re.search("Killed by node.*", log)):
+        reason = "another node has killed it, as pvecm delnode does when a host is removed"
+        start = "systemctl start corosync   # otherwise"
+        commands = (*removal_commands(status, peers[0]), start)
+    elif peers and (line := re.search("Received config version.*Exiting", log)):
+        reason = "it has exited, because another node has a newer corosync.conf"
+        peer = quote_argument(peers[0])
+        commands = (
+            *(f"ssh {quote_argument(each)} grep config_version {HOST_CONF}" for each in peers),
+            f"scp {peer}:{HOST_CONF} {HOST_CONF} && systemctl start corosync   # or from another "
+            "node, if its version is higher",
+        )
+    else:
+        return advice
+    sentence = f"corosync is not running on this node: {reason}"
+    return replace(advice, sentence=sentence, details=(line[0], *advice.details), commands=commands)
 
 
 def _corosync_hanging_advice(corosync: CorosyncState, troubles: list[str]) -> Advice:

@@ -14,6 +14,7 @@ from pmxcfs.cli.ctl.explain.conf_findings import conf_concerns, conf_notices
 from pmxcfs.cli.ctl.explain.corosync_findings import corosync_causes, corosync_concerns
 from pmxcfs.cli.ctl.explain.disk_findings import database_causes, disk_concerns, peer_disk_concerns
 from pmxcfs.cli.ctl.explain.file_findings import file_concerns, file_notices
+from pmxcfs.cli.ctl.explain.guest_findings import UNCHECKED
 from pmxcfs.cli.ctl.explain.host_findings import (
     address_concerns,
     ha_concerns,
@@ -76,7 +77,7 @@ def findings(
     of_guests: Iterable[Advice] = (),
 ) -> Findings:
     """Diagnose a node. ``causes`` in the result is empty if and only if the node is writable."""
-    network = network or Network()
+    network, of_guests = network or Network(), list(of_guests)
     of_quorum = [*startup_causes(status, corosync)] or corosync_causes(status, corosync, network)
     causes = [*mount_causes(status), *of_quorum]
     causes += [*sync_causes(status, is_cut_off=bool(causes)), *database_causes(status)]
@@ -86,7 +87,7 @@ def findings(
     roots = [*split, *network_faults(status, network)]
     warnings = [*network_concerns(status, network)]
     mistakes = [
-        *of_guests,
+        *(each for each in of_guests if each.code != UNCHECKED),
         *corosync_concerns(status, corosync, network),
         *conf_concerns(status, corosync, network),
     ]
@@ -108,6 +109,7 @@ def findings(
         "retransmissions",
     }
     notices = [*ha_notices(status), *_notices(status), *network_notices(status, network)]
+    notices += [each for each in of_guests if each.code == UNCHECKED]
 
     def for_this_host(advice: Iterable[Advice]) -> tuple[Advice, ...]:
         safe = (each if each in split else with_ha(each, status) for each in advice)

@@ -3,19 +3,31 @@
 import json
 import re
 import shlex
+import subprocess
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import quote_argument
-from pmxcfs.cli.ctl.explain.proxmox_advice import uses_ha
+from pmxcfs.cli.ctl.explain.proxmox_advice import KILL_GUEST, uses_ha
 from pmxcfs.cli.ctl.proxmox import guests_running_here, managed_guests
 from pmxcfs.cli.output import join_words
-from pmxcfs.conf.running import run_tool
+from pmxcfs.conf.running import ANSWER_S_MAX
+
+UNCHECKED = "guests-unchecked"
+"""The code of the only finding here that is a notice."""
 
 
-def guest_concerns(status: NodeReport) -> Iterator[Advice]:
+def guest_findings(status: NodeReport) -> Iterator[Advice]:
     """Compare the guests that run on this host, and those of HA, with their configurations."""
+    try:
+        yield from _compare(status)
+    except OSError as error:
+        sentence = "the guests in use could not be compared with their configurations"
+        yield Advice(UNCHECKED, sentence, (str(error),))
+
+
+def _compare(status: NodeReport) -> Iterator[Advice]:
     running, mount = guests_running_here(), status["mountpoint"]
     if not status["writable"] or not (running or uses_ha(status)):
         return
@@ -26,7 +38,7 @@ def guest_concerns(status: NodeReport) -> Iterator[Advice]:
     for vmid in sorted(running & guests.keys()):
         if guests[vmid]["node"] not in names:
             yield from _check_misplaced(status, vmid, guests[vmid]["node"], guests[vmid]["type"])
-    managed = managed_guests(_read(f"{mount}/ha/resources.cfg").encode())
+    managed = managed_guests(_read(f"{mount}/ha/resources.cfg") or b"")
     if missing := sorted((running | managed) - guests.keys()):
         patterns = (f"{mount}/nodes/*/*/{vmid}.conf" for vmid in missing)
         yield Advice(
@@ -41,8 +53,10 @@ def guest_concerns(status: NodeReport) -> Iterator[Advice]:
 def _check_misplaced(status: NodeReport, vmid: int, owner: str, kind: str) -> Iterator[Advice]:
     folder, tool = ("qemu-server", "qm") if kind == "qemu" else (kind, "pct")
     theirs, ours = (f"{status['mountpoint']}/nodes/{n}/{folder}" for n in (owner, status["node"]))
+    kill = KILL_GUEST.get(kind, KILL_GUEST["lxc"]).replace("VMID", str(vmid))
     conf = f"{theirs}/{vmid}.conf"
-    if re.search(r"^lock: *migrate", _read(conf), re.MULTILINE):  # it has a process on both nodes
+    # A migrating guest has a process on both nodes, and its file may have moved by now.
+    if (content := _read(conf)) is None or re.search(rb"^lock: *migrate", content, re.MULTILINE):
         return
     yield Advice(
         "guest-misplaced",
@@ -51,12 +65,23 @@ def _check_misplaced(status: NodeReport, vmid: int, owner: str, kind: str) -> It
         ("if it runs on both nodes, stop one of them at once: they write to the same disks",),
         (
             f"ssh {quote_argument(owner)} {tool} status {vmid}",
+            f"{kill}   # only if it runs there too",
             f"mkdir -p {shlex.quote(ours)} && {shlex.join(['mv', conf, ours])}   # only if it "
             "does not run there",
         ),
     )
 
 
-def _read(path: str) -> str:
-    """Read a file of the mount with a timeout; empty if that fails."""
-    return run_tool("cat", "--", path) or ""
+def _read(path: str) -> bytes | None:
+    """Read a file in a child process, since the mount may hang; None if it does not exist."""
+    try:
+        cat = subprocess.run(
+            ["cat", "--", path], capture_output=True, timeout=ANSWER_S_MAX, check=False, env={}
+        )
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(f"{path}: no answer within {ANSWER_S_MAX:.0f} s") from None
+    if cat.stderr.endswith(b"No such file or directory\n"):
+        return None
+    if cat.returncode:
+        raise OSError(cat.stderr.decode(errors="replace").strip().removeprefix("cat: "))
+    return cat.stdout

@@ -52,7 +52,7 @@ _EVIDENCE: Final = {
 }
 _RECOVERIES: Final = {
     "a link went down": r"\1 is [uU]p|Started corosync.service",
-    "the disk stalled": "the disk is responding again|can be written again|Started pve-cluster",
+    "the disk stalled": "disk is responding again|database can be written|Started pve-cluster",
     "the database could not be written": "accepting changes|Started pve-cluster",
     "quorum was lost": "node has quorum",
     "pmxcfs stopped": "Started pve-cluster.service",

@@ -4,6 +4,7 @@ corosync's statistics give the present state of each link. Its log gives the tim
 node from one that left cleanly, and names packets that it could not decrypt.
 """
 
+import json
 import re
 import shlex
 import time
@@ -11,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface
-from typing import Final
+from typing import Final, NamedTuple
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
-from pmxcfs.cli.ctl.cluster_view import conf_of
+from pmxcfs.cli.ctl.explain.firewall import Block, Flow, find_blocks
 from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log
 from pmxcfs.conf.parser import Configuration, as_number, settings_of
 from pmxcfs.conf.running import run_tool, settings
@@ -28,15 +29,19 @@ START_S_MAX: Final = 15.0
 """The grace period after corosync's start, in which it is still discovering other nodes."""
 
 RECENT_S: Final = 3600
+LAST_LINES: Final = 30
 FIRST_PORT: Final = 5405
 LISTEN_S: Final = 2.0
 """How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
 
-_BAN: Final = re.compile(
-    r"-A \S+ -[sd] (\S+)/(?:32|128)(?: -p udp)? -j (?:DROP|REJECT).*"
-    r"|ip6? [sd]addr (\S+)(?: counter packets \d+ bytes \d+)? (?:drop|reject).*"
-)
-"""A rule of iptables or nft that blocks one host, as fail2ban's do."""
+
+class Interface(NamedTuple):
+    """The interface that has one of this host's addresses."""
+
+    name: str
+    prefix_length: int
+    mtu_bytes: int
+    is_down: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,26 +49,25 @@ class Network:
     """The evidence about the cluster network. It is empty if there is none, as without root.
 
     Attributes:
+        last_lines: the end of the log of a corosync that is not running.
         one_way: the links that are down, although the peer's heartbeats arrive.
         ignored: the links on which corosync has never received anything, although the peer's host
             answers ARP, and does not report a closed port.
-        interfaces: the names of the interfaces, by their addresses with the prefix length.
+        interfaces: this host's interfaces, by their addresses.
         changed_addresses: sentences about those that differ from the running corosync's.
-        dead_interfaces: the interfaces that are down or have no carrier, by their addresses.
-        blocking_rules: the firewall rules that drop corosync's ports, each with the command that
-            deletes it.
+        blocks: what this host's firewall has against each link that is down.
     """
 
     now_s: float = 0
     conf: Configuration = field(default_factory=lambda: settings_of(b""))
     statistics: Statistics | None = None
     log: Sequence[LogLine] = ()
+    last_lines: Sequence[str] = ()
     one_way: Sequence[Link] = ()
     ignored: Sequence[Link] = ()
-    interfaces: Mapping[str, str] = field(default_factory=dict)
+    interfaces: Mapping[str, Interface] = field(default_factory=dict)
     changed_addresses: Sequence[str] = ()
-    dead_interfaces: Mapping[str, str] = field(default_factory=dict)
-    blocking_rules: Mapping[str, str] = field(default_factory=dict)
+    blocks: Mapping[Link, Sequence[Block]] = field(default_factory=dict)
 
     @property
     def links(self) -> Sequence[Link]:
@@ -102,12 +106,16 @@ class Network:
                 return setting.value
         return ""
 
+    def interface(self, own_id: int | None, number: int) -> Interface | None:
+        """Return the interface that has this node's address on a link."""
+        return self.interfaces.get(self.address(own_id, number))
+
     def place_of(self, address: str) -> str:
         """Return the arguments of ``ip address add`` for an address, or placeholders."""
-        for other, name in self.interfaces.items():
+        for other, (name, prefix_length, *_) in self.interfaces.items():
             with suppress(ValueError):
-                if ip_address(address) in (subnet := ip_interface(other).network):
-                    return shlex.join([f"{address}/{subnet.prefixlen}", "dev", name])
+                if ip_address(address) in ip_interface(f"{other}/{prefix_length}").network:
+                    return shlex.join([f"{address}/{prefix_length}", "dev", name])
         return f"{shlex.quote(address)}/PREFIX dev INTERFACE"
 
     def port(self, number: int) -> int:
@@ -118,15 +126,17 @@ class Network:
 
 def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: bool) -> Network:
     """Collect the evidence. With ``listens``, that takes seconds if a link is down."""
-    if corosync.state != "works":
+    if corosync.state not in ("works", "dead"):
         return Network()
     conf, now_s = settings_of(text_in_use(COROSYNC_CONF)), time.time()
     log = corosync_log(conf, now_s - RECENT_S, now_s)
-    network = Network(now_s, conf, read_statistics(status["node_id"]), log)
+    if corosync.state == "dead":
+        return Network(last_lines=[line.text for line in log[-LAST_LINES:]])
+    network = Network(
+        now_s, conf, read_statistics(status["node_id"]), log, interfaces=_interfaces()
+    )
     if status["cluster"] and status["cluster"]["config_version"] != conf.version:
         network = replace(network, changed_addresses=_changed_addresses(network))
-    if conf_of(status).get("absent_addresses"):
-        network = replace(network, interfaces=_interfaces())
     down = {(link.node_id, link.number): link for link in network.links if not link.is_up}
     if not down:
         return network
@@ -143,12 +153,7 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
         if link.received_pings > before.received_pings
         and link.received_pongs == before.received_pongs
     ]
-    rules = _blocking_rules(
-        {network.port(number) for _, number in down}, {network.address(*link) for link in down}
-    )
-    return replace(
-        network, one_way=one_way, dead_interfaces=_dead_interfaces(), blocking_rules=rules
-    )
+    return replace(network, one_way=one_way, blocks=_blocks(network, status["node_id"]))
 
 
 def _refusals() -> list[bytes]:
@@ -179,43 +184,21 @@ def _changed_addresses(network: Network) -> list[str]:
     ]
 
 
-def _interfaces(state: str = "") -> dict[str, str]:
-    rows = map(str.split, (run_tool("ip", "-brief", "address") or "").splitlines())
+def _interfaces() -> dict[str, Interface]:
     return {
-        address: row[0].partition("@")[0]
-        for row in rows
-        for address in row[2:]
-        if row[1].endswith(state)
+        address["local"]: Interface(
+            each["ifname"], address["prefixlen"], each["mtu"], each["operstate"].endswith("DOWN")
+        )
+        for each in json.loads(run_tool("ip", "-json", "address") or "[]")
+        for address in each.get("addr_info", ())
     }
 
 
-def _dead_interfaces() -> dict[str, str]:
-    return {address.partition("/")[0]: name for address, name in _interfaces("DOWN").items()}
-
-
-def _blocking_rules(ports: set[int], peers: set[str]) -> dict[str, str]:
-    """Find the rules that drop one of these UDP ports or peers. Policies are not evaluated."""
-
-    def blocks(rule: str) -> bool:
-        if ban := _BAN.fullmatch(rule):
-            return (ban[1] or ban[2]) in peers
-        match = re.search(r"udp .*dports? \{? ?([-\d:, ]+).*\b(drop|reject)\b", rule, re.IGNORECASE)
-        ranges = re.findall(r"(\d+)(?:[-:](\d+))?", match[1]) if match and "!" not in rule else []
-        return any(int(low) <= port <= int(high or low) for low, high in ranges for port in ports)
-
-    rules = {
-        line: f"{tool} -D {line.removeprefix('-A ')}"
-        for tool in ("iptables", "ip6tables")
-        for line in (run_tool(f"{tool}-save") or "").splitlines()
-        if blocks(line)
-    }
-    if rules:  # nft may list the same ones
-        return rules
-    place = {"table": "", "chain": ""}
-    for line in (run_tool("nft", "--handle", "list", "ruleset") or "").splitlines():
-        rule, _, handle = line.strip().partition(" # handle ")
-        if heading := re.fullmatch(r"(table|chain) (.*) \{", rule):
-            place[heading[1]] = heading[2]
-        elif blocks(rule):
-            rules[rule] = f"nft delete rule {place['table']} {place['chain']} handle {handle}"
-    return rules
+def _blocks(network: Network, own_id: int | None) -> dict[Link, list[Block]]:
+    links = {}
+    for link in network.links:
+        own, peer = (network.address(node_id, link.number) for node_id in (own_id, link.node_id))
+        name = network.interfaces[own].name if own in network.interfaces else ""
+        if peer and not link.is_up:
+            links[Flow(own, peer, network.port(link.number), name)] = link
+    return {links[flow]: blocks for flow, blocks in find_blocks([*links]).items()}

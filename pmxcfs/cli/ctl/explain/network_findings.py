@@ -92,7 +92,8 @@ def _check_interfaces(
     status: NodeReport, network: Network, down: Sequence[Link]
 ) -> Iterator[Advice]:
     for number in sorted({link.number for link in down}):
-        if name := network.dead_interfaces.get(network.address(status["node_id"], number)):
+        if (interface := network.interface(status["node_id"], number)) and interface.is_down:
+            name = interface.name
             yield Advice(
                 "interface-down",
                 f"the interface {name}, which carries corosync's link {number}, is down",
@@ -126,12 +127,16 @@ def _check_key(status: NodeReport, network: Network, down: Sequence[Link]) -> It
 
 
 def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
-    if network.blocking_rules:
+    if blocks := [block for each in network.blocks.values() for block in each]:
         yield Advice(
             "firewall",
-            "a firewall rule on this host drops corosync's packets",
-            (*network.blocking_rules, "also remove it from the firewall's configuration"),
-            tuple(network.blocking_rules.values()),
+            "a firewall rule on this host drops corosync's packets on "
+            f"{_describe(status, [*network.blocks])}",
+            (
+                *dict.fromkeys(block.rule for block in blocks),
+                "also correct the firewall's configuration, or its next reload undoes the repair",
+            ),
+            tuple(dict.fromkeys(block.command for block in blocks)),
         )
     elif links := network.one_way:
         ports = join_words(sorted({str(network.port(link.number)) for link in links}))
@@ -178,6 +183,7 @@ def _check_stuck_messages(status: NodeReport, network: Network) -> Iterator[Advi
         yield _mtu_advice(
             "corosync's small packets pass, but a message does not reach all nodes: large frames "
             "are probably dropped (MTU)",
+            status,
             network,
             [link for link in network.links if link.is_up],
         )
@@ -193,21 +199,31 @@ def _check_mtu(status: NodeReport, network: Network) -> Iterator[Advice]:
     ]
     if links:
         sentence = f"{_describe(status, links)} drops large frames: the MTU differs along the path"
-        yield _mtu_advice(sentence, network, links)
+        yield _mtu_advice(sentence, status, network, links)
 
 
 def _mtu_warning(link: Link) -> str:
     return rf"reporting MTU: (\d+) bytes for host {link.node_id} link {link.number} "
 
 
-def _mtu_advice(sentence: str, network: Network, links: Sequence[Link]) -> Advice:
-    commands = ["ip link"]
+def _mtu_advice(
+    sentence: str, status: NodeReport, network: Network, links: Sequence[Link]
+) -> Advice:
+    commands = [
+        "ip link",
+        *(f"ssh {quote_argument(name)} ip link" for name in _peers(status, links)),
+    ]
+    own_mtus = {}
     for link in links:
         sizes = [int(match[1]) for _, match in network.logged(_mtu_warning(link))]
+        if own := network.interface(status["node_id"], link.number):
+            own_mtus[link.number] = f"{own.name} (link {link.number}) has MTU {own.mtu_bytes} here"
+            sizes.append(own.mtu_bytes)
         headers = 48 if ":" in network.address(link.node_id, link.number) else 28
         size = max(1500, link.mtu_bytes, *sizes) - headers
         commands += _pings(network, [link], f"-c 3 -M do -s {size}")
     details = (
+        *own_mtus.values(),
         "where the ping below fails, give the interfaces, bridges and switch ports one MTU",
         "if it fails only at times, the link loses packets. Restarting pmxcfs does not help",
     )

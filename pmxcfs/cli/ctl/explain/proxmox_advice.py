@@ -15,18 +15,29 @@ from pmxcfs.cli.ctl.cluster_view import quote_argument
 
 STOP_HA: Final = ("systemctl stop pve-ha-lrm", "systemctl stop pve-ha-crm")
 START_HA: Final = "systemctl start pve-ha-crm pve-ha-lrm"
+KILL_GUEST: Final = {
+    "qemu": "kill $(cat /run/qemu-server/VMID.pid)",
+    "lxc": "lxc-stop --kill -n VMID",
+}
+"""These stop the local copy of a guest. For one that HA manages, qm and pct only send a request."""
 
 _OUTAGE: Final = re.compile(r"systemctl stop pve-cluster|restart corosync .*on all nodes")
 _SEPARATE: Final = (
     "(systemctl stop pve-ha-lrm pve-ha-crm; systemctl stop pve-cluster corosync && pmxcfs -l && "
-    "rm -f /etc/pve/corosync.conf /etc/corosync/corosync.conf && "
+    "rm -f /etc/pve/corosync.conf /etc/corosync/corosync.conf /etc/corosync/authkey && "
+    "{ [ ! -d /etc/pve/ha ] || mv -T --backup=numbered /etc/pve/ha /root/ha.removed; } && "
     "pid=$(cat /run/pve-cluster.pid) && kill $pid && tail --pid=$pid -f /dev/null && "
     "systemctl start pve-cluster)"
 )
+"""A key would make ``pvecm add`` refuse. HA would start the cluster's guests at the next boot."""
+
 _ON_PROXMOX: Final = {
     r"corosync-quorumtool -e": "pvecm expected",
     r"pmxcfs-ctl cluster create NAME": "pvecm create NAME",
-    r"(ssh MEMBER .*\| )?pmxcfs-ctl cluster join( --help)?": "pvecm add MEMBER",
+    # pvecm refuses while corosync runs, as it does with Debian's sample.
+    r"(ssh MEMBER .*\| )?pmxcfs-ctl cluster join( --help)?": (
+        "[ -e /etc/pve/corosync.conf ] || systemctl stop corosync; pvecm add MEMBER"
+    ),
     r"pmxcfs-ctl cluster remove": "pvecm delnode",
     r"pmxcfs-ctl cluster leave(.*)": rf"{_SEPARATE}\1; detach shared storage first",
 }

@@ -14,7 +14,7 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.cluster_view import conf_of, quote_argument, vote_counts
 from pmxcfs.cli.ctl.explain.conf_findings import HOST_CONF, TREE_CONF, conf_versions
-from pmxcfs.cli.ctl.explain.proxmox_advice import START_HA, STOP_HA, uses_ha
+from pmxcfs.cli.ctl.explain.proxmox_advice import KILL_GUEST, START_HA, STOP_HA, uses_ha
 from pmxcfs.cli.output import join_words, plural
 
 _ASIDE: Final = "/root/split"
@@ -97,7 +97,8 @@ def _rejoin_under_ha(advice: Advice, status: NodeReport, stop: str, *start: str)
     path = quote_argument(status["database"]["path"])
     details = (
         *(each for each in advice.details if each != _MERGE),
-        "HA on this node may have started guests that run elsewhere: stop those here",
+        "HA on each side may have started the other side's guests: kill those that run twice "
+        "here, since qm stop and pct stop only send a request to HA",
         "it may also have taken the other nodes' locks, so they would be fenced if this node's "
         "/etc/pve replaced theirs. Without its database, this node gets theirs when it rejoins",
         f"afterwards, to list what differed here: pmxcfs-db diff {path} {_ASIDE}/config.db",
@@ -106,7 +107,10 @@ def _rejoin_under_ha(advice: Advice, status: NodeReport, stop: str, *start: str)
         f"mkdir -p {_ASIDE} && mv --backup=numbered {path}* {_ASIDE}/   # only if other nodes "
         "have quorum without this one"
     )
-    commands = (stop, aside, *start)
+    kills = (
+        f"{each}   # for each {kind} guest that runs twice" for kind, each in KILL_GUEST.items()
+    )
+    commands = (*kills, stop, aside, *start)
     if status["node"] in status["ha"]["lock_ages_s"]:
         return replace(advice, details=details, commands=(*STOP_HA, *commands, START_HA))
     # Outside of the cluster this node has another id, so it cannot renew a lock from before.
