@@ -237,7 +237,7 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
 	@ci/libvirt.sh $(BIN)/pytest -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant $(ARGS)
-	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --timeout=0 tests/e2e/test_provider_contract.py)
+	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --require=root,fuse,corosync --timeout=0 tests/e2e/test_provider_contract.py)
 
 vm-test: vagrant-test ## the same as vagrant-test
 

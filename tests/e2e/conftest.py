@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.plan import DEFAULT
 from pmxcfs_lab.plugin.repairing import repair
+from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.testinfra_backend import connect_all
 
 from .mixture import MIXTURES, OURS
@@ -49,9 +50,10 @@ def pytest_generate_tests(metafunc):
 
 def pytest_collection_modifyitems(config, items):
     here = Path(__file__).parent
+    on_host = ("fuse", "corosync") if Capability.NAMESPACES in CAPABILITIES else ()
     for item in items:
         if item.path.is_relative_to(here):
-            item.add_marker(pytest.mark.needs("root", "fuse", "corosync"))
+            item.add_marker(pytest.mark.needs("root", *on_host))
             if config.getoption("--mixed"):
                 item.add_marker(pytest.mark.needs("reference"))
     options = {name: config.getoption(f"--{name}") for name in ("mixed", "thorough")}

@@ -12,7 +12,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.host.record import lab_lock
 from pmxcfs_lab.lab import open_lab
-from pmxcfs_lab.network.links import CUT, Rule
+from pmxcfs_lab.network.links import CUT, Quality, Rule
 from pmxcfs_lab.plan import TOKEN_MS, Options, make_plan
 from pmxcfs_lab.provider import MOUNTS, Capability
 from pmxcfs_lab.providers.registry import named
@@ -23,6 +23,7 @@ from .nodes import PROVIDER
 NODES = ("node1", "node2")
 KEPT = "/var/lib/corosync/kept"
 
+KNOCK_S = 1.5 * PATIENCE
 KNOCK = """
 import socket, sys
 try:
@@ -66,7 +67,7 @@ def make_nodes(provider):
 
 
 def reaches(provider, node, other):
-    arguments = (provider.plan.address(other), str(1.5 * PATIENCE))
+    arguments = (provider.plan.address(other), str(KNOCK_S))
     return provider.run(node, provider.python, "-ISc", KNOCK, *arguments) == b"True\n"
 
 
@@ -160,6 +161,20 @@ def test_a_link_is_cut_until_its_rule_is_removed(provider):
     assert not reaches(provider, *NODES)
     provider.links().shape("cut", ())
     assert reaches(provider, *NODES)
+
+
+def test_a_link_is_delayed_or_the_kernel_has_no_netem(provider):
+    links, too_late = provider.links(), Quality(delay_ms=1500 * KNOCK_S)
+    if reason := links.lacks(too_late):
+        assert "no netem" in reason
+        assert provider.exec("node1", "sh", "-c", "tc qdisc add dev lo root netem").exit_status
+        return
+    links.shape("late", [Rule("node1", "node2", too_late)])
+    assert not reaches(provider, *NODES)
+    assert links.lapsed() == []
+    links.shape("late", [Rule("node1", "node2", Quality(delay_ms=10.0))])
+    assert reaches(provider, *NODES)
+    links.shape("late", ())
 
 
 def test_a_firewall_reload_ends_no_cut_or_is_noticed(provider):

@@ -6,6 +6,7 @@ networks that the lab does not own. It works inside the nodes, and so has to che
 
 import fcntl
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,6 +38,9 @@ SHOW_RULES = "nft list table inet lab || true; tc qdisc show | grep netem || tru
 
 LOSS_RESOLUTION = 10_000
 """The range of nftables' random numbers, and thus the resolution of loss rates."""
+
+BANDS = 16
+"""The most queues that an interface can have. One of them is for unimpaired traffic."""
 
 TRY_NETEM = "tc qdisc add dev lo root netem delay 1ms && tc qdisc del dev lo root"
 REORDER_DELAY_MS = 10.0
@@ -78,6 +82,7 @@ class KernelLinks(ABC):
         with self._locked():
             wanted = {**self.shapes(), key: tuple(rules)}
             shapes = {name: kept for name, kept in wanted.items() if kept}
+            _require_bands(table(shapes))
             new = self._record.with_suffix(".new")
             new.write_bytes(msgspec.json.encode(shapes))
             new.rename(self._record)
@@ -215,8 +220,21 @@ def node_commands(plan: Plan, qualities: Mapping[Direction, Quality], node: str)
             for (from_, to, on), quality in qualities.items()
             if (from_, on) == (node, link)
         }
-        lines += [_no_delays(f"eth{link}"), *_delays(f"eth{link}", matches)]
+        # The interface's name varies: eth0 of a virtual machine is Vagrant's own network.
+        lines.append(f"device=$(ip -o address show to {plan.address(node, link)} | cut -d' ' -f2)")
+        lines += [_no_delays("$device"), *_delays("$device", matches)]
     return "\n".join(lines)
+
+
+def _require_bands(qualities: Mapping[Direction, Quality]) -> None:
+    """Raise LabError if one interface would need more netem queues than it can have."""
+    ways = [way for way, quality in qualities.items() if not quality.is_loss_only]
+    senders = Counter((to, link) for _, to, link in ways)
+    if max(senders.values(), default=0) >= BANDS:
+        raise LabError(
+            f"The kernel can delay the packets of at most {BANDS - 1} nodes to one node.",
+            "Start the lab with `--switch`.",
+        )
 
 
 def _output(done: Completed, where: str) -> bytes:
@@ -239,7 +257,7 @@ def _no_delays(device: str) -> str:
 def _delays(device: str, matches: Mapping[str, Quality]) -> list[str]:
     """Return the commands that impair what a device sends, by matches such as "dst ADDRESS"."""
     impaired = [(match, each) for match, each in matches.items() if not each.is_loss_only]
-    lines = [f"tc qdisc add dev {device} root handle 1: prio bands 16 priomap{' 0' * 16}"]
+    lines = [f"tc qdisc add dev {device} root handle 1: prio bands {BANDS} priomap{' 0' * 16}"]
     for band, (match, quality) in enumerate(impaired, start=2):
         selector = f"protocol ip u32 match ip {match}"
         lines += [

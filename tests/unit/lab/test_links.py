@@ -1,10 +1,12 @@
 """Kernel rules for link faults without the lab's switch, and a container's environment."""
 
 import pytest
-from pmxcfs_lab.network.kernel import bridge_commands, node_commands
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.network.kernel import BridgeLinks, bridge_commands, node_commands
 from pmxcfs_lab.network.links import CUT, Quality, Rule, cuts_between, table
 from pmxcfs_lab.node import agent
 from pmxcfs_lab.plan import make_plan
+from pmxcfs_lab.provider import Completed
 
 PLAN = make_plan("lab", 3, network="10.97.9")
 
@@ -30,6 +32,16 @@ def test_a_bridge_delays_one_sender_at_the_port_of_the_receiver():
     assert delays.startswith("'n2l0p")
     assert "match ip src 10.97.9.1 " in delays
     assert "10.97.9.3" not in delays
+
+
+def test_more_delays_than_the_kernel_has_queues_are_refused_and_not_recorded(tmp_path):
+    plan = make_plan("lab", 17)
+    links = BridgeLinks(plan, tmp_path, lambda _: Completed(0, b"", b""))
+    first, *others = (Rule(name, "node1", Quality(delay_ms=1.0)) for name in plan.names[1:])
+    links.shape("fifteen", others)
+    with pytest.raises(LabError, match="at most 15"):
+        links.shape("one more", [first])
+    assert list(links.shapes()) == ["fifteen"]
 
 
 @pytest.mark.parametrize(
