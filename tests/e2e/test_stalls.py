@@ -97,6 +97,16 @@ def test_a_frozen_root_lasts_until_healing_a_reset_a_power_off_or_the_end(lab):
 
 
 @pytest.mark.thorough
+def test_a_thaw_from_inside_the_machine_is_noticed(lab):
+    active = Active(lab)
+    active.inject(RootFreeze("node1"))
+    assert active.lapses() == []
+    lab.run("node1", "fsfreeze", "--unfreeze", "/")
+    [lapse] = active.lapses()
+    assert "was thawed" in lapse
+
+
+@pytest.mark.thorough
 def test_a_cold_cache_makes_services_read_their_files_again_and_slowly(lab):
     folder, count = "/var/tmp/files", 30
     lab.run("node1", "sh", "-c", f"mkdir {folder}; seq {count} | split -l1 - {folder}/")

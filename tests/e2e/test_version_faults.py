@@ -37,6 +37,11 @@ def test_node_runs_another_binary_until_healed(lab, nodes):
     lab.wait()
     assert nodes["node3"].run("kill -0 $(cat /run/other.pid)").rc == 0
     nodes["node3"].run_expect([0], "systemctl restart pve-cluster && kill -0 $(cat /run/other.pid)")
+    lab.stop("node3")
+    lab.start("node3")
+    lab.wait()
+    nodes["node3"].run_expect([0], "kill -0 $(cat /run/other.pid)")
+    assert active.lapses() == []
     active.heal(OtherBinary("node3", "/run/other"))
     assert nodes["node3"].run("kill -0 $(cat /run/other.pid)").rc != 0
     lab.trees_are_equal()

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab.eventually import eventually
 
 pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
 
@@ -55,9 +56,11 @@ class Cluster:
 
     def eventually(self, node, expected, *command):
         """Wait until a command on a node prints this text, as broadcast data arrives late."""
-        deadline = time.monotonic() + WITHIN_S
-        while (found := self.run(node, *command)) != expected:
-            assert time.monotonic() < deadline, f"{command}: {found!r}, not {expected!r}"
+
+        def check():
+            assert self.run(node, *command) == expected, command
+
+        eventually(check, within_s=WITHIN_S)
 
 
 @pytest.fixture(

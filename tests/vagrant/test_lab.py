@@ -11,13 +11,27 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.plan import TOKEN_MS
+from pmxcfs_lab.network.kernel import BridgeLinks
+from pmxcfs_lab.network.links import Quality, Rule
+from pmxcfs_lab.plan import TOKEN_MS, make_plan
 from pmxcfs_lab.testinfra_backend import connect
 
 pytestmark = pytest.mark.needs("root", "libvirt")
 
 BOX = Path(__file__).parents[2] / "build/box/pmxcfs-lab.box"
 DATABASE = "/var/lib/pve-cluster/config.db"
+
+MAKE_BRIDGE = """
+ip netns add switch
+ip -n switch link add link0 up type bridge
+for n in 1 2 3; do
+    ip netns add node$n
+    ip -n switch link add n${n}l0p7 up master link0 type veth peer name eth0 netns node$n
+    ip -n node$n address add $1.$n/24 dev eth0
+    ip -n node$n link set eth0 up
+done
+"""
+"""Creates the network of three light nodes."""
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +95,31 @@ def test_isolated_node_loses_quorum_and_rejoins(cluster, lab):
     lab("heal")
     lab("wait")
     assert cluster.run("node3", "cat", "/etc/pve/meanwhile") == b"meanwhile\n"
+
+
+def test_netem_delays_one_sender_on_a_bridge(cluster, tmp_path):
+    """This is how light nodes are delayed. The host's kernel may lack netem, unlike the box's."""
+    plan = make_plan("inner", 3)
+
+    def shell(script, where="switch"):
+        return cluster.exec("node1", "ip", "netns", "exec", where, "sh", "-ec", script)
+
+    def reaches_node2(node):
+        knock = f"timeout 10 bash -c ': </dev/tcp/{plan.address('node2')}/9'"
+        return b"refused" in shell(knock, node).stderr
+
+    cluster.run("node1", "sh", "-ec", MAKE_BRIDGE, "sh", plan.network)
+    links = BridgeLinks(plan, tmp_path, shell)
+    late = Quality(delay_ms=20_000.0)
+    poor = Quality(jitter_ms=5.0, duplicate=0.1, reorder=0.1, corrupt=0.001, rate_kbit=1000.0)
+    assert links.lacks(late) is None
+    links.shape("late", [Rule("node1", "node2", late)])
+    links.shape("poor", [Rule("node3", "node2", poor)])
+    assert (reaches_node2("node1"), reaches_node2("node3")) == (False, True)
+    links.shape("late", ())
+    assert reaches_node2("node1")
+    links.shape("poor", ())
+    assert b"netem" not in shell("tc qdisc show").stdout
 
 
 def test_damaged_database_is_recovered_from_the_other_nodes(cluster, lab):

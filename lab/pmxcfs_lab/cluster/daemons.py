@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from dataclasses import asdict
 
 from pmxcfs_lab.cluster.observing import wait_for_corosync
+from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
@@ -29,16 +30,22 @@ def start(
 ) -> None:
     """Start the stopped services of a node, corosync first."""
     plan, services = provider.plan, _parse_services(services)
-    ask = partial(provider.ask, node, "start", program=program, environment=environment)
     if Service.COROSYNC in services and not plan.local:
-        ask(service=Service.COROSYNC)
+        launch(provider, node, Override(Service.COROSYNC, program, environment))
         wait_for_corosync(provider, node)
         if plan.options.qdevice:
             start_quorum_device(provider, node)
     if Service.PMXCFS in services:
         if plan.options.disk:
             provider.run(node, "sh", "-c", disk_layer.MOUNT, "sh", provider.python)
-        ask(service=Service.PMXCFS, extra=["-l"] if local or plan.local else [])
+        extra = ["-l"] if local or plan.local else []
+        launch(provider, node, Override(Service.PMXCFS, program, environment), extra)
+
+
+def launch(provider: Provider, node: str, settings: Override, extra: Sequence[str] = ()) -> None:
+    """Start one service with these settings and those of the active faults, and do not wait."""
+    settings = Overrides(provider.layout, node).combined_with(settings)
+    provider.ask(node, "start", extra=extra, **asdict(settings))
 
 
 def require_strict(provider: Provider, node: str) -> None:

@@ -70,10 +70,19 @@ class Active:
                     )
 
     def heal(self, fault: Fault) -> None:
-        """Heal a fault. If no other fault remains active, wait until all nodes are in sync."""
+        """Heal a fault. If no other fault remains active, wait until all nodes are in sync.
+
+        A fault with `heals_last` is refused, and stays in force, while a disk is stalled.
+        """
         active = self.faults()
         if fault not in active:
             raise LabError(f'This fault is not active in lab "{self._lab.name}": {to_json(fault)}.')
+        stalled = [name for name in self._lab.plan.names if self._lab.layout.is_stalled(name)]
+        if fault.heals_last and stalled:
+            raise LabError(
+                f"Healing {fault.name} needs all nodes, but the disk of {stalled[0]} is stalled.",
+                "Heal the disk first, or use `heal_all`.",
+            )
         active.remove(fault)
         fault.heal(self._lab)
         self._write(active)

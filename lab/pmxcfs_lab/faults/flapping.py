@@ -18,7 +18,7 @@ import msgspec
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import Fault
-from pmxcfs_lab.faults.links import Partition
+from pmxcfs_lab.faults.links import RECONNECTED, Partition
 from pmxcfs_lab.host import processes
 from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import Plan
@@ -52,6 +52,9 @@ class Flap(Fault):
         self.shape(lab, is_down=True)
         argv = [sys.executable, "-P", "-m", __name__, lab.name, msgspec.json.encode(self).decode()]
         processes.spawn(argv, self._pid_file(lab), lab.folder / "flap.log")
+
+    def lapse(self, lab: Lab) -> str | None:
+        return None if processes.pid_of(self._pid_file(lab)) else RECONNECTED
 
     def heal(self, lab: Lab) -> None:
         processes.kill_and_wait(self._pid_file(lab), as_group=True)

@@ -18,6 +18,8 @@ from pmxcfs_lab.plan import Plan
 Probability = Annotated[float, Meta(ge=0, le=1)]
 Delay = Annotated[float, Meta(ge=0, le=60_000)]
 
+RECONNECTED = "the network no longer has its rules, as after `up`"
+
 
 class LinkFault(Fault):
     """The base class of network faults.
@@ -46,6 +48,9 @@ class LinkFault(Fault):
 
     def inject(self, lab: Lab) -> None:
         lab.links().shape(repr(self), self.rules(lab.plan))
+
+    def lapse(self, lab: Lab) -> str | None:
+        return None if repr(self) in lab.links().shapes() else RECONNECTED
 
     def heal(self, lab: Lab) -> None:
         lab.links().shape(repr(self), ())

@@ -8,8 +8,8 @@ from typing import Annotated, Literal, Self, get_args
 
 from msgspec import Meta
 
-from pmxcfs_lab.cluster import configuring
-from pmxcfs_lab.cluster.daemons import unusual_services
+from pmxcfs_lab.cluster import configuring, daemons
+from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
@@ -31,6 +31,9 @@ FAKETIME = "/usr/$LIB/faketime/libfaketimeMT.so.1"
 
 NO_FAKETIME = "libfaketime is not installed on the node: run `apt-get install faketime`."
 OFFSETS_S = (-86_400, -3600, -30, 30, 3600, 86_400)
+
+AS_USUAL = ((), None, None)
+"""The arguments, executable and environment of a service that the lab has not started itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,15 +171,49 @@ class StandaloneEdit(NodeFault):
         lab.run(self.node, "sh", "-c", EDIT, "sh", f"edits-{self.node}", str(self.files))
 
     def lapse(self, lab: Lab) -> str | None:
-        return _restarted_as_usual(lab, self.node, Service.PMXCFS)
+        extra, _, _ = lab.ask(self.node, "started_with").get(Service.PMXCFS, AS_USUAL)
+        return None if "-l" in extra else f"pmxcfs on {self.node} was restarted in cluster mode"
 
     def heal(self, lab: Lab) -> None:
         lab.stop(self.node, [Service.PMXCFS])
         lab.start(self.node)
 
 
+class _OverridingFault(NodeFault):
+    """The base class of faults that change how a daemon is started, until they are healed."""
+
+    __slots__ = ()
+
+    def override(self) -> Override:
+        """Return the daemon and its settings."""
+        raise NotImplementedError
+
+    def inject(self, lab: Lab) -> None:
+        override = self.override()
+        lab.stop(self.node, [override.service])
+        self._overrides(lab).add(override)
+        lab.start(self.node, [override.service])
+
+    def lapse(self, lab: Lab) -> str | None:
+        wanted = self.override()
+        _, program, environment = lab.ask(self.node, "started_with").get(wanted.service, AS_USUAL)
+        has_variables = (wanted.environment or {}).items() <= (environment or {}).items()
+        if has_variables and wanted.program in (None, program):
+            return None
+        return f"{wanted.service} on {self.node} was restarted with other settings"
+
+    def heal(self, lab: Lab) -> None:
+        override = self.override()
+        self._overrides(lab).remove(override)
+        lab.stop(self.node, [override.service])
+        lab.start(self.node)
+
+    def _overrides(self, lab: Lab) -> Overrides:
+        return Overrides(lab.layout, lab.plan.node(self.node).name)
+
+
 @dataclass(frozen=True, slots=True)
-class ClockSkew(NodeFault):
+class ClockSkew(_OverridingFault):
     """A node's daemon is restarted with a wrong clock. Healing restarts it with the real clock."""
 
     name = "clock_skew"
@@ -193,25 +230,17 @@ class ClockSkew(NodeFault):
         done = lab.exec(self.node, "env", f"LD_PRELOAD={FAKETIME}", "true")
         return NO_FAKETIME if done.stderr else None
 
-    def inject(self, lab: Lab) -> None:
+    def override(self) -> Override:
         environment = {
             "LD_PRELOAD": FAKETIME,
             "FAKETIME": f"{self.offset_s:+d}",
             "FAKETIME_DONT_FAKE_MONOTONIC": "1",
         }
-        lab.stop(self.node, [Service(self.service)])
-        lab.start(self.node, [Service(self.service)], environment=environment)
-
-    def lapse(self, lab: Lab) -> str | None:
-        return _restarted_as_usual(lab, self.node, Service(self.service))
-
-    def heal(self, lab: Lab) -> None:
-        lab.stop(self.node, [Service(self.service)])
-        lab.start(self.node)
+        return Override(Service(self.service), environment=environment)
 
 
 @dataclass(frozen=True, slots=True)
-class OtherBinary(NodeFault):
+class OtherBinary(_OverridingFault):
     """A node is upgraded or downgraded to another pmxcfs executable. Healing reverts that."""
 
     name = "other_binary"
@@ -242,16 +271,8 @@ class OtherBinary(NodeFault):
                 )
         return reason
 
-    def inject(self, lab: Lab) -> None:
-        lab.stop(self.node, [Service.PMXCFS])
-        lab.start(self.node, [Service.PMXCFS], program=self.program)
-
-    def lapse(self, lab: Lab) -> str | None:
-        return _restarted_as_usual(lab, self.node, Service.PMXCFS)
-
-    def heal(self, lab: Lab) -> None:
-        lab.stop(self.node, [Service.PMXCFS])
-        lab.start(self.node)
+    def override(self) -> Override:
+        return Override(Service.PMXCFS, self.program)
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,16 +294,10 @@ class OldConfiguration(NodeFault):
         # The node may briefly join before its corosync exits. Corosync on the other nodes then
         # keeps listing the node's pmxcfs as a member of the process group (CPG).
         for service in Service:  # corosync exits at once, so don't wait for it as `start` would
-            lab.ask(self.node, "start", service=service)
+            daemons.launch(lab.provider, lab.plan.node(self.node).name, Override(service))
 
     def heal(self, lab: Lab) -> None:
         lab.kill(self.node)
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)
-
-
-def _restarted_as_usual(lab: Lab, node: str, service: Service) -> str | None:
-    if service in unusual_services(lab.provider, lab.plan.node(node).name):
-        return None
-    return f"{service} on {node} was restarted with its usual settings"

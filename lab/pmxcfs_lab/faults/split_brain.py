@@ -4,12 +4,12 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pmxcfs_lab.eventually import wait_while
+from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import Partition
 from pmxcfs_lab.lab import Lab
 
-VOTES_WITHIN_S = 30.0
+VOTES_WITHIN_S = 30.0 * PATIENCE
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,9 @@ class ForcedQuorum(Fault):
 
     def inject(self, lab: Lab) -> None:
         self.split(lab)
+
+    def lapse(self, lab: Lab) -> str | None:
+        return Partition(self.groups).lapse(lab)
 
     def heal(self, lab: Lab) -> None:
         self.reconnect(lab)

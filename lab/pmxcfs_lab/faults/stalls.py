@@ -102,6 +102,11 @@ class RootFreeze(_Stall):
         else:
             lab.root_disk(self.node).thaw()
 
+    def lapse(self, lab: Lab) -> str | None:
+        if lab.root_disk(self.node).is_writable():
+            return f"the root disk of {self.node} was thawed, or the node has rebooted"
+        return None
+
 
 @dataclass(frozen=True, slots=True)
 class ColdCache(_Stall):

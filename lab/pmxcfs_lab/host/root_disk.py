@@ -44,6 +44,9 @@ for path in sys.stdin.buffer.read().split(bytes(1)):
 """
 """Drops the cached pages, unless they are mapped, of the files that standard input names."""
 
+INCOMPATIBLE_FEATURES_AT, NEEDS_RECOVERY = 1024 + 0x60, 0x4
+"""A flag in ext4's superblock. A freeze empties the journal and clears it, and a thaw sets it."""
+
 PROCESS_MADVISE, MADV_PAGEOUT = 440, 21
 LIBC = ctypes.CDLL(None)
 
@@ -73,6 +76,11 @@ class RootDisk:
         """Undo `freeze`. This is needed even after the machine has gone, to free the device."""
         if self._device():
             self._run(f"{MOUNT}; fsfreeze --unfreeze root || true")  # fails if it is not frozen
+
+    def is_writable(self) -> bool:
+        """Return whether the disk is mounted and not frozen, without touching the file system."""
+        with self._file.open("rb") as disk:
+            return bool(os.pread(disk.fileno(), 1, INCOMPATIBLE_FEATURES_AT)[0] & NEEDS_RECOVERY)
 
     def limit_reads(self, per_s: int | None) -> None:
         """Limit the reads of the machine's services. None removes the limit."""

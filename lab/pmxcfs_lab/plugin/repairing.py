@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from pmxcfs_lab.cluster.configuring import KEY
 from pmxcfs_lab.cluster.daemons import unusual_services
+from pmxcfs_lab.cluster.overrides import Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
 from pmxcfs_lab.faults.applying import Active
@@ -60,6 +61,8 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
     on_all(names, lambda name: lab.signal(name, ALL, "SIGCONT"))
     Active(lab).heal_all(waits=False)
+    for name in names:  # of faults that were injected without `Active`
+        Overrides(lab.layout, name).clear()
     on_all(names, lambda name: lab.kill(name, unusual_services(lab.provider, name)))
     on_all(names, lab.start)
     lab.wait(within_s=within_s, give_up_on_exit=True)

@@ -20,9 +20,11 @@ from pmxcfs_lab.faults.links import (
     OneWayLoss,
     Partition,
 )
-from pmxcfs_lab.faults.services import Hang, Kill, StandaloneEdit
+from pmxcfs_lab.faults.services import ClockSkew, Hang, Kill, OtherBinary, StandaloneEdit
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
+from pmxcfs_lab.faults.stalls import DiskStall
 from pmxcfs_lab.plan import Options, make_plan
+from pmxcfs_lab.plugin.repairing import repair
 
 from tests.unit.lab.fake_provider import PLAN
 
@@ -229,3 +231,58 @@ def test_two_faults_of_one_link_add_up_and_heal_one_by_one(lab):
     assert "saddr" not in lab.provider.filters["node1"]
     active.heal(OneWayLoss("node1", "node2", 0.25))
     assert "saddr" not in lab.provider.filters["node2"]
+
+
+def program_and_clock(lab):
+    _, program, environment = lab.ask("node2", "started_with")["pmxcfs"]
+    return program, environment and environment["FAKETIME"]
+
+
+def test_another_binary_and_a_wrong_clock_last_until_each_is_healed(lab):
+    active, binary, skew = Active(lab), OtherBinary("node2", "/other"), ClockSkew("node2", 30)
+    for fault in (binary, skew, Kill("node2")):
+        active.inject(fault)
+    active.heal(Kill("node2"))
+    lab.stop("2")
+    lab.start("2")
+    assert (program_and_clock(lab), active.lapses()) == (("/other", "+30"), [])
+    active.heal(binary)
+    assert program_and_clock(lab) == (None, "+30")
+    active.heal(skew)
+    assert program_and_clock(lab) == (None, None)
+
+
+def test_a_fault_that_a_later_one_replaces_is_reported(lab):
+    active = Active(lab)
+    active.inject(ClockSkew("node2", 30))
+    active.inject(ClockSkew("node2", 60))
+    [lapse] = active.lapses()
+    assert "offset_s=30" in lapse
+
+
+def test_a_repair_ends_another_binary_that_was_injected_directly(lab):
+    OtherBinary("node2", "/other").inject(lab)
+    repair(lab)
+    assert program_and_clock(lab) == (None, None)
+
+
+def test_a_network_fault_that_up_has_ended_is_reported(lab):
+    Active(lab).inject(Isolate("node2"))
+    assert Active(lab).lapses() == []
+    lab.up(PLAN)
+    [lapse] = Active(lab).lapses()
+    assert lapse.startswith("isolate")
+
+
+def test_healing_a_forced_quorum_during_a_stall_is_refused_and_changes_nothing(lab, monkeypatch):
+    monkeypatch.setattr("pmxcfs_lab.faults.split_brain.force_quorum", lambda *_: None)
+    monkeypatch.setattr(lab, "wait", lambda *_, **__: None)
+    active, split, stall = Active(lab), ForcedQuorum((("node1",),)), DiskStall("node2")
+    active.inject(split)
+    stall.inject(lab)
+    with pytest.raises(LabError, match="the disk of node2 is stalled"):
+        active.heal(split)
+    assert (active.faults(), len(lab.groups())) == ([split], 2)
+    stall.heal(lab)
+    active.heal(split)
+    assert (active.faults(), len(lab.groups())) == ([], 1)
