@@ -127,8 +127,8 @@ engine-stop: ## stop Docker, if this checkout started it and no container is run
 lab-provider:
 	@case "$$PROVIDER" in '') ;; \
 	    vagrant) command -v vagrant >/dev/null || { echo 'Vagrant is not installed: see docs/vagrant.md.' >&2; exit 1; } ;; \
-	    *) ! grep -rqxF "    name = \"$$PROVIDER\"" lab/pmxcfs_lab/providers || exit 0; \
-	        echo "There is no provider \"$$PROVIDER\": use namespaces, docker or vagrant. For Podman see docs/lab.md." >&2; exit 1 ;; esac
+	    *) ! grep -rqE "^    name(: .*)? = \"$$PROVIDER\"" lab/pmxcfs_lab/providers || exit 0; \
+	        echo "There is no provider \"$$PROVIDER\": docs/lab.md lists the providers, and explains Podman." >&2; exit 1 ;; esac
 
 lab-setup:
 	@ci/setup.sh lab

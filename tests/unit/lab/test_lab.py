@@ -5,6 +5,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.host.record import LabRecord
 from pmxcfs_lab.plan import Options, make_plan
+from pmxcfs_lab.provider import Capability
 
 from tests.unit.lab.fake_provider import PLAN, fake_lab
 
@@ -190,3 +191,10 @@ def test_the_groups_show_a_partition_that_a_fault_made(lab, kind, field, count):
 def test_a_strict_lab_is_refused_if_its_daemon_accepts_every_chmod(lab):
     with pytest.raises(LabError, match="node1 does not run with --strict"):
         lab.up(make_plan("lab", 2, options=Options(strict=True)))
+
+
+def test_a_provider_of_images_need_not_have_root_disks(lab):
+    lab.provider.capabilities = {Capability.IMAGES}
+    lab.check(make_plan("lab", 1, options=Options(image="its-own")))
+    with pytest.raises(LabError, match="supports --root-disk"):
+        lab.check(make_plan("lab", 1, options=Options(image="its-own", root_disk=True)))

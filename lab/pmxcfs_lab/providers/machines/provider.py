@@ -39,6 +39,7 @@ class Machines(Namespaces, Power):
     capabilities = Namespaces.capabilities | {
         Capability.IMAGES,
         Capability.POWER,
+        Capability.ROOT_DISKS,
         Capability.SSH,
         Capability.WATCHDOG,
     }
