@@ -185,12 +185,15 @@ enum { PMXCFS_NOT_NOW }; /* 0, distinct from corosync's error numbers, which beg
 
 _FUNCTIONS = """
 /* Run the callbacks for at most count_max pending events.
-   Returns the error that ended the connection, or 0. */
+   Returns the error that ended the connection, or 0.
+   It holds the GIL, or each callback could have to wait for another thread. */
 static cs_error_t pmxcfs_dispatch(pmxcfs_dispatch_fn_t dispatch, uint64_t handle, int count_max)
 {
+    PyGILState_STATE gil = PyGILState_Ensure();
     cs_error_t error = CS_OK;
     while (error == CS_OK && count_max-- > 0)
         error = dispatch(handle, CS_DISPATCH_ONE_NONBLOCKING);
+    PyGILState_Release(gil);
     return error == CS_OK || error == CS_ERR_TRY_AGAIN ? 0 : error;
 }
 
