@@ -5,6 +5,7 @@ nodes shortly afterwards.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 import trio
 
@@ -22,9 +23,10 @@ BATCH_DELAY_S = 0.02
 and corosync sends them together for the cost of one message.
 """
 
-SAMPLE_DELAY_S = 0.25
-"""The same for samples of metrics. After any message, corosync's token circles 30 times without a
-pause. A slow trickle of samples would keep it busy on all nodes.
+SAMPLE_PAUSE_S, SAMPLE_PAUSES_MAX = 0.25, 20
+"""Samples of metrics are batched until none arrives in one such period, or for that many periods.
+After any message, corosync's token circles 30 times without a pause. A slow trickle of samples
+would keep it busy on all nodes.
 """
 
 
@@ -48,7 +50,7 @@ class StatusDriver:
         self._clock = clock
         self._recorder = recorder
         self._unsent: list[Effect] = []
-        self._delay_s = 0.0
+        self._is_batch_scheduled = self._awaits_pause = self._has_new_sample = False
         self._loop: CallbackScheduler | None = None
 
     @property
@@ -80,8 +82,11 @@ class StatusDriver:
             OperationError: EFBIG if this one value is too long. ENOMEM if it would exceed a limit
                 of the status store. A malformed value also gives ENOMEM, as in the C daemon.
         """
-        delay_s = SAMPLE_DELAY_S if key.startswith(METRICS_PREFIX) else BATCH_DELAY_S
-        self._queue_effects(self.node.publish(key, value, self._clock()), delay_s)
+        effects = self.node.publish(key, value, self._clock())
+        if key.startswith(METRICS_PREFIX):
+            self._queue_sample(effects)
+        else:
+            self._queue_effects(effects)
 
     def log(self, *, priority: int, ident: bytes, tag: bytes, text: bytes, pid: int) -> None:
         """Add an entry to the cluster log; ``send_pending`` later sends it to the other nodes."""
@@ -118,12 +123,31 @@ class StatusDriver:
             self._loop = None
             self.send_pending()
 
-    def _queue_effects(self, effects: Sequence[Effect], delay_s: float = BATCH_DELAY_S) -> None:
-        if effects and self._loop is not None and (not self._unsent or delay_s < self._delay_s):
-            self._delay_s = delay_s
-            self._loop.call_later(delay_s, self.send_pending)
+    def _queue_effects(self, effects: Sequence[Effect]) -> None:
+        if effects and self._loop is not None and not self._is_batch_scheduled:
+            self._is_batch_scheduled = True
+            self._loop.call_later(BATCH_DELAY_S, self._send_batch)
         self._unsent += effects
         self._note_change()
+
+    def _send_batch(self) -> None:
+        self._is_batch_scheduled = False
+        self.send_pending()
+
+    def _queue_sample(self, effects: Sequence[Effect]) -> None:
+        self._unsent += effects
+        self._has_new_sample = True
+        if not self._awaits_pause and self._loop is not None:
+            self._send_after_pause(SAMPLE_PAUSES_MAX)
+        self._note_change()
+
+    def _send_after_pause(self, periods_left: int) -> None:
+        self._awaits_pause = self._has_new_sample and periods_left > 0
+        self._has_new_sample = False
+        if self._awaits_pause and self._loop is not None:
+            self._loop.call_later(SAMPLE_PAUSE_S, partial(self._send_after_pause, periods_left - 1))
+        else:
+            self.send_pending()
 
     def _note_change(self) -> None:
         if self.wiring.on_change is not None:

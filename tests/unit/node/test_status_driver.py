@@ -124,6 +124,29 @@ async def test_samples_are_batched_for_longer_but_do_not_hold_up_a_value(autojum
         assert len(group.sent) == sent
 
 
+@pytest.mark.parametrize(("count", "sent_by_s"), [(1, 0.3), (10, 2.1), (40, 5.1)])
+async def test_a_trickle_of_samples_is_sent_when_it_pauses_or_after_five_seconds(
+    count, sent_by_s, autojump_clock, nursery
+):
+    group = Recorder()
+    driver = StatusDriver(StatusNode(ClusterStatus("node1")), clock=lambda: NOW_S)
+    driver.wiring = Wiring(group)
+    driver.feed([Connected(ONE), ConfigurationChange((ONE,), joined=(ONE,))])
+    nursery.start_soon(driver.send_in_batches)
+    await trio.sleep(1)
+
+    async def trickle():
+        for number in range(count):
+            driver.publish(b"rrd/%d" % number, b"1\0")
+            await trio.sleep(0.17)
+
+    nursery.start_soon(trickle)
+    await trio.sleep(sent_by_s - 0.2)
+    assert group.sent == []
+    await trio.sleep(0.2)
+    assert len(group.sent) == min(count, 30)
+
+
 def test_group_effect_without_a_group_is_an_assertion_error():
     driver = StatusDriver(StatusNode(ClusterStatus("node1", ip="10.0.0.1")), clock=lambda: NOW_S)
     with pytest.raises(AssertionError):
