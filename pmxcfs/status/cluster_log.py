@@ -66,6 +66,7 @@ class ClusterLog:
         self._next_uid = first_uid
         self.revision = 0
         self._ring = Ring()
+        self._is_merged = False  # whether the ring is unchanged since a merge, and so is sorted
         self._newest: dict[int, tuple[int, int]] = {}
         self._latest_s: dict[int, int] = {}
         self._now_s = 0
@@ -121,7 +122,8 @@ class ClusterLog:
 
     def state(self) -> bytes:
         """Sort the log and return its ring buffer (131 072 bytes), to be sent to other members."""
-        self._ring = Ring(_sorted({entry.key: entry for entry in self._ring.walk()}.values()))
+        if not self._is_merged:
+            self._ring = Ring(_sorted({entry.key: entry for entry in self._ring.walk()}.values()))
         return bytes(self._ring)
 
     def merge(self, states: Mapping[Member, bytes], me: Member | None) -> None:
@@ -140,7 +142,7 @@ class ClusterLog:
             self._note_time(entry)
         latest_s = {node: self._latest_plausible_s(node) for node in self._latest_s}
         entries = _sorted(_merge_newest(logs, latest_s))
-        self._ring = Ring(entries)
+        self._ring, self._is_merged = Ring(entries), True
         self.revision += 1
         self._newest = {}
         for entry in entries:
@@ -160,6 +162,7 @@ class ClusterLog:
 
     def _insert(self, entry: LogEntry) -> None:
         self._ring.add(entry)
+        self._is_merged = False
         self.revision += 1
         self._note_time(entry)
         self._note_newest(entry, self._latest_plausible_s(entry.node_digest))
