@@ -40,7 +40,7 @@ COLD = {
     *("database", "legacy_logs", "crash_recovery", "schema", "storage_lifecycle"),
     *("merge_bases", "trees", "past_file"),
     *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
-    *("boost", "instance", "logging", "proxmox", "start_checks", "systemd"),
+    *("instance", "logging", "proxmox", "start_checks", "systemd"),
     *("children", "memory", "resident", "guard_supervisor"),
     *("proxy", "guard", "librrd"),  # they run as programs
     *("__init__", "ffi_build"),
@@ -57,6 +57,9 @@ HOT_ELSEWHERE = (
     "merge/divergence",
 )
 """The modules of other packages that are on the write path and do not block on the disk."""
+
+STANDALONE = "pmxcfs/process/boost.py"
+"""Gets its own small library, because the launcher and small child processes import it."""
 
 
 def missing() -> list[str]:
@@ -116,12 +119,16 @@ def compiled() -> list[Extension]:
         return []
     from mypyc.build import mypycify  # only needed when compiling
 
+    options = ["--config-file=", "--ignore-missing-imports", "--explicit-package-bases"]
     extensions = mypycify(
-        ["--config-file=", "--ignore-missing-imports", "--explicit-package-bases", *hot_modules()],
+        [*options, *(module for module in hot_modules() if module != STANDALONE)],
         opt_level="1",  # level 2 takes 50 % longer to compile, and the code is no faster
         debug_level="0",
         group_name="pmxcfs",
         multi_file=True,  # as one file it takes twice as long
+    )
+    extensions += mypycify(
+        [*options, STANDALONE], opt_level="1", debug_level="0", target_dir="build/standalone"
     )
     for extension in extensions:  # exported functions cost memory and time at load
         extension.extra_compile_args.append("-fvisibility=hidden")

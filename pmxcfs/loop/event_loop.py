@@ -29,8 +29,8 @@ from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 import trio
 
-from pmxcfs.loop.priority import LoopPriority
 from pmxcfs.loop.threads import ReserveThread, reserve_of_run
+from pmxcfs.process.boost import LoopPriority
 
 READY_MAX = 16
 """The maximum number of events per epoll call. By default, Python allocates room for a thousand."""

@@ -6,8 +6,9 @@ import threading
 
 import pytest
 
-from pmxcfs.loop import event_loop, priority
+from pmxcfs.loop import event_loop
 from pmxcfs.loop.threads import in_thread
+from pmxcfs.process import boost
 
 
 def policy():
@@ -25,7 +26,7 @@ def corosync(monkeypatch, tmp_path):
         os.sched_setscheduler(started[-1].pid, policy, os.sched_param(priority))
         (tmp_path / "corosync.pid").write_text(f"{started[-1].pid}\n")
 
-    monkeypatch.setattr(priority, "COROSYNC_PID_FILE", tmp_path / "corosync.pid")
+    monkeypatch.setattr(boost, "COROSYNC_PID_FILE", tmp_path / "corosync.pid")
     yield start
     for process in started:
         process.kill()
@@ -35,7 +36,7 @@ def corosync(monkeypatch, tmp_path):
 def policies(monkeypatch, prepare=lambda: None):
     """Return the policies of the raised loop, of a thread that it starts, and of the loop later."""
     now_s = 1.0
-    for module in (priority, event_loop):
+    for module in (boost, event_loop):
         monkeypatch.setattr(module, "monotonic", lambda: now_s)
     seen = []
 
@@ -44,7 +45,7 @@ def policies(monkeypatch, prepare=lambda: None):
         event_loop.callback_scheduler().raise_priority()
         seen.append(policy())
         await in_thread(lambda: seen.append(policy()))
-        now_s += priority.PRIORITY_S + 1
+        now_s += boost.PRIORITY_S + 1
         for _ in range(2):  # lets the loop read its clock
             await in_thread(lambda: None)
         seen.append(policy())
@@ -74,8 +75,8 @@ def test_loop_gets_real_time_priority_temporarily(corosync, monkeypatch):
 def test_loop_yields_to_corosync_on_a_single_processor(corosync, monkeypatch, processors):
     corosync()
     turns = []
-    monkeypatch.setattr(priority.os, "sched_yield", lambda: turns.append(policy()))
-    monkeypatch.setattr(priority.os, "sched_getaffinity", lambda pid: set(range(processors)))
+    monkeypatch.setattr(boost.os, "sched_yield", lambda: turns.append(policy()))
+    monkeypatch.setattr(boost.os, "sched_getaffinity", lambda pid: set(range(processors)))
     assert policies(monkeypatch) == [os.SCHED_RR, *ORDINARY[1:]]
     assert set(turns) == ({os.SCHED_RR} if processors == 1 else set())
 
@@ -108,7 +109,7 @@ def test_nothing_changes_where_the_system_forbids_priority(corosync, monkeypatch
         raise PermissionError
 
     corosync()
-    monkeypatch.setattr(priority.os, "sched_setscheduler", refuse)
+    monkeypatch.setattr(boost.os, "sched_setscheduler", refuse)
     assert policies(monkeypatch) == ORDINARY
 
 
@@ -117,7 +118,7 @@ def test_a_backlog_of_status_messages_ends_the_priority_until_the_next_change(
     corosync, monkeypatch
 ):
     corosync()
-    monkeypatch.setattr(priority, "monotonic", lambda: 1.0)
+    monkeypatch.setattr(boost, "monotonic", lambda: 1.0)
     always_readable, seen = os.eventfd(1), []
 
     def serve():

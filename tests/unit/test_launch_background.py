@@ -6,7 +6,7 @@ import sys
 PROGRAM = """
 import os, sys
 from pathlib import Path
-from pmxcfs.__main__ import detach
+from pmxcfs.launch import detach
 
 ready = detach()
 {body}
