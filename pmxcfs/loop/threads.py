@@ -6,6 +6,7 @@ daemon's shutdown need.
 """
 
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -57,7 +58,15 @@ async def in_thread(
     return cast("Result", work.result)
 
 
-class _ThreadCall:
+class ThreadJob(ABC):
+    """A blocking call for a ``ReserveThread``."""
+
+    @abstractmethod
+    def run(self, on_return: Callable[[], None]) -> None:
+        """Make the call, then call ``on_return``, and only then report the result."""
+
+
+class _ThreadCall(ThreadJob):
     """A blocking function call that runs in a worker thread, and the call's result."""
 
     def __init__(self, call: Callable[[], Any], limiter: trio.CapacityLimiter | None) -> None:
@@ -68,7 +77,7 @@ class _ThreadCall:
         self._limiter = limiter
         self._token = trio.lowlevel.current_trio_token()
 
-    def run(self, on_return: Callable[[], None] = lambda: None) -> None:
+    def run(self, on_return: Callable[[], None]) -> None:
         """Call the function in the current worker thread, then wake the waiting trio task."""
         try:
             self.result = self._call()
@@ -98,7 +107,7 @@ async def _start(work: _ThreadCall) -> None:
     is_logged = False
     while True:
         try:
-            return threading.Thread(target=work.run, daemon=True).start()
+            return threading.Thread(target=work.run, args=(lambda: None,), daemon=True).start()
         except RuntimeError:  # the only possible reason is that there are too many threads
             if reserve is not None and reserve.try_submit(work):
                 return None
@@ -112,11 +121,11 @@ class ReserveThread:
     """A thread started in advance, which runs blocking calls when no new thread can be started."""
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[_ThreadCall | None] = SimpleQueue()
+        self._calls: SimpleQueue[ThreadJob | None] = SimpleQueue()
         self._is_busy = threading.Lock()
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
-    def try_submit(self, call: _ThreadCall) -> bool:
+    def try_submit(self, call: ThreadJob) -> bool:
         """Hand ``call`` to the reserve thread and return true; return false if that is busy."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:

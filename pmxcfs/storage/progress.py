@@ -116,8 +116,8 @@ class DiskProgress:
         is_silent = False
         while True:
             if not self._checks_of:
-                self._call_began = trio.Event()
                 await self._call_began.wait()
+            self._call_began = trio.Event()
             await trio.sleep(CHECK_PERIOD_S)
             for worker in self._checks_of:
                 self._checks_of[worker] += 1

@@ -7,8 +7,9 @@ take, such as a tree from a synchronisation, goes to the database at once. So th
 always holds the tree of some earlier moment.
 
 The work is written as generators that yield each call that can block. The code between two yields
-runs in the event loop, and the calls in a thread. There are two workers, for the journal and for
-the database. They take turns, except that ``fsync`` need not wait for a ``_Concurrent`` call.
+runs in the event loop, and the calls in a thread. Callbacks drive the frequent appends to the
+journal, and a task all other work. They take turns, except that an append, and so ``fsync``, need
+not wait for a ``_Concurrent`` call.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -33,6 +34,7 @@ from pmxcfs.replication.events import (
     StorePast,
 )
 from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.callback_thread import CallbackThread
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.kept.jobs import MergeJobs, do_job
@@ -72,7 +74,7 @@ class _Concurrent:
 class _Released:
     """An async context manager that releases a lock for its block, and always takes it back."""
 
-    def __init__(self, lock: trio.Lock) -> None:
+    def __init__(self, lock: trio.Semaphore) -> None:
         self._lock = lock
 
     async def __aenter__(self) -> None:
@@ -150,8 +152,9 @@ class Writer:
         self._has_given_up = False
         self._on_progress: Callable[[], None] = lambda: None
         self._on_failure: Callable[[StorageError], None] = lambda error: None
-        self._turn = trio.Lock()
-        self._alarms: list[_Alarm] = []
+        self._turn = trio.Semaphore(1)  # unlike a trio.Lock, it needs no task
+        self._alarm = _Alarm(self._update_due_s)
+        self._appender: CallbackThread | None = None
         self._progressed = trio.Event()
         recovered.has_gap = True  # the journal opens after the first transaction
         if recovered.has_changes:
@@ -231,10 +234,11 @@ class Writer:
         """
         self._on_progress, self._on_failure = on_progress, on_failure
         self._loop = callback_scheduler()
-        self._hurry()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._work, self._append_due_s, lambda: self._append(self._backlog))
-            nursery.start_soon(self._work, self._update_due_s, self._update)
+            self._appender = CallbackThread(nursery)
+            async with self._appender:
+                self._hurry()
+                await self._run_updates()
 
     def write_all(self) -> None:
         """Write everything to the database in this thread; raise StorageError if that fails.
@@ -302,8 +306,12 @@ class Writer:
         self._wake_workers()
 
     def _wake_workers(self) -> None:
-        for alarm in self._alarms:
-            alarm.check()
+        self._alarm.check()
+        is_free = self._failure is None and self._turn.value > 0
+        is_due = self._is_append_due and self._can_append(self._backlog)
+        if self._appender is not None and self._appender.is_open and is_free and is_due:
+            self._turn.acquire_nowait()
+            self._continue_append(self._appender, self._append(self._backlog), None)
 
     def _note_reserve(self) -> None:
         self._reserved_bytes = self.journal.reserved_bytes if self.journal.is_open else 0
@@ -315,17 +323,34 @@ class Writer:
         self._progressed = trio.Event()
         self._on_progress()
 
-    async def _work(self, due_s: Callable[[], float], work: Callable[[], DiskCalls]) -> None:
-        """Run one worker: do its work whenever that is due."""
-        alarm = _Alarm(due_s)
-        self._alarms.append(alarm)
+    def _continue_append(
+        self, thread: CallbackThread, calls: DiskCalls, error: BaseException | None
+    ) -> None:
+        """Start an append's next call, unless the previous one has failed or was the last."""
+        call: Callable[[], object] | None = None
+        try:
+            if error is None:
+                call = next(calls, None)
+            else:
+                self._note_error(error)
+        finally:
+            self.progress.note_call(thread, is_running=call is not None)
+            if call is None:
+                self._turn.release()
+        if call is None:
+            self._announce()
+        else:
+            thread.start(call, partial(self._continue_append, thread, calls))
+
+    async def _run_updates(self) -> None:
         with closing(ReserveThread()) as thread:
             while self._failure is None:
-                if due_s() > monotonic():
-                    await alarm.sleep()
+                if self._update_due_s() > monotonic():
+                    await self._alarm.sleep()
                     continue
                 async with self._turn:
-                    await self._make_calls(work(), thread)
+                    await self._make_calls(self._update(), thread)
+                self._wake_workers()
 
     async def _make_calls(self, calls: DiskCalls, thread: ReserveThread) -> None:
         try:
@@ -334,21 +359,25 @@ class Writer:
                 if isinstance(call, _Concurrent):
                     self._announce()
                     async with _Released(self._turn):
+                        self._wake_workers()
                         await in_thread(call, thread=thread)
                 else:
                     await in_thread(call, thread=thread)
-        except TemporaryStorageError as error:
-            self.progress.note_failure(error)
-            pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
-            self._retry_s = monotonic() + pause_s
         except StorageError as error:
-            self._failure = error
-            self._on_failure(error)
+            self._note_error(error)
         self.progress.note_call(thread, is_running=False)
         self._announce()
 
-    def _append_due_s(self) -> float:
-        return -inf if self._is_append_due and self._can_append(self._backlog) else inf
+    def _note_error(self, error: BaseException) -> None:
+        if isinstance(error, TemporaryStorageError):
+            self.progress.note_failure(error)
+            pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
+            self._retry_s = monotonic() + pause_s
+        elif isinstance(error, StorageError):
+            self._failure = error
+            self._on_failure(error)
+        else:
+            raise error
 
     def _update_due_s(self) -> float:
         """Return when there is work other than appending to the journal."""

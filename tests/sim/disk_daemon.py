@@ -20,7 +20,7 @@ from pmxcfs.replication.events import (
     KeepTree,
     StorePast,
 )
-from pmxcfs.storage import progress, spool, writer
+from pmxcfs.storage import callback_thread, progress, spool, writer
 from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
@@ -96,6 +96,7 @@ class Daemon:
                 (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
                 (trio._core._run, "_r", self._rng),
                 (writer, "in_thread", self._in_thread),
+                (callback_thread, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
                 (progress, "monotonic", trio.current_time),
                 (spool, "_write", self._filling(spool._write)),

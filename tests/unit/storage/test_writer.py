@@ -10,7 +10,7 @@ import trio
 
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.storage import progress, writer
+from pmxcfs.storage import callback_thread, progress, writer
 from pmxcfs.storage.crash_recovery import read_log
 from pmxcfs.tree.operations import Create, Delete, Write
 from tests.support.crashed_state import options_for, put
@@ -61,7 +61,8 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
         await thawed.wait()
         call()
 
-    monkeypatch.setattr(writer, "in_thread", in_thread)
+    for module in (writer, callback_thread):
+        monkeypatch.setattr(module, "in_thread", in_thread)
     for module in (writer, progress):
         monkeypatch.setattr(module, "monotonic", trio.current_time)
     with open_storage(options) as stored:
