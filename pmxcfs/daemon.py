@@ -50,7 +50,7 @@ from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
 from pmxcfs.process.resident import become_resident
-from pmxcfs.process.systemd import ServiceManager
+from pmxcfs.process.systemd import UNMOUNTED, ServiceManager
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica
@@ -338,6 +338,9 @@ async def _serve(
             await ended.wait()
         _note_in_sync(components)
         supervisor.notify_stopping()
+        if not mount.is_mounted:
+            log.info(UNMOUNTED)
+            supervisor.notify_failure(UNMOUNTED)
         log.info("stopping")
         services.cancel_scope.cancel()
 

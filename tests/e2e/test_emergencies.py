@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 from pmxcfs_lab.eventually import PATIENCE, eventually
+from pmxcfs_lab.faults.stalls import DiskStall, RootFreeze
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import on_all
 
@@ -65,6 +66,7 @@ class Emergency:
     scripts: list[str]
     findings: dict[str, str]
     condition: str = "always"
+    detail: str = ""
     repair: str = ""
     links: int = 1
     alerts: set[str] = field(default_factory=set)
@@ -104,6 +106,36 @@ EMERGENCIES = {
     "peers-banned": Emergency(
         ["iptables -A INPUT -s 10.97.0.1,10.97.0.2 -j DROP"], {"node3": "a firewall rule on this"}
     ),
+    "default-policy-drops": Emergency(
+        ["iptables -A INPUT -p tcp -j ACCEPT; iptables -P INPUT DROP"],
+        {"node3": "a firewall rule on this host drops corosync's packets on link 0 to node1 and"},
+    ),
+    "corosync-conf-outdated": Emergency(
+        [
+            "systemctl stop corosync",
+            f'ssh node1 "{edit_conf("")}"',
+            "systemctl start corosync || true",
+        ],
+        {"node3": "another node has a newer corosync.conf"},
+        condition="version is higher",
+    ),
+    "wrong-netmask": Emergency(
+        ["ip address flush dev eth1; ip address add 10.98.0.3/32 dev eth1"],
+        {"node3": "the netmask is wrong"},
+        condition="one network",
+        links=2,
+    ),
+    "stray-routes": Emergency(
+        ["ip route add 10.98.0.1 via 10.97.0.99; ip route add blackhole 10.98.0.2"],
+        {"node3": 'link 1 to node1 and node2: the route "10.98.0.1 via 10.97.0.99 dev eth0"'},
+        condition="mistake",
+        links=2,
+    ),
+    "duplicate-address": Emergency(
+        ["ip address add 10.98.0.2/24 dev eth1"],
+        {"node3": "address 10.98.0.2 is also on this host's eth1"},
+        links=2,
+    ),
     "mtu-differs": Emergency(
         [f'ssh node1 "{drop("iifname eth1 meta length > 1200")}"', "systemctl restart corosync"],
         {"node3": "link 1 to node1 drops large frames"},
@@ -114,6 +146,7 @@ EMERGENCIES = {
     "large-frames-dropped": Emergency(
         [drop("meta length > 1200"), f"ssh node1 '{WRITE}'"],
         {"node1": "MTU", "node3": "MTU"},
+        detail="eth0 (link 0) has MTU 1500 here",
         repair=MEND,
         is_remembered=True,
     ),
@@ -230,10 +263,10 @@ IN_CI = ("one-link-dead", "wrong-key", "corosync-conf-deleted")
 def start(make_lab):
     labs = []
 
-    def start(links=1, *, has_ha=False):
+    def start(links=1, *, has_ha=False, **settings):
         options = Options(crypto=True, links=links)
         if has_ha:
-            options = replace(options, image=image(), token_ms=3000)
+            options = replace(options, image=image(), token_ms=3000, **settings)
         labs.append(lab := make_lab(3, options=options))
         cook = HaMachines(lab) if has_ha else Cook(lab)
         if not has_ha:
@@ -271,6 +304,7 @@ def handle(lab, cook, emergency, last_script=""):
     }
     print(json.dumps(findings, indent=1))
     node, finding = next(iter(findings.items()))
+    assert emergency.detail in "\n".join(finding["details"])
     if emergency.alerts:
         assert judge(lab)[1][node] >= emergency.alerts
     typed = []
@@ -322,33 +356,69 @@ def test_under_ha_the_commands_get_no_node_fenced_and_move_no_guest(start, name)
     machines.run("node1", "ls /etc/pve/nodes/node1/lxc/100.conf")
 
 
-@pytest.mark.thorough
-def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
-    lab, machines = start(has_ha=True)
+def explained(machines, node, code):
+    said = json.loads(machines.shell(node, "pmxcfs-ctl explain --json").stdout)
+    return [each for each in (*said["concerns"], *said["notices"]) if each["code"] == code]
 
-    def explained(node, code):
-        said = json.loads(machines.shell(node, "pmxcfs-ctl explain --json").stdout)
-        return [each for each in (*said["concerns"], *said["notices"]) if each["code"] == code]
+
+def story_of_the_fence(lab, machines):
+    """Wait until node3's fence is announced and has happened. Return what it says afterwards."""
 
     def is_announced():
-        assert explained("node1", "ha-lock-late")
+        assert explained(machines, "node1", "ha-lock-late")
 
     def is_fenced():
         assert list(lab.fenced()) == ["node3"]
 
-    lab.partition("3")
-    eventually(is_announced, within_s=WITHIN_S, every_s=3)
+    eventually(is_announced, within_s=3 * WITHIN_S, every_s=3)
     assert not lab.fenced()
     eventually(is_fenced, within_s=WITHIN_S, every_s=1)
     lab.heal()
     lab.wait(busy=True)
-    (reset,) = explained("node3", "reset")
+    (reset,) = explained(machines, "node3", "reset")
+    print(json.dumps(reset, indent=1))
+    machines.assert_survive("node1", "node2")
+    return reset
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("fault", [DiskStall, RootFreeze])
+def test_a_fence_after_a_disk_stall_is_blamed_on_the_disk(start, fault):
+    """With a frozen root, the node's own journal ends before the stall."""
+    disks = {"disk": fault is DiskStall, "root_disk": fault is RootFreeze}
+    lab, machines = start(has_ha=True, daemon=("--disk-timeout", "80"), **disks)
+    fault("node3").inject(lab)
+    reset = story_of_the_fence(lab, machines)
+    assert reset["sentence"].endswith(
+        "before that, the disk stalled, then the database could not be written, then the HA lock "
+        "was not renewed"
+    )
+    assert re.search("seen by node1: node3 has not renewed.*reaches it", str(reset["details"]))
+
+
+@pytest.mark.thorough
+def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
+    lab, machines = start(has_ha=True)
+    lab.partition("3")
+    reset = story_of_the_fence(lab, machines)
     for event in ("a link went down", "quorum was lost", "the HA lock was not renewed"):
         assert event in reset["sentence"]
     assert re.search("seen by node1: .*does not reach it", str(reset["details"]))
     lab.reboot("node3")
     lab.wait(busy=True)
-    assert not explained("node3", "reset")
+    assert not explained(machines, "node3", "reset")
+
+
+@pytest.mark.thorough
+def test_an_unmount_is_told_from_a_stop(make_lab):
+    lab = make_lab(1, options=Options(image=image()))
+    for command, reason in (
+        ("umount -l /etc/pve", b"unmounted"),
+        ("systemctl stop pve-cluster", b"was stopped"),
+    ):
+        wait = "until systemctl is-active pve-cluster | grep inactive; do sleep 0.2; done"
+        lab.run("node1", "sh", "-ec", f"systemctl start pve-cluster; {command}; {wait}")
+        assert reason in lab.exec("node1", "pmxcfs-ctl", "explain").stdout
 
 
 @pytest.mark.thorough

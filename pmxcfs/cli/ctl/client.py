@@ -237,6 +237,8 @@ def last_exit() -> str | None:
     """Return how the previous pmxcfs process exited, according to systemd; None if unknown."""
     if not SYSTEMD.is_dir():
         return None
+    from pmxcfs.process.systemd import UNMOUNTED  # late, because it loads the event loop
+
     names = "Result,ExecMainStatus,ExecMainExitTimestamp,StatusText"
     text = running.run_tool("systemctl", "show", "pve-cluster", f"--property={names}") or ""
     shown = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
@@ -250,6 +252,8 @@ def last_exit() -> str | None:
         known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
         how = known.get(status, f"pmxcfs exited with status {status}")
     status_text = shown.get("StatusText", "").partition(". List all problems")[0]
+    if status_text == UNMOUNTED:
+        how = UNMOUNTED
     return f"last exit, {ended}: {how}" + (
         f" ({status_text})" if status_text and status != "0" else ""
     )

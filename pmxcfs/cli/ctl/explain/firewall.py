@@ -49,7 +49,7 @@ class Flow(NamedTuple):
 
 
 class Block(NamedTuple):
-    """A rule or policy that drops packets, and the command that lets them pass."""
+    """A rule, policy or route that stops packets, and the command that lets them pass."""
 
     rule: str
     command: str

@@ -44,6 +44,7 @@ _EVIDENCE: Final = {
     "changes were only in memory": r"a reboot or reset loses them",
     "a disk was full": r"No space left on device|disk is full",
     "memory ran out": r"Out of memory: Kill",
+    "/etc/pve was unmounted": r"another program unmounted",
     "pmxcfs stopped": r"pve-cluster\.service: (Deactivated|Failed with|Watchdog timeout)",
     "corosync stopped": r"Stopping corosync\.service|corosync\.service: (Deactivated|Failed with)",
     "an HA service failed": r"pve-ha-.rm\.service: Failed with|did not stop watchdog",

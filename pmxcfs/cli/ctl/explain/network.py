@@ -4,7 +4,6 @@ corosync's statistics give the present state of each link. Its log gives the tim
 node from one that left cleanly, and names packets that it could not decrypt.
 """
 
-import json
 import re
 import shlex
 import time
@@ -12,12 +11,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface
-from typing import Final, NamedTuple
+from typing import Final
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.explain.firewall import Block, Flow, find_blocks
 from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log
+from pmxcfs.cli.ctl.explain.routes import Interface, find_misrouting, read_interfaces
 from pmxcfs.conf.parser import Configuration, as_number, settings_of
 from pmxcfs.conf.running import run_tool, settings
 from pmxcfs.conf.statistics import Link, Statistics, read_statistics
@@ -35,15 +35,6 @@ LISTEN_S: Final = 2.0
 """How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
 
 
-class Interface(NamedTuple):
-    """The interface that has one of this host's addresses."""
-
-    name: str
-    prefix_length: int
-    mtu_bytes: int
-    is_down: bool
-
-
 @dataclass(frozen=True, slots=True)
 class Network:
     """The evidence about the cluster network. It is empty if there is none, as without root.
@@ -56,6 +47,7 @@ class Network:
         interfaces: this host's interfaces, by their addresses.
         changed_addresses: sentences about those that differ from the running corosync's.
         blocks: what this host's firewall has against each link that is down.
+        misrouted: likewise for its addresses and routes.
     """
 
     now_s: float = 0
@@ -68,6 +60,7 @@ class Network:
     interfaces: Mapping[str, Interface] = field(default_factory=dict)
     changed_addresses: Sequence[str] = ()
     blocks: Mapping[Link, Sequence[Block]] = field(default_factory=dict)
+    misrouted: Mapping[Link, Block] = field(default_factory=dict)
 
     @property
     def links(self) -> Sequence[Link]:
@@ -132,9 +125,9 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
     log = corosync_log(conf, now_s - RECENT_S, now_s)
     if corosync.state == "dead":
         return Network(last_lines=[line.text for line in log[-LAST_LINES:]])
-    network = Network(
-        now_s, conf, read_statistics(status["node_id"]), log, interfaces=_interfaces()
-    )
+    network = Network(now_s, conf, read_statistics(status["node_id"]), log)
+    with suppress(TimeoutError):
+        network = replace(network, interfaces=read_interfaces())
     if status["cluster"] and status["cluster"]["config_version"] != conf.version:
         network = replace(network, changed_addresses=_changed_addresses(network))
     down = {(link.node_id, link.number): link for link in network.links if not link.is_up}
@@ -153,7 +146,7 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
         if link.received_pings > before.received_pings
         and link.received_pongs == before.received_pongs
     ]
-    return replace(network, one_way=one_way, blocks=_blocks(network, status["node_id"]))
+    return _with_local_obstacles(replace(network, one_way=one_way), status["node_id"])
 
 
 def _refusals() -> list[bytes]:
@@ -184,21 +177,17 @@ def _changed_addresses(network: Network) -> list[str]:
     ]
 
 
-def _interfaces() -> dict[str, Interface]:
-    return {
-        address["local"]: Interface(
-            each["ifname"], address["prefixlen"], each["mtu"], each["operstate"].endswith("DOWN")
-        )
-        for each in json.loads(run_tool("ip", "-json", "address") or "[]")
-        for address in each.get("addr_info", ())
-    }
-
-
-def _blocks(network: Network, own_id: int | None) -> dict[Link, list[Block]]:
+def _with_local_obstacles(network: Network, own_id: int | None) -> Network:
     links = {}
     for link in network.links:
         own, peer = (network.address(node_id, link.number) for node_id in (own_id, link.node_id))
         name = network.interfaces[own].name if own in network.interfaces else ""
         if peer and not link.is_up:
             links[Flow(own, peer, network.port(link.number), name)] = link
-    return {links[flow]: blocks for flow, blocks in find_blocks([*links]).items()}
+    blocks = {links[flow]: each for flow, each in find_blocks([*links]).items()}
+    misrouted = {}
+    with suppress(TimeoutError):
+        for flow, link in links.items():
+            if block := find_misrouting(flow, network.interfaces):
+                misrouted[link] = block
+    return replace(network, blocks=blocks, misrouted=misrouted)

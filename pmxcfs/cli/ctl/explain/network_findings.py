@@ -38,6 +38,7 @@ def network_faults(status: NodeReport, network: Network) -> Iterator[Advice]:
             *_check_interfaces(status, network, down),
             *_check_key(status, network, down),
             *_check_firewalls(status, network),
+            *_check_routes(status, network),
         ]
         yield from faults or _check_ignored(status, network)
     yield from _check_stuck_messages(status, network)
@@ -86,6 +87,10 @@ def _describe(status: NodeReport, links: Sequence[Link]) -> str:
 def _pings(network: Network, links: Iterable[Link], options: str = "-c 3") -> list[str]:
     addresses = filter(None, (network.address(link.node_id, link.number) for link in links))
     return [f"ping {options} {quote_argument(address)}" for address in addresses]
+
+
+def _ask_peers(status: NodeReport, links: Iterable[Link]) -> tuple[str, ...]:
+    return tuple(f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in _peers(status, links))
 
 
 def _check_interfaces(
@@ -138,16 +143,28 @@ def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
             ),
             tuple(dict.fromkeys(block.command for block in blocks)),
         )
-    elif links := network.one_way:
+    elif links := [link for link in network.one_way if link not in network.misrouted]:
         ports = join_words(sorted({str(network.port(link.number)) for link in links}))
         yield Advice(
             "one-way",
             f"{_describe(status, links)} works in one direction only: heartbeats arrive here, but "
             "this node's get no answer",
-            (f"corosync runs there, so a firewall probably drops UDP port {ports} to it",),
-            tuple(
-                f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in _peers(status, links)
+            (
+                f"corosync runs there, so either a firewall drops UDP port {ports} to it, or "
+                "another host has its address",
             ),
+            _ask_peers(status, links),
+        )
+
+
+def _check_routes(status: NodeReport, network: Network) -> Iterator[Advice]:
+    if blocks := network.misrouted.values():
+        first, *others = dict.fromkeys(block.rule for block in blocks)
+        yield Advice(
+            "misrouted",
+            f"this host misroutes corosync's {_describe(status, [*network.misrouted])}: {first}",
+            (*others, "also correct /etc/network/interfaces, or the program that has set this"),
+            tuple(dict.fromkeys(block.command for block in blocks)),
         )
 
 
@@ -247,7 +264,7 @@ def _check_redundancy(status: NodeReport, network: Network) -> Iterator[Advice]:
                 "another link carries the traffic; if the last one fails, the node is cut off",
                 f"check the cable, the switch, the addresses, and that UDP port {ports} is open",
             ),
-            ("corosync-cfgtool -n", *_pings(network, down)),
+            ("corosync-cfgtool -n", *_pings(network, down), *_ask_peers(status, down)),
         )
 
 
