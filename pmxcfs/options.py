@@ -343,8 +343,10 @@ def command_line() -> argparse.ArgumentParser:
         "--strict",
         dest="is_strict",
         action="store_true",
+        default=os.environ.get("PMXCFS_STRICT") == "1",
         help="refuse the calls that the C daemon refuses, such as chmod 644, to test tools that "
-        "must work with both daemons. Implies --fuse-binding pyfuse3",
+        "must work with both daemons. Implies --fuse-binding pyfuse3. PMXCFS_STRICT=1 in the "
+        "environment has the same effect",
     )
     strictness.add_argument(
         "--ignore-chmod",

@@ -23,6 +23,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_for_server
 from pmxcfs_lab.host.record import Layout, claim, existing_labs, read_record
 from pmxcfs_lab.node.paths import AGENT_FOLDER, SYSTEM_PATH
+from pmxcfs_lab.node.units import option_files
 from pmxcfs_lab.plan import NodePlan, Options, Plan
 from pmxcfs_lab.provider import (
     ANSWER_WITHIN_S,
@@ -67,6 +68,7 @@ SHOW_LOG = {
 """Maps each log's name to the command that prints the log on a VM."""
 
 PUT = 'mkdir -p "$(dirname "$1")" && cat >"$1" && chmod 755 "$1"'
+CONFIGURE = 'mkdir -p "$(dirname "$1")" && cat >"$1" && systemctl daemon-reload'
 START_AGENT = """
 systemctl is-active --quiet pmxcfs-lab-node && exit
 exec systemd-run --quiet --collect --unit=pmxcfs-lab-node --property=RuntimeDirectory=lab \\
@@ -269,9 +271,10 @@ class Vagrant(Provider):
             program = Path(node.binary).read_bytes()
             self.run(node.name, "sh", "-c", PUT, "sh", node.binary, stdin=program)
         variables = {**plan.settings(node), "PMXCFS_LAB_PATIENCE": str(PATIENCE)}
-        if plan.options.daemon_arguments and node.binary is None:
-            defaults = f'DAEMON_OPTS="{shlex.join(plan.options.daemon_arguments)}"\n'
-            self.write(node.name, "/etc/default/pmxcfs", defaults.encode())
+        for path, text in option_files(
+            () if node.binary else plan.options.daemon_arguments
+        ).items():
+            self.run(node.name, "sh", "-c", CONFIGURE, "sh", path, stdin=text.encode())
         settings = [f"--setenv={name}={value}" for name, value in variables.items()]
         self.run(node.name, "sh", "-c", START_AGENT, "sh", *settings, self.python, "-c", AGENT)
         wait_for_server(node.name, partial(self.ask, node.name, "states"), EXEC_WITHIN_S)

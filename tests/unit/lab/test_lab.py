@@ -198,3 +198,27 @@ def test_a_provider_of_images_need_not_have_root_disks(lab):
     lab.check(make_plan("lab", 1, options=Options(image="its-own")))
     with pytest.raises(LabError, match="supports --root-disk"):
         lab.check(make_plan("lab", 1, options=Options(image="its-own", root_disk=True)))
+
+
+def test_resizing_a_partitioned_lab_is_refused_and_changes_nothing(lab, monkeypatch):
+    monkeypatch.setattr("pmxcfs_lab.cluster.observing.wait", lambda *_, **__: None)
+    lab.provider.capabilities = {Capability.RESIZE}
+    lab.up(make_plan("lab", 3))
+    lab.partition("3")
+    lab.provider.asked.clear()
+    for resize, node in ((lab.join, "4"), (lab.remove, "1")):
+        with pytest.raises(LabError, match="partitioned"):
+            resize(node)
+    assert lab.provider.asked == []
+
+
+def test_a_second_up_names_the_settings_that_differ(lab):
+    lab.up(PLAN)
+    with pytest.raises(LabError, match=r"settings \(crypto: False\)"):
+        lab.up(make_plan("lab", 2, options=Options(crypto=True)))
+
+
+@pytest.mark.parametrize("words", ["--fuse-binding lowlevel", "--fuse-binding=lowlevel"])
+def test_a_strict_lab_refuses_the_binding_that_it_would_not_use(words):
+    with pytest.raises(LabError, match="cannot be combined"):
+        Options(strict=True, daemon=tuple(words.split()))

@@ -3,7 +3,6 @@
 import json
 import os
 import secrets
-import shlex
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -17,6 +16,7 @@ from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import boot, host
 from pmxcfs_lab.node.corosync_conf import hosts
 from pmxcfs_lab.node.paths import BINDS
+from pmxcfs_lab.node.units import option_files
 from pmxcfs_lab.plan import Options, Plan
 from pmxcfs_lab.provider import Access, ProgressCallback
 
@@ -157,15 +157,11 @@ def _make_secrets(folder: Path) -> None:
 
 
 def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
-    files = {
+    return {
         "/etc/hostname": f"{node}\n",
         "/etc/hosts": hosts(plan),
         "/etc/machine-id": f"{os.urandom(16).hex()}\n",
         "/etc/resolv.conf": "",  # each lookup would wait for the image's servers
         "/etc/fstab": "",  # the disks that the image lists do not exist here
+        **option_files(plan.options.daemon_arguments),
     }
-    if plan.options.daemon_arguments:
-        files["/etc/default/pmxcfs"] = (
-            f'DAEMON_OPTS="{shlex.join(plan.options.daemon_arguments)}"\n'
-        )
-    return files
