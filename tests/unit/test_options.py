@@ -77,3 +77,10 @@ def test_service_ignores_and_reports_invalid_options(words, named, *, is_first):
     assert (options.history_mib, options.ignores_chmod, options.is_local) == (64, True, False)
     assert named in options.ignored[0]
     assert options.state_dir == Path("/var/lib/pve-cluster")
+
+
+@pytest.mark.parametrize(("text", "arguments"), [("1", ["--strict"]), ("0", []), ("", [])])
+def test_the_environment_can_make_the_service_strict(monkeypatch, text, arguments):
+    expected = parse(arguments)
+    monkeypatch.setenv("PMXCFS_STRICT", text)
+    assert parse([], is_service=True) == expected

@@ -111,10 +111,13 @@ def test_netem_delays_one_sender_on_a_bridge(cluster, tmp_path):
     cluster.run("node1", "sh", "-ec", MAKE_BRIDGE, "sh", plan.network)
     links = BridgeLinks(plan, tmp_path, shell)
     late = Quality(delay_ms=20_000.0)
-    poor = Quality(jitter_ms=5.0, duplicate=0.1, reorder=0.1, corrupt=0.001, rate_kbit=1000.0)
+    poor = Quality(jitter_ms=5.0, reorder=0.1, corrupt=0.001, rate_kbit=1000.0)
     assert links.lacks(late) is None
     links.shape("late", [Rule("node1", "node2", late)])
     links.shape("poor", [Rule("node3", "node2", poor)])
+    with pytest.raises(LabError, match="cannot mix duplicating"):
+        links.shape("twice", [Rule("node1", "node2", Quality(duplicate=0.1))])
+    assert list(links.shapes()) == ["late", "poor"]
     assert (reaches_node2("node1"), reaches_node2("node3")) == (False, True)
     links.shape("late", ())
     assert reaches_node2("node1")

@@ -74,7 +74,7 @@ def main() -> None:
     lab, fault = open_lab(sys.argv[1], print), msgspec.json.decode(sys.argv[2], type=Flap)
     for is_down in cycle((True, False)):
         time.sleep(fault.down_s if is_down else fault.up_s)
-        with suppress(LabError):  # a machine is just rebooting, and gets its rules at boot
+        with suppress(LabError):  # a node is just rebooting; the next turn tries again
             fault.shape(lab, is_down=not is_down)
 
 

@@ -80,13 +80,16 @@ class KernelLinks(ABC):
         They replace that fault's earlier rules, so empty `rules` end the fault.
         """
         with self._locked():
-            wanted = {**self.shapes(), key: tuple(rules)}
+            before = self.shapes()
+            wanted = {**before, key: tuple(rules)}
             shapes = {name: kept for name, kept in wanted.items() if kept}
             _require_bands(table(shapes))
-            new = self._record.with_suffix(".new")
-            new.write_bytes(msgspec.json.encode(shapes))
-            new.rename(self._record)
-            self._apply(table(shapes))
+            try:
+                self._replace(shapes)
+            except LabError:
+                if rules:  # refused rules would make each later change fail as well
+                    self._replace(before)
+                raise
 
     def refresh(self) -> None:
         """Apply the active rules again, after nodes were created."""
@@ -101,6 +104,12 @@ class KernelLinks(ABC):
     @abstractmethod
     def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
         """Replace all impairments in the kernel."""
+
+    def _replace(self, shapes: Mapping[str, Sequence[Rule]]) -> None:
+        new = self._record.with_suffix(".new")
+        new.write_bytes(msgspec.json.encode(shapes))
+        new.rename(self._record)
+        self._apply(table(shapes))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

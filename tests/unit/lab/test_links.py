@@ -44,6 +44,20 @@ def test_more_delays_than_the_kernel_has_queues_are_refused_and_not_recorded(tmp
     assert list(links.shapes()) == ["fifteen"]
 
 
+def test_rules_that_the_kernel_refuses_leave_the_earlier_ones_in_force(tmp_path):
+    scripts = []
+
+    def shell(script):
+        scripts.append(script)
+        return Completed(int("duplicate" in script), b"", b"cannot mix")
+
+    links = BridgeLinks(PLAN, tmp_path, shell)
+    links.shape("late", [Rule("node1", "node2", Quality(delay_ms=1.0))])
+    with pytest.raises(LabError, match="cannot mix"):
+        links.shape("twice", [Rule("node3", "node2", Quality(duplicate=0.1))])
+    assert (list(links.shapes()), scripts[-1]) == (["late"], scripts[0])
+
+
 @pytest.mark.parametrize(
     ("environment", "names"),
     [

@@ -36,6 +36,7 @@ class Mark:
     letter: str
     refusal: str | None = None
     is_clumsy: bool = False
+    heals_last: bool = False
 
     def available(self, lab):
         return self.refusal
@@ -103,6 +104,13 @@ def test_heal_all_heals_every_fault_and_starts_every_node(stage):
     stage.injector.heal_all()
     starts = [f"start node{number}" for number in (1, 2, 3)]
     assert stage.lab.notes == ["+a", "-a", "whole", *starts]
+
+
+def test_a_fault_that_needs_all_nodes_is_healed_last(stage):
+    for fault in (Mark("a"), Mark("b"), Mark("c", heals_last=True)):
+        stage.injector.inject(fault, 0.0)
+    stage.injector.heal_all()
+    assert stage.lab.notes[3:6] == ["-b", "-a", "-c"]
 
 
 def test_the_seed_chooses_the_frames_before_which_faults_begin_and_end():
