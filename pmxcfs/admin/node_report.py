@@ -390,11 +390,12 @@ class NodeReport(TypedDict):
 class NodeView(NodeReport):
     """The daemon's status report, extended with facts that ``pmxcfs-ctl`` checks itself.
 
-    Those facts are whether the file system is mounted, whether the host has Proxmox VE, and how
-    much shared memory is free.
+    Those facts are whether the file system is mounted, whether the host has Proxmox VE, how
+    much shared memory is free, and whether the database lacks inodes.
     """
 
     mounted: bool
     is_proxmox: NotRequired[bool]
     mount_is_hidden: NotRequired[bool]
+    lacks_inodes: NotRequired[bool]
     shared_memory_free_bytes: int | None

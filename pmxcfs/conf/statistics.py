@@ -23,12 +23,12 @@ class Link:
 
     node_id: int
     number: int
-    is_up: bool
-    latency_s: float
-    mtu_bytes: int
-    losses: int
-    received_pings: int
-    received_pongs: int
+    is_up: bool = False
+    latency_s: float = 0.0
+    mtu_bytes: int = 0
+    losses: int = 0
+    received_pings: int = 0
+    received_pongs: int = 0
 
 
 @dataclass(frozen=True, slots=True)

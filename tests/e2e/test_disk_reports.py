@@ -97,3 +97,17 @@ def test_the_history_survives_a_power_failure(lab):
     Active(lab).heal_all()
     assert "file50" in shell(lab, "node1", "pmxcfs-ctl history file50")
     assert "unusable" not in shell(lab, "node1", "ls /var/lib/pve-cluster")
+
+
+@pytest.mark.thorough
+@pytest.mark.pmxcfs(nodes=1, disk=False)
+def test_a_lack_of_inodes_is_reported_until_files_are_removed(lab):
+    state = "/var/lib/pve-cluster"
+    lab.stop("node1", ["pmxcfs"])
+    shell(lab, "node1", f"mount -t tmpfs -o nr_inodes=99,mode=755 few {state}")
+    lab.start("node1", ["pmxcfs"])
+    shell(lab, "node1", f"until ls {state}/config.db; do sleep 1; done")
+    shell(lab, "node1", f"mkdir {state}/mail; cd {state}/mail; touch $(seq 99) || true")
+    wait_for_findings(lab, "node1", "disk-inodes")
+    shell(lab, "node1", f"rm -r {state}/mail")
+    wait_for_findings(lab, "node1", without=["disk-inodes"])

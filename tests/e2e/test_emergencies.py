@@ -136,6 +136,19 @@ EMERGENCIES = {
         {"node3": "address 10.98.0.2 is also on this host's eth1"},
         links=2,
     ),
+    "rate-limit": Emergency(
+        [
+            "tc qdisc add dev eth0 root tbf rate 64kbit burst 4k latency 800ms",
+            f"true; {KEEP_WRITING}",
+        ],
+        {"node3": "a rate limit (tc tbf) chokes eth0"},
+        condition="mistake",
+        is_remembered=True,
+    ),
+    "host-conf-is-newer": Emergency(
+        ["sed -i 's/config_version: /&1/' /etc/corosync/corosync.conf; systemctl restart corosync"],
+        {"node3": "this host has a newer corosync.conf"},
+    ),
     "mtu-differs": Emergency(
         [f'ssh node1 "{drop("iifname eth1 meta length > 1200")}"', "systemctl restart corosync"],
         {"node3": "link 1 to node1 drops large frames"},
@@ -407,6 +420,16 @@ def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
     lab.reboot("node3")
     lab.wait(busy=True)
     assert not explained(machines, "node3", "reset")
+
+
+@pytest.mark.thorough
+def test_if_two_nodes_only_reach_the_third_its_advice_saves_the_majority(start):
+    _, machines = start(has_ha=True)
+    machines.run("node1", "ip route add blackhole 10.97.0.2")
+    finding = first_finding(machines, "node3", "reaches only some of the others")
+    print(finding)
+    machines.run("node3", stop := finding["commands"][-1])
+    machines.assert_survive("node3", "node2" if "node1" in stop else "node1")
 
 
 @pytest.mark.thorough

@@ -27,6 +27,7 @@ from pmxcfs.options import COROSYNC_CONF, Options
 ANSWER_WAIT_S_MAX = 5.0
 """The timeout for the daemon's response. It may wait 1 s for the disk, and 3 s for corosync."""
 
+FREE_INODES_MIN = 10
 
 SYSTEMD = Path("/run/systemd/system")
 LOGS = "journalctl -u pve-cluster -n 50"
@@ -337,6 +338,12 @@ def free_bytes_of(directory: Path) -> int | None:
     except OSError:
         return None
     return state.f_bavail * state.f_frsize
+
+
+def lacks_inodes(path: str) -> bool:
+    """Whether a file system has next to no inodes left. Some, such as btrfs, have no limit."""
+    counts = (running.run_tool("stat", "-f", "--format=%c %d", "--", path) or "0 0").split()
+    return int(counts[0]) > FREE_INODES_MIN > int(counts[1])
 
 
 def _state_description(state: str) -> str:

@@ -19,6 +19,7 @@ from pmxcfs.cli.ctl.client import (
     ask,
     follow,
     free_bytes_of,
+    lacks_inodes,
     last_exit,
     query_corosync,
     startup_problems,
@@ -285,6 +286,8 @@ def _query_and_diagnose(
     state = cast(NodeView, {**looked_up, **report})
     if not state["mounted"] and _has_own_mount(report):
         state["mount_is_hidden"] = True
+    if state["database"]["answers"] and lacks_inodes(state["database"]["path"]):
+        state["lacks_inodes"] = True
     corosync = query_corosync() if state["mode"] == "cluster" else CorosyncState("unknown")
     state["writable"] = is_writable(state, corosync)
     network = inspect_network(state, corosync, listens=listens)

@@ -116,7 +116,10 @@ def test_advice_replaces_invalid_tree_configuration_with_the_valid_host_file():
 def test_advice_copies_a_newer_host_file_into_the_tree():
     state = status(corosync_conf=SOUND | {"host_config_version": 2}, cluster__config_version=2)
     [concern] = findings(state, WORKS).concerns
-    assert concern.commands == ("cp /etc/corosync/corosync.conf /etc/pve/corosync.conf",)
+    assert concern.commands == (
+        "cp /etc/corosync/corosync.conf /etc/pve/corosync.conf",
+        "sleep 2; corosync-cfgtool -R",
+    )
 
 
 def test_debian_sample_configuration_is_reported():

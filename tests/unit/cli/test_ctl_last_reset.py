@@ -53,3 +53,11 @@ def test_an_old_fault_only_counts_if_it_lasted(story):
         (292, "[database] crit: cannot write to the database: refusing changes until it works"),
     ]
     assert story(journal) == "the disk stalled, then the database could not be written"
+
+
+def test_a_hang_of_corosync_is_dated_from_its_beginning(story):
+    journal = [
+        (31, f"[main] warning: {host_name()} has not renewed its HA lock since 04:17:07 UTC"),
+        (45, "corosync has not delivered a message sent by this node (waited_s=31)"),
+    ]
+    assert story(journal) == "corosync hung, or delivered nothing, then the HA lock was not renewed"

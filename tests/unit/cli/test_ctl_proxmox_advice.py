@@ -44,3 +44,7 @@ def test_a_late_renewal_is_a_warning_and_afterwards_a_notice():
 def test_a_read_only_node_is_told_of_its_reset_at_once():
     state = status(writable=False, quorum__quorate=False, ha=ha(3))
     assert [each.code for each in findings(state, LONELY).concerns] == ["ha-lock-late"]
+
+
+def test_a_reset_is_not_announced_after_its_time():
+    assert "already been reset" in findings(status(ha=ha(119)), WORKS).concerns[0].sentence

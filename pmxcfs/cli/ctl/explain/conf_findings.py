@@ -115,7 +115,11 @@ def _newer_host_conf_advice(status: NodeReport) -> Advice:
             *conf_of(status).get("differences", ()),
             "copy the newer corosync.conf to /etc/pve; pmxcfs then distributes it to all hosts",
         ),
-        (f"cp {HOST_CONF} {TREE_CONF}",),
+        # The writer's daemon asks for no reload if its host has this file already.
+        (
+            f"cp {HOST_CONF} {TREE_CONF}",
+            *([] if used is None else ["sleep 2; corosync-cfgtool -R"]),
+        ),
     )
 
 

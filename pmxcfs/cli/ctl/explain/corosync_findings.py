@@ -47,7 +47,7 @@ def corosync_causes(
     if corosync.state == "dead":
         yield _with_exit_reason(_corosync_down_advice(status, troubles), status, network)
     elif corosync.state == "hangs":
-        yield _corosync_hanging_advice(corosync, troubles)
+        yield _corosync_hanging_advice(corosync, troubles, network)
     elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
         yield newcomer
     elif conf_of(status).get("other_cluster") is not None:
@@ -202,7 +202,16 @@ def _with_exit_reason(advice: Advice, status: NodeReport, network: Network) -> A
     return replace(advice, sentence=sentence, details=(line[0], *advice.details), commands=commands)
 
 
-def _corosync_hanging_advice(corosync: CorosyncState, troubles: list[str]) -> Advice:
+def _corosync_hanging_advice(
+    corosync: CorosyncState, troubles: list[str], network: Network
+) -> Advice:
+    if network.is_struggling or network.congestion:
+        return Advice(
+            "corosync-hangs",
+            "corosync does not answer, probably because it cannot complete a new membership",
+            ("packets are being lost: check the network before you restart anything", *troubles),
+            (LOGS, "ip -s link"),
+        )
     details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []

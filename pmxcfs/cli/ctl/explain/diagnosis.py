@@ -12,7 +12,12 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.client import LOGS, CorosyncState
 from pmxcfs.cli.ctl.explain.conf_findings import conf_concerns, conf_notices
 from pmxcfs.cli.ctl.explain.corosync_findings import corosync_causes, corosync_concerns
-from pmxcfs.cli.ctl.explain.disk_findings import database_causes, disk_concerns, peer_disk_concerns
+from pmxcfs.cli.ctl.explain.disk_findings import (
+    check_inodes,
+    database_causes,
+    disk_concerns,
+    peer_disk_concerns,
+)
 from pmxcfs.cli.ctl.explain.file_findings import file_concerns, file_notices
 from pmxcfs.cli.ctl.explain.guest_findings import UNCHECKED
 from pmxcfs.cli.ctl.explain.host_findings import (
@@ -44,7 +49,7 @@ from pmxcfs.cli.ctl.explain.replication_findings import (
 from pmxcfs.cli.ctl.explain.split_findings import split_concerns
 
 _NETWORK_SYMPTOMS = (
-    *("no-quorum", "corosync-starts", "corosync-stalled", "newcomer"),
+    *("no-quorum", "corosync-starts", "corosync-stalled", "corosync-hangs", "newcomer"),
     *("looking-around", "not-synced", "joining", "leaving"),
 )
 """The causes of a read-only node that a fault of the network explains."""
@@ -80,7 +85,8 @@ def findings(
     network, of_guests = network or Network(), list(of_guests)
     of_quorum = [*startup_causes(status, corosync)] or corosync_causes(status, corosync, network)
     causes = [*mount_causes(status), *of_quorum]
-    causes += [*sync_causes(status, is_cut_off=bool(causes)), *database_causes(status)]
+    causes += sync_causes(status, is_cut_off=bool(causes))
+    causes += database_causes(status)
     causes += queue_causes(status)
     # Root causes come before their consequences.
     split = [*split_concerns(status, corosync)]  # these have their own steps for HA
@@ -128,6 +134,8 @@ def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
 def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
     """Yield the problems that do not make the node read-only."""
     yield from member_concerns(status, corosync)
+    if status["database"]["state"] == "writable":
+        yield from check_inodes(status)
     yield from disk_concerns(status["database"])
     yield from peer_disk_concerns(status)
     yield from wait_concerns(status)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import DatabaseReport, NodeReport
+from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView
 from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import format_since, quote_argument, ssh_command
 from pmxcfs.cli.output import format_bytes, format_duration, join_words
@@ -107,11 +107,24 @@ def check_free_space(path: str, free_bytes: int | None) -> Iterator[Advice]:
         yield Advice("disk-nearly-full", sentence, (), (f"df -h {path}",))
 
 
-def database_causes(status: NodeReport) -> Iterator[Advice]:
+def check_inodes(status: NodeView) -> Iterator[Advice]:
+    """Report that no file can be created beside the database, however much space is free."""
+    if status.get("lacks_inodes"):
+        path = status["database"]["path"]
+        yield Advice(
+            "disk-inodes",
+            "the database's file system has run out of inodes: it has too many files",
+            ("remove those that you do not need, such as mail or caches; pmxcfs needs no restart",),
+            (f"df -i {path}", f"du -x --inodes $(stat -c %m {path}) | sort -n | tail"),
+        )
+
+
+def database_causes(status: NodeView) -> Iterator[Advice]:
     """Report that the database or its disk blocks or refuses writes."""
     database = status["database"]
     if database["state"] == "writable":
         return
+    yield from check_inodes(status)
     # Strip the generic commands from the end of the error; the advice below has specific ones.
     path, reason = database["path"], (database["reason"] or "").partition(". List all problems")[0]
     began = format_since(database["since_s"], status)

@@ -11,6 +11,9 @@ from pmxcfs.cli.output import format_bytes
 SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
 """The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
 
+WATCHDOG_DEVICE_S = 10
+"""The time from when watchdog-mux gives up until the reset."""
+
 _STRAY_FILES = (
     "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
     "next start. To list them afterwards, run pmxcfs-db files"
@@ -40,10 +43,12 @@ def ha_concerns(status: NodeReport) -> Iterator[Advice]:
         if not (age_s >= HA_LATE_S if status["writable"] else is_here):
             continue
         remote = "" if is_here else f"ssh {quote_argument(node)} "
+        outlook = f"the watchdog resets a node after {HA_RESET_S} s"
+        if age_s > HA_RESET_S + WATCHDOG_DEVICE_S:
+            outlook = "it has already been reset, or its watchdog is not armed"
         yield Advice(
             "ha-lock-late",
-            f"{node} has not renewed its HA lock for {age_s} s: the watchdog resets a node after "
-            f"{HA_RESET_S} s",
+            f"{node} has not renewed its HA lock for {age_s} s: {outlook}",
             (
                 "a renewal needs a writable /etc/pve, and so does stopping HA",
                 "do not remove the lock or force quorum: a guest could then run on two nodes",

@@ -36,6 +36,8 @@ _EVIDENCE: Final = {
     "a link went down": r"(host: \d+ link: \d+|NIC Link) is [dD]own",
     "corosync resent messages": r"Retransmit List",
     "corosync got no CPU time": r"was not scheduled",
+    "corosync formed the same membership again": r"was formed\. Members\s*$",
+    "corosync hung, or delivered nothing": r"corosync (is not responding|has not delivered)",
     "nodes dropped out": r"Failed to receive the leave message",
     "quorum was lost": r"node lost quorum",
     "the disk stalled": r"the disk is (not responding|stalled)",
@@ -121,7 +123,13 @@ def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:
         if starts and (end_s := max(starts)) >= lines[-1].time_s - RELEVANT_S:
             duration = "" if end_s == inf else f" for {end_s - starts[end_s].time_s:.0f} s"
             events[meaning + duration] = starts[end_s]
-    return dict(sorted(events.items(), key=lambda event: event[1]))
+    return dict(sorted(events.items(), key=lambda event: _began_s(event[1])))
+
+
+def _began_s(line: LogLine) -> float:
+    """Return when a fault began: the daemon reports a wait only after it has lasted a while."""
+    waited = re.search(r"waited_s=(\d+)", line.text)
+    return line.time_s - (int(waited[1]) if waited else 0)
 
 
 def _cluster_log(run_dir: Path) -> Iterator[LogLine]:

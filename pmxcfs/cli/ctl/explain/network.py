@@ -17,7 +17,12 @@ from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.cli.ctl.client import CorosyncState
 from pmxcfs.cli.ctl.explain.firewall import Block, Flow, find_blocks
 from pmxcfs.cli.ctl.explain.logs import LogLine, corosync_log
-from pmxcfs.cli.ctl.explain.routes import Interface, find_misrouting, read_interfaces
+from pmxcfs.cli.ctl.explain.routes import (
+    Interface,
+    find_congestion,
+    find_misrouting,
+    read_interfaces,
+)
 from pmxcfs.conf.parser import Configuration, as_number, settings_of
 from pmxcfs.conf.running import run_tool, settings
 from pmxcfs.conf.statistics import Link, Statistics, read_statistics
@@ -30,6 +35,8 @@ START_S_MAX: Final = 15.0
 
 RECENT_S: Final = 3600
 LAST_LINES: Final = 30
+STRUGGLE_S: Final = 20
+LINKS_MAX: Final = 8
 FIRST_PORT: Final = 5405
 LISTEN_S: Final = 2.0
 """How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
@@ -48,6 +55,7 @@ class Network:
         changed_addresses: sentences about those that differ from the running corosync's.
         blocks: what this host's firewall has against each link that is down.
         misrouted: likewise for its addresses and routes.
+        congestion: the overflowing send queues of corosync's interfaces, if it has trouble.
     """
 
     now_s: float = 0
@@ -61,6 +69,13 @@ class Network:
     changed_addresses: Sequence[str] = ()
     blocks: Mapping[Link, Sequence[Block]] = field(default_factory=dict)
     misrouted: Mapping[Link, Block] = field(default_factory=dict)
+    congestion: Sequence[Block] = ()
+
+    @property
+    def is_struggling(self) -> bool:
+        """Whether corosync has just logged lost packets, or yet another membership."""
+        pattern = r"Retransmit List|Token has not|A processor failed|was formed\. Members\s*$"
+        return bool(self.logged(pattern, STRUGGLE_S))
 
     @property
     def links(self) -> Sequence[Link]:
@@ -119,15 +134,27 @@ class Network:
 
 def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: bool) -> Network:
     """Collect the evidence. With ``listens``, that takes seconds if a link is down."""
-    if corosync.state not in ("works", "dead"):
+    if corosync.state == "unknown" or corosync.is_stopped:
         return Network()
     conf, now_s = settings_of(text_in_use(COROSYNC_CONF)), time.time()
     log = corosync_log(conf, now_s - RECENT_S, now_s)
     if corosync.state == "dead":
         return Network(last_lines=[line.text for line in log[-LAST_LINES:]])
-    network = Network(now_s, conf, read_statistics(status["node_id"]), log)
+    statistics = read_statistics(status["node_id"]) if corosync.state == "works" else None
+    network = Network(now_s, conf, statistics, log)
     with suppress(TimeoutError):
         network = replace(network, interfaces=read_interfaces())
+        is_slow = status["waits"] or any(each["answers"] is False for each in status["members"])
+        if corosync.state == "hangs" or is_slow or network.is_struggling:
+            own = (network.interface(status["node_id"], number) for number in range(LINKS_MAX))
+            network = replace(
+                network, congestion=find_congestion({each.name for each in own if each})
+            )
+    if statistics is None and not status["writable"]:
+        # corosync answers nothing while it forms a membership, so any link may be down.
+        peers = (host.node_id for host in conf.hosts if host.node_id != status["node_id"])
+        links = [Link(peer, number) for peer in peers if peer for number in range(LINKS_MAX)]
+        return _with_local_obstacles(network, status["node_id"], links)
     if status["cluster"] and status["cluster"]["config_version"] != conf.version:
         network = replace(network, changed_addresses=_changed_addresses(network))
     down = {(link.node_id, link.number): link for link in network.links if not link.is_up}
@@ -146,7 +173,9 @@ def inspect_network(status: NodeReport, corosync: CorosyncState, *, listens: boo
         if link.received_pings > before.received_pings
         and link.received_pongs == before.received_pongs
     ]
-    return _with_local_obstacles(replace(network, one_way=one_way), status["node_id"])
+    return _with_local_obstacles(
+        replace(network, one_way=one_way), status["node_id"], network.links
+    )
 
 
 def _refusals() -> list[bytes]:
@@ -177,9 +206,11 @@ def _changed_addresses(network: Network) -> list[str]:
     ]
 
 
-def _with_local_obstacles(network: Network, own_id: int | None) -> Network:
+def _with_local_obstacles(
+    network: Network, own_id: int | None, suspects: Sequence[Link]
+) -> Network:
     links = {}
-    for link in network.links:
+    for link in suspects:
         own, peer = (network.address(node_id, link.number) for node_id in (own_id, link.node_id))
         name = network.interfaces[own].name if own in network.interfaces else ""
         if peer and not link.is_up:

@@ -9,7 +9,7 @@ from pmxcfs.advice import Advice
 from pmxcfs.cli.ctl.cluster_view import quote_argument
 from pmxcfs.cli.ctl.explain.conf_findings import HOST_CONF, KEY, LOGS
 from pmxcfs.cli.ctl.explain.corosync_findings import removal_commands
-from pmxcfs.cli.ctl.explain.network import RECENT_S, Network
+from pmxcfs.cli.ctl.explain.network import RECENT_S, STRUGGLE_S, Network
 from pmxcfs.cli.output import format_time, join_words, plural
 from pmxcfs.conf.statistics import Link
 
@@ -33,15 +33,16 @@ _CHECK_HARDWARE: Final = (
 def network_faults(status: NodeReport, network: Network) -> Iterator[Advice]:
     """Yield the faults that cut nodes off or stop messages now. Other findings follow from them."""
     down = [link for link in network.links if not link.is_up]
-    if down:
-        faults = [
-            *_check_interfaces(status, network, down),
-            *_check_key(status, network, down),
-            *_check_firewalls(status, network),
-            *_check_routes(status, network),
-        ]
-        yield from faults or _check_ignored(status, network)
-    yield from _check_stuck_messages(status, network)
+    faults = [
+        *_check_interfaces(status, network, down),
+        *_check_key(status, network, down),
+        *_check_firewalls(status, network),
+        *_check_routes(status, network),
+    ]
+    yield from faults or _check_ignored(status, network)
+    yield from [*_check_congestion(network), *_check_partial_connectivity(status, network)] or (
+        _check_stuck_messages(status, network)
+    )
 
 
 def network_concerns(status: NodeReport, network: Network) -> Iterator[Advice]:
@@ -113,7 +114,7 @@ def _check_key(status: NodeReport, network: Network, down: Sequence[Link]) -> It
     )
     senders = {match[1] for _, match in errors if match[1]}  # older versions of knet name none
     links = [link for link in down if network.address(link.node_id, link.number) in senders]
-    if not errors or (senders and not links):
+    if not down or not errors or (senders and not links):
         return
     names = _peers(status, links or down)
     peers, restart = [*map(quote_argument, names)], "systemctl restart corosync"
@@ -181,6 +182,49 @@ def _check_ignored(status: NodeReport, network: Network) -> Iterator[Advice]:
             f"ssh {quote_argument(names[0])} cat {HOST_CONF} | diff - {HOST_CONF}",
             *removal_commands(status, names[0]),
             f"ssh {quote_argument(names[0])} pmxcfs-ctl explain",
+        ),
+    )
+
+
+def _check_congestion(network: Network) -> Iterator[Advice]:
+    for cause, command in network.congestion:
+        yield Advice(
+            "congested",
+            f"this host drops corosync's packets before it sends them: {cause}",
+            ("pause backups and migrations. Restarting corosync or pmxcfs does not help",),
+            ("tc -s qdisc", command),
+        )
+
+
+def _check_partial_connectivity(status: NodeReport, network: Network) -> Iterator[Advice]:
+    """Report that corosync forms one membership repeatedly, as some members hear an outsider."""
+    formed = network.logged(r"was formed\. Members(.*)", 2 * STRUGGLE_S)
+    listed = network.logged(r"Sync members\[\d+\]:(.*)", STRUGGLE_S)
+    inside = {int(word) for _, match in listed[-1:] for word in match[1].split()}
+    outside = {each["node_id"]: each for each in status["members"] if each["node_id"] not in inside}
+    heard = [link for link in network.links if link.is_up and link.node_id in outside]
+    count = 1 if heard else 2  # a lost token alone can cause one repetition
+    if not (inside and outside) or [each[1].strip() for _, each in formed[-count:]] != [""] * count:
+        return
+    names = [each["name"] for each in outside.values()]
+    outside_votes = sum(each["votes"] for each in outside.values())
+    is_majority = 2 * outside_votes < sum(each["votes"] for each in status["members"])
+    places = [f"ssh {quote_argument(name)} " for name in names] if is_majority else []
+    yield Advice(
+        "partial-connectivity",
+        f"corosync keeps forming the same membership, without {join_words(names)}: probably a node "
+        "reaches only some of the others",
+        (
+            *([f"{_describe(status, heard)} is up"] if heard else []),
+            "this can block all nodes, so that HA resets them all. Repair the network at once, or "
+            "stop corosync on the nodes outside of the majority: HA then resets only those",
+        ),
+        (
+            *(f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in names),
+            *(
+                f"{each}systemctl stop corosync   # unless it is repaired at once"
+                for each in places
+            ),
         ),
     )
 

@@ -1,17 +1,21 @@
-"""Reads this host's interfaces, and finds the addresses and routes that misdirect a link.
+"""Reads this host's interfaces, and finds the addresses, routes and queues that hinder a link.
 
 The functions raise TimeoutError if ``ip`` does not answer, which is no evidence of anything.
 """
 
 import json
 import shlex
-from collections.abc import Mapping
+import time
+from collections.abc import Collection, Mapping
 from ipaddress import ip_interface
 from typing import Any, NamedTuple
 
 from pmxcfs.cli.ctl.explain.firewall import Block, Flow
 from pmxcfs.conf.parser import ip_of
 from pmxcfs.conf.running import run_tool
+
+SAMPLE_S = 1.0
+_SHAPERS = ("tbf", "htb", "hfsc", "cake", "netem")
 
 
 class Interface(NamedTuple):
@@ -86,8 +90,31 @@ def _stray(family: str, route: Mapping[str, Any]) -> Block:
     )
 
 
-def _ip(*arguments: str) -> list[dict[str, Any]]:
-    if (output := run_tool("ip", "-json", *arguments)) is None:
+def find_congestion(names: Collection[str]) -> list[Block]:
+    """Return the send queues of these interfaces that overflow at present."""
+
+    def sample() -> dict[str, dict[str, Any]]:
+        queues = (each for each in _ip("-s", "qdisc", tool="tc") if each["dev"] in names)
+        return {each["dev"]: each for each in queues if each.get("root") and each.get("drops")}
+
+    if not (earlier := sample()):
+        return []
+    time.sleep(SAMPLE_S)
+    blocks = []
+    for name, queue in sample().items():
+        before, place = earlier.get(name, queue), f"dev {shlex.quote(name)}"
+        if queue["drops"] == before["drops"] and not (queue["backlog"] and before["backlog"]):
+            continue
+        if queue["kind"] in _SHAPERS:
+            command = f"tc qdisc del {place} root   # if that limit is a mistake"
+            blocks.append(Block(f"a rate limit (tc {queue['kind']}) chokes {name}", command))
+        else:
+            blocks.append(Block(f"other traffic saturates {name}", f"ip -s link show {place}"))
+    return blocks
+
+
+def _ip(*arguments: str, tool: str = "ip") -> list[dict[str, Any]]:
+    if (output := run_tool(tool, "-json", *arguments)) is None:
         raise TimeoutError
     try:
         return list(json.loads(output))
