@@ -77,3 +77,27 @@ def test_ansible_cannot_copy_to_a_new_file_as_with_the_c_daemon(pmxcfs_cluster, 
     Active(lab).inject(OtherBinary("node1", os.environ["PMXCFS_REFERENCE"]))
     lab.wait()
     assert "Operation not permitted" in ansible_copy(lab, tmp_path, "dest=/etc/pve/theirs")
+
+
+LOSES_STRICTNESS = """
+import pytest
+from pmxcfs_lab.faults.applying import Active
+
+@pytest.mark.pmxcfs(nodes=1, local=True, strict=True)
+def test_it(pmxcfs_cluster):
+    lab = pmxcfs_cluster
+    assert Active(lab).lapses() == []
+    lab.stop("1")
+    assert Active(lab).lapses() == []
+    lab.start("1", ["pmxcfs"], program="pmxcfs")  # another program does not get --strict
+    lab.wait()
+    assert len(Active(lab).lapses()) == 1
+"""
+
+
+def test_a_test_does_not_pass_on_a_daemon_that_is_no_longer_strict(tmp_path):
+    (tmp_path / "test_it.py").write_text(LOSES_STRICTNESS)
+    argv = [sys.executable, "-m", "pytest", "-q"]
+    said = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    assert "1 passed, 1 error" in said
+    assert "NO LONGER IN FORCE: strict: node1" in said

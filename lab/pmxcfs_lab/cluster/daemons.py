@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
-from pmxcfs_lab.cluster.observing import wait_for_corosync
+from pmxcfs_lab.cluster.observing import quick_statuses, wait_for_corosync
 from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import WITNESS
-from pmxcfs_lab.provider import Provider, Service
+from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service
 
 STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
 
@@ -53,11 +53,26 @@ def require_strict(provider: Provider, node: str) -> None:
 
     An older pmxcfs in an image would ignore --strict, and let tests pass that should fail.
     """
-    if provider.exec(node, "chmod", "755", "/etc/pve").exit_status == 0:
+    if _accepts_chmod(provider, node):
         raise LabError(
             f"The lab should be strict, but pmxcfs on {node} does not run with --strict.",
             "Rebuild the image with the current pmxcfs, or use the C daemon as the node's binary.",
         )
+
+
+def strictness_lapses(provider: Provider) -> list[str]:
+    """Return a line for each node of a strict lab whose running daemon is no longer strict."""
+    lines = []
+    for row in quick_statuses(provider) if provider.plan.options.strict else ():
+        with suppress(LabError):  # the status shows a node that does not answer
+            if row.pmxcfs == "up" and _accepts_chmod(provider, row.name):
+                lines.append(f"strict: {row.name} accepts calls that the C daemon refuses")
+    return lines
+
+
+def _accepts_chmod(provider: Provider, node: str) -> bool:
+    script = "cd /etc/pve && test -e .version && chmod 755 ."
+    return provider.exec(node, "sh", "-c", script, timeout_s=ANSWER_WITHIN_S).exit_status == 0
 
 
 def unusual_services(provider: Provider, node: str) -> list[Service]:

@@ -7,6 +7,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 
+from pmxcfs_lab.cluster.daemons import strictness_lapses
 from pmxcfs_lab.cluster.status import EXITED
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
@@ -30,7 +31,7 @@ class Active:
             return []
 
     def lapses(self) -> list[str]:
-        """Return a line for each partition or active fault that is no longer in force."""
+        """Return a line for each partition, fault or strict node that is no longer in force."""
         lines = [
             f"network faults: {node} has lost its rules, as by a firewall reload"
             for node in self._lab.links().lapsed()
@@ -39,7 +40,7 @@ class Active:
             with suppress(LabError):  # the status shows a node that does not answer
                 if reason := fault.lapse(self._lab):
                     lines.append(f"{to_words(fault)}: {reason}")
-        return lines
+        return lines + strictness_lapses(self._lab.provider)
 
     def inject(self, fault: Fault) -> None:
         """Inject a fault.

@@ -45,3 +45,8 @@ def test_seed_of_earlier_run_chooses_the_same_faults_at_the_same_frames():
     chosen = [(to_json(one.fault), one.event, one.moment) for one in timed]
     recorded = [(event.fault, event.event, event.frame) for event in read_faults(FOLDER)]
     assert json.loads(json.dumps(chosen)) == [list(event) for event in recorded]
+
+
+def test_an_invariant_that_examined_nothing_is_named():
+    words = ["judge", str(FOLDER), "--validator", "bounds", "--validator", "renewals"]
+    assert "nothing to examine: renewals\n" in CliRunner().invoke(app, words).output

@@ -24,7 +24,7 @@ RELEASES = ("bookworm", "trixie")
 PACKAGES = (
     *("systemd", "systemd-sysv", "dbus", "openssh-server", "iproute2", "procps"),
     *("corosync", "corosync-qdevice", "corosync-qnetd"),
-    *("python3", "python3-apt", "sudo"),  # for Ansible
+    *("python3", "python3-apt", "sudo", "openssl"),  # for Ansible
     "librrd8",  # the only library of the regular package that nothing else here needs
     *("libfaketime", "fuse3"),  # for clock skew and disk faults
 )
