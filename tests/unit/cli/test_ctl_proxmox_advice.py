@@ -48,3 +48,9 @@ def test_a_read_only_node_is_told_of_its_reset_at_once():
 
 def test_a_reset_is_not_announced_after_its_time():
     assert "already been reset" in findings(status(ha=ha(119)), WORKS).concerns[0].sentence
+
+
+def test_a_node_that_waits_for_a_new_membership_is_only_warned_once_it_is_late():
+    for age_s, codes in ((12, []), (35, ["ha-lock-late"])):
+        concerns = findings(status(writable=False, ha=ha(age_s)), WORKS).concerns
+        assert [each.code for each in concerns] == codes

@@ -37,10 +37,14 @@ def address_concerns(status: NodeReport) -> Iterator[Advice]:
 
 def ha_concerns(status: NodeReport) -> Iterator[Advice]:
     """Report the nodes that HA is about to reset."""
+    # Every node waits for some seconds when another one fails.
+    only_waits = status["quorum"]["quorate"] and status["database"]["state"] == "writable"
     for node, age_s in status["ha"]["lock_ages_s"].items() if "ha" in status else ():
         is_here = node == status["node"]
         # A read-only node cannot renew its own lock, and does not see the renewals of others.
-        if not (age_s >= HA_LATE_S if status["writable"] else is_here):
+        if not (status["writable"] or is_here):
+            continue
+        if age_s < HA_LATE_S and (status["writable"] or only_waits):
             continue
         remote = "" if is_here else f"ssh {quote_argument(node)} "
         outlook = f"the watchdog resets a node after {HA_RESET_S} s"
