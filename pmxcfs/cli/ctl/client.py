@@ -234,7 +234,7 @@ def startup_problems(options: Options) -> Iterator[Advice]:
         yield from start_checks.check_mount(options.mountpoint, options.pid_file)
 
 
-def last_exit() -> str | None:
+def last_exit(run_dir: Path) -> str | None:
     """Return how the previous pmxcfs process exited, according to systemd; None if unknown."""
     if not SYSTEMD.is_dir():
         return None
@@ -244,7 +244,8 @@ def last_exit() -> str | None:
     text = running.run_tool("systemctl", "show", "pve-cluster", f"--property={names}") or ""
     shown = dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
     ended, status = shown.get("ExecMainExitTimestamp"), shown.get("ExecMainStatus", "")
-    if not ended:
+    # A clean exit removes the PID file, so this one is of a later daemon that was started by hand.
+    if not ended or (status == "0" and _read_pid_file(run_dir) is not None):
         return None
     how = _SYSTEMD_RESULTS.get(shown.get("Result", ""))
     if how is None and shown.get("Result") in ("signal", "core-dump"):

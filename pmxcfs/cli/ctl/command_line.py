@@ -309,7 +309,7 @@ def _has_own_mount(state: NodeReport) -> bool:
 
 def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     """Print that the daemon is not running, how it last exited, and why it cannot start."""
-    if (ended := last_exit()) is not None:
+    if (ended := last_exit(options.run_dir)) is not None:
         advice = replace(advice, details=(*advice.details[:1], ended))
     if WATCHDOG_ARMED.exists():
         warning = "HA is active: the watchdog resets this node a minute after pmxcfs stopped"

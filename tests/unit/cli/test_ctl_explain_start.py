@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from pmxcfs.cli.ctl import client
 from pmxcfs.cli.ctl.client import startup_problems
 from pmxcfs.cli.ctl.command_line import main
 from pmxcfs.options import Options
@@ -128,3 +129,12 @@ def test_explain_reports_the_last_exit_and_the_causes(host, monkeypatch, capsys)
     value = json.loads(run("explain", "--json", *options).out)
     assert value["error"]["code"] == "not-running"
     assert "mountpoint-not-empty" in [cause["code"] for cause in value["causes"]]
+
+
+def test_the_clean_exit_of_the_service_does_not_hide_a_later_crash(host, monkeypatch):
+    shown = "Result=success\nExecMainStatus=0\nExecMainExitTimestamp=Mon 04:43\n"
+    monkeypatch.setattr(client, "SYSTEMD", host.run_dir)
+    monkeypatch.setattr(client.running, "run_tool", lambda *words: shown)
+    assert "exited cleanly" in client.last_exit(host.run_dir)
+    host.run_dir.with_suffix(".pid").write_text("357\n")
+    assert client.last_exit(host.run_dir) is None

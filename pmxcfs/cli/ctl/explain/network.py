@@ -107,6 +107,11 @@ class Network:
                 times.append(time_s)
         return times
 
+    def down_since_s(self, link: Link) -> float | None:
+        """Return when a link's current outage began; None if the log only has earlier ones."""
+        events = self.logged(rf"host: {link.node_id} link: {link.number} is (up|down)|starting up")
+        return events[-1][0] if events and events[-1][1][1] == "down" else None
+
     def address(self, node_id: int | None, number: int) -> str:
         """Return a node's address on a link; empty if it has none."""
         for host, node in zip(self.conf.hosts, self.conf.nodes, strict=True):

@@ -298,7 +298,7 @@ def _check_redundancy(status: NodeReport, network: Network) -> Iterator[Advice]:
     is_settled = not network.logged("Members joined", STUCK_S)  # links come up one by one
     down = [link for link in network.links if not link.is_up and link.node_id in reached]
     if down and is_settled:
-        times = [time_s for link in down for time_s in network.losses(link)]
+        times = [time_s for link in down if (time_s := network.down_since_s(link))]
         since = f"has been down since {format_time(max(times))}" if times else "is down"
         ports = join_words(sorted({str(network.port(link.number)) for link in down}))
         yield Advice(
