@@ -6,6 +6,7 @@ Prints one JSON object. The usage includes the daemon's child processes.
 """
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -66,6 +67,8 @@ def spent() -> dict[str, float]:
     cpu_s = written_kib = 0.0
     for pid in processes():
         cpu_s += time.clock_gettime(~int(pid) << 3 | 2)  # its clock, see clock_getcpuclockid(3)
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
+        cpu_s += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")  # of children that have exited
         written_kib += fields(Path(f"/proc/{pid}/io"))["write_bytes"] / 1024
     return {"cpu_ms": cpu_s * 1000, "written_kib": written_kib}
 
