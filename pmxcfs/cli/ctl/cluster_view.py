@@ -86,7 +86,7 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
             "host is overloaded"
         )
     if member["answers"] is False:
-        return "its pmxcfs does not answer: it hangs, or its host is overloaded"
+        return "its pmxcfs does not answer: it hangs, or its host or the network is overloaded"
     if not member["in_status_group"]:
         return "its metrics, IP address and cluster log entries are missing on this node"
     return ""
