@@ -29,8 +29,8 @@ if "pmxcfs" in sys.orig_argv:
 
 CHANGES = """
 import os, time
-for number in range(4):
-    time.sleep(1)
+for number in range(8):
+    time.sleep(0.7)  # out of step with the timers, which tick every second
     began_s = time.monotonic()
     descriptor = os.open("/etc/pve/draft", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     os.write(descriptor, b"text")
@@ -59,5 +59,5 @@ def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
     for began_s, ended_s in (map(float, line.split()) for line in times):
         during = [(file, name) for at_s, file, name in calls if began_s < at_s < ended_s]
         cold.append({call for call in during if call[0] not in compiled})
-    assert len(cold) == 4
+    assert len(cold) == 8
     assert set() in cold, cold  # a single write may coincide with periodic work
