@@ -11,7 +11,7 @@ from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.faults.disks import DiskFull, PowerOff
 from pmxcfs_lab.faults.flapping import Flap
 from pmxcfs_lab.faults.stalls import ColdCache, DiskStall, RootFreeze, SlowSyncs
-from pmxcfs_lab.host.processes import pid_of
+from pmxcfs_lab.host.processes import kill_namespace, pid_of
 from pmxcfs_lab.provider import Capability
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
@@ -94,6 +94,21 @@ def test_a_frozen_root_lasts_until_healing_a_reset_a_power_off_or_the_end(lab):
         if end is reset:
             lab.wait()
             assert list(lab.fenced()) == ["node1"]
+
+
+@pytest.mark.thorough
+def test_killing_a_machine_ends_its_programs_while_systemd_waits_for_the_frozen_root(lab):
+    """Otherwise they would run on after the thaw, and write what a real reset loses."""
+
+    def systemd_waits():
+        assert b"disk sleep" in lab.run("node1", "cat", "/proc/1/status")
+
+    lab.run("node1", "systemctl", "is-system-running", "--wait")
+    Active(lab).inject(RootFreeze("node1"))
+    with blocked(lab, "systemctl", "mask", "any.service"):
+        eventually(systemd_waits, within_s=WITHIN_S)
+        with blocked(lab, "sleep", "infinity"):
+            kill_namespace(pid_of(lab.layout.process("node1")))
 
 
 @pytest.mark.thorough

@@ -99,11 +99,25 @@ def pid_of(record: Path) -> int | None:
 
 def kill_namespace(pid: int) -> None:
     """Kill all processes below `unshare --fork --pid`, whose PID is `pid`. Do not wait."""
-    # The child of `unshare` is process 1 of a PID namespace. Killing it ends all processes in the
-    # namespace, and then `unshare` itself.
+    # The child of `unshare` is process 1 of a PID namespace. Its exit ends all processes in the
+    # namespace, and then `unshare` itself. But it cannot exit while it waits for a frozen disk, and
+    # the others must not run on meanwhile.
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    with suppress(ProcessLookupError):
-        os.kill(int(children[0]) if children else pid, signal.SIGKILL)
+    first = int(children[0]) if children else pid
+    namespaces = _pid_namespaces()
+    inner = {namespaces.get(first)} - {namespaces.get(pid), namespaces.get(os.getpid())}
+    for each in (first, *(each for each in namespaces if namespaces[each] in inner)):
+        with suppress(ProcessLookupError):
+            os.kill(each, signal.SIGKILL)
+
+
+def _pid_namespaces() -> dict[int, Path]:
+    """Return the PID namespace of each process."""
+    namespaces = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has exited, or is another user's
+            namespaces[int(process.name)] = (process / "ns/pid").readlink()
+    return namespaces
 
 
 def kill_and_wait(
