@@ -40,9 +40,7 @@ def finish(provider: Provider, nodes: Sequence[str]) -> None:
     def finish_one(node: str) -> None:
         provider.run(node, "systemctl", "start", "--no-block", "default.target")
         _wait_for_jobs(provider, node)
-        failed = provider.run(node, "systemctl", "--failed", "--plain", "--no-legend").decode()
-        for line in failed.splitlines():
-            provider.say(f"{node}: {line.split()[0]} has failed")
+        _report_failed_units(provider, node)
         _wait_for_servers(provider, node)
 
     provider.say("starting the image's other services")
@@ -53,17 +51,22 @@ def finish(provider: Provider, nodes: Sequence[str]) -> None:
 def _wait_for_jobs(provider: Provider, node: str) -> None:
     """Wait until a node has booted: until systemd has no job left for any target unit.
 
+    A target that is already active has no job while one of its services starts again. So the jobs
+    that it would wait for during a boot count too, unless they are later automatic restarts.
+
     Some Proxmox VE units wait forever for quorum. So if the node has no quorum after
     QUORUM_WITHIN_S seconds, report the units that are still starting, and return without an error.
     """
     give_up_s = time.monotonic() + QUORUM_WITHIN_S
+    show = ("systemctl", "show", "--value", "-p", "After", "default.target", "multi-user.target")
+    boot_units = provider.run(node, *show).decode().split()
+    queued = {job for job, unit, _ in _jobs(provider, node) if unit in boot_units}
 
     def reason() -> str | None:
-        listed = provider.run(node, "systemctl", "list-jobs", "--no-legend", "--full").decode()
-        jobs = [words for line in listed.splitlines() if len(words := line.split()) >= 4]
-        if not any(words[1].endswith(".target") for words in jobs):
+        jobs = _jobs(provider, node)
+        if not any(job in queued or unit.endswith(".target") for job, unit, _ in jobs):
             return None
-        waiting = ", ".join(words[1] for words in jobs if words[-1] == "running")
+        waiting = ", ".join(unit for _, unit, state in jobs if state == "running")
         if time.monotonic() > give_up_s and _quorate(provider, node) is False:
             provider.say(f"{node} has no quorum, and these units are still starting: {waiting}")
             return None
@@ -71,6 +74,31 @@ def _wait_for_jobs(provider: Provider, node: str) -> None:
 
     hint = HINT.format(node=node)
     wait_while(reason, BOOTED_WITHIN_S, f"{node} did not finish booting", hint, every_s=0.2)
+
+
+def _jobs(provider: Provider, node: str) -> list[tuple[str, str, str]]:
+    """Return the ID, unit and state of each of systemd's jobs."""
+    listed = provider.run(node, "systemctl", "list-jobs", "--no-legend", "--full").decode()
+    rows = map(str.split, listed.splitlines())
+    return [(words[0], words[1], words[-1]) for words in rows if len(words) >= 4]
+
+
+def _report_failed_units(provider: Provider, node: str) -> None:
+    """Name the units that have failed, including those that systemd is restarting.
+
+    A unit that fails slowly, as pvedaemon does, never reaches systemd's limit on restarts, and so
+    never has the state "failed".
+    """
+    states, properties = "failed,activating,deactivating", "Id,ActiveState,SubState,NRestarts"
+    shown = provider.run(
+        node, "systemctl", "show", "--state", states, "-p", properties, "*"
+    ).decode()
+    for block in filter(None, shown.split("\n\n")):
+        unit = dict(line.split("=", 1) for line in block.splitlines())
+        if unit["ActiveState"] == "failed":
+            provider.say(f"{node}: {unit['Id']} has failed")
+        elif unit["SubState"].startswith("auto-restart") or int(unit.get("NRestarts", 0)):
+            provider.say(f"{node}: {unit['Id']} has failed, and systemd is restarting it")
 
 
 def _wait_for_servers(provider: Provider, node: str) -> None:
