@@ -133,7 +133,7 @@ integrate() {
 
 install_all() {
     local wheels=${WHEELS:-$PWD/build/wheels}
-    [ -n "$DESTDIR" ] || [ ! -e /var/lib/dpkg/info/pmxcfs.list ] ||
+    [ -n "$DESTDIR" ] || ! dpkg-query --listfiles pmxcfs >/dev/null 2>&1 ||
         fail "the Debian package pmxcfs is already installed: use that, or remove it first with \`apt-get remove pmxcfs\`"
     mkdir -p "$TARGET" "${DEFAULTS%/*}" 2>/dev/null && [ -w "$TARGET" ] && [ -w "${DEFAULTS%/*}" ] ||
         fail "cannot write to $TARGET and ${DEFAULTS%/*}: run this as root, or set DESTDIR"
