@@ -58,6 +58,9 @@ FAULTS = (
     "stale_winner node=3 way=late_daemons",
 )
 NAMED = {words.split()[0] for words in FAULTS}
+ON_LIGHT_NODES = {name for name, fault in CATALOGUE.items() if not fault.needs_root_disk}
+"""The probe runs only on light nodes. test_emergencies.py has the diagnosis of a frozen root."""
+
 HEALED_BY_HAND = ("clock_skew", "edit_alone", "forced_quorum")
 """Faults that only the operator who caused them can end. explain advises on what is left."""
 
@@ -104,7 +107,7 @@ def check_fault(lab, cook, fault):
         rounds, alerts = judge(lab, DISK_WATCH_S if fault.name.startswith("disk_") else WATCH_S)
     finally:
         end_outside_cause(lab, fault)
-    follow_advice(cook, lab, conditions=["another config version"])
+    follow_advice(cook, lab, conditions=["another config version", "or from another node"])
     lab.wait()
     return rounds, alerts
 
@@ -142,7 +145,7 @@ def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("kind", sorted(CATALOGUE.keys() - NAMED))
+@pytest.mark.parametrize("kind", sorted(ON_LIGHT_NODES - NAMED))
 def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind):
     lab = make_lab(5, options=Options(disk=True))
     check_fault(lab, Cook(lab), draw(Random(1), lab.plan, [kind]))
