@@ -26,6 +26,7 @@ from pathlib import Path
 from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
 
+from bench import fs_load
 from bench.goals import GOALS
 from bench.slow_disk import SlowDisk
 
@@ -35,11 +36,7 @@ RUN_S_MAX = 600.0
 Rows = dict[str, dict[str, float]]
 
 
-AFTER_A_PAUSE = (
-    "lock: refresh, after a pause",
-    "lock: mkdir + rmdir, after a pause",
-    "tmp file + rename 1 KiB, after a pause",
-)
+AFTER_A_PAUSE = tuple(fs_load.AFTER_A_PAUSE)
 SINGLE_CHANGES = ("lock: refresh", "lock: mkdir + rmdir", "tmp file + rename 1 KiB", *AFTER_A_PAUSE)
 
 
@@ -139,9 +136,20 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--scale", type=float, default=0.3, help="how long; default: %(default)s")
     parser.add_argument(
-        "--only", action="append", default=[], help="only this workload; repeatable"
+        "--only",
+        action="append",
+        default=[],
+        choices=[*fs_load.WORKLOADS, *AFTER_A_PAUSE],
+        metavar="WORKLOAD",
+        help="only this workload; repeatable",
     )
-    parser.add_argument("--setting", action="append", help="only this setting; repeatable")
+    parser.add_argument(
+        "--setting",
+        action="append",
+        choices=[setting.name for setting in SETTINGS],
+        metavar="SETTING",
+        help="only this setting; repeatable",
+    )
     parser.add_argument(
         "--option", action="append", default=[], help="an option for our daemon; repeatable"
     )

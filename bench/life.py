@@ -82,7 +82,12 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make bench-life", description=__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--idle-s", type=float, default=20.0, help="default: %(default)s")
-    parser.add_argument("--content", action="append", help="only this tree; repeatable")
+    parser.add_argument(
+        "--content",
+        action="append",
+        choices=[content.name for content in CONTENTS],
+        help="only this tree; repeatable",
+    )
     parser.add_argument("--out", type=Path, help="write all figures to this JSON file")
     return parser.parse_args()
 
