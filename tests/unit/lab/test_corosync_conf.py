@@ -9,3 +9,8 @@ def test_two_links_and_encryption_are_written_for_all_nodes():
     assert text.count("ring1_addr: 10.98.0.") == 2
     assert "secauth: on" in text
     assert "token: 700" in text
+
+
+def test_only_large_labs_get_a_longer_join_timeout():
+    assert "join:" not in corosync_conf(make_plan("lab", 7))
+    assert "\n  join: 400\n" in corosync_conf(make_plan("lab", 20))
