@@ -62,7 +62,7 @@ def test_a_signed_repository_upgrades_the_last_release_and_keeps_its_data(
     machine.run("apt-get -q -y --no-install-recommends install /root/earlier.deb")
     machine.run("echo kept >/etc/pve/file")
     machine.until("pmxcfs-ctl history /etc/pve/file | grep file")
-    assert "pmxcfs 0.2.0 " in machine.run("pmxcfs-ctl status")
+    assert f"pmxcfs {version_of(earlier).split('~')[0]} " in machine.run("pmxcfs-ctl status")
 
     add_repository(machine, package, key=key)
     machine.run(f"{UPDATE} && apt-get upgrade")
