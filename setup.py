@@ -4,7 +4,6 @@ With ``PMXCFS_MYPYC=1`` the modules on the write path are compiled too, by mypyc
 and ``make compile`` set it; a checkout runs interpreted.
 """
 
-import ast
 import os
 import runpy
 import shutil
@@ -29,34 +28,40 @@ LIBRARIES = {
 }
 """The required libraries by their pkg-config names, and the Debian packages with their headers."""
 
-COMPILED = (
-    *("process", "loop", "tree", "replication", "node", "storage", "corosync", "fuse"),
-    *("status", "ipc", "rrd"),
-)
-"""The packages on the hot path of changes and published values."""
+COMPILED = """
+    corosync/cmap corosync/cpg corosync/group_member corosync/handle corosync/quorum
+    corosync/reconnecting corosync/sender
+    fuse/attributes fuse/inodes fuse/lowlevel fuse/operations fuse/requests fuse/vmid_conflicts
+    history/author_messages history/author_tracker history/coalescing history/db_rows history/feed
+    history/process_identity
+    ipc/channel ipc/daemon_channel ipc/handlers ipc/libqb ipc/properties ipc/protocol
+    ipc/response_cache
+    loop/coroutines loop/event_loop loop/threads
+    merge/divergence
+    node/admission node/announcements node/callers node/committer node/disk_troubles node/driver
+    node/fsync node/kept_trees node/status_driver node/timer node/virtual_files
+    process/boost process/counters process/files
+    replication/claims replication/core replication/events replication/monitor replication/replica
+    replication/reverted_files replication/startup_wait replication/state_machine
+    replication/status_group replication/sync replication/tree_group replication/unapplied
+    replication/wire
+    replication/divergence/absences replication/divergence/detector replication/divergence/lineage
+    replication/fsync/guarantee replication/fsync/messages replication/fsync/ping
+    replication/fsync/protocol
+    rrd/files rrd/writer
+    status/cluster_log status/log_entry status/state status/values
+    storage/backlog storage/callback_thread storage/disk_space storage/journal storage/progress
+    storage/spool storage/writer
+    storage/kept/encoding storage/kept/jobs
+    tree/apply tree/entry tree/guest_config tree/guests tree/index tree/join_placeholder tree/limits
+    tree/locks tree/operations tree/paths tree/state tree/tree
+"""
+"""The modules on the path of changes and published values, by their paths below pmxcfs/.
 
-COLD = {
-    # Startup, maintenance, and code run in threads: if compiled, it would starve the event loop.
-    *("database", "legacy_logs", "crash_recovery", "schema", "storage_lifecycle"),
-    *("merge_bases", "trees", "past_file"),
-    *("config_file", "mount", "pyfuse3_binding", "read_timeout", "mountpoint", "installation"),
-    *("instance", "logging", "proxmox", "start_checks", "systemd"),
-    *("children", "memory", "resident", "guard_supervisor"),
-    *("proxy", "guard", "librrd"),  # they run as programs
-    *("__init__", "ffi_build"),
-}
-"""Modules of those packages off the write path. Omitting them saves a third of the compile time."""
-
-HOT_ELSEWHERE = (
-    "history/author_messages",
-    "history/author_tracker",
-    "history/coalescing",
-    "history/db_rows",
-    "history/feed",
-    "history/process_identity",
-    "merge/divergence",
-)
-"""The modules of other packages that are on the write path and do not block on the disk."""
+Startup and maintenance code is left out, which saves a third of the compile time. Do not add a
+module that runs as a program, or that works for long in a thread: compiled code holds the GIL, and
+would starve the event loop. mypyc supports neither async generators nor ``except*``.
+"""
 
 STANDALONE = "pmxcfs/process/boost.py"
 """Gets its own small library, because the launcher and small child processes import it."""
@@ -88,26 +93,9 @@ def check() -> None:
         )
 
 
-def is_compilable(module: Path) -> bool:
-    """Whether mypyc can compile a module: it supports neither async generators nor ``except*``."""
-    for node in ast.walk(ast.parse(module.read_text())):
-        if isinstance(node, ast.TryStar):
-            return False
-        if isinstance(node, ast.AsyncFunctionDef) and any(
-            isinstance(part, ast.Yield) for part in ast.walk(node)
-        ):
-            return False
-    return True
-
-
 def hot_modules() -> list[str]:
-    """Return the modules to compile."""
-    return [
-        str(path)
-        for package in COMPILED
-        for path in sorted(Path("pmxcfs", package).rglob("*.py"))
-        if path.stem not in COLD and is_compilable(path)
-    ] + [f"pmxcfs/{name}.py" for name in HOT_ELSEWHERE]
+    """Return the files to compile."""
+    return [f"pmxcfs/{name}.py" for name in COMPILED.split()]
 
 
 def compiled() -> list[Extension]:
@@ -131,7 +119,7 @@ def compiled() -> list[Extension]:
         [*options, STANDALONE], opt_level="1", debug_level="0", target_dir="build/standalone"
     )
     for extension in extensions:  # exported functions cost memory and time at load
-        extension.extra_compile_args.append("-fvisibility=hidden")
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden"]
     return extensions
 
 

@@ -1,6 +1,7 @@
 """A build without the headers reports the missing packages before it compiles anything."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -41,3 +42,9 @@ def test_unknown_provider_is_refused_before_anything_is_installed(tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert 'There is no provider "podman"' in done.stderr
     assert "setup.sh" not in done.stderr
+
+
+def test_every_module_that_is_listed_for_compilation_exists():
+    modules = runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]()
+    assert modules
+    assert [module for module in modules if not (ROOT / module).is_file()] == []
