@@ -33,14 +33,13 @@ COMPILED = """
     corosync/reconnecting corosync/sender
     fuse/attributes fuse/inodes fuse/lowlevel fuse/operations fuse/requests fuse/vmid_conflicts
     history/author_messages history/author_tracker history/coalescing history/db_rows history/feed
-    history/process_identity
     ipc/channel ipc/daemon_channel ipc/handlers ipc/libqb ipc/properties ipc/protocol
     ipc/response_cache
     loop/coroutines loop/event_loop loop/threads
-    merge/divergence
-    node/admission node/announcements node/callers node/committer node/disk_troubles node/driver
-    node/fsync node/kept_trees node/status_driver node/timer node/virtual_files
-    process/boost process/counters process/files
+    merge/comparison
+    node/announcements node/callers node/committer node/disk_troubles node/driver node/fsync
+    node/identity_check node/kept_trees node/status_driver node/timer node/virtual_files
+    process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica
     replication/reverted_files replication/startup_wait replication/state_machine
     replication/status_group replication/sync replication/tree_group replication/unapplied
@@ -50,7 +49,7 @@ COMPILED = """
     replication/fsync/protocol
     rrd/files rrd/writer
     status/cluster_log status/log_entry status/state status/values
-    storage/backlog storage/callback_thread storage/disk_space storage/journal storage/progress
+    storage/backlog storage/callback_thread storage/disk_health storage/disk_space storage/journal
     storage/spool storage/writer
     storage/kept/encoding storage/kept/jobs
     tree/apply tree/entry tree/guest_config tree/guests tree/index tree/join_placeholder tree/limits

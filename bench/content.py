@@ -41,7 +41,7 @@ def import_tree(tree: Path, database: Path) -> Path:
     program = [
         sys.executable,
         "-m",
-        "pmxcfs.cli.db.command_line",
+        "pmxcfs.tools.db",
         "import",
         str(tree),
         str(database),

@@ -24,7 +24,7 @@ place() {
 entry_point() {
     case $1 in
     pmxcfs) echo pmxcfs.__main__ ;;
-    *) echo "pmxcfs.cli.${1#pmxcfs-}.command_line" ;;
+    *) echo "pmxcfs.tools.${1#pmxcfs-}" ;;
     esac
 }
 

@@ -43,6 +43,7 @@ from pmxcfs.node.disk_troubles import announce_disk_troubles
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.kept_trees import announce_kept_trees
+from pmxcfs.node.own_address import own_address
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
@@ -275,7 +276,7 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
     ip = None
     if not replica.is_standalone:
         listed = address_of(replica)
-        ip = await start_checks.own_address(options, listed, is_removed=is_removed(replica))
+        ip = await own_address(options, listed, is_removed=is_removed(replica))
     # Seed the log's sequence numbers with the microseconds, so a quick restart does not reuse them.
     first_uid = time.time_ns() // 1000 % 1_000_000 + 1
     node = StatusNode(ClusterStatus(options.node_name, ip=ip, first_uid=first_uid))

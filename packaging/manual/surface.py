@@ -135,13 +135,13 @@ def _daemon() -> Command:
 
 
 def _db() -> Command:
-    from pmxcfs.cli.db.command_line import app
+    from pmxcfs.tools.db import app
 
     return of_app(app)
 
 
 def _ctl() -> Command:
-    from pmxcfs.cli.ctl.command_line import app
+    from pmxcfs.tools.ctl import app
 
     return of_app(app)
 

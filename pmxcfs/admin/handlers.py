@@ -24,8 +24,8 @@ from pmxcfs.admin.ha_locks import HaLockWatch
 from pmxcfs.admin.node_report import KeptTreeReport, NodeReport
 from pmxcfs.admin.node_state import DiskSnapshot, node_name, status_report
 from pmxcfs.conf.parser import ip_of
-from pmxcfs.conf.statistics import Statistics, read_statistics
 from pmxcfs.conf.this_host import has_address
+from pmxcfs.corosync.statistics import Statistics, read_statistics
 from pmxcfs.history.feed import PathChange
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread

@@ -21,7 +21,7 @@ from pmxcfs import __version__
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.conf.cluster_identity import tree_hosts
-from pmxcfs.conf.statistics import Statistics
+from pmxcfs.corosync.statistics import Statistics
 from pmxcfs.process.counters import BOUNDS_S, Durations, MessageCounts, RequestCounts
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX

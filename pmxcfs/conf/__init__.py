@@ -1,4 +1,4 @@
-"""Parses, validates and edits corosync.conf.
+"""Parses and validates corosync.conf.
 
 Operators edit ``/etc/pve/corosync.conf``. On every host, the daemon copies that file to
 ``/etc/corosync/corosync.conf``, which corosync reads when it starts or reloads. So a mistake
@@ -26,13 +26,9 @@ The modules are:
     validator           refuses an invalid file that is written to the mount, and records why
     likely_mistakes     lines that corosync accepts, but that look unintended or are ignored
     timeouts            the effective timeouts, and those that are risky
-    dry_run             starts the real corosync with a file, in private namespaces
-    impact              the effect of a change on the running nodes
-    editing             adds and removes nodes, and preserves all other lines
     cluster_identity    detects that a node's files belong to another cluster, before a join
-    running             queries the running corosync for its votes, links and versions
 
 Nothing here uses corosync's libraries, so the tools can import this package.
-``pmxcfs.corosync.config_file`` writes /etc/corosync/corosync.conf, and the subcommands are in
-``pmxcfs.cli.ctl.cluster``.
+``pmxcfs.corosync.config_file`` writes /etc/corosync/corosync.conf. ``pmxcfs.tools.cluster`` edits
+the file, runs it with the real corosync, and predicts the impact of a change.
 """

@@ -1,4 +1,4 @@
-"""Records who changed which file in /etc/pve and when, and plans how to undo those changes.
+"""Records who changed which file in /etc/pve and when.
 
 The history answers one question: what was at a path at a given time? The answer is a file's
 content, a directory, nothing, or *unknown*. ``undo``, ``diff`` and ``show`` compare such states,
@@ -17,20 +17,10 @@ reported, and the exit status is 1.
   Afterwards, ``recorder`` compares /etc/pve with the last recorded state of all paths. Each
   difference becomes a revision that took place at some time during the gap.
 - Every node knows the author of a change. The node where it is made looks the process up
-  (``process_identity``, ``author_lookup``, ``access_log``) and tells the others. A message lists
+  (``author_lookup``, ``access_log``) and tells the others. A message lists
   exactly the changes that it is about, so a lost one leaves a change without an author, and never
   with a wrong one.
 
-**Reading**, in ``pmxcfs-ctl``::
-
-    history.db -> db_reader -> timeline -> last_action -> undo_plan -> pmxcfs-ctl undo
-
-- ``timeline`` finds the state of each path at a given time, and groups revisions into actions (the
-  changes of one command).
-- ``last_action`` decides whether a plain ``undo PATH`` has only one meaning.
-- ``undo_plan`` refuses what may do harm, and suggests arguments (such as ``--force``) to do it
-  anyway. ``guest_storage`` compares the disks and snapshots of guests for it.
-
-The manual is docs/undo.md. The rules and formats are in docs/protocol/history.md, and the model
-tests are tests/e2e/undo_model.py and its in-memory variant in tests/unit/history.
+``db_reader`` reads the history, for the recorder and for ``pmxcfs.tools.undo``. The rules and
+formats are in docs/protocol/history.md.
 """

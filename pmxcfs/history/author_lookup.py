@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from pmxcfs.history.process_identity import Identity, identity_of, read_proc
+from pmxcfs.process.procfs import Identity, identity_of, read_proc
 
 UNDO_NAME = "pmxcfs-undo"
 """The process name that ``pmxcfs-ctl undo`` sets, so that its changes form a separate action."""

@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from pmxcfs.history.author_lookup import Author, identify
-from pmxcfs.history.process_identity import Identity, identity_of, is_running, process_of
+from pmxcfs.process.procfs import Identity, identity_of, is_running, process_of
 from pmxcfs.replication.events import Ticket
 
 LOOKUP_S_MAX: Final = 1.0

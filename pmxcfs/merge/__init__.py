@@ -34,5 +34,5 @@ Modules:
 
 Outside this package, ``replication/divergence/`` finds the version at which two trees
 diverged, ``storage/kept/`` stores trees and bases, ``node/kept_trees.py`` notifies the other nodes,
-and ``cli/ctl/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
+and ``tools/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
 """

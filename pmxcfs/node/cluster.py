@@ -10,19 +10,19 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.conf.running import device_votes
 from pmxcfs.corosync.cmap import ClusterMapWatch
 from pmxcfs.corosync.config_file import Publisher
 from pmxcfs.corosync.group_member import DCDB_GROUP, DURABLE_GROUP, KVSTORE_GROUP, CpgGroup
 from pmxcfs.corosync.guard_supervisor import MembershipGuard
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import Outage
+from pmxcfs.corosync.running import device_votes
 from pmxcfs.history.author_messages import AUTHORS_GROUP, AuthorAnnouncer
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.event_loop import Rank
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.node.admission import Admission
 from pmxcfs.node.driver import Driver
+from pmxcfs.node.identity_check import Admission
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
 from pmxcfs.replication.monitor import NodeListChanged, RingChanged

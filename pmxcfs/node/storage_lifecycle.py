@@ -23,10 +23,10 @@ from pmxcfs.storage import spool
 from pmxcfs.storage.backlog import Backlog
 from pmxcfs.storage.crash_recovery import Logs, last_number, replay
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
-from pmxcfs.storage.progress import DiskProgress
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.join_placeholder import has_corosync_conf, reset_for_join

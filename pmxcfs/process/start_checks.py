@@ -30,8 +30,6 @@ FREE_BYTES_MIN = 40 * 1024
 """The free space that a new database needs. An existing one can be read on a full disk too."""
 ANSWER_S_MAX = 5.0
 """How long a startup check waits for a mount or a name server to respond."""
-LOOKUP_S_MAX = 30
-"""The timeout for resolving the host name at startup."""
 
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
@@ -115,7 +113,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
 def check_address(name: str) -> Iterator[Advice]:
     """Yield a problem if the host name has no usable address. Blocks for a few seconds at most."""
     if _call_with_timeout(lambda: resolve(name)) is None:
-        yield _no_address(name)
+        yield no_address(name)
 
 
 def repair_advice(
@@ -158,45 +156,6 @@ def group_id() -> int:
     return grp.getgrnam(GROUP_NAME).gr_gid
 
 
-async def own_address(
-    options: Options, listed: str | None = None, *, is_removed: bool = False
-) -> str | None:
-    """Return the IP address that this node announces to the other nodes, or None if it has none.
-
-    This is the first non-loopback address that the node's name resolves to.
-
-    Args:
-        listed: the node's address in corosync.conf, used as a fallback.
-        is_removed: whether the node was removed from its cluster. ``listed`` is then ignored.
-
-    Raises:
-        StartError: the node needs an address, but has none. It needs one unless it was removed, or
-            its name comes from ``--nodename`` and so may not be a host name.
-    """
-    import trio  # imported here, so that the tools can run all other checks without it
-
-    from pmxcfs.loop.threads import in_thread
-
-    address = None
-    with trio.move_on_after(LOOKUP_S_MAX):
-        address = await in_thread(resolve, options.node_name, abandon_on_cancel=True)
-    if address is not None:
-        return address
-    if listed is not None and not is_removed:
-        log.info(
-            "the host name does not resolve to a usable address: "
-            "using this node's address from corosync.conf",
-            address=listed,
-        )
-        return listed
-    # Other nodes cannot reach a node without an address. But a removed node needs none, and a name
-    # set with --nodename need not be a host name.
-    if not options.has_given_name and not is_removed:
-        raise StartError(str(_no_address(options.node_name)))
-    log.warning("cannot announce an IP address to the cluster: the node's name does not resolve")
-    return None
-
-
 def resolve(name: str) -> str | None:
     """Return the first non-loopback address that a host name resolves to. This call blocks."""
     try:
@@ -211,7 +170,8 @@ def _is_loopback(text: str) -> bool:
     return ipaddress.ip_address(text.partition("%")[0]).is_loopback
 
 
-def _no_address(name: str) -> Advice:
+def no_address(name: str) -> Advice:
+    """Return the advice for a node whose name has no usable address."""
     return Advice(
         "no-address",
         f"the name of this host, {name}, does not resolve to an address that other nodes can "

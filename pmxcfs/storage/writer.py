@@ -36,10 +36,10 @@ from pmxcfs.replication.events import (
 from pmxcfs.storage.backlog import Backlog
 from pmxcfs.storage.callback_thread import CallbackThread
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.kept.jobs import MergeJobs, do_job
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.progress import DiskProgress
 from pmxcfs.storage.spool import Mark, Spool
 from pmxcfs.tree.state import AppliedMessage
 

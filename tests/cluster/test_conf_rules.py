@@ -93,7 +93,7 @@ def test_rejected_configurations_fail_with_real_corosync(program):
 
 TRYING = """\
 import sys
-from pmxcfs.conf.dry_run import dry_run
+from pmxcfs.tools.cluster.dry_run import dry_run
 for path in sys.argv[2:]:
     trial = dry_run(open(path).read(), program=sys.argv[1])
     assert trial.obstacle is None, trial

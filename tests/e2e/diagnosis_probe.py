@@ -14,7 +14,7 @@ import time
 from contextlib import redirect_stdout, suppress
 
 from pmxcfs.admin.handlers import METRICS_FRESH_S
-from pmxcfs.cli.ctl.command_line import main
+from pmxcfs.tools.ctl import main
 
 WRITE_S_MAX = 5.0
 """A write that takes longer counts as blocked."""

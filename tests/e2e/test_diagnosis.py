@@ -195,7 +195,7 @@ def test_unmounted_node_is_read_only_until_advice_is_followed(lab, cook):
 @pytest.mark.thorough
 def test_a_kept_tree_is_announced_at_login_on_every_node_until_it_is_merged(lab, cook):
     def motd(node):
-        return cook.run(node, f"{PYTHON} -P -m pmxcfs.cli.motd").decode()
+        return cook.run(node, f"{PYTHON} -P -m pmxcfs.tools.status.motd").decode()
 
     def is_announced():
         assert "this node has changes" in motd("node3")

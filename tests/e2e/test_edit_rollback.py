@@ -10,8 +10,8 @@ pytestmark = [pytest.mark.everyday, pytest.mark.lab_has("namespaces")]
 TREE_FILE, HOST_FILE = "/etc/pve/corosync.conf", "/etc/corosync/corosync.conf"
 
 IMPATIENT_CTL = f"""
-from pmxcfs.cli.ctl import command_line
-from pmxcfs.cli.ctl.cluster import conf_update
+from pmxcfs.tools import ctl as command_line
+from pmxcfs.tools.cluster import conf_update
 conf_update.LOAD_TIMEOUT_S = {4 * PATIENCE}
 command_line.main()
 """

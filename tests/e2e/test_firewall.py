@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.lab_has("namespaces")]
 JUDGE = """
 import select, socket, subprocess
 from contextlib import suppress
-from pmxcfs.cli.ctl.explain.firewall import Flow, find_blocks
+from pmxcfs.tools.diagnosis.firewall import Flow, find_blocks
 
 flow = Flow("127.0.0.3", "127.0.0.2", 5405, "lo")
 own, peer = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))

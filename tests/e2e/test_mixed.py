@@ -126,12 +126,12 @@ def test_trees_agree_after_rolling_restart(lab, nodes):
 
 
 def test_status_shows_responsive_members_and_those_it_cannot_query(lab, nodes):
-    result = nodes["node1"].run(f"{PYTHON} -m pmxcfs.cli.ctl.command_line status --json")
+    result = nodes["node1"].run(f"{PYTHON} -m pmxcfs.tools.ctl status --json")
     members = json.loads(result.stdout)["status"]["members"]
     assert {each["name"]: each["answers"] for each in members} == {
         "node1": True,
         "node2": None,
         "node3": True,
     }
-    shown = nodes["node1"].run(f"{PYTHON} -m pmxcfs.cli.ctl.command_line status")
+    shown = nodes["node1"].run(f"{PYTHON} -m pmxcfs.tools.ctl status")
     assert (shown.rc, "no fault seen; cannot be queried" in shown.stdout) == (0, True)

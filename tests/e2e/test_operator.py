@@ -19,7 +19,7 @@ WITHIN_S = 30.0
 ANSWER_S_MAX = 30.0
 """The time limit of a command: a few seconds for corosync, the rest for Python's startup."""
 
-CTL = f"{PYTHON} -m pmxcfs.cli.ctl.command_line"
+CTL = f"{PYTHON} -m pmxcfs.tools.ctl"
 STATE = "/var/lib/pve-cluster"
 MOUNTED = "/etc/pve"
 ENDS = ("done", "gave_up", "failed")

@@ -7,7 +7,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.conf import editing
+from pmxcfs.tools.cluster import editing
 from tests.support.recipes import for_node3, recipes_in
 
 from .diagnosis import advised_commands, follow_advice, judge

@@ -12,10 +12,10 @@ from itertools import islice
 import pytest
 import trio
 
-from pmxcfs.cli.ctl.client import follow
 from pmxcfs.fuse.mount import MountLostError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.options import FuseBinding
+from pmxcfs.tools.client import follow
 from tests.fuse.mounted_node import Node
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.cli.ctl.client import UnreachableError, ask
+from pmxcfs.tools.client import UnreachableError, ask
 from tests.support.daemon import WITHIN_S
 
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from pmxcfs.cli.ctl.client import follow
+from pmxcfs.tools.client import follow
 from tests.support.daemon import NODE_NAME, WITHIN_S, Daemon
 from tests.support.scenes.history import printed_commands
 
@@ -33,7 +33,7 @@ class Ctl:
             [
                 sys.executable,
                 "-m",
-                "pmxcfs.cli.ctl.command_line",
+                "pmxcfs.tools.ctl",
                 subcommand,
                 *self._places,
                 *arguments,
@@ -48,7 +48,7 @@ class Ctl:
 
     def run_printed(self, command):
         """Run a command exactly as an undo has printed it."""
-        program = f"{shlex.quote(sys.executable)} -m pmxcfs.cli.ctl.command_line"
+        program = f"{shlex.quote(sys.executable)} -m pmxcfs.tools.ctl"
         line = command.replace("pmxcfs-ctl", program, 1)
         subprocess.run(["bash", "-c", line], check=True, timeout=WITHIN_S)
 

@@ -101,9 +101,9 @@ def test_a_database_may_be_a_link_to_another_disk(new_daemon, tmp_path):
         daemon.start("-l")
         (daemon.mountpoint / text).write_text(text)
         copied = elsewhere / f"{text}.copy"
-        arguments = ["-m", "pmxcfs.cli.db.command_line", "snapshot", str(link), str(copied)]
+        arguments = ["-m", "pmxcfs.tools.db", "snapshot", str(link), str(copied)]
         subprocess.run([sys.executable, *arguments], check=True, timeout=WITHIN_S)
-        arguments = ["-m", "pmxcfs.cli.db.command_line", "dump", str(copied)]
+        arguments = ["-m", "pmxcfs.tools.db", "dump", str(copied)]
         dumped = subprocess.run([sys.executable, *arguments], capture_output=True, check=True)
         assert f"/{text}\n".encode() in dumped.stdout
         assert daemon.stop() == 0
@@ -111,7 +111,7 @@ def test_a_database_may_be_a_link_to_another_disk(new_daemon, tmp_path):
     daemon.start("-l")
     arguments = [
         "-m",
-        "pmxcfs.cli.db.command_line",
+        "pmxcfs.tools.db",
         "restore",
         str(copied),
         str(elsewhere / "tree.db"),
@@ -242,7 +242,7 @@ def test_tools_work_from_a_dead_working_directory_after_restart(
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "here").mkdir()
-    tool = f"{sys.executable} -I -m pmxcfs.cli.ctl.command_line status --run-dir {daemon.run_dir}"
+    tool = f"{sys.executable} -I -m pmxcfs.tools.ctl status --run-dir {daemon.run_dir}"
     script = f"cd {daemon.mountpoint}/here; for turn in 1 2; do read _; {tool}; echo =$?; done"
     with subprocess.Popen(
         ["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1

@@ -20,7 +20,7 @@ def running(tmp_path):
 
 def codes_from(*arguments, keys):
     """Run pmxcfs-ctl, and return its exit status and the codes of some kinds of findings."""
-    command = [sys.executable, "-m", "pmxcfs.cli.ctl.command_line", *arguments, "--json"]
+    command = [sys.executable, "-m", "pmxcfs.tools.ctl", *arguments, "--json"]
     ended = subprocess.run(command, capture_output=True, timeout=4 * WITHIN_S, check=False)
     report = json.loads(ended.stdout)
     return ended.returncode, *([each["code"] for each in report[key]] for key in keys)

@@ -15,9 +15,9 @@ import rrdtool
 from pmxcfs_lab.eventually import eventually
 from prometheus_client.parser import text_string_to_metric_families
 
-from pmxcfs.cli.ctl.client import ask
 from pmxcfs.errors import ExitStatus
 from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.tools.client import ask
 from tests.fuse.service import Service
 from tests.support.daemon import NODE_NAME, WITHIN_S
 from tests.support.daemon_tools import connect

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.db.snapshots import take_snapshot
+from pmxcfs.tools.database.snapshots import take_snapshot
 from tests.fuse.calls import put, refusal
 from tests.support.daemon import Daemon
 from tests.support.polling import until
@@ -27,7 +27,8 @@ SOON_S = 15
 _FAULTY_DAEMON = """
 import os, sys
 from pathlib import Path
-from pmxcfs.storage import progress, writer
+from pmxcfs.storage import disk_health as progress
+from pmxcfs.storage import writer
 from pmxcfs.__main__ import main
 
 control = Path(sys.argv.pop(1))

@@ -11,7 +11,7 @@ from pmxcfs_lab.eventually import eventually
 
 from tests.support.daemon import WITHIN_S
 
-CTL = (sys.executable, "-m", "pmxcfs.cli.ctl.command_line")
+CTL = (sys.executable, "-m", "pmxcfs.tools.ctl")
 
 # Prints the changed paths with their content as one line, and then runs its argument.
 REPORT = 'while read -r f; do printf "%s=%s " "${f##*/}" "$(cat "$f" 2>&-)"; done; echo; eval "$0"'

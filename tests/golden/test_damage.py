@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.db import snapshots
-from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.findings import ProblemKind, Severity
-from pmxcfs.cli.db.repair import perform_repair, repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
+from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.database.findings import ProblemKind, Severity
+from pmxcfs.tools.database.repair import perform_repair, repaired_tree
 from pmxcfs.tree.index import index_of
 from tests.support.command_line import CommandLine
 from tests.support.damage import (

@@ -6,10 +6,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.cli.db import snapshots
-from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.page_recovery import DatabaseImage, carve
-from pmxcfs.cli.db.repair import perform_repair
+from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.database.page_recovery import DatabaseImage, carve
+from pmxcfs.tools.database.repair import perform_repair
 from tests.support.damage import (
     FILES,
     PAGE,

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from pmxcfs.cli.db import snapshots
-from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.import_extract import read_directory
-from pmxcfs.cli.db.repair import perform_repair
-from pmxcfs.cli.db.snapshots import build
+from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.database.import_extract import read_directory
+from pmxcfs.tools.database.repair import perform_repair
+from pmxcfs.tools.database.snapshots import build
 from tests.support.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.cli.ctl.merge.merger import Merger
-from pmxcfs.cli.db.import_extract import extract
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import write_database
+from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.merge.merger import Merger
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import options_for
 from tests.support.recorded.recordings import tree_in, unpack

@@ -11,9 +11,9 @@ import pytest
 import typer.main
 from pmxcfs_lab.cli import app as lab
 
-from pmxcfs.cli.ctl.command_line import app as ctl
-from pmxcfs.cli.db.command_line import app as db
 from pmxcfs.options import command_line
+from pmxcfs.tools.ctl import app as ctl
+from pmxcfs.tools.db import app as db
 
 ROOT = Path(__file__).parents[2]
 RELEASED = (Path(__file__).parent / "surface.txt").read_text().splitlines()

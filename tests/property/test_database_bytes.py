@@ -11,12 +11,12 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.cli.db import snapshots
-from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.findings import ProblemKind, Severity
-from pmxcfs.cli.db.repair import repaired_tree
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
+from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.database.findings import ProblemKind, Severity
+from pmxcfs.tools.database.repair import repaired_tree
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.state import Memdb
 from tests.support.damage import make_sound

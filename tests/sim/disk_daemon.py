@@ -20,7 +20,8 @@ from pmxcfs.replication.events import (
     KeepTree,
     StorePast,
 )
-from pmxcfs.storage import callback_thread, progress, spool, writer
+from pmxcfs.storage import callback_thread, spool, writer
+from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (

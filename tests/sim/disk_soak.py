@@ -20,11 +20,11 @@ from pathlib import Path
 from unittest.mock import patch
 from zlib import crc32
 
-from pmxcfs.cli.db.snapshots import take_snapshot
 from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import database, journal, spool
 from pmxcfs.storage.database import Database
+from pmxcfs.tools.database.snapshots import take_snapshot
 from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded

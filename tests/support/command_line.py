@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from pmxcfs.cli.db.command_line import main as pmxcfs_db
+from pmxcfs.tools.db import main as pmxcfs_db
 
 
 @dataclass(frozen=True, slots=True)

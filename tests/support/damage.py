@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs.cli.db.findings import ProblemKind, Severity
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.schema import CREATE_TABLE
+from pmxcfs.tools.database.findings import ProblemKind, Severity
 from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.state import Memdb
 

@@ -4,8 +4,8 @@ import apsw
 
 from pmxcfs.replication.events import Commit
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.kept.jobs import MergeJobs
-from pmxcfs.storage.progress import DiskProgress
 
 
 def database_in_memory(now_s=0):

@@ -7,7 +7,7 @@ import sys
 ACCOUNTS = {"daemon": 1, "bin": 2}
 """Two accounts that every Debian has."""
 
-CTL = f"{sys.executable} -m pmxcfs.cli.ctl.command_line"
+CTL = f"{sys.executable} -m pmxcfs.tools.ctl"
 
 
 class Shell:

@@ -12,8 +12,8 @@ import pmxcfs
 
 PROGRAMS = {
     "pmxcfs": "pmxcfs",
-    "pmxcfs-db": "pmxcfs.cli.db.command_line",
-    "pmxcfs-ctl": "pmxcfs.cli.ctl.command_line",
+    "pmxcfs-db": "pmxcfs.tools.db",
+    "pmxcfs-ctl": "pmxcfs.tools.ctl",
     "pmxcfs-lab": "pmxcfs_lab",
 }
 

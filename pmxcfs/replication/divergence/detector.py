@@ -24,7 +24,7 @@ from typing import Final
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.merge.divergence import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
+from pmxcfs.merge.comparison import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.merge.paths import is_merged
 from pmxcfs.replication.divergence.absences import OTHERS, Absences
 from pmxcfs.replication.divergence.lineage import (

@@ -61,9 +61,9 @@ a tree with undo records, and ``plan.py`` computes the three-way merge.
 
 - ``storage/writer.py``, ``storage/backlog.py``: order these writes relative to the commit
 - ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
-- ``node/admission.py``: if the tree belongs to another cluster, saves a copy and then resets it
-- ``cli/ctl/merge/``: the ``pmxcfs-ctl merge`` subcommand
-- ``admin/``, ``cli/ctl/explain/``, ``cli/db/``: report kept trees to the operator
+- ``node/identity_check.py``: saves and then resets a tree that belongs to another cluster
+- ``tools/merge/``: the ``pmxcfs-ctl merge`` subcommand
+- ``admin/``, ``tools/diagnosis/``, ``tools/database/``: report kept trees to the operator
 
 The operator's guide is docs/merge.md. The rules and formats are in docs/protocol/merge.md and
 docs/protocol/replication.md.

@@ -26,7 +26,7 @@ from typing import Final
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.merge.divergence import Fork, Undo, rewound
+from pmxcfs.merge.comparison import Fork, Undo, rewound
 from pmxcfs.merge.plan import is_equivalent
 from pmxcfs.process.files import write_atomically
 from pmxcfs.replication.events import Loss, StoreCommonTree

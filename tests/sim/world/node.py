@@ -18,8 +18,8 @@ from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodeListChanged, RingC
 from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.wire import MessageType
 from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.kept.jobs import MergeJob
-from pmxcfs.storage.progress import DiskProgress
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Operation, UnlockRequest

@@ -11,17 +11,19 @@ from unittest.mock import patch
 import typer
 from typer.testing import CliRunner
 
-from pmxcfs.cli.ctl.history import revisions, undo, undo_apply
 from pmxcfs.errors import CommandError
 from pmxcfs.history import db_reader, recorder
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
-from pmxcfs.history.last_action import Ambiguity, actions_on, start_of_last_action
-from pmxcfs.history.timeline import ABSENT, DIRECTORY, SinceTime, Timeline
-from pmxcfs.history.undo_plan import Planner, Request
 from pmxcfs.replication.events import Commit
+from pmxcfs.tools.undo import apply as undo_apply
+from pmxcfs.tools.undo import command_line as undo
+from pmxcfs.tools.undo import revisions
+from pmxcfs.tools.undo.last_action import Ambiguity, actions_on, start_of_last_action
+from pmxcfs.tools.undo.plan import Planner, Request
+from pmxcfs.tools.undo.timeline import ABSENT, DIRECTORY, SinceTime, Timeline
 from pmxcfs.tree.entry import ROOT_INODE
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import AppliedMessage, Memdb

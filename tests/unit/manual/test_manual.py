@@ -18,8 +18,8 @@ from pmxcfs.errors import ExitStatus
 ROOT = Path(__file__).parents[3]
 MODULES = {
     "pmxcfs": "pmxcfs",
-    "pmxcfs-db": "pmxcfs.cli.db.command_line",
-    "pmxcfs-ctl": "pmxcfs.cli.ctl.command_line",
+    "pmxcfs-db": "pmxcfs.tools.db",
+    "pmxcfs-ctl": "pmxcfs.tools.ctl",
     "pmxcfs-lab": "pmxcfs_lab",
 }
 OPTION = re.compile(r"(?<![\w/.-])--?[a-z][a-z-]*")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.cli.ctl.merge.report import section_diff
 from pmxcfs.merge.text import LINES_MAX, merged_text
+from pmxcfs.tools.merge.report import section_diff
 
 RULES = b"[group a]\n\nIN DROP\nIN REJECT\nOUT DROP\n"
 

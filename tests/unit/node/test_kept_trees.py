@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.divergence import Fork
+from pmxcfs.merge.comparison import Fork
 from pmxcfs.node import kept_trees
 from pmxcfs.node.kept_trees import announce_kept_trees
 from pmxcfs.replication.events import KeepTree, Loss

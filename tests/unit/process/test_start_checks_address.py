@@ -4,6 +4,7 @@ import socket
 
 import pytest
 
+from pmxcfs.node.own_address import own_address
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
 from pmxcfs.process.instance import StartError
@@ -36,20 +37,20 @@ def test_first_non_loopback_address_is_chosen(monkeypatch, found, chosen):
 async def test_host_name_with_only_a_loopback_address_prevents_startup(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
     with pytest.raises(StartError, match="add a line to /etc/hosts that maps node1 "):
-        await start_checks.own_address(Options("node1"))
+        await own_address(Options("node1"))
 
 
 async def test_explicit_node_name_need_not_resolve(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving())
-    assert await start_checks.own_address(Options("node1", has_given_name=True)) is None
+    assert await own_address(Options("node1", has_given_name=True)) is None
 
 
 async def test_address_is_resolved_from_the_host_name(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("10.0.0.1"))
-    assert await start_checks.own_address(Options("node1")) == "10.0.0.1"
+    assert await own_address(Options("node1")) == "10.0.0.1"
 
 
 async def test_configured_address_is_the_fallback_unless_the_node_was_removed(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", resolving("127.0.1.1"))
-    assert await start_checks.own_address(Options("node1"), "10.0.0.7") == "10.0.0.7"
-    assert await start_checks.own_address(Options("node1"), "10.0.0.7", is_removed=True) is None
+    assert await own_address(Options("node1"), "10.0.0.7") == "10.0.0.7"
+    assert await own_address(Options("node1"), "10.0.0.7", is_removed=True) is None

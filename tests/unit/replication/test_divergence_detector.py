@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.divergence import Fork
+from pmxcfs.merge.comparison import Fork
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.divergence.lineage import (
     ERAS_MAX,

@@ -9,10 +9,10 @@ from contextlib import closing
 import apsw
 import pytest
 
-from pmxcfs.cli.db.check import examine
-from pmxcfs.cli.db.snapshots import take_snapshot
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import Database
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.database.snapshots import take_snapshot
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.support.crashed_state import crash_after, options_for, put

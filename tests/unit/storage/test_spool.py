@@ -4,8 +4,7 @@ import shutil
 
 import pytest
 
-from pmxcfs.cli.db.snapshots import restore, settle, take_snapshot
-from pmxcfs.merge.divergence import Fork, Undo
+from pmxcfs.merge.comparison import Fork, Undo
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.replication.events import Commit, KeepTree, Loss, StorePast
 from pmxcfs.storage import spool
@@ -18,6 +17,7 @@ from pmxcfs.storage.crash_recovery import (
 )
 from pmxcfs.storage.database import read_database
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after, options_for
 from tests.support.scenes.tree import a_memdb, do

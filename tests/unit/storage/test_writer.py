@@ -10,7 +10,8 @@ import trio
 
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.storage import callback_thread, progress, writer
+from pmxcfs.storage import callback_thread, writer
+from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage.crash_recovery import read_log
 from pmxcfs.tree.operations import Create, Delete, Write
 from tests.support.crashed_state import options_for, put

@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.divergence import Fork, undos_of
+from pmxcfs.merge.comparison import Fork, undos_of
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.storage.kept.merge_bases import (

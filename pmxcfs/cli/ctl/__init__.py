@@ -1,1 +1,0 @@
-"""``pmxcfs-ctl``: the operator's tool for a running node and its cluster."""

@@ -1,1 +1,0 @@
-"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``; see ``pmxcfs.history``."""

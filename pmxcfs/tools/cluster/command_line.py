@@ -1,0 +1,216 @@
+"""The subcommands of ``pmxcfs-ctl cluster``, with their help."""
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pmxcfs.errors import CommandError
+from pmxcfs.options import RUN_DIR, host_name
+from pmxcfs.tools.client import ask
+from pmxcfs.tools.cluster import create_join_leave, host, invite_remove
+from pmxcfs.tools.cluster import edit as editor
+from pmxcfs.tools.cluster.invitation import Invitation
+from pmxcfs.tools.output import out
+
+ABOUT = """Create a cluster, and add, change and remove hosts.
+
+Every command can be interrupted and run again: it continues where it stopped. On Proxmox VE,
+use pvecm instead: only edit and create --anew work there.
+
+\b
+To form a cluster of two hosts:
+  node1# pmxcfs-ctl cluster create demo
+  node2# ssh node1 pmxcfs-ctl cluster invite node2 10.97.0.2 | pmxcfs-ctl cluster join
+"""
+
+INVITATION_BYTES_MAX = 16 << 20
+
+app = typer.Typer(name="cluster", help=ABOUT, no_args_is_help=True, rich_markup_mode=None)
+
+AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+
+
+@app.command()
+def create(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")] = "",
+    address: Annotated[
+        str | None,
+        typer.Option(metavar="ADDRESS", help="The IP address to use, if this host has several."),
+    ] = None,
+    is_anew: Annotated[
+        bool,
+        typer.Option(
+            "--anew",
+            help=(
+                "On a newly joined node: stop waiting to receive the cluster's files, and start "
+                "the cluster with this node's files instead."
+            ),
+        ),
+    ] = False,
+) -> None:
+    """Make this host the first node of a cluster.
+
+    The host keeps its files. corosync is configured, gets a new key, and is restarted.
+
+    \b
+    Example:
+      pmxcfs-ctl cluster create demo
+    """
+    host.require_root()
+    if is_anew:
+        was_new = ask(RUN_DIR, "found")["found"]
+        out.print(
+            "The cluster starts with the files in this node's /etc/pve."
+            if was_new
+            else _NOT_NEW_MESSAGE
+        )
+        return
+    host.refuse_on_proxmox("pvecm create")
+    if not name:
+        raise CommandError("give the cluster a name: pmxcfs-ctl cluster create NAME")
+    host.require_corosync()
+    create_join_leave.create(name, address)
+
+
+_NOT_NEW_MESSAGE = (
+    "Nothing was changed: --anew only works on a newly joined node that has quorum and is still "
+    "waiting for the cluster's files. For this node's state, run pmxcfs-ctl explain"
+)
+
+
+@app.command()
+def invite(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The new host's name.")],
+    addresses: Annotated[
+        list[str],
+        typer.Argument(metavar="ADDRESS...", help="The new host's address on each corosync link."),
+    ],
+    is_shown: Annotated[
+        bool, typer.Option("--show", help="Print the invitation even on a terminal.")
+    ] = False,
+) -> None:
+    """Print an invitation with which a new host can join.
+
+    The host is added to the node list without a vote, so an unused invitation does not affect
+    quorum. If the host is already listed, as when you replace it, the list is not changed. The
+    invitation contains the cluster's key: anyone who has it can become root on all nodes.
+
+    \b
+    Example, on the new host:
+      ssh node1 pmxcfs-ctl cluster invite node2 10.97.0.2 | pmxcfs-ctl cluster join
+    """
+    host.require_root()
+    host.refuse_on_proxmox("pvecm add, on the new host")
+    invite_remove.invite(name, addresses, is_shown=is_shown)
+
+
+@app.command()
+def join(
+    assume_yes: AssumeYes = False,
+    is_forced: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Skip the check that the cluster's nodes can reach this host."
+        ),
+    ] = False,
+) -> None:
+    """Make this host join a cluster, with an invitation from standard input.
+
+    The cluster's /etc/pve replaces this host's, which is backed up in the database's directory. The
+    host's own guests are copied into the cluster. Several hosts can join at the same time.
+
+    \b
+    Example:
+      ssh node1 pmxcfs-ctl cluster invite node2 10.97.0.2 | pmxcfs-ctl cluster join
+    """
+    host.require_root()
+    host.refuse_on_proxmox("pvecm add")
+    host.require_corosync()
+    if sys.stdin.isatty():
+        raise CommandError(
+            f"pipe an invitation into this command: ssh MEMBER pmxcfs-ctl cluster invite "
+            f"{host_name()} ADDRESS | pmxcfs-ctl cluster join"
+        )
+    text = sys.stdin.buffer.read(INVITATION_BYTES_MAX).decode(errors="replace")
+    create_join_leave.join(Invitation.decode(text), assume_yes=assume_yes, is_forced=is_forced)
+
+
+@app.command()
+def edit(
+    assume_yes: AssumeYes = False,
+    file: Annotated[
+        Path | None,
+        typer.Option(
+            "--file",
+            metavar="FILE",
+            help="Read the new configuration from FILE (- for standard input).",
+        ),
+    ] = None,
+    is_dry_run: Annotated[
+        bool,
+        typer.Option("--dry-run", help="Only validate; exit with status 1 on errors or warnings."),
+    ] = False,
+    is_forced: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Apply the configuration even if the cluster would lose quorum."
+        ),
+    ] = False,
+    is_local: Annotated[
+        bool,
+        typer.Option(
+            "--local",
+            help="Edit only this host's corosync.conf. Use this if no node is writable.",
+        ),
+    ] = False,
+) -> None:
+    """Edit the cluster's corosync.conf.
+
+    You edit a copy, and see the diff. The new configuration is tested with this host's corosync in
+    an isolated network namespace, and checked against the nodes that are online. You are asked to
+    confirm likely mistakes, risky timeouts and restarts. Then config_version is incremented, and
+    all nodes reload. If that fails, the change is rolled back.
+
+    \b
+    Examples:
+      EDITOR=nano pmxcfs-ctl cluster edit
+      pmxcfs-ctl cluster edit --file new.conf --dry-run
+    """
+    host.require_root()
+    editor.edit(editor.EditOptions(file, is_dry_run, is_local, assume_yes, is_forced))
+
+
+@app.command()
+def remove(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The host's name.")],
+    assume_yes: AssumeYes = False,
+) -> None:
+    """Remove a host from the cluster, or revoke its invitation.
+
+    Run this on a node that stays in the cluster. If the host to remove is still running, run
+    "pmxcfs-ctl cluster leave" on that host.
+
+    \b
+    Example:
+      pmxcfs-ctl cluster remove node3
+    """
+    host.require_root()
+    host.refuse_on_proxmox(f"pvecm delnode {name}")
+    invite_remove.remove(name, assume_yes=assume_yes)
+
+
+@app.command()
+def leave(assume_yes: AssumeYes = False) -> None:
+    """Remove this host from its cluster.
+
+    The host runs standalone afterwards, with a copy of /etc/pve.
+
+    \b
+    Example:
+      pmxcfs-ctl cluster leave
+    """
+    host.require_root()
+    host.refuse_on_proxmox("pvecm delnode, on another node")
+    create_join_leave.leave(assume_yes=assume_yes)

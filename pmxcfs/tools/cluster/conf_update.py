@@ -1,0 +1,358 @@
+"""Updates the cluster's corosync.conf under a lock, and waits until corosync has reloaded it.
+
+If the reload fails, the previous configuration is restored.
+"""
+
+import errno
+import fcntl
+import os
+import time
+from collections.abc import Callable, Iterator
+from collections.abc import Set as AbstractSet
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.conf import this_host
+from pmxcfs.conf.parser import version_of
+from pmxcfs.corosync import running
+from pmxcfs.errors import CommandError
+from pmxcfs.options import MOUNTPOINT, host_name
+from pmxcfs.process.files import save_in_mount, write_atomically
+from pmxcfs.tools.client import query_corosync
+from pmxcfs.tools.cluster import editing, host
+from pmxcfs.tools.cluster.editing import encode, parse
+from pmxcfs.tools.cluster.host import CONF, TREE_CONF
+from pmxcfs.tools.cluster.impact import ClusterView, quorum_shortfall
+from pmxcfs.tools.output import join_words, notes
+
+LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
+"""The cluster lock that pvecm also holds while it changes corosync.conf."""
+
+HOST_LOCK = Path("/run/pmxcfs-ctl-cluster.lock")
+"""The file whose flock serialises the cluster subcommands on this host.
+
+It contains the inode and mtime of ``LOCK`` while this host holds that lock.
+"""
+
+LOCK_TIMEOUT_S = 130.0
+"""How long to wait for ``LOCK``: a little longer than a dead host's lock takes to expire."""
+
+LOAD_TIMEOUT_S = 20.0
+RELOAD_PERIOD_S = 2.0
+"""The interval between reload requests, so that nodes have time to install corosync.conf."""
+
+
+def tree_text() -> str:
+    """Return the content of /etc/pve/corosync.conf; empty if it is missing or pmxcfs is down."""
+    return host.conf_text(TREE_CONF) if host.is_mounted() else ""
+
+
+def current_conf() -> str:
+    """Return the cluster's corosync.conf; fail if this host is not in a cluster."""
+    if not host.is_mounted():
+        raise CommandError(
+            f"pmxcfs is not running on {host_name()}: run pmxcfs-ctl explain on that host"
+        )
+    if not TREE_CONF.exists():
+        raise CommandError(
+            f"{host_name()} is not in a cluster: to create one, run pmxcfs-ctl cluster create NAME"
+        )
+    return tree_text()
+
+
+def change(edit: Callable[[str], str], *, waits_for_reload: bool = True) -> str:
+    """Edit the cluster's corosync.conf under its lock, and return the file's new content.
+
+    Args:
+        edit: a function from the current content to the new content. It need not increment
+            config_version, which is done here. If it returns the content unchanged, nothing is
+            written, so the call also succeeds on a read-only node.
+        waits_for_reload: whether to wait until corosync on all online nodes has loaded the result.
+    """
+    text = current_conf()
+    if edit(text) != text:
+        with hold_lock():
+            text = current_conf()
+            if (after := edit(text)) != text:
+                _require_loaded(text)
+                text = with_next_version(after)
+                write_to_tree(text)
+            if waits_for_reload:
+                wait_until_loaded(text)
+    elif waits_for_reload:
+        wait_until_loaded(text)
+    return text
+
+
+def _require_loaded(text: str) -> None:
+    """Fail if corosync uses an outdated configuration and cannot reload the current one.
+
+    ``text`` is the content of /etc/pve/corosync.conf. If corosync cannot reload that, it could not
+    reload an edited version of it either.
+    """
+    version = parse(text).version
+    if 0 < running.version() < version and not running.reload():
+        raise CommandError(
+            f"nothing was changed, because corosync on {host_name()} cannot load version "
+            f"{version} of corosync.conf without a restart: restart it on all nodes first, with "
+            "systemctl restart corosync"
+        )
+
+
+def with_next_version(text: str) -> str:
+    """Return the corosync.conf ``text`` with its config_version raised for a new change.
+
+    The new version exceeds those in /etc/pve/corosync.conf and /etc/corosync/corosync.conf.
+    """
+    versions = (version_of(encode(each)) for each in (tree_text(), host.conf_text()))
+    return editing.raise_version(text, above=max(versions))
+
+
+def write_to_tree(text: str) -> None:
+    """Write ``text`` to /etc/pve/corosync.conf; fail if it is invalid, or the node is read-only."""
+    used = this_host.text_in_use(CONF)
+    missing = this_host.missing_on_host(encode(text), CONF.parent, used)
+    if found := editing.new_problems(text, used.decode(errors="surrogateescape")) or [
+        *map(str, missing)
+    ]:
+        raise CommandError(f"corosync would fail with this corosync.conf: {'; '.join(found)}")
+    try:
+        save_in_mount(TREE_CONF, encode(text), "corosync.conf.new")
+    except OSError as error:
+        raise _write_error(error) from None
+
+
+def nodes_without_daemon() -> dict[int, str]:
+    """Map node id to name for the nodes on which corosync is running but pmxcfs is not."""
+    found = host.status()
+    members = [] if found is None or host.refuses_writes(found) else found["members"]
+    return {
+        each["node_id"]: each["name"]
+        for each in members
+        if each["in_ring"] and not each["in_group"]
+    }
+
+
+def wait_until_on_host(text: str) -> None:
+    """Wait until pmxcfs has installed corosync.conf ``text``, or a newer one, in /etc/corosync."""
+    version = parse(text).version
+    host.wait_until(
+        lambda: version_of(encode(host.conf_text())) >= version,
+        f"pmxcfs to write {CONF}",
+        "to find out why, run journalctl -u pve-cluster -n 50",
+        within_s=LOAD_TIMEOUT_S,
+    )
+
+
+def wait_until_loaded(text: str) -> None:
+    """Wait until corosync on all online nodes has loaded this version of corosync.conf.
+
+    On timeout, the error names the nodes that have not loaded it.
+    """
+    version, names = parse(text).version, {each.node_id: each.name for each in parse(text).hosts}
+    began_s = reloaded_s = time.monotonic()
+    skipped, is_refused = nodes_without_daemon(), False
+    while True:
+        # A joining host has config_version 0, and reloads by itself.
+        used = {
+            key: value for key, value in running.versions_of_nodes().items() if key not in skipped
+        }
+        outdated = [name for key, name in names.items() if 0 < used.get(key, 0) < version]
+        if used and not outdated and running.version() >= version:
+            return
+        if is_refused or time.monotonic() - began_s > LOAD_TIMEOUT_S:
+            raise CommandError(
+                f"corosync has not loaded version {version} of corosync.conf on "
+                f"{join_words(outdated or [host_name()])}. To find out why, check each affected "
+                "host with pmxcfs-ctl explain and journalctl -u corosync"
+            )
+        if time.monotonic() - reloaded_s > RELOAD_PERIOD_S:  # a host may have got the file late
+            is_refused, reloaded_s = not running.reload(), time.monotonic()
+        time.sleep(host.POLL_S)
+
+
+def load_or_roll_back(text: str, before: str, staying: AbstractSet[int]) -> None:
+    """Wait until corosync loads a new corosync.conf, and restore the old one if that goes wrong.
+
+    The change is rolled back, and CommandError raised, if the reload fails or disconnects a node in
+    ``staying``. The caller must hold the cluster lock for corosync.conf (``hold_lock``).
+
+    Args:
+        text: the new configuration, which has already been written to /etc/pve.
+        before: the configuration that corosync has used until now.
+        staying: the ids of the nodes that must still be corosync members after the reload.
+    """
+    try:
+        wait_until_loaded(text)
+        _check_ring(text, staying)
+    except CommandError as failure:
+        notes.print(f"{failure}\nRolling back ...")
+        try:
+            _revert(editing.raise_version(before, above=parse(text).version))
+        except CommandError as error:
+            raise CommandError(
+                f"the old configuration could not be restored on all nodes: {error}\nThis host "
+                f"has the old configuration in {CONF}: copy that file to the other hosts, and "
+                "restart corosync on all of them"
+            ) from None
+        raise CommandError(
+            "the change was reverted: corosync uses the old configuration again"
+        ) from None
+
+
+def _check_ring(text: str, staying: AbstractSet[int]) -> None:
+    """Fail if a node has left corosync's membership after a configuration reload.
+
+    ``text`` is the new corosync.conf. ``staying`` has the ids of the nodes that must still be
+    members. The check also fails if this node has become read-only.
+    """
+    # This write to /etc/pve blocks until corosync has noticed any lost node.
+    try:
+        os.utime(TREE_CONF)
+    except OSError:
+        raise CommandError(f"{host_name()} became read-only with the new configuration") from None
+    gone = staying - host.ring()
+    if names := [each.name for each in parse(text).hosts if each.node_id in gone]:
+        raise CommandError(
+            f"corosync lost contact with {join_words(names)} after loading the new configuration"
+        )
+
+
+def _revert(text: str) -> None:
+    """Restore the previous corosync.conf in the cluster after a failed change.
+
+    ``text`` is the previous configuration, with a config_version above that of the failed one.
+    """
+    # This host's own copy comes first: the failed change may have made /etc/pve read-only.
+    write_atomically(CONF, encode(text), 0o644)
+    if not host.is_writable():
+        running.reload()
+        host.wait_until_writable(within_s=LOAD_TIMEOUT_S)
+    write_to_tree(text)
+    wait_until_loaded(text)
+
+
+def remove_vote(name: str) -> None:
+    """Set a node's votes to 0 in corosync.conf, before an online node is deleted from that file.
+
+    Without this step, the remaining nodes would still expect the vote of the removed node.
+
+    Raises:
+        CommandError: the cluster would lose quorum without the node's votes.
+    """
+
+    def edit(text: str) -> str:
+        listed_host = parse(text).host(name)
+        if listed_host is None or not listed_host.votes:
+            return text
+        new = editing.with_votes(text, name, 0)
+        view = ClusterView(0, host.ring(), {}, query_corosync().device_votes, lambda *_: False)
+        if shortfall := quorum_shortfall(parse(text), parse(new), view, set()):
+            raise CommandError(
+                f"without {name} the cluster would become read-only: {shortfall}. First start the "
+                "hosts that are down, or remove them with pmxcfs-ctl cluster remove NAME"
+            )
+        return new
+
+    if len(parse(current_conf()).hosts) > 1:
+        change(edit)
+
+
+def wait_until_removed() -> None:
+    """Wait until this host, just removed from corosync.conf, is disconnected from the cluster.
+
+    While it waits, the function repeatedly asks corosync on all nodes to reload. It returns when
+    the local corosync sees no other member.
+    """
+    # Normally each daemon copies a new corosync.conf to /etc/corosync and triggers a reload. It
+    # does neither if the new file no longer lists its host, hence the explicit reloads.
+
+    def is_removed() -> bool:
+        if all(each["is_this_node"] for each in host.present_members()):
+            return True
+        time.sleep(RELOAD_PERIOD_S / 2)
+        running.reload()
+        return False
+
+    host.wait_until(
+        is_removed,
+        "the other nodes to drop this host",
+        "before you try again, check the other nodes with pmxcfs-ctl status",
+    )
+
+
+@contextmanager
+def hold_lock() -> Iterator[None]:
+    """Hold the cluster-wide lock for editing corosync.conf, which expires after two minutes.
+
+    An earlier ``pmxcfs-ctl cluster`` command on this host may have left the lock behind, because it
+    was killed or the node became read-only. Such a lock is taken over without waiting.
+    """
+    with HOST_LOCK.open("a+") as own:
+        fcntl.flock(own, fcntl.LOCK_EX)
+        with suppress(OSError):
+            if HOST_LOCK.read_text() == _lock_identity():
+                LOCK.rmdir()
+        host.wait_until(
+            _take_lock,
+            "another command to release the lock on corosync.conf",
+            "try again",
+            within_s=LOCK_TIMEOUT_S,
+        )
+        try:
+            with suppress(OSError):
+                HOST_LOCK.write_text(_lock_identity())
+            yield
+        finally:
+            with suppress(OSError):
+                if HOST_LOCK.read_text() in ("", _lock_identity()):
+                    LOCK.rmdir()
+                own.truncate(0)
+
+
+def _lock_identity() -> str:
+    found = LOCK.stat()
+    return f"{found.st_ino} {found.st_mtime_ns}"
+
+
+def _take_lock() -> bool:
+    try:
+        LOCK.parent.mkdir(parents=True, exist_ok=True)
+        LOCK.mkdir()
+    except FileExistsError:
+        with suppress(OSError):
+            os.utime(LOCK, (0, 0))  # releases the lock if it has expired
+        found = host.status()
+        if found is not None and host.refuses_writes(found):
+            raise _write_error(PermissionError(errno.EACCES, "")) from None
+        if found is not None and _has_holder_left(found):
+            with suppress(OSError):
+                LOCK.rmdir()
+        return False
+    except OSError as error:
+        raise _write_error(error) from None
+    return True
+
+
+def _has_holder_left(status: NodeReport) -> bool:
+    """Whether the holder of the corosync.conf lock is a node that has left the cluster.
+
+    Such a node can no longer release the lock.
+    """
+    holders = [
+        each["node_id"] for each in status["locks"]["held"] if each["path"].endswith(LOCK.name)
+    ]
+    members = {member["node_id"] for member in status["members"]}
+    return bool(members) and any(each and each not in members for each in holders)
+
+
+def _write_error(error: OSError) -> CommandError:
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return CommandError(f"{host_name()} is read-only: run pmxcfs-ctl explain on that host")
+    reason = (
+        "to find out why, run pmxcfs-ctl explain"
+        if error.errno == errno.EBADMSG
+        else error.strerror
+    )
+    return CommandError(f"cannot change corosync.conf on {host_name()}: {reason}")

@@ -1,0 +1,270 @@
+"""Reads a possibly damaged config.db, and checks its SQLite structure.
+
+The module ``row_checks`` checks the rows. An undamaged file is read with SQLite. If its pages or
+its schema look damaged, the pages are parsed directly, since a query might end early, never end, or
+return wrong rows.
+"""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from pmxcfs.advice import Advice
+from pmxcfs.errors import StorageError
+from pmxcfs.process.start_checks import repair_advice
+from pmxcfs.storage import schema
+from pmxcfs.storage.crash_recovery import has_foreign_log, mark_in
+from pmxcfs.storage.database import Database
+from pmxcfs.tools.database.findings import Examination, ProblemKind, Row, Severity
+from pmxcfs.tools.database.page_recovery import (
+    AT_ENCODING,
+    MAGIC,
+    UTF8,
+    DatabaseImage,
+    Value,
+    carve,
+)
+from pmxcfs.tools.database.row_checks import check_rows
+from pmxcfs.tools.database.snapshots import private_connection, private_copy
+from pmxcfs.tools.output import format_time, plural
+from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
+from pmxcfs.tree.tree import Tree
+
+PAGE_FAULTS_MAX = 100
+PROBLEMS_SHOWN_MAX = 3
+
+_AT_LOG_MODE = 18
+_WITHOUT_LOG = b"\1"
+"""The byte at offset _AT_LOG_MODE of a database that is not in WAL mode (SQLite file format)."""
+
+
+def examine(database: Path, *, is_complete: bool = False) -> Examination:
+    """Check a database without changing it, even while its daemon runs, and return all problems.
+
+    An empty database without a ``-wal`` file is reported as a problem, because that file was
+    probably forgotten when the database was copied. Set ``is_complete`` to skip this test.
+
+    Raises:
+        StorageError: the file can't be read at all.
+    """
+    found = Examination()
+    with private_copy(database) as copy:
+        _read_rows(found, copy)
+        if found.rows:
+            check_rows(found)
+        _check_limits(found)
+        found.problems.sort(key=lambda problem: -1 if problem.inode is None else problem.inode)
+        origin = _incomplete_copy_warning(copy)  # before the daemon's code changes the copy
+        if not found.is_refused:
+            _load_like_the_daemon(found, copy)
+    if origin and len(found.tree) > 1 and found.is_sound:
+        sentence = (
+            f"{origin} may lack changes from the last minute before it was copied, even changes "
+            "that fsync had confirmed. Its last change was made at "
+            f"{format_time(found.tree.root.mtime)}. To make a complete copy, use pmxcfs-db "
+            "snapshot"
+        )
+        found.add_problem(ProblemKind.NO_JOURNAL, sentence, Severity.WARNING)
+    _check_log(found, database, is_complete=is_complete)
+    return found
+
+
+def load_undamaged_tree(database: Path) -> Tree:
+    """Load the file tree from a daemon's database; raise StorageError if it is damaged."""
+    examination = examine(database, is_complete=True)
+    if not examination.is_sound:
+        raise StorageError(f"{database} is damaged; for details, run pmxcfs-db check {database}")
+    return examination.tree
+
+
+def damage_advice(database: Path, *, other: str | None) -> Iterator[Advice]:
+    """Yield repair instructions for the operator if the daemon would refuse this database.
+
+    ``other`` names another node of the cluster, if any, from which the files could be copied.
+    """
+    if not database.exists():
+        return  # the daemon creates it at startup
+    name = shlex.quote(str(database))
+    try:
+        examination = examine(database)
+    except (StorageError, OSError) as error:
+        yield Advice("database", f"{database} cannot be read: {error}", (), (f"ls -l {name}",))
+        return
+    faults = [each for each in examination.problems if each.severity is Severity.REFUSED]
+    if not faults:
+        return
+    found = [each.sentence for each in faults[:PROBLEMS_SHOWN_MAX]]
+    if len(faults) > PROBLEMS_SHOWN_MAX:
+        found.append(f"and {plural(len(faults) - PROBLEMS_SHOWN_MAX, 'more problem')}")
+    advice = repair_advice(
+        database,
+        has_cluster=other is not None,
+        is_readable=examination.is_readable,
+        other=shlex.quote(other or ""),
+    )
+    yield replace(
+        advice,
+        details=(*found, *advice.details),
+        commands=(f"pmxcfs-db check {name}", *advice.commands),
+    )
+
+
+def _read_rows(found: Examination, copy: Path) -> None:
+    """Read the rows of a temporary copy of a database into ``found``, and check its pages.
+
+    This may modify the copy, by checkpointing its write-ahead log.
+    """
+    image = DatabaseImage.of(copy)
+    _check_header(found, image, copy.stat().st_size)
+    try:
+        with private_connection(copy) as connection:
+            kind, faults = ProblemKind.SCHEMA, schema.schema_faults(connection)
+            if not faults:
+                kind, faults = ProblemKind.CORRUPT, schema.page_faults(connection, PAGE_FAULTS_MAX)
+            for fault in faults:
+                found.add_problem(kind, fault)
+            if not found.is_refused and (page_count := connection.pragma("page_count")):
+                found.rows = [Row(*values) for values in connection.execute(schema.SELECT)]
+                if not found.rows and page_count > schema.pages_without_rows(image.page_size):
+                    found.add_problem(
+                        ProblemKind.NO_ROWS,
+                        "the database's table is empty, although the file size shows that it "
+                        "once had rows",
+                    )
+                elif not found.rows:
+                    sentence = (
+                        "the database's table is empty; the daemon treats such a file as a new "
+                        "database"
+                    )
+                    found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
+    except StorageError as error:
+        if not found.is_refused:
+            found.add_problem(ProblemKind.CORRUPT, f"SQLite cannot read it: {error}")
+    if found.is_refused:
+        _carve_rows(found, image)
+
+
+def _check_header(found: Examination, image: DatabaseImage, size: int) -> None:
+    first = image.page(1)
+    if size == 0:
+        sentence = "the file is empty; the daemon would initialise it as a new database"
+        found.add_problem(ProblemKind.NO_ROWS, sentence, Severity.WRONG)
+    elif not first.startswith(MAGIC):
+        found.add_problem(
+            ProblemKind.NOT_A_DATABASE, "the file does not start with an SQLite header"
+        )
+    elif len(first) < image.page_size:
+        found.add_problem(ProblemKind.TRUNCATED, f"the file is truncated: it has only {size} bytes")
+    elif image.number(first, AT_ENCODING) & 3 not in UTF8:
+        found.add_problem(ProblemKind.SCHEMA, "the database's text encoding is not UTF-8")
+    if first.startswith(MAGIC) and (missing := image.missing_pages):
+        sentence = (
+            f"the file is truncated: {missing} of its {image.page_count + missing} pages are "
+            "missing"
+        )
+        found.add_problem(ProblemKind.TRUNCATED, sentence)
+    if image.log.fault:
+        found.add_problem(ProblemKind.LOG, image.log.fault, Severity.WARNING)
+    if image.log.ignored_frames:
+        sentence = (
+            f"{image.log.ignored_frames} pages at the end of the write-ahead log are ignored: "
+            "either they belong to an interrupted transaction, or the log is damaged"
+        )
+        found.add_problem(ProblemKind.LOG, sentence, Severity.WARNING)
+
+
+def _carve_rows(found: Examination, image: DatabaseImage) -> None:
+    """Recover the rows of a damaged database by parsing its pages, and store them in ``found``."""
+    carved = carve(image)
+    found.lost_pages = [(number, image.page(number)) for number in carved.damaged_pages]
+    found.rows = []
+    for cells, is_unreferenced in ((carved.rows, False), (carved.unreferenced, True)):
+        for cell in cells:
+            match cell.record:
+                case (_, parent, version, writer, mtime, type_, name, data, *_):
+                    numbers = (cell.rowid, parent, version, writer, mtime, type_)
+                    row = Row(
+                        *numbers, _bytes(name), _bytes(data), is_unreferenced, cell.missing_bytes
+                    )
+                    found.rows.append(row)
+
+
+def _bytes(value: Value) -> bytes | None:
+    """Convert a column value to bytes, as SQLite's cast to BLOB does. NULL stays None."""
+    return value if value is None or isinstance(value, bytes) else str(value).encode()
+
+
+def _check_limits(found: Examination) -> None:
+    tree = found.tree
+    if tree.content_size_bytes > CONTENT_BYTES_MAX:
+        sentence = (
+            f"the files total {tree.content_size_bytes} bytes, more than the limit of "
+            f"{CONTENT_BYTES_MAX}"
+        )
+        found.add_problem(ProblemKind.TOO_MUCH, sentence, Severity.WARNING)
+    if len(tree) > ENTRIES_MAX:
+        sentence = f"there are {len(tree)} entries, more than the limit of {ENTRIES_MAX}"
+        found.add_problem(ProblemKind.TOO_MUCH, sentence, Severity.WARNING)
+
+
+def _incomplete_copy_warning(copy: Path) -> str | None:
+    """Return why this copy of a database may lack the latest changes; None if nothing suggests it.
+
+    Two causes are detected. The database of a running or crashed daemon was copied without its
+    journal (config.db-redo). Or it was restored from an SQL dump, possibly of a running daemon.
+    The text is an unfinished sentence, which the caller completes with "may lack changes".
+    """
+    # A clean shutdown resets the journal position in the database header to 0.
+    if mark_in(copy):
+        return (
+            "the database was copied from a running or crashed daemon without its journal "
+            "(config.db-redo), so it"
+        )
+    # The daemon always uses WAL mode. A database that was restored from a dump does not.
+    with copy.open("rb") as file:
+        is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
+    return (
+        "the database was restored from an SQL dump; if the daemon was running during the dump, "
+        "the database"
+        if is_dump
+        else None
+    )
+
+
+def _load_like_the_daemon(found: Examination, copy: Path) -> None:
+    """Load a temporary copy of a database with the daemon's own code; add any error to ``found``.
+
+    This catches problems that stop the daemon, but that the other checks do not detect.
+    """
+    try:
+        with closing(Database.open(copy, now_s=0)) as database:
+            database.load_memdb(now_s=0)
+    except StorageError as error:
+        found.add_problem(
+            ProblemKind.DAEMON, str(error).replace(str(copy), "it").partition(". List all")[0]
+        )
+
+
+def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None:
+    """Add a problem to ``found`` if the SQLite WAL belongs to another database, or seems missing.
+
+    The WAL seems missing if there is none and the database is empty. Set ``is_complete`` to skip
+    that test, if the database is known not to be a partial copy.
+    """
+    log = database.with_name(f"{database.name}-wal")
+    with suppress(OSError):  # the daemon may just have removed a file
+        if has_foreign_log(database):
+            sentence = (
+                f"{log.name} belongs to an earlier database that was replaced; pmxcfs will move "
+                "this write-ahead log aside at its next start"
+            )
+            found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
+    # Until its first checkpoint, a new node's data is all in the WAL. A copy without it is empty.
+    if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
+        sentence = (
+            "the database contains no files: was config.db copied without its config.db-wal? "
+            "Copy both, or use pmxcfs-db snapshot"
+        )
+        found.add_problem(ProblemKind.NO_LOG, sentence, Severity.WRONG)

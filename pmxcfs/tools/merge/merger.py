@@ -1,0 +1,309 @@
+"""Finds this node's saved database copies, and merges them into the cluster or dismisses them.
+
+Such a copy (a *kept tree*) is saved before a synchronisation replaces the node's database.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import typer
+
+from pmxcfs.errors import CommandError, StorageError
+from pmxcfs.merge.files import Versions
+from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
+from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.process.files import write_atomically
+from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
+from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.spool import has_unsaved_tree
+from pmxcfs.tools.database.check import load_undamaged_tree
+from pmxcfs.tools.merge import apply, report
+from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
+from pmxcfs.tools.output import notes, out, plural, printable
+from pmxcfs.tree.state import Memdb
+from pmxcfs.tree.tree import Tree
+
+_REMOVALS_MARKER = "removals-offered"
+"""A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""
+
+
+@dataclass(slots=True)
+class Merger:
+    """Carries out one run of ``pmxcfs-ctl merge``, with its command line options.
+
+    Attributes:
+        assume_yes: whether to merge without asking for confirmation (``--yes``).
+        is_forced: whether to move and remove guests even if they are in use (``--force``).
+    """
+
+    database: Path
+    mountpoint: Path
+    assume_yes: bool
+    is_dry_run: bool
+    is_forced: bool = False
+    _totals: report.Totals = field(default_factory=report.Totals)
+
+    def command(self, *options: str) -> str:
+        """Return a ``pmxcfs-ctl merge`` command line with these options, as a suggestion."""
+        words = ["pmxcfs-ctl merge", *options, *["--force"] * self.is_forced]
+        if self.database.parent != STATE_DIR:
+            words += ["--state-dir", quote_path(self.database.parent)]
+        if self.mountpoint != MOUNTPOINT:
+            words += ["--mountpoint", quote_path(self.mountpoint)]
+        return " ".join(words)
+
+    def merge(self, *, with_removals: bool) -> bool:
+        """Merge the changes that this node lost in a split brain back into the cluster.
+
+        They are read from the node's saved databases, oldest first. With ``with_removals``, files
+        that this node deleted during the split are deleted in the cluster too. Returns whether
+        everything was merged.
+
+        Raises:
+            StorageError: the node's current database cannot be read.
+            OSError: the node is read-only, or the disk failed.
+        """
+        offers = sorted(
+            self.database.parent.glob(f"{self.database.name}.merge-*/{_REMOVALS_MARKER}")
+        )
+        paths, removals = list(self._unmerged()), Removals.TOO if with_removals else Removals.LEAVE
+        if with_removals and not paths:
+            kept = KeptTrees(self.database).kept()
+            paths = [
+                path for path in kept if _conflict_directory(path) / _REMOVALS_MARKER in offers
+            ]
+            removals = Removals.ONLY
+        if not paths:
+            self._report_nothing()
+            return True
+        results = [self._merge(path, removals) for path in paths]
+        if self._totals.has_finished_any:  # --removals only applies to the latest merge
+            for offer in offers:
+                offer.unlink()
+        report.show_totals(self._totals, is_dry_run=self.is_dry_run)
+        return all(results)
+
+    def dismiss(self) -> bool:
+        """Stop warning about the changes that this node lost in a split brain; do not merge them.
+
+        The saved databases that hold these changes stay on disk. Returns false if the warning
+        remains, because this is a dry run or the operator declined.
+        """
+        paths = list(self._unmerged())
+        for path in paths:
+            report.show_tree(path, read_metadata(path))
+        if not paths:
+            self._report_nothing()
+            return True
+        if self.is_dry_run:
+            report.show_command("To dismiss these changes:", self.command("--dismiss"))
+            return False
+        question = "Dismiss these changes? They will not be offered for merging again."
+        if not self.assume_yes and not self._ask(question, "--dismiss"):
+            return False
+        for path in paths:
+            mark_merged(path, read_metadata(path))
+        out.print(
+            f"Dismissed the changes in {plural(len(paths), 'saved database')}. Saved databases "
+            "stay on disk; to list them, run pmxcfs-db files"
+        )
+        return True
+
+    def _unmerged(self) -> Iterator[Path]:
+        """Yield the saved database copies (kept trees) that no node has merged yet."""
+        merged = apply.merged_trees(self.mountpoint)
+        for path in KeptTrees(self.database).kept():
+            metadata = read_metadata(path)
+            if metadata is None or (metadata.is_unmerged and metadata.checksum not in merged):
+                yield path
+            elif metadata.is_unmerged and not self.is_dry_run:
+                mark_merged(path, metadata)  # another node with the same tree has merged it
+
+    def _report_nothing(self) -> None:
+        if has_unsaved_tree(self.database):
+            raise CommandError(
+                "this node's changes are only in memory, because the disk has not stored them yet. "
+                "Try again. If this persists, run 'pmxcfs-ctl explain', and do not reboot"
+            )
+        out.print("There is nothing to merge on this node.")
+
+    def _merge(self, path: Path, removals: Removals) -> bool:
+        """Show the changes that this node lost in a split brain, and apply them once confirmed.
+
+        ``path`` is the saved database that holds these changes. ``removals`` says whether files
+        that this node deleted during the split are deleted in the cluster too. Return True if no
+        conflicts or unapplied changes remain, or if the operator has dismissed them.
+        """
+        options = () if removals is Removals.LEAVE else ("--removals",)
+        try:
+            kept = load_undamaged_tree(path)
+        except StorageError as error:
+            notes.print(f"{error}. To dismiss this saved database, run {self.command('--dismiss')}")
+            self._totals.left += 1
+            return False
+        bases = self._bases(path, removals)
+        current = load_undamaged_tree(self.database)
+        plan = self._plan(bases, kept, current, removals)
+        report.show_plan(plan, path, read_metadata(path))
+        if not plan.has_base:
+            return self._save_without_base(path, plan)
+        report.warn_of_guests(plan, apply.guest_activity(self.mountpoint))
+        count = len(plan.changes) + len(plan.directories)
+        has_removals = any(each.is_removal for each in plan.conflicts)
+        if self.is_dry_run:
+            self._totals.add(count, len(plan.conflicts))
+            purpose = "To run this merge:" if count or plan.conflicts else "To clear the warning:"
+            report.show_command(purpose, self.command(*options))
+            self._offer_removals(plan)
+            return not (count or plan.conflicts)
+        if not self.assume_yes and (count or has_removals):
+            question = f"Merge {plural(count, 'change')} into the cluster?"
+            if not self._ask(
+                question
+                if count
+                else "Finish the merge without applying this node's file removals?",
+                *options,
+            ):
+                self._offer_removals(plan)
+                report.show_command("To discard this node's changes:", self.command("--dismiss"))
+                self._totals.add(0, count + len(plan.conflicts))
+                return False
+            current = load_undamaged_tree(self.database)
+            if self._plan(bases, kept, current, removals) != plan:
+                out.print(
+                    "\nThe cluster's files changed in the meantime. This is the updated merge plan."
+                )
+                return self._merge(path, removals)
+        failed = apply.apply_plan(plan, self.mountpoint)
+        if failed:
+            for change, reason in failed:
+                notes.print(f"not merged: {printable(change.file.path)}: {reason}")
+            notes.print("To check whether this node is read-only and why, run pmxcfs-ctl explain")
+            report.show_command("To merge the rest:", self.command(*options))
+            self._totals.add(count - len(failed), len(failed) + len(plan.conflicts))
+            return False
+        guests = {guest.vmid for tree in (kept, current) for guest in Memdb(tree, 0).guests}
+        # Removals.ONLY is a second run, which applies the file removals that the first skipped.
+        self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
+        self._offer_removals(plan)
+        return not plan.conflicts
+
+    def _plan(self, bases: list[Tree], kept: Tree, current: Tree, removals: Removals) -> MergePlan:
+        if self.is_forced:
+            return plan_merge(bases, kept, current, removals)
+        activity = apply.guest_activity(self.mountpoint)
+        return plan_merge(bases, kept, current, removals, activity.objection)
+
+    def _bases(self, path: Path, removals: Removals) -> list[Tree]:
+        """Load the possible common ancestors for a three-way merge of the database backup ``path``.
+
+        The daemon has saved them as files next to the backup. If they cannot be used, print the
+        reason and return an empty list.
+
+        ``removals`` is the merge's mode for deleted files: whether to apply the backup's deletions.
+        """
+        merged = apply.merged_trees(self.mountpoint).values()
+        if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
+            # An earlier merge has given the cluster changes from this side of the partition, so the
+            # stored base is out of date. Removals.ONLY is exempt: the earlier merge was of this
+            # very backup, and only its deletions are left to apply.
+            out.print(
+                "Another saved database from this node's side of the partition has already been "
+                "merged, so the merge base (the last state that both sides shared) is out of "
+                "date."
+            )
+            return []
+        try:
+            return [load_undamaged_tree(base) for base in bases_of(path)]
+        except StorageError as error:
+            notes.print(
+                f"The merge base (the last state that both sides shared) cannot be read: {error}"
+            )
+            return []
+
+    def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
+        """Finish the merge of the saved database ``path``: save its conflicts, and mark it merged.
+
+        The warning about its unmerged changes then disappears on all nodes.
+
+        Args:
+            guests: the VMIDs in use, so that free ones can be suggested for conflicting guests.
+            is_first: False for a second run, which applies the file deletions that the first
+                merge left out. No VMIDs are suggested then.
+        """
+        directory, metadata = _conflict_directory(path), read_metadata(path)
+        vmids = apply.free_vmids(guests, self.mountpoint)
+        vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
+        offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
+        if plan.conflicts:
+            self._save_conflicts(plan, directory, offered)
+        if is_first and any(each.is_removal for each in plan.conflicts):
+            (directory / _REMOVALS_MARKER).touch(0o600)
+        # The record is in /etc/pve, for all nodes to see. The mark is in a file beside ``path``.
+        if is_first and metadata is not None:
+            apply.record_merged(
+                metadata.checksum, branch_of(path), offered.values(), self.mountpoint
+            )
+        mark_merged(path, metadata)
+        self._totals.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
+        self._totals.has_finished_any = True
+
+    def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
+        """Save the files that differ between a database backup and the cluster, to merge by hand.
+
+        This is the fallback when there is no common ancestor for a three-way merge. ``path`` is the
+        backup. Return True if the operator confirms that it is no longer needed.
+        """
+        directory = _conflict_directory(path)
+        if self.is_dry_run:
+            report.show_command("To save all versions of these files:", self.command("--yes"))
+        else:
+            self._save_conflicts(plan, directory, {})
+            # By default the backup stays marked as unmerged: another node may have the merge base.
+            question = (
+                "Have you copied everything you need from the saved files? If so, these changes "
+                "will not be offered for merging again."
+            )
+            if not self.assume_yes and self._ask(question, "--dismiss"):  # --yes must not dismiss
+                mark_merged(path, read_metadata(path))
+                return True
+            report.show_command(
+                "Once you have copied everything you need, dismiss these changes:",
+                self.command("--dismiss"),
+            )
+        self._totals.add(0, len(plan.conflicts) + len(plan.directories), directory)
+        return False
+
+    def _save_conflicts(self, plan: MergePlan, directory: Path, vmids: dict[Versions, int]) -> None:
+        apply.save_conflicts(plan.conflicts, directory)
+        commands = instructions(plan.conflicts, directory, self.mountpoint, vmids)
+        write_atomically(
+            directory / "left.txt", (report.conflict_summary(plan.conflicts) + commands).encode()
+        )
+        out.print(commands, end="")
+
+    def _offer_removals(self, plan: MergePlan) -> None:
+        if any(each.is_removal for each in plan.conflicts):
+            report.show_command("To apply this node's removals too:", self.command("--removals"))
+
+    def _ask(self, question: str, *options: str) -> bool:
+        """Ask a yes/no question, and return whether the operator agreed.
+
+        If not, print how to run without the question: ``pmxcfs-ctl merge OPTIONS --yes``, where
+        OPTIONS are the command line flags in ``options``.
+        """
+        is_confirmed = False
+        try:
+            is_confirmed = typer.confirm(question, err=True)  # raises Abort at end of input
+        finally:
+            if not is_confirmed:
+                report.show_command(
+                    "To run this without confirmation:", self.command(*options, "--yes")
+                )
+        return is_confirmed
+
+
+def _conflict_directory(kept: Path) -> Path:
+    """Return the directory for the conflicting files from the merge of a saved database copy."""
+    return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))

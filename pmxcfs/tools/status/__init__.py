@@ -1,0 +1,1 @@
+"""``pmxcfs-ctl status``, ``members`` and ``log``, and the warning at login."""

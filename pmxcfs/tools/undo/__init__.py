@@ -1,0 +1,15 @@
+"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``, which read ``pmxcfs.history``.
+
+::
+
+    history.db -> db_reader -> timeline -> last_action -> plan -> report, apply
+
+- ``timeline`` finds the state of each path at a given time, and groups revisions into actions (the
+  changes of one command).
+- ``last_action`` decides whether a plain ``undo PATH`` has only one meaning.
+- ``plan`` refuses what may do harm, and suggests arguments (such as ``--force``) to do it anyway.
+  ``guest_storage`` compares the disks and snapshots of guests for it.
+
+The manual is docs/undo.md. The model tests are tests/e2e/undo_model.py and its in-memory variant,
+tests/unit/tools/undo/test_model.py.
+"""

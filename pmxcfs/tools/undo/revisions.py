@@ -1,0 +1,417 @@
+"""``pmxcfs-ctl history``, ``show`` and ``diff``: display past changes and their authors.
+
+These commands read history.db directly, so they need root, but work without a running daemon.
+"""
+
+import json
+import shlex
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from pmxcfs.errors import CommandError
+from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
+from pmxcfs.history.author_lookup import Author
+from pmxcfs.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
+from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.tools.client import UnreachableError, ask
+from pmxcfs.tools.diff import print_diff, unified_diff
+from pmxcfs.tools.output import (
+    AsJson,
+    MountPoint,
+    StateDir,
+    format_time,
+    join_words,
+    notes,
+    plural,
+    printable,
+)
+from pmxcfs.tools.paths import expand, fixed_part, tree_path
+from pmxcfs.tools.undo.last_action import actions_on, last_step
+from pmxcfs.tools.undo.time_parsing import parse_time_ms
+from pmxcfs.tools.undo.timeline import (
+    ABSENT,
+    DIRECTORY,
+    BeforeRevision,
+    State,
+    Timeline,
+    Transition,
+    is_replaced_by,
+)
+from pmxcfs.tree.paths import is_recorded, is_secret
+
+FileArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="PATH", help="A file path, either absolute or relative to the mount point."
+    ),
+]
+
+TIME_HELP = "10min, 14:30, yesterday, '2026-12-24 14:30 UTC', or any time that journalctl accepts."
+
+
+def parse_revision(text: str) -> int:
+    """Parse the value of ``--before``, which people also try with a time."""
+    try:
+        return int(text)
+    except ValueError:
+        raise typer.BadParameter(
+            f"{text!r} is not a revision number. For a time, use --since {shlex.quote(text)} with "
+            "pmxcfs-ctl undo or pmxcfs-ctl history"
+        ) from None
+
+
+def history(
+    path: Annotated[
+        str, typer.Argument(metavar="PATH", help="A file, or a directory (recursive).")
+    ] = "",
+    count: Annotated[
+        int | None,
+        typer.Option(
+            "--lines",
+            "-n",
+            min=1,
+            max=100_000,
+            help="Number of changes to show. Default: 50, or all with --since.",
+        ),
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            "--since", metavar="TIME", help=f"Only list changes since this time: {TIME_HELP}"
+        ),
+    ] = None,
+    as_json: AsJson = False,
+    state_dir: StateDir = STATE_DIR,
+    mountpoint: MountPoint = MOUNTPOINT,
+) -> None:
+    """List recorded changes and their authors, oldest first.
+
+    Each line shows the time, revision number, node, operation, path, user and program. The
+    subcommands show, diff and undo accept these revision numbers. The numbers are local to each
+    node, so use them on the node that printed them.
+
+    \b
+    Examples:
+      pmxcfs-ctl history /etc/pve/nodes/pve1/qemu-server/100.conf
+      pmxcfs-ctl history -n 200 nodes/pve1
+      pmxcfs-ctl history --since 10min
+      pmxcfs-ctl history --json user.cfg | jq -r .action
+    """
+    since_ms = 0 if since is None else parse_since(since)
+    count = count or (50 if since is None else 2**30)
+    with open_history(state_dir) as (found, _):
+        scopes = recorded_paths(path, mountpoint, found)
+        limit = -1 if any(scopes) else 2 * count
+        by_number = {row.number: row for scope in scopes for row in found.revisions(scope, limit)}
+    rows = [row for _, row in sorted(by_number.items()) if row.time_ms >= since_ms]
+    hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
+    rows = [row for row in rows if as_json or row.number not in hidden][-count:]
+    if any(scopes) and not any(row.path for row in rows):
+        reason = "" if is_recorded(scopes[0]) else " Locks and HA status files never are."
+        notes.print(
+            f"No matching changes are recorded on this node for {printable(scopes[0])}.{reason}"
+        )
+        return
+    for row in rows:
+        sys.stdout.write(f"{json.dumps(_to_json(row)) if as_json else _revision_line(row)}\n")
+    sys.stdout.flush()
+    if as_json:
+        return
+    notes.print(
+        f"These revision numbers are only valid on {host_name()}."
+        if rows
+        else "No matching changes are recorded on this node."
+    )
+    unnamed = {row.node for row in rows if row.node and row.author.program is None}
+    if others := sorted(printable(node.encode()) for node in unnamed - {host_name()}):
+        notes.print(
+            "Some changes are listed without an author. To see who made them, run this command "
+            f"on {join_words(others)}. A node does "
+            "not learn the authors of changes made while it was offline, or by the C daemon."
+        )
+
+
+def show(
+    path: FileArgument,
+    revision: Annotated[
+        int | None, typer.Argument(metavar="[REVISION]", help="Default: the latest revision.")
+    ] = None,
+    before: Annotated[
+        int | None,
+        typer.Option(
+            "--before",
+            metavar="REVISION",
+            parser=parse_revision,
+            help="Print the file as it was just before this revision.",
+        ),
+    ] = None,
+    state_dir: StateDir = STATE_DIR,
+    mountpoint: MountPoint = MOUNTPOINT,
+) -> None:
+    """Print a revision of a file.
+
+    Private files, such as keys, are never printed.
+
+    \b
+    Example:
+      pmxcfs-ctl show nodes/pve1/qemu-server/100.conf 4711
+    """
+    if revision is not None and before is not None:
+        raise typer.BadParameter(
+            "cannot be combined with the argument REVISION", param_hint="--before"
+        )
+    with open_history(state_dir) as (found, _):
+        inner = _recorded_file(path, mountpoint, found)
+        timeline = Timeline(found.revisions(inner), found.content)
+        change = change_of(timeline, inner, revision if before is None else before)
+        when, state = ("after", change.after) if before is None else ("before", change.before)
+        if state is ABSENT:
+            raise CommandError(f"the file did not exist {when} revision {change.revision.number}")
+        sys.stdout.buffer.write(_public_content(found, inner, state))
+
+
+def diff(
+    path: FileArgument,
+    old: Annotated[
+        int | None,
+        typer.Argument(
+            metavar="[FROM]",
+            help=("The old revision. Default: the state before the most recent change."),
+        ),
+    ] = None,
+    new: Annotated[
+        int | None, typer.Argument(metavar="[TO]", help="The new revision. Default: the latest.")
+    ] = None,
+    state_dir: StateDir = STATE_DIR,
+    mountpoint: MountPoint = MOUNTPOINT,
+) -> None:
+    """Show the most recent change to a file, or compare two revisions.
+
+    By default, the diff covers the last command or task that changed the file. Private files, such
+    as keys, are never printed.
+
+    \b
+    Examples:
+      pmxcfs-ctl diff storage.cfg
+      pmxcfs-ctl diff storage.cfg 120 188
+    """
+    with open_history(state_dir) as (found, _):
+        inner = _recorded_file(path, mountpoint, found)
+        timeline = Timeline(found.revisions(inner), found.content)
+        after = change_of(timeline, inner, new).after
+        if old is None:
+            before = _before_last_change(timeline, inner)
+        else:
+            before = change_of(timeline, inner, old).after
+        print_change(inner, *(_public_content(found, inner, state) for state in (before, after)))
+
+
+def parse_since(text: str) -> int:
+    """Parse the value of ``--since`` into UNIX milliseconds."""
+    try:
+        return parse_time_ms(text, time.time())
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--since") from None
+
+
+def recorded_paths(path: str, mountpoint: Path, found: History) -> list[bytes]:
+    """Resolve a path from the command line, and match its patterns against the history."""
+    scope = tree_path(path, mountpoint, lambda each: any(row.path for row in found.revisions(each)))
+    rows = [] if fixed_part(scope) == scope else found.revisions(fixed_part(scope))
+    return expand(scope, (name for row in rows for name in (row.path, row.target) if name))
+
+
+def _recorded_file(path: str, mountpoint: Path, found: History) -> bytes:
+    first, *others = recorded_paths(path, mountpoint, found)
+    if others:
+        raise CommandError(
+            f"the pattern matches {printable(first)} and {len(others)} more: specify one file"
+        )
+    return first
+
+
+@contextmanager
+def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
+    """Open history.db, and yield the history and whether it includes the latest changes.
+
+    A warning is printed if the latest changes may be missing.
+
+    Raises:
+        CommandError: the history does not exist, or cannot be read.
+    """
+    path = state_dir / HISTORY_NAME
+    try:
+        path.open("rb").close()
+        with closing(History(path)) as found:
+            doubt = "the daemon is not responding"
+            with suppress(UnreachableError, CommandError):
+                answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
+                doubt = (
+                    answer.get("doubt", "")
+                    if answer
+                    else "pmxcfs is running with recording disabled (--history 0)"
+                )
+            if doubt:
+                notes.print(f"The latest changes may be missing from the history: {doubt}.")
+            yield found, not doubt
+    except FileNotFoundError:
+        raise CommandError(
+            f"no history is kept in {state_dir}: to record changes, start pmxcfs with "
+            "--history 64 (the size limit in MiB). For the systemd service, add the option to "
+            "DAEMON_OPTS in /etc/default/pmxcfs"
+        ) from None
+    except PermissionError:
+        raise CommandError(f"only root may read {path}") from None
+    except READ_ERRORS as error:
+        raise CommandError(f"{path} cannot be read: {error}") from error
+
+
+def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
+    """Return a file's change in revision ``number``, or its last change if that is None.
+
+    Raises:
+        CommandError: the file has no such revision.
+    """
+    changes = timeline.paths.get(path)
+    if not changes:
+        raise CommandError(f"no changes to {printable(path) or '/'} are recorded")
+    for change in reversed(changes):
+        if number in (None, change.revision.number):
+            return change
+    raise CommandError(
+        f"{printable(path)} has no revision {number} on {host_name()}; the file's first revision "
+        f"is {changes[0].revision.number}, and its last is {changes[-1].revision.number}"
+    )
+
+
+def print_change(path: bytes, old: bytes, new: bytes) -> None:
+    """Print the difference between two versions of a file's content."""
+    name = printable(path)
+    print_diff(unified_diff(old, new, (f"{name} (before)", f"{name} (after)")), is_patch=True)
+
+
+def format_watched_change(change: Mapping[str, Any]) -> str:
+    """Format a change as a line of ``watch`` output.
+
+    For a change made through the web interface, this waits briefly until the user's name appears in
+    the web server's access log.
+    """
+    author = Author(change.get("program"), change.get("login"), change.get("user"))
+    while author.is_web and not author.guess and time.time() < change["time_s"] + REQUEST_S_MAX + 1:
+        time.sleep(0.1)
+        author = author._replace(guess=web_user(change["time_s"]))
+    return _change_line({**change, "person": author.person}, change["tree_version"])
+
+
+def format_author(person: str | None, program: str | None) -> str:
+    """Format the user and the program that made a change, omitting unknown parts."""
+    words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
+    return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
+
+
+def _before_last_change(timeline: Timeline, path: bytes) -> State:
+    """Return the version of a file that ``diff`` uses as the old side by default.
+
+    This is the version before the last command or task that changed the file. If that command
+    created the file and then edited it, the version before the last edit is used. If the history
+    has no differing version to compare with, the latest one is returned, so that the diff is empty.
+    """
+    present = timeline.paths[path][-1].after
+    for action in reversed(actions_on(timeline, [path])):
+        for start in (action.first, last_step(timeline, action, [path])):
+            goals = timeline.goals([path], BeforeRevision(start.number)) if start else []
+            state = next((goal.state for goal in goals if goal.path == path), present)
+            # If the action created the file, the diff of its last step is more informative.
+            is_whole_file = state is ABSENT and last_step(timeline, action, [path])
+            if state != present and not is_whole_file:
+                if action.first.is_sync:
+                    notes.print(
+                        "This diff may combine several changes, because this node was not "
+                        "recording its history when they were made."
+                    )
+                return state
+    return present
+
+
+def _public_content(found: History, path: bytes, state: State) -> bytes:
+    """Return the content of one version of a file, for printing.
+
+    ``state`` identifies the version, and ``found`` is the history database that stores it.
+
+    Raises:
+        CommandError: the file is secret (root-only, or a private key), the path is a directory, or
+            the content is not stored.
+    """
+    if state is DIRECTORY:
+        raise CommandError(f"{printable(path)} is a directory: specify a file")
+    content = b"" if state is ABSENT or is_secret(path) else None
+    if content is None and isinstance(state, bytes):
+        content = found.content(state)
+    if content is None:
+        raise CommandError(f"{NOT_KEPT}. Another node's history may have it")
+    if is_secret(path, content):
+        raise CommandError(
+            f"{printable(path)} is private, so its content is never printed; to restore it, use "
+            "pmxcfs-ctl undo"
+        )
+    return content
+
+
+def _change_line(change: Mapping[str, Any], number: int) -> str:
+    """Format a change, given as a JSON object, as one line of ``history`` or ``watch`` output.
+
+    ``number`` is printed after the time: the revision number for ``history``, or the version
+    counter of /etc/pve for ``watch``.
+    """
+    node = change["node"] or ("-" if change["node_id"] is None else f"id {change['node_id']}")
+    names = printable(change["path"].encode())
+    if change["target"] is not None:
+        names += f" -> {printable(change['target'].encode())}"
+    size = "" if change["size"] is None else f" ({plural(change['size'], 'byte')})"
+    by_sync = " [sync]" if change["is_sync"] else ""
+    author = format_author(change.get("person"), change.get("program"))
+    return (
+        f"{format_time(change['time_s'])} {number:>8} {printable(node.encode()):<12} "
+        f"{change['action']:<7} {names}{size}{by_sync}{f' by {author}' if author else ''}"
+    )
+
+
+def _revision_line(row: Revision) -> str:
+    if row.action != "missed":
+        return _change_line(_to_json(row), row.number)
+    count = f"up to {plural(row.size, 'change')}" if row.size else "some changes"
+    since = f" since {format_time(row.since_ms / 1000)}" if row.since_ms else ""
+    return (
+        f"{format_time(row.time_ms / 1000)} {row.number:>8} not recorded on this node: "
+        f"{count}{since}"
+    )
+
+
+def _to_json(row: Revision) -> dict[str, object]:
+    digests = (row.digest, row.replaced)
+    after, before = (each.hex() if each and each != UNKNOWN_DIGEST else None for each in digests)
+    return {
+        "revision": row.number,
+        "time_s": row.time_ms // 1000,
+        "tree_version": row.version,
+        "node_id": row.writer,
+        "node": row.node,
+        "program": row.author.program,
+        "login": row.author.login,
+        "user": row.author.user,
+        "person": row.author.person,
+        "action": row.action,
+        "path": row.path.decode(errors="replace"),
+        "target": None if row.target is None else row.target.decode(errors="replace"),
+        "size": row.size,
+        "is_sync": bool(row.is_sync),
+        "sha256": after,
+        "sha256_before": before,
+    }

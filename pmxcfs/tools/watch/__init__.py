@@ -1,0 +1,1 @@
+"""``pmxcfs-ctl watch``: prints changes as they happen, or runs a command after them."""

@@ -1,0 +1,140 @@
+"""Without a running daemon, pmxcfs-ctl explain reports everything that would prevent a start."""
+
+import fcntl
+import json
+
+import pytest
+
+from pmxcfs.options import Options
+from pmxcfs.process import start_checks
+from pmxcfs.tools import client
+from pmxcfs.tools.client import startup_problems
+from pmxcfs.tools.ctl import main
+from tests.support.command_line import CommandLine
+
+pytestmark = pytest.mark.needs("root")
+
+CLUSTER = (
+    "nodelist {\n  node {\n    name: other\n    nodeid: 2\n    ring0_addr: 198.51.100.7\n  }\n}\n"
+)
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Return the directories of a standalone host on which a daemon can start."""
+    monkeypatch.setattr(start_checks, "FUSE_DEVICE", tmp_path / "fuse")
+    (tmp_path / "fuse").touch()
+    monkeypatch.setattr(start_checks, "GROUP_NAME", "root")
+    monkeypatch.setattr(start_checks, "resolve", lambda name: None)
+    found = Options(
+        "node1",
+        state_dir=tmp_path / "state",
+        run_dir=tmp_path / "run",
+        mountpoint=tmp_path / "a mount",
+        corosync_conf=tmp_path / "corosync.conf",
+    )
+    for directory in (found.state_dir, found.run_dir, found.mountpoint):
+        directory.mkdir(mode=0o750)
+    return found
+
+
+def test_no_obstacle_is_reported_if_the_daemon_would_start(host, database):
+    assert list(startup_problems(host)) == []
+    database.rename(host.database)
+    assert list(startup_problems(host)) == []
+    assert [path.name for path in host.state_dir.iterdir()] == ["config.db"]
+
+
+def test_advice_for_damaged_database_is_repair_if_standalone_else_resync(host, database):
+    content = bytearray(database.read_bytes())
+    content[:16] = bytes(16)
+    host.database.write_bytes(content)
+    [alone] = startup_problems(host)
+    assert alone.code == "database-damaged"
+    assert any(line.startswith("pmxcfs-db repair ") for line in alone.commands)
+    host.corosync_conf.write_text(CLUSTER)
+    in_cluster = next(each for each in startup_problems(host) if each.code == "database-damaged")
+    moving = next(line for line in in_cluster.commands if "mv " in line)
+    assert moving.startswith("ssh other pmxcfs-ctl status | grep 'state  *writable' && ")
+
+
+@pytest.mark.parametrize(
+    ("name", "address", "codes"),
+    [
+        ("node1", "198.51.100.7", []),
+        ("node1", "node1.example", ["no-address"]),
+        ("other", "other.example", []),
+    ],
+)
+def test_unresolvable_name_is_reported_only_if_it_prevents_startup(host, name, address, codes):
+    host.corosync_conf.write_text(
+        CLUSTER.replace("198.51.100.7", address).replace("other\n", f"{name}\n")
+    )
+    assert [each.code for each in startup_problems(host)] == codes
+
+
+def test_repair_is_not_advised_for_a_non_database_file(host):
+    host.database.write_bytes(b"garbage\n" * 100)
+    [found] = startup_problems(host)
+    assert found.code == "database-damaged"
+    assert not any("pmxcfs-db repair" in line for line in found.commands)
+
+
+def _stray_file(host):
+    (host.mountpoint / "storage.cfg").touch()
+
+
+def _no_device(host):
+    start_checks.FUSE_DEVICE.unlink()
+
+
+def _open_directory(host):
+    host.state_dir.chmod(0o777)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "code", "words"),
+    [
+        (_stray_file, "mountpoint-not-empty", "storage.cfg"),
+        (_no_device, "no-fuse", "No such file"),
+        (_open_directory, "directory", "users other than root can write"),
+    ],
+)
+def test_each_startup_obstacle_is_reported_with_a_command(host, spoil, code, words):
+    spoil(host)
+    [found] = startup_problems(host)
+    assert found.code == code
+    assert words in found.sentence
+    assert found.commands
+
+
+def test_another_running_daemon_is_reported(host):
+    with (host.state_dir / ".pmxcfs.lockfile").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        [found] = startup_problems(host)
+    assert found.code == "other-daemon"
+
+
+def test_explain_reports_the_last_exit_and_the_causes(host, monkeypatch, capsys):
+    _stray_file(host)
+    run = CommandLine(monkeypatch, capsys, main)
+    options = [f"--run-dir={host.run_dir}", f"--state-dir={host.state_dir}"]
+    options.append(f"--mountpoint={host.mountpoint}")
+    result = run("explain", *options)
+    assert result.status == 2
+    lines = result.out.splitlines()
+    assert lines[1] == "pmxcfs is not running on this node"
+    assert any("storage.cfg" in line for line in lines)
+    assert lines[-1] == "    systemctl start pve-cluster"
+    value = json.loads(run("explain", "--json", *options).out)
+    assert value["error"]["code"] == "not-running"
+    assert "mountpoint-not-empty" in [cause["code"] for cause in value["causes"]]
+
+
+def test_the_clean_exit_of_the_service_does_not_hide_a_later_crash(host, monkeypatch):
+    shown = "Result=success\nExecMainStatus=0\nExecMainExitTimestamp=Mon 04:43\n"
+    monkeypatch.setattr(client, "SYSTEMD", host.run_dir)
+    monkeypatch.setattr(client.running, "run_tool", lambda *words: shown)
+    assert "exited cleanly" in client.last_exit(host.run_dir)
+    host.run_dir.with_suffix(".pid").write_text("357\n")
+    assert client.last_exit(host.run_dir) is None

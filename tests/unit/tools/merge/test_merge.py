@@ -1,0 +1,376 @@
+"""``pmxcfs-ctl merge``, with a directory in the place of the mount."""
+
+import os
+import shlex
+import subprocess
+
+import pytest
+from typer.testing import CliRunner
+
+from pmxcfs.errors import CommandError
+from pmxcfs.ids import NodeId
+from pmxcfs.merge.comparison import Fork
+from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
+from pmxcfs.storage.database import write_database
+from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
+from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.tools.ctl import app
+from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.merge import apply
+from pmxcfs.tools.merge import command_line as command
+from tests.support.scenes.merge import base, copied, move, remove, write
+
+OTHER = frozenset({NodeId(2)})
+ERA = b"12345678"
+GUEST = "nodes/one/qemu-server/105.conf"
+
+
+class Scene:
+    """A node whose tree lost a synchronisation, and the cluster's tree in a directory."""
+
+    def __init__(self, directory):
+        self.state, self.mount = directory / "state", directory / "the mount"
+        self.state.mkdir()
+
+    @property
+    def kept(self):
+        (kept,) = KeptTrees(self.state / "config.db").kept()
+        return kept
+
+    def split(self, there, here, *, has_base=True, paths=()):
+        common = base()
+        lost, cluster = copied(common), copied(common)
+        for side, edits in ((lost, there), (cluster, here)):
+            for edit in edits:
+                edit(side)
+        trees = CommonTreeFiles(self.state / "config.db")
+        if has_base:
+            trees.store(StoreCommonTree(OTHER, tuple(common.tree.entries()), (), ERA))
+        entries, version = tuple(lost.tree.entries()), common.tree.root.version
+        fork = Fork(version, version)
+        loss = Loss(OTHER, cluster.tree.root.version, fork, (), frozenset([ERA]), paths, ERA)
+        kept = KeepTree(entries, 1_700_000_000, loss)
+        KeptTrees(self.state / "config.db").keep(kept)
+        trees.complete(self.kept, entries, loss)
+        self.show(cluster)
+
+    def show(self, cluster):
+        write_database(self.state / "config.db", cluster.tree.entries())
+        list(extract(cluster.tree, b"", self.mount))
+
+    def merge(self, *options, answer=""):
+        places = ("--state-dir", str(self.state), "--mountpoint", str(self.mount))
+        result = CliRunner().invoke(app, ["merge", *places, *options], input=answer)
+        if result.exception is not None and not isinstance(result.exception, SystemExit):
+            raise result.exception
+        return result.exit_code, result.output
+
+    def follow(self, output, heading, answer="y\n"):
+        """Run the command that was printed under a heading, exactly as printed."""
+        line = output.partition(heading)[2].splitlines()[1].strip()
+        if line.startswith("pmxcfs-ctl "):
+            return CliRunner().invoke(app, shlex.split(line)[1:], input=answer).exit_code
+        editor = {**os.environ, "EDITOR": "ls"}
+        return subprocess.run(line, shell=True, input=answer, text=True, env=editor).returncode
+
+    def text(self, path):
+        return (self.mount / path).read_text()
+
+
+@pytest.fixture
+def scene(tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "mount_on", lambda place: place)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    return Scene(tmp_path)
+
+
+def test_local_corosync_conf_change_is_reported_and_not_merged(scene):
+    scene.split([write("corosync.conf", "totem { }\n")], [write(GUEST, "name: x\n")])
+    status, output = scene.merge("--yes")
+    assert status == 1
+    assert "corosync.conf: it is never merged" in output
+    assert "has all changes" not in output
+
+
+def test_local_changes_are_merged_after_one_confirmation(scene):
+    old, new = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
+    scene.split(
+        [write(GUEST, "name: x\n"), move(old, new)], [write(old, "meta: ctime=1\nname: b\na: 1")]
+    )
+    status, output = scene.merge(answer="y\n")
+    assert status == 0
+    assert f"{GUEST}: new" in output
+    assert f"{old}: moved to {new}" in output
+    assert output.count("?") == 1
+    assert output.endswith("\n2 changes merged, nothing left for you.\n")
+    assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "meta: ctime=1\nname: b\na: 1")
+    assert not (scene.mount / old).exists()
+    assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+
+
+@pytest.mark.parametrize(("options", "answer"), [(("--dry-run",), ""), ((), "n\n"), ((), "")])
+def test_unconfirmed_merge_changes_nothing_and_is_offered_again(scene, options, answer):
+    scene.split([write("new", "1")], [])
+    for _ in range(2):
+        status, output = scene.merge(*options, answer=answer)
+        assert status == 1
+        assert "new: new" in output
+    assert not (scene.mount / "new").exists()
+
+
+def test_a_conflict_is_saved_and_shown_with_this_nodes_changes(scene):
+    path = "nodes/one/qemu-server/101.conf"
+    there, here = "meta: ctime=1\nname: b\nmemory: 8\n", "meta: ctime=1\nname: b\ncores: 2\n"
+    secrets = [write("priv/key", text) for text in ("hunter2", "other")]
+    scene.split([write(path, there), write("new", ""), secrets[0]], [write(path, here), secrets[1]])
+    status, output = scene.merge("--yes")
+    (saved,) = scene.state.glob("config.db.merge-*")
+    assert status == 1
+    for text in (output, (saved / "left.txt").read_text()):
+        assert f"{path}: both sides have changed it +memory: 8 priv/key" in " ".join(text.split())
+        assert "hunter2" not in text
+    assert output.endswith(f"\n1 change merged, 2 left for you: see {saved}\n")
+    texts = [(saved / side / path).read_text() for side in ("before", "this-node", "cluster")]
+    assert (scene.text(path), texts) == (here, ["meta: ctime=1\nname: b\n", there, here])
+    assert saved.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_vmid_used_by_both_sides_comes_with_a_command_that_works(scene):
+    scene.split([write(GUEST, "name: x\n")], [write("nodes/two/lxc/105.conf", "arch: y\n")])
+    (scene.mount / "priv/merged-trees").write_text("of-a-third-side 102\n")
+    _, output = scene.merge("--yes")
+    assert "guest 105: each side has given this VMID to a new guest" in output
+    (copy,) = (line for line in output.splitlines() if line.startswith("    cp "))
+    assert os.system(copy) == 0
+    assert scene.text("nodes/one/qemu-server/103.conf") == "name: x\n"
+    assert scene.text("priv/merged-trees").endswith(f" branch={ERA.hex()} 103\n")
+
+
+@pytest.mark.parametrize(("options", "stays"), [((), True), (("--removals",), False)])
+def test_local_removals_are_applied_only_on_request(scene, options, stays):
+    scene.split([remove("storage.cfg")], [])
+    assert scene.merge("--yes", *options)[0] == int(stays)
+    assert (scene.mount / "storage.cfg").exists() is stays
+
+
+def test_declined_removals_can_still_be_requested(scene):
+    scene.split([remove("storage.cfg")], [])
+    status, output = scene.merge(answer="n\n")
+    assert status == 1
+    assert "storage.cfg: removed on this node" in output
+    assert scene.merge("--removals", answer="y\n")[0] == 0
+    assert not (scene.mount / "storage.cfg").exists()
+
+
+def test_removals_can_be_done_after_the_merge_once_and_nothing_else_is_repeated(scene):
+    scene.split([remove("storage.cfg"), write("new", "1")], [])
+    assert "1 change merged, 1 left for you" in scene.merge("--yes")[1]
+    (scene.mount / "new").unlink()
+    assert scene.merge("--removals", "--yes")[0] == 0
+    assert not any((scene.mount / name).exists() for name in ("storage.cfg", "new"))
+    assert scene.merge("--removals") == (0, "There is nothing to merge on this node.\n")
+
+
+def test_a_file_is_not_written_while_proxmox_holds_its_lock(scene, monkeypatch):
+    monkeypatch.setattr(apply, "LOCK_WAIT_S", 0)
+    scene.split([write("storage.cfg", "dir: new\n\tpath /\n")], [])
+    (lock := scene.mount / "priv/lock/file-storage_cfg").mkdir(parents=True)
+    assert "another program holds" in scene.merge("--yes")[1]
+    lock.rmdir()
+    assert scene.merge("--yes")[0] == 0
+    assert ("dir: new" in scene.text("storage.cfg"), lock.exists()) == (True, False)
+
+
+@pytest.mark.parametrize("suffix", ["", "-base"])
+def test_a_damaged_tree_is_not_merged_and_can_be_dismissed(scene, suffix):
+    scene.split([write("new", "1")], [])
+    scene.kept.with_name(scene.kept.name + suffix).write_text("garbage" * 1000)
+    status, output = scene.merge("--yes")
+    assert (status, "merge --dismiss" in output) == (1, True)
+    assert f"pmxcfs-db check {scene.kept}{suffix}" in output
+    assert (
+        scene.merge("--dismiss", "--dry-run")[0] == scene.merge("--dismiss", answer="n\n")[0] == 1
+    )
+    assert scene.merge("--dismiss", "--yes")[0] == 0
+    assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+    assert not (scene.mount / "new").exists()
+
+
+def test_tree_with_only_unchanged_rewrites_raises_no_alarm(scene):
+    again = write("storage.cfg", "dir: local\n  path  /var/lib/vz")
+    scene.split([again], [write("storage.cfg", "")], paths=(b"storage.cfg",))
+    assert read_metadata(scene.kept).is_merged
+
+
+def test_file_changed_after_planning_is_skipped_and_reported(scene, monkeypatch):
+    scene.split([write("storage.cfg", "this\n"), write("new", "1")], [])
+    (scene.mount / "storage.cfg").write_text("just now")
+    status, output = scene.merge("--yes")
+    assert status == 1
+    assert "not merged: storage.cfg: the file was changed after the merge was planned" in output
+    assert (scene.text("storage.cfg"), scene.text("new")) == ("just now", "1")
+    assert not (read_metadata(scene.kept) or pytest.fail("no note")).is_merged
+
+
+def test_a_tree_that_another_node_has_merged_is_not_offered(scene):
+    scene.split([write("new", "1")], [])
+    note = read_metadata(scene.kept)
+    assert note is not None
+    (scene.mount / "priv/merged-trees").write_text(f"{note.checksum}\n")
+    assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+
+
+def test_second_tree_from_the_same_side_is_not_merged(scene):
+    scene.split([write("new", "1")], [])
+    (scene.mount / "priv/merged-trees").write_text(f"of-a-later-tree branch={ERA.hex()}\n")
+    status, output = scene.merge("--yes")
+    assert (status, "has already been merged" in output) == (1, True)
+    assert not (scene.mount / "new").exists()
+
+
+def test_without_a_base_both_sides_are_listed_and_nothing_is_merged(scene):
+    there = [write("new", "1"), write("storage.cfg", "this\n")]
+    scene.split(there, [write("theirs", "2")], has_base=False)
+    status, output = scene.merge("--yes")
+    assert status == 1
+    for path in ("new", "storage.cfg", "theirs"):
+        assert f"  {path}: it is not known which side has changed it" in output
+    assert not (scene.mount / "new").exists()
+    assert scene.merge(answer="y\n")[0] == 0
+    assert scene.merge() == (0, "There is nothing to merge on this node.\n")
+
+
+@pytest.mark.parametrize(
+    ("fault", "sentence"),
+    [
+        (lambda patch: patch.setattr(os, "geteuid", lambda: 33), "only root"),
+        (
+            lambda patch: patch.setattr(command, "mount_on", lambda place: None),
+            "nothing is mounted",
+        ),
+    ],
+)
+def test_obstacle_to_a_merge_is_reported_immediately(
+    scene,
+    monkeypatch,
+    fault,
+    sentence,
+):
+    fault(monkeypatch)
+    with pytest.raises(CommandError, match=sentence):
+        scene.merge()
+
+
+def test_a_dry_run_shows_every_line_that_would_change_but_no_secret(scene):
+    rules = "[OPTIONS]\n\nenable: 0\n" + "".join(f"# line {number}\n" for number in range(20))
+    there = [write("datacenter.cfg", "keyboard: fr\n"), write("firewall/cluster.fw", rules)]
+    there += [write("priv/token.cfg", "a@pve!t hunter2\n"), write("title", "\x1b[2J")]
+    scene.split(there, [write("datacenter.cfg", "keyboard: de\nconsole: vv\n")])
+    status, output = scene.merge("--dry-run")
+    assert status == 1
+    assert "      -keyboard: de\n      +keyboard: fr\n       console: vv\n" in output
+    assert "".join(f"      +{line}\n" for line in rules.splitlines()) in output
+    assert "private content is not shown" in output
+    assert not any(hidden in output for hidden in ("hunter2", "\x1b"))
+    assert scene.follow(output, "To run this merge:") == 0
+    assert scene.text("firewall/cluster.fw") == rules
+
+
+def test_ticket_keys_that_both_sides_rotated_leave_nothing_to_do(scene):
+    paths = ("authkey.pub", "priv/authkey.key")
+    scene.split(*([write(path, key) for path in paths] for key in ("ours", "theirs")))
+    for options in (["--dry-run"], []):
+        status, output = scene.merge(*options)
+        assert (status, "harmless" in output) == (0, True)
+    assert [scene.text(path) for path in paths] == ["theirs", "theirs"]
+    assert read_metadata(scene.kept).is_merged
+
+
+@pytest.mark.parametrize("answer", ["", "n\n"])
+@pytest.mark.parametrize("option", ["--removals", "--dismiss"])
+def test_unconfirmed_command_prints_its_non_interactive_form(scene, option, answer):
+    scene.split([remove("storage.cfg")], [])
+    status, output = scene.merge(option, answer=answer)
+    assert status == 1
+    assert scene.follow(output, "without confirmation:", answer="") == 0
+    assert (scene.mount / "storage.cfg").exists() is (option == "--dismiss")
+
+
+@pytest.mark.parametrize(
+    ("there", "here", "heading", "result"),
+    [
+        (remove("nodes/two/notes"), [], "removals too:", None),
+        (remove("nodes/two/notes"), [write("nodes/two/notes", "x")], "To remove a file", None),
+        (write("nodes/two/notes", "y"), [write("nodes/two/notes", "x")], "To take this", "y"),
+        (
+            write("nodes/two/notes", "y"),
+            [remove("nodes/two/notes"), remove("nodes/two")],
+            "To take this",
+            "y",
+        ),
+    ],
+)
+def test_unmerged_change_is_listed_with_a_command_to_apply_it(scene, there, here, heading, result):
+    scene.split([there], here)
+    status, output = scene.merge("--yes")
+    assert status == 1
+    assert scene.follow(output, heading) == 0
+    notes = scene.mount / "nodes/two/notes"
+    assert (notes.read_text() if notes.exists() else None) == result
+
+
+@pytest.mark.parametrize(
+    ("path", "content", "heading"),
+    [
+        ("datacenter.cfg", "keyboard: {}\n", "To copy individual lines"),
+        ("nodes/one/qemu-server/101.conf", "smbios1: uuid={}\n", "To copy individual lines"),
+        ("nodes/one/pve-ssl.pem", "{}", "only works with its own certificate"),
+        ("corosync.conf", "{}", "pmxcfs-ctl cluster edit"),
+    ],
+)
+def test_no_copy_is_advised_that_would_overwrite_something_else(scene, path, content, heading):
+    scene.split(*([write(path, content.format(word))] for word in ("aa", "bb")))
+    _, output = scene.merge("--yes")
+    (summary,) = scene.state.glob("config.db.merge-*/left.txt")
+    for text in (output, summary.read_text()):
+        assert heading in text
+        assert "cp -i" not in text
+
+
+MOVED = "nodes/one/qemu-server/101.conf", "nodes/two/qemu-server/101.conf"
+IN_USE = [
+    (
+        "ha/resources.cfg",
+        "vm: 100\n\tstate ignored\n\nvm: 101\n\tstate started\n",
+        "is managed by HA",
+    ),
+    (".rrd", "pve2.3-vm/101:55:b:running:0:1700000000:1\n", "is running"),
+    (".rrd", "pve-vm-9.0/101:55:b:paused:0:1700000000:1\n", "is running"),
+    (".rrd", "pve-vm-9.0/100:0:a:stopped:0:1700000000:1\n", "may be running"),
+]
+
+
+@pytest.mark.parametrize(("path", "text", "reason"), IN_USE)
+@pytest.mark.parametrize("edit", [move(*MOVED), remove(MOVED[0]), write(MOVED[0], "meta: ctime=2")])
+def test_a_guest_in_use_keeps_its_configuration(scene, edit, path, text, reason):
+    scene.split([edit], [write("notes", "x")])
+    (scene.mount / path).write_text(text)
+    status, output = scene.merge("--yes", "--removals")
+    assert (status, scene.text(MOVED[0])) == (1, "meta: ctime=1\nname: b\n")
+    assert f"guest 101 {reason}" in output
+    assert "rm -i" not in output
+
+
+@pytest.mark.parametrize(("state", "options"), [("stopped", []), ("running", ["--force"])])
+def test_a_guest_is_moved_if_it_is_stopped_or_by_force(scene, state, options):
+    scene.split([move(*MOVED)], [write("ha/resources.cfg", "vm: 101\n\tstate ignored\n")])
+    (scene.mount / ".rrd").write_text(f"pve2.3-vm/101:0:b:{state}:0:1700000000:1\n")
+    status, output = scene.merge("--yes", *options)
+    assert (status, (scene.mount / MOVED[1]).exists()) == (0, True)
+    assert ("guest 101 is running" in output) == bool(options)
+
+
+def test_addresses_in_a_diff_do_not_become_emoji(scene):
+    line = "net0: virtio=BC:24:11:AB:7F:01,ip6=fd00:100::1"
+    scene.split([write(GUEST, f"{line}\n")], [write("notes", "x")])
+    assert line in scene.merge("--dry-run")[1]
