@@ -130,7 +130,7 @@ def test_daemon_does_not_import_cli_modules():
 
 @pytest.mark.parametrize(("tool", "unneeded"), [("ctl", "pmxcfs.storage"), ("db", "pmxcfs.tree")])
 def test_tools_do_not_import_the_event_loop_or_rarely_used_modules(tool, unneeded):
-    module = f"pmxcfs.tools.{tool}.command_line"
+    module = f"pmxcfs.tools.{tool}"
     assert loaded_with(module, "trio", "structlog", unneeded) == set()
 
 

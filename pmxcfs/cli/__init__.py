@@ -1,0 +1,1 @@
+"""The import paths that launchers of earlier releases use. The code is in ``pmxcfs.tools``."""

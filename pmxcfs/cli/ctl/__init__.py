@@ -1,0 +1,1 @@
+"""The path of ``pmxcfs-ctl`` in the launchers of earlier releases."""

@@ -1,0 +1,1 @@
+"""The path of ``pmxcfs-db`` in the launchers of earlier releases."""
