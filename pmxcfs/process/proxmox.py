@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Recipe
 from pmxcfs.log import get_logger
 
 log = get_logger("main")
@@ -20,10 +20,8 @@ DPKG_DIR = Path("/var/lib/dpkg")
 SUPPORTED = (((8, 0, 0), (8, 1, 3)), ((9, 0, 7), (9, 1, 6)))
 """The oldest and the newest supported version of each major release."""
 
-UPGRADE_OR_ROLL_BACK = (
-    "apt-get update && apt-get install pmxcfs   # if there is a newer release",
-    "apt-get remove pmxcfs   # or roll back to the C daemon",
-)
+NEWER_RELEASE = "apt-cache policy pmxcfs"
+"""The check that shows whether a newer release can be installed."""
 
 
 def installed_version() -> str | None:
@@ -56,7 +54,8 @@ def check_version(version: str | None) -> Iterator[Advice]:
             f"it supports pve-cluster {' and '.join(ranges)}",
             "check that the web interface and its graphs work on this node",
         ),
-        UPGRADE_OR_ROLL_BACK,
+        (NEWER_RELEASE,),
+        recipe=Recipe.UPGRADE,
     )
 
 

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Recipe
 from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, Options
 from pmxcfs.process.files import mount_on
@@ -49,13 +49,13 @@ def check_host(options: Options) -> Iterator[Advice]:
     This does not check whether another daemon is already running.
     """
     if os.geteuid() != 0:
-        yield Advice("not-root", "only root can start pmxcfs", (), ("sudo pmxcfs",))
+        yield Advice("not-root", "only root can start pmxcfs: use sudo")
         return
     try:
         grp.getgrnam(GROUP_NAME)
     except KeyError:
         command = f"groupadd --system {GROUP_NAME}"
-        yield Advice("no-group", f"there is no group {GROUP_NAME}", (), (command,))
+        yield Advice("no-group", f"there is no group {GROUP_NAME}", fix=command)
     for directory in (options.state_dir, options.run_dir):
         yield from _check_directory(directory)
     yield from _check_disk(options.state_dir)
@@ -66,8 +66,8 @@ def check_host(options: Options) -> Iterator[Advice]:
             "no-fuse",
             f"cannot open {FUSE_DEVICE} ({error.strerror}): in a container, the host must grant "
             "access to this device",
-            (),
-            ("modprobe fuse", f"ls -l {FUSE_DEVICE}"),
+            checks=(f"ls -l {FUSE_DEVICE}",),
+            fix="modprobe fuse",
         )
 
 
@@ -103,11 +103,11 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
         return  # startup removes the mount of a crashed daemon
     elif mount.kind.startswith("fuse"):
         sentence = f"{daemon_in(pid_file)} serves {mountpoint}: stop it first"
-        yield Advice("other-daemon", sentence, (), ("systemctl stop pve-cluster",))
+        yield Advice("other-daemon", sentence, (), ("ps -C pmxcfs -o pid,lstart,args",))
     else:
-        sentence = f"a {mount.kind} file system is already mounted on {mountpoint}"
+        sentence = f"a {mount.kind} file system is already mounted on {mountpoint}: unmount it"
         place = shlex.quote(str(mountpoint))
-        yield Advice("mountpoint-busy", sentence, (), (f"findmnt {place}", f"umount {place}"))
+        yield Advice("mountpoint-busy", sentence, (), (f"findmnt {place}",))
 
 
 def check_address(name: str) -> Iterator[Advice]:
@@ -116,39 +116,18 @@ def check_address(name: str) -> Iterator[Advice]:
         yield no_address(name)
 
 
-def repair_advice(
-    database: Path, *, has_cluster: bool, is_readable: bool = True, other: str = "ANOTHER-NODE"
-) -> Advice:
-    """Return instructions and commands for recovering from a damaged database.
+def repair_advice(database: Path, *, has_cluster: bool, is_readable: bool = True) -> Advice:
+    """Return the way to recover from a damaged database.
 
-    A cluster node can move its database aside and get all files back from the other nodes.
-
-    Args:
-        is_readable: whether any rows can still be read, so that a repair is worth suggesting.
-        other: the name of another cluster node, for use in a suggested ``ssh`` command.
+    ``is_readable`` says whether any rows can still be read, so that a repair is worth suggesting.
     """
-    name = shlex.quote(str(database))
-    aside = f"mkdir -p /root/damaged && mv --backup=numbered {name}* /root/damaged/"
-    restoring = [
-        *([f"pmxcfs-db repair {name} /root/repaired.db"] if is_readable else []),
-        f"pmxcfs-db restore {'/root/repaired.db' if is_readable else 'SNAPSHOT'} {name}",
-    ]
-    if has_cluster:
-        hint = (
-            "start corosync and the other nodes first. Move this database aside only if /etc/pve "
-            "is writable on another node, which shows that the cluster still has all files"
-        )
-        # Check first that /etc/pve is writable elsewhere: never move the only copy aside.
-        commands: tuple[str, ...] = (
-            f"ssh {other} pmxcfs-ctl status | grep 'state  *writable' && {aside}",
-            f"{' && '.join(restoring)}   # instead, if no node is writable",
-        )
-    elif is_readable:
-        hint, commands = "restore a recent snapshot, or repair the database", tuple(restoring)
-    else:
-        hint = "restore a snapshot, or move the database aside to start with an empty /etc/pve"
-        commands = (*restoring, f"{aside}   # without a snapshot")
-    return Advice("database-damaged", f"the database {database} is damaged", (hint,), commands)
+    alone = Recipe.REPAIR_DATABASE if is_readable else Recipe.RESTORE_DATABASE
+    return Advice(
+        "database-damaged",
+        f"the database {database} is damaged",
+        checks=(f"pmxcfs-db check {shlex.quote(str(database))}",),
+        recipe=Recipe.TAKE_OTHERS_COPY if has_cluster else alone,
+    )
 
 
 def group_id() -> int:
@@ -178,7 +157,7 @@ def no_address(name: str) -> Advice:
         f"reach (127.* and ::1 don't count): add a line to /etc/hosts that maps {name} to "
         "this host's IP address",
         (),
-        (f"getent ahosts {name}", "editor /etc/hosts"),
+        (f"getent ahosts {shlex.quote(name)}",),
     )
 
 
@@ -195,7 +174,7 @@ def _check_directory(directory: Path) -> Iterator[Advice]:
         return
     if found.st_uid != 0 or found.st_mode & _WRITABLE_BY_OTHERS:
         sentence = f"users other than root can write to {directory}"
-        yield Advice("directory", sentence, (), (f"chown root {place}", f"chmod go-w {place}"))
+        yield Advice("directory", sentence, fix=f"chown root {place} && chmod go-w {place}")
 
 
 def _check_disk(directory: Path) -> Iterator[Advice]:
@@ -224,20 +203,14 @@ def _check_disk(directory: Path) -> Iterator[Advice]:
             "disk-full",
             f"the file system containing {directory} is full: only {free_bytes} bytes are free",
             (hint,),
-            (
-                f"df -h {place}",
-                f"du -xh $(df --output=target {place} | tail -n 1) | sort -h | tail",
-            ),
+            (f"df -h {place}",),
         )
     elif disk.f_files and not disk.f_ffree:
         yield Advice(
             "disk-full",
             f"the file system containing {directory} has no free inodes: it has too many files",
             (hint,),
-            (
-                f"df -i {place}",
-                f"du -x --inodes $(df --output=target {place} | tail -n 1) | sort -n | tail",
-            ),
+            (f"df -i {place}",),
         )
 
 
@@ -261,11 +234,8 @@ def _check_files_below(mountpoint: Path) -> Iterator[Advice]:
             "move these files aside; once pmxcfs is running, copy any that you need back into "
             "the mounted file system",
         ),
-        (
-            "mkdir -p /root/found-below-mount",
-            f"find {place} -xdev -mindepth 1 -maxdepth 1 "
-            "-exec mv -t /root/found-below-mount {} +",
-        ),
+        fix=f"mkdir -p /root/found-below-mount && find {place} -xdev -mindepth 1 -maxdepth 1 "
+        "-exec mv --backup=numbered -t /root/found-below-mount {} +",
     )
 
 

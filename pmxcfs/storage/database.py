@@ -7,7 +7,6 @@ delete the write-ahead log.
 """
 
 import os
-import shlex
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -376,8 +375,7 @@ def _size_bytes(change: Change) -> int:
 def _damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
     advice = repair_advice(path, has_cluster=has_cluster)
     return DamagedDatabaseError(
-        f"cannot use {path}: {reason}. List all problems: pmxcfs-db check "
-        f"{shlex.quote(str(path))}; {advice.details[0]}: {'; '.join(advice.commands)}"
+        f"cannot use {path}: {reason}. Run {advice.checks[0]}, and follow {advice.recipe}"
     )
 
 

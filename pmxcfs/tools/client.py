@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from pmxcfs.admin.node_report import CONTROL_VERSION, NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.conf.parser import ip_of, settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.corosync import running
@@ -138,7 +138,7 @@ def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
     state = _daemon_state(pid)
     details = [sentence]
     if state == "Z" and len(list(Path(f"/proc/{pid}").glob("task/*"))) > 1:
-        return Advice(
+        return Unclassified(
             "exit-blocked",
             "pmxcfs has ended, but one of its threads is still waiting for the disk",
             (
@@ -156,7 +156,7 @@ def _hanging_advice(run_dir: Path, sentence: str) -> Advice:
     commands = [f"cat /proc/{pid}/stack /proc/{pid}/wchan", LOGS]
     if state == "T":
         commands.insert(0, f"kill -CONT {pid}")
-    return Advice(
+    return Unclassified(
         "hangs",
         "pmxcfs is running, but does not answer",
         tuple(details),
@@ -168,7 +168,7 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
     """Return the likely cause and suggested commands after connecting to the daemon has failed."""
     if isinstance(error, PermissionError):
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
-        return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
+        return Unclassified("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
     pid = _read_pid_file(run_dir)
     state = _daemon_state(pid)
     has_socket = isinstance(error, BlockingIOError | ConnectionRefusedError)
@@ -177,14 +177,14 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
             run_dir, f"connecting to the control socket failed: {error.strerror}"
         )
     if state is not None and _is_c_daemon(pid):
-        return Advice(
+        return Unclassified(
             "no-socket",
             f"this node runs Proxmox's C daemon (process {pid}), which pmxcfs-ctl cannot query",
             (),
             ("dpkg-reconfigure pmxcfs   # to switch to the Python daemon",),
         )
     if state is not None:
-        return Advice(
+        return Unclassified(
             "no-socket",
             f"pmxcfs (process {pid}) is running, but {run_dir}/control.sock is missing",
             (
@@ -197,7 +197,7 @@ def _unreachable_advice(run_dir: Path, error: OSError) -> Advice:
                 "systemctl restart pve-cluster   # if the socket was removed",
             ),
         )
-    return Advice(
+    return Unclassified(
         "not-running",
         "pmxcfs is not running on this node",
         (f"{run_dir}/control.sock: {error.strerror}", _last_exit_from_files(run_dir, pid)),
@@ -220,12 +220,14 @@ def startup_problems(options: Options) -> Iterator[Advice]:
 
     if os.geteuid() != 0:
         sentence = "only root can check what prevents pmxcfs from starting"
-        yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
+        yield Unclassified("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
         return
     yield from start_checks.check_host(options)
     others = list(start_checks.check_other_daemon(options))
     yield from others
-    yield from damage_advice(options.database, other=another_node(options.corosync_conf))
+    yield from damage_advice(
+        options.database, has_cluster=bool(another_node(options.corosync_conf))
+    )
     hosts = settings_of(text_in_use(options.corosync_conf)).hosts
     own = next((host for host in hosts if host.name == options.node_name), None)
     if own is not None and (own.is_loopback or ip_of(own.address) is None):
@@ -253,7 +255,7 @@ def last_exit(run_dir: Path) -> str | None:
     if how is None:
         known = {str(int(end)): words for end, words in _EXIT_STATUSES.items()}
         how = known.get(status, f"pmxcfs exited with status {status}")
-    status_text = shown.get("StatusText", "").partition(". List all problems")[0]
+    status_text = shown.get("StatusText", "")
     if status_text == UNMOUNTED:
         how = UNMOUNTED
     return f"last exit, {ended}: {how}" + (

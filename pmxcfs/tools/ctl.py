@@ -11,7 +11,7 @@ from typing import Annotated, NoReturn, cast
 import typer
 
 from pmxcfs.admin.node_report import NodeReport, NodeView
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
 from pmxcfs.process.files import mount_on
@@ -111,7 +111,7 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
                 "status": state,
                 "corosync": asdict(corosync),
                 "network": statistics,
-                "findings": asdict(found),
+                "findings": found.as_json(),
             }
         )
     else:
@@ -151,7 +151,7 @@ def explain(
     notices = (*last_reset(run_dir), *found.notices, *dead_mounts(Path(state["mountpoint"])))
     found = replace(found, notices=notices)
     if as_json:
-        _print_json({"writable": not found.causes, **asdict(found)})
+        _print_json({"writable": not found.causes, **found.as_json()})
     else:
         rendering.show_findings(state, found)
     if not found.is_healthy:
@@ -319,16 +319,16 @@ def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
     if as_json:
         _print_json(
             {
-                "error": asdict(advice),
-                "causes": [asdict(each) for each in found],
-                "notices": [*map(asdict, notices)],
+                "error": advice.as_json(),
+                "causes": [each.as_json() for each in found],
+                "notices": [*map(Advice.as_json, notices)],
             }
         )
         return
     if found:
-        for each in (replace(advice, commands=advice.commands[:1]), *found):
+        for each in (replace(advice, checks=advice.commands[:1]), *found):
             rendering.show_advice(each, rendering.BAD)
-        start = Advice("start", "then start pmxcfs:", (), advice.commands[1:])
+        start = Unclassified("start", "then start pmxcfs:", (), advice.commands[1:])
         rendering.show_advice(start, rendering.WARNING)
     else:
         sentence = "the startup checks found nothing that would prevent a start"
@@ -350,10 +350,10 @@ def _exit_disconnected() -> NoReturn:
 
 def _report_unreachable(advice: Advice) -> None:
     if "--json" in sys.argv[1:]:
-        _print_json({"error": asdict(advice)})
+        _print_json({"error": advice.as_json()})
         return
     if advice.code == "not-running":
-        advice = replace(advice, commands=("pmxcfs-ctl explain", *advice.commands))
+        advice = replace(advice, checks=("pmxcfs-ctl explain", *advice.commands))
     rendering.show_advice(advice, rendering.BAD)
 
 

@@ -102,7 +102,7 @@ def test_daemon_refuses_damaged_database_with_cause_and_advice(path, damage):
     sentence = str(refusal.value)
     assert damage.said in sentence
     assert f"pmxcfs-db check {path}" in sentence
-    assert f"pmxcfs-db repair {path} " in sentence
+    assert "On a single host: repair it" in sentence
 
 
 @pytest.mark.parametrize("damage", FILE_DAMAGES, ids=str)

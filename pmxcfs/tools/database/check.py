@@ -79,11 +79,8 @@ def load_undamaged_tree(database: Path) -> Tree:
     return examination.tree
 
 
-def damage_advice(database: Path, *, other: str | None) -> Iterator[Advice]:
-    """Yield repair instructions for the operator if the daemon would refuse this database.
-
-    ``other`` names another node of the cluster, if any, from which the files could be copied.
-    """
+def damage_advice(database: Path, *, has_cluster: bool) -> Iterator[Advice]:
+    """Yield repair instructions for the operator if the daemon would refuse this database."""
     if not database.exists():
         return  # the daemon creates it at startup
     name = shlex.quote(str(database))
@@ -98,17 +95,8 @@ def damage_advice(database: Path, *, other: str | None) -> Iterator[Advice]:
     found = [each.sentence for each in faults[:PROBLEMS_SHOWN_MAX]]
     if len(faults) > PROBLEMS_SHOWN_MAX:
         found.append(f"and {plural(len(faults) - PROBLEMS_SHOWN_MAX, 'more problem')}")
-    advice = repair_advice(
-        database,
-        has_cluster=other is not None,
-        is_readable=examination.is_readable,
-        other=shlex.quote(other or ""),
-    )
-    yield replace(
-        advice,
-        details=(*found, *advice.details),
-        commands=(f"pmxcfs-db check {name}", *advice.commands),
-    )
+    advice = repair_advice(database, has_cluster=has_cluster, is_readable=examination.is_readable)
+    yield replace(advice, details=tuple(found))
 
 
 def _read_rows(found: Examination, copy: Path) -> None:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import NodeReport, RefusedConf
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import CorosyncState
 from pmxcfs.tools.diagnosis.network import Network
 from pmxcfs.tools.output import format_duration, join_words
@@ -25,7 +25,7 @@ def conf_concerns(
     if is_removed(status) or conf.get("other_cluster") is not None:
         return  # already reported as a cause
     if conf.get("doubts") and not conf.get("tree_flaw"):
-        yield Advice(
+        yield Unclassified(
             "corosync-conf-doubtful",
             "corosync.conf probably contains a mistake",
             tuple(conf["doubts"]),
@@ -43,7 +43,7 @@ def conf_concerns(
     elif conf.get("lack") and corosync.state == "dead":
         return  # already reported as a cause
     elif conf.get("lack"):
-        yield Advice(
+        yield Unclassified(
             "corosync-conf-lack",
             f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
             (
@@ -60,7 +60,7 @@ def conf_concerns(
     elif conf.get("differences"):
         yield _edited_host_conf_advice(status)
     elif corosync.awaits_restart:
-        yield Advice(
+        yield Unclassified(
             "corosync-conf",
             f"corosync has to be restarted: it reads {join_words(corosync.awaits_restart)} only "
             "at startup",
@@ -68,7 +68,7 @@ def conf_concerns(
             ("systemctl restart corosync   # on all nodes",),
         )
     elif conf.get("host_flaw") and corosync.state == "works":
-        yield Advice(
+        yield Unclassified(
             "corosync-conf-doubtful",
             f"corosync is running, but an error in {HOST_CONF} would break it at its next restart",
             (str(conf["host_flaw"]),),
@@ -96,7 +96,7 @@ def _invalid_conf_advice(status: NodeReport) -> Advice:
         if is_host_conf_valid
         else []
     )
-    return Advice(
+    return Unclassified(
         "corosync-conf-refused",
         f"corosync.conf in /etc/pve is not used: {flaw}",
         (f"the hosts keep their own {HOST_CONF} until the file in /etc/pve is corrected",),
@@ -106,7 +106,7 @@ def _invalid_conf_advice(status: NodeReport) -> Advice:
 
 def _newer_host_conf_advice(status: NodeReport) -> Advice:
     tree, host, used = conf_versions(status)
-    return Advice(
+    return Unclassified(
         "corosync-conf",
         f"this host has a newer corosync.conf than the cluster: version {host} in /etc/corosync, "
         f"but version {tree} in /etc/pve",
@@ -125,7 +125,7 @@ def _newer_host_conf_advice(status: NodeReport) -> Advice:
 
 def _refused_reload_advice(tree: int, host: int, used: int, network: Network) -> Advice:
     changes = join_words(network.changed_addresses) if network.changed_addresses else ""
-    return Advice(
+    return Unclassified(
         "corosync-conf",
         "corosync is not using the current corosync.conf"
         + (changes and f", which changes the address of {changes}"),
@@ -147,7 +147,7 @@ def _refused_reload_advice(tree: int, host: int, used: int, network: Network) ->
 
 
 def _edited_host_conf_advice(status: NodeReport) -> Advice:
-    return Advice(
+    return Unclassified(
         "corosync-conf-edited",
         f"{HOST_CONF} was edited on this host, and differs from the cluster's",
         (
@@ -163,7 +163,7 @@ def _edited_host_conf_advice(status: NodeReport) -> Advice:
 
 
 def _sample_conf_advice() -> Advice:
-    return Advice(
+    return Unclassified(
         "sample",
         "corosync has Debian's sample configuration: this host is not in a cluster",
         (
@@ -178,7 +178,7 @@ def _sample_conf_advice() -> Advice:
 
 
 def _missing_conf_advice() -> Advice:
-    return Advice(
+    return Unclassified(
         "corosync-conf-missing",
         "there is no corosync.conf in /etc/pve",
         (
@@ -193,7 +193,7 @@ def _foreign_conf_advice(refused: RefusedConf, status: NodeReport) -> Advice:
     """Report that the daemon rejected a corosync.conf because it belongs to another cluster."""
     ago = format_duration(status["now_s"] - refused["time_s"])
     me = quote_argument(status["node"])
-    return Advice(
+    return Unclassified(
         "corosync-conf-not-taken",
         f"the corosync.conf of another cluster was refused {ago} ago",
         tuple(str(each["sentence"]) for each in refused["problems"]),
@@ -225,7 +225,7 @@ def conf_notices(status: NodeReport) -> Iterator[Advice]:
             for each in refused["problems"]
         ]
         is_there = refused.get("has_draft", True)
-        yield Advice(
+        yield Unclassified(
             "corosync-conf-not-taken",
             "a new corosync.conf was refused "
             f"{format_duration(status['now_s'] - refused['time_s'])} ago, because corosync would "
@@ -235,12 +235,12 @@ def conf_notices(status: NodeReport) -> Iterator[Advice]:
         )
     if conf.get("ignored") and not conf.get("tree_flaw"):
         sentence = "corosync.conf has lines that corosync ignores"
-        yield Advice("corosync-conf-ignored", sentence, tuple(conf["ignored"]), (EDIT,))
+        yield Unclassified("corosync-conf-ignored", sentence, tuple(conf["ignored"]), (EDIT,))
     if conf.get("timeouts") and not conf.get("tree_flaw"):
         sentence = "corosync.conf has risky timeouts"
-        yield Advice("corosync-conf-timeouts", sentence, tuple(conf["timeouts"]), (EDIT,))
+        yield Unclassified("corosync-conf-timeouts", sentence, tuple(conf["timeouts"]), (EDIT,))
     for member in filter(is_only_invited, status["members"]):
-        yield Advice(
+        yield Unclassified(
             "invited",
             f"{member['name']} was invited, but has not joined yet",
             ("an invited host has no vote until it joins, so it does not affect quorum",),
@@ -252,7 +252,7 @@ def conf_notices(status: NodeReport) -> Iterator[Advice]:
     if conf.get("replaced"):
         kept = str(conf["replaced"][-1])
         when = re.sub(r".*-(\d{4})(\d\d)(\d\d)-(\d\d)(\d\d)\d\d", r"\1-\2-\3 \4:\5", kept)
-        yield Advice(
+        yield Unclassified(
             "corosync-conf-replaced",
             f"this host's corosync.conf differed from the cluster's, and was replaced on {when}",
             ("a backup of the replaced file was kept; remove it when you no longer need it",),

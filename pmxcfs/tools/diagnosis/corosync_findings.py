@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from pmxcfs.admin.node_report import MemberReport, NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import CorosyncState
 from pmxcfs.tools.diagnosis.conf_findings import (
     EDIT,
@@ -57,7 +57,7 @@ def corosync_causes(
     elif is_cut_off and is_removed(status):
         yield _removed_node_advice(status)
     elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
-        yield Advice(
+        yield Unclassified(
             "corosync-starts",
             f"corosync started {corosync.age_s:.0f} s ago, and is looking for the other nodes",
             (
@@ -68,7 +68,7 @@ def corosync_causes(
         )
     elif is_cut_off:
         if troubles:
-            yield Advice(
+            yield Unclassified(
                 "corosync-connection",
                 "pmxcfs has no connection to corosync, and keeps trying to connect",
                 tuple(troubles),
@@ -88,13 +88,13 @@ def _check_newcomer(status: NodeReport) -> Advice | None:
     names = [str(name) for name in newcomer["waits_for"]]
     listed_names = {member["name"] for member in status["members"]}
     if not names:
-        return Advice("newcomer", "this node is about to receive the cluster's files", (), ())
+        return Unclassified("newcomer", "this node is about to receive the cluster's files", (), ())
     is_outdated = not listed_names.issuperset([*names, str(status["node"])])
     running = [
         "corosync is running with a configuration that differs from the cluster's: its node list "
         f"has only {join_words(sorted(listed_names))}"
     ]
-    return Advice(
+    return Unclassified(
         "newcomer",
         f"this node is new in its cluster, and waits for the files of {join_words(names)}",
         (
@@ -128,7 +128,7 @@ def _other_cluster_advice(status: NodeReport) -> Advice:
         ]
     name = conf.get("tree_cluster")
     owner = f'the cluster "{name}"' if name else "another cluster"
-    return Advice(
+    return Unclassified(
         "other-cluster",
         f'corosync runs the cluster "{conf["other_cluster"]}", but the files of this node belong '
         f"to {owner}",
@@ -171,7 +171,7 @@ def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
         commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
     else:
         commands = [edit_command]
-    return Advice(
+    return Unclassified(
         "corosync-dead",
         "corosync is not running on this node, so the node is cut off from its cluster"
         + f": {HOST_CONF} is missing" * is_missing,
@@ -199,14 +199,14 @@ def _with_exit_reason(advice: Advice, status: NodeReport, network: Network) -> A
     else:
         return advice
     sentence = f"corosync is not running on this node: {reason}"
-    return replace(advice, sentence=sentence, details=(line[0], *advice.details), commands=commands)
+    return replace(advice, sentence=sentence, details=(line[0], *advice.details), checks=commands)
 
 
 def _corosync_hanging_advice(
     corosync: CorosyncState, troubles: list[str], network: Network
 ) -> Advice:
     if network.is_struggling or network.congestion:
-        return Advice(
+        return Unclassified(
             "corosync-hangs",
             "corosync does not answer, probably because it cannot complete a new membership",
             ("packets are being lost: check the network before you restart anything", *troubles),
@@ -215,7 +215,7 @@ def _corosync_hanging_advice(
     details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
     details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
     commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
-    return Advice(
+    return Unclassified(
         "corosync-hangs",
         "corosync is hanging on this node",
         (*details, *troubles),
@@ -230,7 +230,7 @@ def _missing_address_advice(
 
     ``addresses`` are the missing addresses, which corosync.conf lists for this node.
     """
-    return Advice(
+    return Unclassified(
         "other-address",
         f"corosync.conf lists {join_words(addresses)} for this node, but no interface here has "
         "that address",
@@ -254,7 +254,7 @@ def _missing_address_advice(
 
 def _removed_node_advice(status: NodeReport) -> Advice:
     others = [member["name"] for member in _other_members(status)]
-    return Advice(
+    return Unclassified(
         "not-in-the-cluster",
         "this host has been removed from the cluster's corosync.conf",
         (f"the cluster now consists of {join_words(others)}",) if others else (),
@@ -309,7 +309,7 @@ def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
             f"{join_words([str(member['name']) for member in absent])} cannot come back: "
             "otherwise you risk a split brain and lost changes"
         )
-    return Advice(
+    return Unclassified(
         "no-quorum",
         f"no quorum: this node sees {present} of {plural(total, 'vote')} and needs {needed}",
         tuple(details),
@@ -365,7 +365,7 @@ def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     details = ["corosync-qdevice is not running on this node, or cannot reach its server"]
     if status["quorum"]["quorate"] and others and present - 1 < needed:
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
-    yield Advice(
+    yield Unclassified(
         "device",
         "the quorum device (QDevice) is not casting a vote",
         tuple(details),

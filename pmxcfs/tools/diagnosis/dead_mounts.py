@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.output import printable
 
 PROBE_S_MAX: Final = 0.5
@@ -64,7 +64,7 @@ def _advice(process: Path, paths: list[str]) -> Advice:
         f"{holder} still has a dead mount at {', '.join(paths)}, left from before a pmxcfs restart"
     )
     details = ('every access to that mount fails with "Transport endpoint is not connected"',)
-    return Advice("dead-mount", sentence, details, tuple(commands))
+    return Unclassified("dead-mount", sentence, details, tuple(commands))
 
 
 def _holder_of(process: Path) -> tuple[str, list[str]]:

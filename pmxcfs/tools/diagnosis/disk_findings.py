@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
 from pmxcfs.tools.output import format_bytes, format_duration, join_words
 from pmxcfs.tools.status.cluster_view import format_since, quote_argument, ssh_command
@@ -28,7 +28,7 @@ def disk_concerns(database: DatabaseReport) -> Iterator[Advice]:
         error = database.get("behind_because")
         timeout = format_duration(database.get("timeout_s", DISK_TIMEOUT_S))
         limit = "after a minute" if error else f"once the disk has not responded for {timeout}"
-        yield Advice(
+        yield Unclassified(
             "disk-behind",
             f"the disk is {format_duration(database['behind_s'])} behind: this node has newer "
             "changes only in memory",
@@ -41,14 +41,14 @@ def disk_concerns(database: DatabaseReport) -> Iterator[Advice]:
             (f"df -h {database['path']}",) if error else DISK_COMMANDS,
         )
     if database.get("unsaved_trees"):
-        yield Advice(
+        yield Unclassified(
             "unsaved-tree",
             "this node has changes that the cluster does not have, and they are only in memory",
             ("do not reboot. Once the disk has stored them, run pmxcfs-ctl merge",),
             DISK_COMMANDS,
         )
     if spool_error := database.get("spool_error"):
-        yield Advice(
+        yield Unclassified(
             "spool",
             "the run directory cannot be written: each change of this node waits for the disk",
             (spool_error, "free some space there; pmxcfs needs no restart"),
@@ -62,14 +62,14 @@ def peer_disk_concerns(status: NodeReport) -> Iterator[Advice]:
     for name, troubles in status.get("disk_troubles_elsewhere", {}).items():
         commands = (f"ssh {quote_argument(name)} pmxcfs-ctl explain",)
         effect = "refuses writes" if "refusing" in troubles else "holds changes in memory"
-        yield Advice(
+        yield Unclassified(
             "disk-elsewhere",
             f"{name} has reported that it {effect}, because its disk is stalled, slow or full",
             ("HA fences a node that refuses writes: repair that disk, or migrate the guests",),
             commands,
         )
         if "unsaved" in troubles:
-            yield Advice(
+            yield Unclassified(
                 "unsaved-elsewhere",
                 f"{name} has changes that the cluster does not have, and they are only in memory",
                 ("do not reboot it. Once its disk has stored them, run pmxcfs-ctl merge there",),
@@ -82,7 +82,7 @@ def _check_space(database: DatabaseReport) -> Iterator[Advice]:
     if database["state"] != "writable":
         return
     if behind := database.get("behind_because"):
-        yield Advice(
+        yield Unclassified(
             "database-behind",
             "the database cannot be written: small writes to /etc/pve still succeed until the "
             "journal is full",
@@ -95,7 +95,7 @@ def _check_space(database: DatabaseReport) -> Iterator[Advice]:
         )
     elif not database["answers"]:
         sentence = "the disk is slow: it did not report the size of the database within 1 s"
-        yield Advice("disk-slow", sentence, (), ("dmesg | tail -n 30",))
+        yield Unclassified("disk-slow", sentence, (), ("dmesg | tail -n 30",))
     else:
         yield from check_free_space(database["path"], database["free_bytes"])
 
@@ -104,14 +104,14 @@ def check_free_space(path: str, free_bytes: int | None) -> Iterator[Advice]:
     """Report that the database's disk is nearly full."""
     if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
         sentence = f"the database's disk is nearly full: {format_bytes(free_bytes)} left"
-        yield Advice("disk-nearly-full", sentence, (), (f"df -h {path}",))
+        yield Unclassified("disk-nearly-full", sentence, (), (f"df -h {path}",))
 
 
 def check_inodes(status: NodeView) -> Iterator[Advice]:
     """Report that no file can be created beside the database, however much space is free."""
     if status.get("lacks_inodes"):
         path = status["database"]["path"]
-        yield Advice(
+        yield Unclassified(
             "disk-inodes",
             "the database's file system has run out of inodes: it has too many files",
             ("remove those that you do not need, such as mail or caches; pmxcfs needs no restart",),
@@ -125,8 +125,7 @@ def database_causes(status: NodeView) -> Iterator[Advice]:
     if database["state"] == "writable":
         return
     yield from check_inodes(status)
-    # Strip the generic commands from the end of the error; the advice below has specific ones.
-    path, reason = database["path"], (database["reason"] or "").partition(". List all problems")[0]
+    path, reason = database["path"], database["reason"]
     began = format_since(database["since_s"], status)
     space = (f"df -h {path}", f"fuser -v {path}")
     details = tuple(filter(None, [reason, _free_sentence(database)]))
@@ -134,7 +133,7 @@ def database_causes(status: NodeView) -> Iterator[Advice]:
     if database["state"] == "failed":
         yield _failed_database_advice(status, began, details)
     elif is_silent(database):
-        yield Advice(
+        yield Unclassified(
             "disk-silent",
             f"the disk has not responded for {format_duration(database['silent_s'])}: writes fail "
             "with EIO until it does",
@@ -143,13 +142,15 @@ def database_causes(status: NodeView) -> Iterator[Advice]:
         )
     elif database["state"] == "waiting":
         sentence = f"writes have been blocked on the disk {began}; after 30 s they fail with EIO"
-        yield Advice("database-waits", sentence, (*details, _remedy_sentence(database)), space)
+        yield Unclassified(
+            "database-waits", sentence, (*details, _remedy_sentence(database)), space
+        )
     else:
         retries = (
             f"pmxcfs retries every second; if the disk was full, it needs {least} of free space "
             "to resume"
         )
-        yield Advice(
+        yield Unclassified(
             "database-refuses",
             f"the database has not been writable {began}: writes fail with EIO until it recovers",
             (*details, f"{retries}; no restart needed"),
@@ -195,7 +196,7 @@ def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, 
             f"pmxcfs-db check {path}",
             f"pmxcfs-db restore {rescued} {path}   # if the check finds damage",
         ]
-    return Advice(
+    return Unclassified(
         "database-failed",
         f"the database has been unusable {began}: this node is read-only until pmxcfs is restarted",
         (*details, kept),

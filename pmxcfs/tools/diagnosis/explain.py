@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from pmxcfs.admin.node_report import NodeReport, NodeView
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import LOGS, CorosyncState
 from pmxcfs.tools.diagnosis.conf_findings import conf_concerns, conf_notices
 from pmxcfs.tools.diagnosis.corosync_findings import corosync_causes, corosync_concerns
@@ -74,6 +74,11 @@ class Findings:
         """Whether nothing needs attention."""
         return not self.causes and not self.concerns
 
+    def as_json(self) -> dict[str, object]:
+        """Return the form that ``--json`` prints."""
+        ranks = {"causes": self.causes, "concerns": self.concerns, "notices": self.notices}
+        return {name: [each.as_json() for each in advice] for name, advice in ranks.items()}
+
 
 def findings(
     status: NodeView,
@@ -106,7 +111,7 @@ def findings(
         concerns = [each for each in (*mistakes, *warnings) if each not in roots]
     else:
         sentence = "writes were refused a moment ago, but the cause has cleared"
-        causes = causes or [Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
+        causes = causes or [Unclassified("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
         concerns = [*roots, *mistakes, *warnings]
     concerns += [*_concerns(status, corosync), *address_concerns(status), *ha_concerns(status)]
     reported = {each.code for each in (*causes, *concerns)} & {

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.output import format_period, percent, plural
 from pmxcfs.tools.status.cluster_view import lists_other_cluster, quote_argument
 
@@ -35,7 +35,9 @@ def _check_capacity(status: NodeReport) -> Iterator[Advice]:
     ):
         if percent(used, limit) >= NEAR_LIMIT_PERCENT:
             sentence = f"/etc/pve has reached {percent(used, limit)} % of its limit on {of}"
-            yield Advice("near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",))
+            yield Unclassified(
+                "near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",)
+            )
 
 
 def _check_new_database(status: NodeReport) -> Iterator[Advice]:
@@ -47,7 +49,7 @@ def _check_new_database(status: NodeReport) -> Iterator[Advice]:
     kept, path = status["kept_trees"], status["database"]["path"]
     is_new = status["database"]["was_new_beside_kept_trees"]
     if kept and is_new and status["mode"] == "standalone":
-        yield Advice(
+        yield Unclassified(
             "new-database",
             "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
             "in the database's directory",
@@ -70,7 +72,7 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
     reported until ``pmxcfs-ctl merge`` has recovered the changes.
     """
     for name in status.get("unmerged_elsewhere", ()):
-        yield Advice(
+        yield Unclassified(
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
             (
@@ -84,7 +86,7 @@ def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
         began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
         first_s = min(began_s) if len(began_s) == len(trees) else None
         when = format_period(first_s, max(tree["ended_s"] for tree in trees))
-        yield Advice(
+        yield Unclassified(
             "unmerged",
             f"{status['node']} has changes that the cluster does not have (made {when}): run "
             "pmxcfs-ctl merge",
@@ -103,7 +105,7 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
     that were written into the /etc/pve directory while it was not mounted.
     """
     if journals := status.get("left_out_journals"):
-        yield Advice(
+        yield Unclassified(
             "left-out-journal",
             "the changes in a journal were not replayed, because it does not match the database: "
             "that was changed after a crash, or a backup has copied the two at different times",
@@ -111,7 +113,7 @@ def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
             ("pmxcfs-db files   # lists the changed paths",),
         )
     if directories := status.get("found_below_mount"):
-        yield Advice(
+        yield Unclassified(
             "found-below-mount",
             "files were written while nothing was mounted on /etc/pve, and were moved aside: copy "
             "back those that you need",
@@ -132,7 +134,7 @@ def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
     for name, count in status.get("guests", {}).items():
         if name not in nodes:
             place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
-            yield Advice(
+            yield Unclassified(
                 "stray-guests",
                 f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
                 "of this cluster",
@@ -154,7 +156,7 @@ def _check_large_files(status: NodeReport) -> Iterator[Advice]:
     if large := status.get("large_files"):
         name = max(large, key=large.__getitem__)
         others = f", and {len(large) - 1} more are close to it" if len(large) > 1 else ""
-        yield Advice(
+        yield Unclassified(
             "large-file",
             f"{name} has reached {large[name]} % of the size limit of a file{others}",
             ('beyond 1 MiB, a save fails with "File too large"',),
@@ -167,7 +169,7 @@ def _check_copies(status: NodeReport) -> Iterator[Advice]:
     needed |= {tree["path"] for tree in status.get("lost_trees", ())}
     kept = [str(path) for path in status["kept_trees"] if path not in needed]
     if kept:
-        yield Advice(
+        yield Unclassified(
             "kept-trees",
             f"the database's directory has {plural(len(kept), 'older version')} of /etc/pve; "
             "remove those that you no longer need",
@@ -181,4 +183,4 @@ def _check_copies(status: NodeReport) -> Iterator[Advice]:
             f"changes to /etc/pve since version {status['unshared_since']} may not have been "
             "replicated to any other node"
         )
-        yield Advice("unshared", sentence)
+        yield Unclassified("unshared", sentence)

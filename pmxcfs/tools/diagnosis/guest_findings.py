@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.corosync.running import ANSWER_S_MAX
 from pmxcfs.tools.diagnosis.proxmox_advice import KILL_GUEST, uses_ha
 from pmxcfs.tools.output import join_words
@@ -24,7 +24,7 @@ def guest_findings(status: NodeReport) -> Iterator[Advice]:
         yield from _compare(status)
     except OSError as error:
         sentence = "the guests in use could not be compared with their configurations"
-        yield Advice(UNCHECKED, sentence, (str(error),))
+        yield Unclassified(UNCHECKED, sentence, (str(error),))
 
 
 def _compare(status: NodeReport) -> Iterator[Advice]:
@@ -41,7 +41,7 @@ def _compare(status: NodeReport) -> Iterator[Advice]:
     managed = managed_guests(_read(f"{mount}/ha/resources.cfg") or b"")
     if missing := sorted((running | managed) - guests.keys()):
         patterns = (f"{mount}/nodes/*/*/{vmid}.conf" for vmid in missing)
-        yield Advice(
+        yield Unclassified(
             "guest-without-conf",
             f"the configuration of guest {join_words([*map(str, missing)])} is missing, although "
             "it runs here or HA manages it",
@@ -58,7 +58,7 @@ def _check_misplaced(status: NodeReport, vmid: int, owner: str, kind: str) -> It
     # A migrating guest has a process on both nodes, and its file may have moved by now.
     if (content := _read(conf)) is None or re.search(rb"^lock: *migrate", content, re.MULTILINE):
         return
-    yield Advice(
+    yield Unclassified(
         "guest-misplaced",
         f"guest {vmid} runs on this node, but its configuration is on {owner}, where it can be "
         "started a second time",

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, NodeReport, NodeView
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import LOGS
 from pmxcfs.tools.output import format_bytes
 from pmxcfs.tools.status.cluster_view import lists_other_cluster, quote_argument
@@ -23,7 +23,7 @@ _STRAY_FILES = (
 def address_concerns(status: NodeReport) -> Iterator[Advice]:
     """Report that the address which this node announces in ``.members`` is not its own."""
     if address := status.get("foreign_address"):
-        yield Advice(
+        yield Unclassified(
             "hosts-address",
             f"this node announces the address {address}, which none of its interfaces has: check "
             f"{status['node']} in /etc/hosts",
@@ -50,7 +50,7 @@ def ha_concerns(status: NodeReport) -> Iterator[Advice]:
         outlook = f"the watchdog resets a node after {HA_RESET_S} s"
         if age_s > HA_RESET_S + WATCHDOG_DEVICE_S:
             outlook = "it has already been reset, or its watchdog is not armed"
-        yield Advice(
+        yield Unclassified(
             "ha-lock-late",
             f"{node} has not renewed its HA lock for {age_s} s: {outlook}",
             (
@@ -65,11 +65,11 @@ def ha_notices(status: NodeReport) -> Iterator[Advice]:
     """Report that this node came close to a reset."""
     gap_s = (status["ha"]["longest_gap_s"] or 0) if "ha" in status else 0
     if gap_s >= HA_LATE_S > status["ha"]["lock_ages_s"][status["node"]]:
-        yield Advice(
+        yield Unclassified(
             "ha-lock-was-late",
             f"within the last hour, this node did not renew its HA lock for {gap_s} s; the limit "
             f"is {HA_RESET_S} s",
-            commands=("journalctl --since -1h -u corosync -u pve-cluster -u pve-ha-lrm",),
+            checks=("journalctl --since -1h -u corosync -u pve-cluster -u pve-ha-lrm",),
         )
 
 
@@ -79,7 +79,7 @@ def mount_causes(status: NodeView) -> Iterator[Advice]:
         return
     place = status["mountpoint"]
     if status.get("mount_is_hidden"):
-        yield Advice(
+        yield Unclassified(
             "mount-hidden",
             f"the mount on {place} is only visible to pmxcfs, which runs in a private mount "
             "namespace",
@@ -95,7 +95,7 @@ def mount_causes(status: NodeView) -> Iterator[Advice]:
             ),
         )
         return
-    yield Advice(
+    yield Unclassified(
         "not-mounted",
         f"nothing is mounted on {place}: it was unmounted while pmxcfs was running",
         (_STRAY_FILES,),
@@ -108,7 +108,7 @@ def name_concerns(status: NodeReport) -> Iterator[Advice]:
     this = next((member for member in status["members"] if member["is_this_node"]), None)
     if this is not None and this["name"] != status["node"] and not lists_other_cluster(status):
         name = quote_argument(this["name"])
-        yield Advice(
+        yield Unclassified(
             "other-name",
             f"this host is called {status['node']}, but corosync.conf calls it {this['name']}: "
             "the two names must match",
@@ -131,7 +131,7 @@ def ipc_concerns(status: NodeView) -> Iterator[Advice]:
     if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
         trouble = f"/dev/shm has {format_bytes(free_bytes)} left"
     if trouble is not None:
-        yield Advice(
+        yield Unclassified(
             "ipc",
             f"management tools cannot connect: {trouble}",
             (),
@@ -143,14 +143,14 @@ def setting_notices(status: NodeReport) -> Iterator[Advice]:
     """Report settings that are meant to be temporary."""
     conf = status.get("corosync_conf")
     if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
-        yield Advice(
+        yield Unclassified(
             "local", "pmxcfs was started with --local: other nodes do not get this node's changes"
         )
     if status["restart_flag"]:
-        yield Advice(
+        yield Unclassified(
             "restart-flag",
             "the restart flag file exists, so Proxmox tools keep retrying their connection to "
             "pmxcfs instead of failing at once",
         )
     if status["debug"]:
-        yield Advice("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
+        yield Unclassified("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))

@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.corosync.running import run_tool
@@ -104,7 +104,7 @@ def last_reset(run_dir: Path) -> Iterator[Advice]:
         )
     story = f"before that, {', then '.join(events)}" if events else "its own log shows no cause"
     sentence = f"this host restarted at {format_time(booted_s)} without a shutdown: {story}"
-    yield Advice("reset", sentence, tuple(details), tuple(commands))
+    yield Unclassified("reset", sentence, tuple(details), tuple(commands))
 
 
 def _events(lines: Sequence[LogLine]) -> dict[str, LogLine]:

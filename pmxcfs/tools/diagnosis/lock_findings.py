@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import LockReport, NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.output import format_duration
 from pmxcfs.tools.status.cluster_view import quote_argument
 
@@ -57,7 +57,7 @@ def _is_dead(lock: LockReport) -> bool:
 
 
 def _dead_holder_advice(lock: LockReport, status: NodeReport) -> Advice:
-    return Advice(
+    return Unclassified(
         "lock-holder-dead",
         f"the lock {lock['path']} is held by {holder_of(lock)}",
         (
@@ -75,7 +75,7 @@ def _old_lock_advice(lock: LockReport, status: NodeReport) -> Advice:
     remote_check = (
         [] if peer is None else [f"ssh {quote_argument(peer['name'])} pmxcfs-ctl explain"]
     )
-    return Advice(
+    return Unclassified(
         "lock-old",
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
         f"{format_duration(lock['age_s'])} ago",

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.corosync.statistics import Link
 from pmxcfs.tools.diagnosis.conf_findings import HOST_CONF, KEY, LOGS
 from pmxcfs.tools.diagnosis.corosync_findings import removal_commands
@@ -61,7 +61,9 @@ def network_notices(status: NodeReport, network: Network) -> Iterator[Advice]:
         *_check_retransmissions(network, LOSSY_SECONDS_MIN // 4),
     ):
         # The evidence alone: it does not justify the verdict before the colon.
-        yield Advice(advice.code, f"earlier, {advice.sentence.partition(': ')[2]}", (), (LOGS,))
+        yield Unclassified(
+            advice.code, f"earlier, {advice.sentence.partition(': ')[2]}", (), (LOGS,)
+        )
 
 
 def peer_name(status: NodeReport, node_id: int) -> str:
@@ -100,7 +102,7 @@ def _check_interfaces(
     for number in sorted({link.number for link in down}):
         if (interface := network.interface(status["node_id"], number)) and interface.is_down:
             name = interface.name
-            yield Advice(
+            yield Unclassified(
                 "interface-down",
                 f"the interface {name}, which carries corosync's link {number}, is down",
                 ("if it shows NO-CARRIER, check its cable and its switch port",),
@@ -123,7 +125,7 @@ def _check_key(status: NodeReport, network: Network, down: Sequence[Link]) -> It
         commands += [f"scp {KEY} {peer}:{KEY} && ssh {peer} {restart}" for peer in peers]
     else:
         commands.append(f"scp {peers[0]}:{KEY} {KEY} && {restart}")
-    yield Advice(
+    yield Unclassified(
         "wrong-key",
         f"corosync cannot decrypt the packets of {join_words(names, 'and' if links else 'or')}: "
         "the nodes use different keys",
@@ -134,7 +136,7 @@ def _check_key(status: NodeReport, network: Network, down: Sequence[Link]) -> It
 
 def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
     if blocks := [block for each in network.blocks.values() for block in each]:
-        yield Advice(
+        yield Unclassified(
             "firewall",
             "a firewall rule on this host drops corosync's packets on "
             f"{_describe(status, [*network.blocks])}",
@@ -146,7 +148,7 @@ def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
         )
     elif links := [link for link in network.one_way if link not in network.misrouted]:
         ports = join_words(sorted({str(network.port(link.number)) for link in links}))
-        yield Advice(
+        yield Unclassified(
             "one-way",
             f"{_describe(status, links)} works in one direction only: heartbeats arrive here, but "
             "this node's get no answer",
@@ -161,7 +163,7 @@ def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
 def _check_routes(status: NodeReport, network: Network) -> Iterator[Advice]:
     if blocks := network.misrouted.values():
         first, *others = dict.fromkeys(block.rule for block in blocks)
-        yield Advice(
+        yield Unclassified(
             "misrouted",
             f"this host misroutes corosync's {_describe(status, [*network.misrouted])}: {first}",
             (*others, "also correct /etc/network/interfaces, or the program that has set this"),
@@ -173,7 +175,7 @@ def _check_ignored(status: NodeReport, network: Network) -> Iterator[Advice]:
     if not network.ignored or any(link.received_pings for link in network.links):
         return
     names = _peers(status, network.ignored)
-    yield Advice(
+    yield Unclassified(
         "ignored",
         f"corosync's packets are ignored by {join_words(names)}: this host was removed from the "
         "cluster, its corosync.conf is outdated, or a firewall drops them",
@@ -188,7 +190,7 @@ def _check_ignored(status: NodeReport, network: Network) -> Iterator[Advice]:
 
 def _check_congestion(network: Network) -> Iterator[Advice]:
     for cause, command in network.congestion:
-        yield Advice(
+        yield Unclassified(
             "congested",
             f"this host drops corosync's packets before it sends them: {cause}",
             ("pause backups and migrations. Restarting corosync or pmxcfs does not help",),
@@ -210,7 +212,7 @@ def _check_partial_connectivity(status: NodeReport, network: Network) -> Iterato
     outside_votes = sum(each["votes"] for each in outside.values())
     is_majority = 2 * outside_votes < sum(each["votes"] for each in status["members"])
     places = [f"ssh {quote_argument(name)} " for name in names] if is_majority else []
-    yield Advice(
+    yield Unclassified(
         "partial-connectivity",
         f"corosync keeps forming the same membership, without {join_words(names)}: probably a node "
         "reaches only some of the others",
@@ -288,7 +290,7 @@ def _mtu_advice(
         "where the ping below fails, give the interfaces, bridges and switch ports one MTU",
         "if it fails only at times, the link loses packets. Restarting pmxcfs does not help",
     )
-    return Advice("mtu", sentence, details, tuple(commands))
+    return Unclassified("mtu", sentence, details, tuple(commands))
 
 
 def _check_redundancy(status: NodeReport, network: Network) -> Iterator[Advice]:
@@ -301,7 +303,7 @@ def _check_redundancy(status: NodeReport, network: Network) -> Iterator[Advice]:
         times = [time_s for link in down if (time_s := network.down_since_s(link))]
         since = f"has been down since {format_time(max(times))}" if times else "is down"
         ports = join_words(sorted({str(network.port(link.number)) for link in down}))
-        yield Advice(
+        yield Unclassified(
             "link-down",
             f"corosync's {_describe(status, down)} {since}",
             (
@@ -334,7 +336,7 @@ def _check_stability(status: NodeReport, network: Network, within_s: int) -> Ite
             "this host stalls",
             f"corosync was not scheduled {when}: check load and swap",
         )
-    yield Advice(
+    yield Unclassified(
         "unstable",
         f"{subject}: {events[0]}",
         (*events[1:], hint, "if all nodes name the same one, run pmxcfs-ctl explain there"),
@@ -345,7 +347,7 @@ def _check_stability(status: NodeReport, network: Network, within_s: int) -> Ite
 def _check_retransmissions(network: Network, seconds_min: int) -> Iterator[Advice]:
     seconds = {int(time_s) for time_s, _ in network.logged(_RETRANSMIT, UNSTABLE_S)}
     if len(seconds) >= seconds_min:
-        yield Advice(
+        yield Unclassified(
             "retransmissions",
             f"the cluster network loses packets: corosync resent messages in "
             f"{plural(len(seconds), 'second')} of the last 5 minutes, until "

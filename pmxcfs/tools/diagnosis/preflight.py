@@ -5,13 +5,13 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.corosync.running import run_tool
 from pmxcfs.errors import CommandError
 from pmxcfs.options import Options, parse
@@ -53,7 +53,7 @@ def preflight(
         obstacles.remove(busy)
         sentence = "the database was not checked, because it changes too often to be copied"
         hint = "if the new daemon refuses it, the package starts the C daemon again"
-        warnings.append(Advice("database-busy", sentence, (hint,)))
+        warnings.append(Unclassified("database-busy", sentence, (hint,)))
     obstacles += _check_drop_ins()
     # A new release may be the remedy for a sick node, but a trial needs a healthy one.
     is_upgrade = (options.run_dir / "control.sock").exists()
@@ -61,14 +61,16 @@ def preflight(
     if version and not any(each.code == "no-address" for each in obstacles):
         ailments.extend(_check_rollback(options))
     if daemon_of(options.database) is None:
-        warnings.append(Advice("not-running", "no daemon runs, so quorum and HA were not checked"))
+        warnings.append(
+            Unclassified("not-running", "no daemon runs, so quorum and HA were not checked")
+        )
     else:
         ailments.extend(_check_cluster(options))
         warnings += _check_ha(options)
     if as_json:
         findings = {"obstacles": obstacles, "warnings": warnings}
         report = {"passed": not obstacles, "pve_cluster": version, **findings}
-        print(json.dumps(report, default=asdict))
+        print(json.dumps(report, default=Advice.as_json))
     else:
         host = f"pve-cluster {version}" if version else "no Proxmox VE"
         verdict = "FAILED" if obstacles else "passed"
@@ -96,7 +98,9 @@ def _read_options(file: Path) -> Options:
 def _check_options(options: Options, file: Path) -> Iterator[Advice]:
     if options.ignored:
         sentence = "pmxcfs will ignore some of its options"
-        yield Advice("options", sentence, options.ignored, (f"editor {shlex.quote(str(file))}",))
+        yield Unclassified(
+            "options", sentence, options.ignored, (f"editor {shlex.quote(str(file))}",)
+        )
 
 
 def _check_drop_ins() -> Iterator[Advice]:
@@ -110,7 +114,7 @@ def _check_drop_ins() -> Iterator[Advice]:
     if not program.endswith("/pmxcfs") or "Type" in settings or "$" in "".join(words):
         return
     if not parse(words, is_service=True).is_foreground:
-        yield Advice(
+        yield Unclassified(
             "drop-in",
             "a drop-in of pve-cluster.service overrides ExecStart, so the start would fail",
             (f"remove its ExecStart lines. Options belong in DAEMON_OPTS in {OPTIONS_FILE}",),
@@ -132,9 +136,9 @@ def _check_cluster(options: Options) -> Iterator[Advice]:
     members = _read_from_mount(options, ".members")
     if not members:
         sentence = f"the running daemon does not serve {options.mountpoint}: repair that first"
-        yield Advice("no-answer", sentence, (), (LOGS, "systemctl restart pve-cluster"))
+        yield Unclassified("no-answer", sentence, (), (LOGS, "systemctl restart pve-cluster"))
     elif '"quorate": 1' not in members and _read_from_mount(options, "corosync.conf"):
-        yield Advice(
+        yield Unclassified(
             "no-quorum",
             "this node has no quorum: restore it first",
             (
@@ -147,7 +151,7 @@ def _check_cluster(options: Options) -> Iterator[Advice]:
 
 def _check_ha(options: Options) -> Iterator[Advice]:
     if re.search(r"^\w+:", _read_from_mount(options, "ha/resources.cfg"), re.MULTILINE):
-        yield Advice(
+        yield Unclassified(
             "ha-active",
             "HA manages guests in this cluster, and resets a node that has no /etc/pve for 60 s",
             (

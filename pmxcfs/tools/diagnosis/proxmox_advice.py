@@ -57,7 +57,7 @@ def with_pvecm(advice: Advice) -> Advice:
         return text
 
     details, commands = (tuple(map(translate, each)) for each in (advice.details, advice.commands))
-    return replace(advice, details=details, commands=commands)
+    return replace(advice, details=details, checks=commands)
 
 
 def _around_outage(status: NodeReport) -> tuple[list[str], list[str]]:
@@ -91,4 +91,4 @@ def with_ha(advice: Advice, status: NodeReport) -> Advice:
         )
     else:
         return advice
-    return replace(advice, details=(*advice.details, warning), commands=commands)
+    return replace(advice, details=(*advice.details, warning), checks=commands)

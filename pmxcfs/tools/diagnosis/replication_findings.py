@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import NodeReport, WaitReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import LOGS, CorosyncState
 from pmxcfs.tools.output import format_duration, join_words, plural
 from pmxcfs.tools.status.cluster_view import (
@@ -34,7 +34,7 @@ def startup_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
         return
     whom = join_words([str(each) for each in wait["waits_for"]])
-    yield Advice(
+    yield Unclassified(
         "looking-around",
         "this node has just started pmxcfs or regained quorum, and is waiting for pmxcfs on "
         f"{whom}",
@@ -61,18 +61,18 @@ def sync_causes(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
         sentence = (
             "the nodes are synchronising their files: writes block, and fail with EBUSY after 10 s"
         )
-        yield Advice("not-synced", sentence, waited, _commands_for(wait, status))
+        yield Unclassified("not-synced", sentence, waited, _commands_for(wait, status))
     elif mode == "start" and not is_cut_off:
         sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
-        yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
+        yield Unclassified("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
         sentence = (
             "pmxcfs is leaving corosync's process group, and will rejoin automatically to "
             "resynchronise its files"
         )
-        yield Advice("leaving", sentence, waited, (LOGS,))
+        yield Unclassified("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
-        yield Advice(
+        yield Unclassified(
             "version",
             "another node uses a newer protocol version: upgrade pmxcfs on this node to rejoin",
             (),
@@ -83,7 +83,7 @@ def sync_causes(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
             "this node could not copy /etc/pve from the other nodes, and cannot rejoin until "
             "pmxcfs is restarted"
         )
-        yield Advice("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
+        yield Unclassified("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
 
 
 def queue_causes(status: NodeReport) -> Iterator[Advice]:
@@ -91,7 +91,7 @@ def queue_causes(status: NodeReport) -> Iterator[Advice]:
     queue = status["queue"]
     if queue["callers"] >= queue["callers_max"]:
         sentence = f"{queue['callers']} writes are queued: further writes fail with EBUSY"
-        yield Advice("busy", sentence, (), (LOGS,))
+        yield Unclassified("busy", sentence, (), (LOGS,))
 
 
 def member_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -143,7 +143,7 @@ def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Ad
     """
     commands = ("corosync-cfgtool -s", "journalctl -u corosync -n 50")
     if query := next((each for each in status["waits"] if each["who"] == "query"), None):
-        yield Advice(
+        yield Unclassified(
             "corosync-stalled",
             f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
             "block",
@@ -154,7 +154,7 @@ def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Ad
             commands,
         )
     elif write is not None and write["waited_s"] >= WAIT_S_NORMAL:
-        yield Advice("slow", "writes are slow", (_wait_sentence(write),), commands)
+        yield Unclassified("slow", "writes are slow", (_wait_sentence(write),), commands)
 
 
 def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -169,7 +169,7 @@ def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
     present, needed, _ = vote_counts(status, corosync)
     if present - 1 < needed:
         details.append("if one more vote is lost, the cluster becomes read-only")
-    yield Advice(
+    yield Unclassified(
         "members-missing",
         "some nodes do not take part in replication: "
         f"{join_words([str(member['name']) for member in missing])}",
@@ -203,7 +203,7 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
             f"the clock of {name} is {format_duration(abs(s))} {'ahead' if s > 0 else 'behind'}"
             for name, s in by_s.items()
         )
-    yield Advice(
+    yield Unclassified(
         "clock",
         sentence,
         ("locks, login tickets, certificates and the cluster log need synchronised clocks",),
@@ -215,7 +215,7 @@ def _check_status_group(status: NodeReport) -> Iterator[Advice]:
     waits = [each for each in status["waits"] if each["who"] == "status"]
     if status["sync"]["mode"] == "synced" and waits and waits[0]["waited_s"] >= WAIT_S_NORMAL:
         sentence = "metrics, addresses and log entries of other nodes are missing"
-        yield Advice("status-group", sentence, (_wait_sentence(waits[0]),), (LOGS,))
+        yield Unclassified("status-group", sentence, (_wait_sentence(waits[0]),), (LOGS,))
 
 
 def _check_fsync(status: NodeReport) -> Iterator[Advice]:
@@ -225,7 +225,9 @@ def _check_fsync(status: NodeReport) -> Iterator[Advice]:
             f"{plural(wait['callers'], 'caller')} blocked in fsync, waiting for the nodes to "
             "write to disk"
         )
-        yield Advice("fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status))
+        yield Unclassified(
+            "fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status)
+        )
 
 
 def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
@@ -237,7 +239,7 @@ def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
     # The missing changes may even include writes that this node once acknowledged.
     names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
     if names and status["mode"] == "cluster" and status["writable"]:
-        yield Advice(
+        yield Unclassified(
             "not-met",
             f"{join_words(names)} may have changes that this node lacks, because this node has "
             "not yet synchronised with every node",
@@ -258,7 +260,7 @@ def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
         age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
         if not member["in_group"] or is_asked or age_s is None or age_s < METRICS_AGE_S_NORMAL:
             continue
-        yield Advice(
+        yield Unclassified(
             "silent",
             f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd is "
             "not running, or its pmxcfs is hanging",

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from pmxcfs.admin.node_report import HA_RESET_S, NodeReport
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, Unclassified
 from pmxcfs.tools.client import CorosyncState
 from pmxcfs.tools.diagnosis.conf_findings import HOST_CONF, TREE_CONF, conf_versions
 from pmxcfs.tools.diagnosis.proxmox_advice import KILL_GUEST, START_HA, STOP_HA, uses_ha
@@ -36,14 +36,16 @@ def split_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advi
             yield _missing_conf_advice(status)
         elif conf.get("peers"):
             sentence = "this node runs standalone, because pmxcfs started without a corosync.conf"
-            advice = Advice("standalone", sentence, (_MERGE,), ("systemctl restart pve-cluster",))
+            advice: Advice = Unclassified(
+                "standalone", sentence, (_MERGE,), ("systemctl restart pve-cluster",)
+            )
             yield _rejoin_under_ha(advice, status, _STOP, _START)
 
 
 def _local_mode_advice(status: NodeReport) -> Advice:
     pid, peers = status["pid"], conf_of(status)["peers"]
     stop = f"kill {pid} && timeout 20 tail --pid={pid} -f /dev/null"
-    advice = Advice(
+    advice: Advice = Unclassified(
         "local",
         f"pmxcfs runs in local mode (-l), so this node is cut off from {join_words(peers)}",
         (_MERGE, "if DAEMON_OPTS in /etc/default/pmxcfs has that option, remove it first"),
@@ -55,7 +57,7 @@ def _local_mode_advice(status: NodeReport) -> Advice:
 def _missing_conf_advice(status: NodeReport) -> Advice:
     copy = f"cp {HOST_CONF} {TREE_CONF}"
     restore = f"{copy}   # if the node belongs to a cluster"
-    advice = Advice(
+    advice: Advice = Unclassified(
         "corosync-conf-missing",
         "this node runs standalone, although its host has a corosync.conf",
         ("/etc/pve has no corosync.conf, so other nodes do not get this node's changes", _MERGE),
@@ -65,7 +67,7 @@ def _missing_conf_advice(status: NodeReport) -> Advice:
     again = f"timeout 30 sh -c 'until {copy}; do sleep 2; done'"
     advice = _rejoin_under_ha(advice, status, f"{copy} && {_STOP}", _START, again)
     leave = f"rm {HOST_CONF}   # instead of all this, if the node no longer belongs to a cluster"
-    return replace(advice, commands=(*advice.commands, leave))
+    return replace(advice, checks=(*advice.commands, leave))
 
 
 def _check_forced_quorum(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
@@ -73,7 +75,7 @@ def _check_forced_quorum(status: NodeReport, corosync: CorosyncState) -> Iterato
     total = sum(member["votes"] for member in status["members"])
     if status["quorum"]["quorate"] and corosync.votes and expected < total and 2 * needed <= total:
         restart = "systemctl restart corosync"
-        advice = Advice(
+        advice: Advice = Unclassified(
             "forced-quorum",
             f"quorum is forced: corosync expects {plural(expected, 'vote')}, but the cluster has "
             f"{total}",
@@ -87,7 +89,7 @@ def _check_forced_quorum(status: NodeReport, corosync: CorosyncState) -> Iterato
         advice = _rejoin_under_ha(advice, status, _STOP, restart, _START)
         condition = "   # if other nodes are running"
         commands = (each if "#" in each else each + condition for each in advice.commands)
-        yield replace(advice, commands=tuple(commands))
+        yield replace(advice, checks=tuple(commands))
 
 
 def _rejoin_under_ha(advice: Advice, status: NodeReport, stop: str, *start: str) -> Advice:
@@ -112,10 +114,10 @@ def _rejoin_under_ha(advice: Advice, status: NodeReport, stop: str, *start: str)
     )
     commands = (*kills, stop, aside, *start)
     if status["node"] in status["ha"]["lock_ages_s"]:
-        return replace(advice, details=details, commands=(*STOP_HA, *commands, START_HA))
+        return replace(advice, details=details, checks=(*STOP_HA, *commands, START_HA))
     # Outside of the cluster this node has another id, so it cannot renew a lock from before.
     hurry = (
         "if HA was active here, it can neither renew its lock nor be stopped: rejoin within "
         f"{HA_RESET_S} s of leaving the cluster, or the node is reset"
     )
-    return replace(advice, details=(hurry, *details), commands=commands)
+    return replace(advice, details=(hurry, *details), checks=commands)

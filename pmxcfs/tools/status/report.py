@@ -146,6 +146,8 @@ def show_advice(advice: Advice, style: str) -> None:
         print_sentence(_escaped(detail), indent="  ")
     for command in advice.commands:
         out.print(Text(f"    {_escaped(command)}", "bold"))
+    if advice.recipe:
+        print_sentence(f"Next step: follow {advice.recipe}", "bold", indent="  ")
 
 
 def show_entry(entry: JsonObject) -> None:

@@ -31,15 +31,8 @@ def test_files_in_the_unmounted_mount_point_are_reported_with_a_working_command(
 
 def test_non_root_user_is_refused(monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    with pytest.raises(StartError, match="only root can start pmxcfs: sudo pmxcfs"):
+    with pytest.raises(StartError, match="only root can start pmxcfs: use sudo"):
         raise_first(check_host(Options("node1")))
-
-
-def test_advice_for_a_damaged_database_in_a_cluster_is_to_resynchronise():
-    database = Path("/var/lib/pve-cluster/config.db")
-    assert "repair" in str(start_checks.repair_advice(database, has_cluster=False))
-    in_cluster = str(start_checks.repair_advice(database, has_cluster=True))
-    assert "*writable' && mkdir -p /root/damaged && mv --backup=numbered /var/lib/" in in_cluster
 
 
 @pytest.mark.needs("root")
@@ -82,11 +75,16 @@ def test_unwritable_disk_is_reported_before_sqlite_fails(tmp_path, monkeypatch, 
         raise_first(check_host(options))
 
 
-@pytest.mark.parametrize("has_cluster", [False, True])
-@pytest.mark.parametrize("is_readable", [False, True])
-def test_advice_for_a_damaged_database_restores_a_valid_one(has_cluster, is_readable):
+@pytest.mark.parametrize(
+    ("has_cluster", "is_readable", "words"),
+    [
+        (True, True, "the others' copy"),
+        (False, True, "repair it"),
+        (False, False, "restore a copy"),
+    ],
+)
+def test_a_damaged_database_gets_the_recipe_for_its_case(has_cluster, is_readable, words):
     database = Path("/x/config.db")
     advice = start_checks.repair_advice(database, has_cluster=has_cluster, is_readable=is_readable)
-    source = "/root/repaired.db" if is_readable else "SNAPSHOT"
-    assert f"pmxcfs-db restore {source} {database}" in str(advice)
-    assert ("pmxcfs-db repair" in str(advice)) == is_readable
+    assert words in str(advice)
+    assert advice.commands == (f"pmxcfs-db check {database}",)

@@ -449,7 +449,7 @@ def test_closing_and_refusing_leave_nothing_open(path):
     with pytest.raises(StorageError) as refusal:
         Database.open(path, NOW_S)
     assert open_files() == before, "although the refusal is still at hand"
-    assert "pmxcfs-db repair" in str(refusal.value)
+    assert "repair it" in str(refusal.value)
 
 
 def test_database_that_cannot_use_wal_mode_is_refused():

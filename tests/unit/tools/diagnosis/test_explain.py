@@ -5,7 +5,6 @@ import time
 import pytest
 
 from pmxcfs.corosync.running import votes_in
-from pmxcfs.storage.database import _damaged_error
 from pmxcfs.tools.client import CorosyncState
 from pmxcfs.tools.diagnosis.explain import findings
 from pmxcfs.tools.status.cluster_view import problem_of, vote_counts
@@ -371,14 +370,6 @@ def test_unmerged_changes_are_a_concern_until_merged():
     assert found.notices == ()
     tree["is_merged"] = True
     assert findings(status(kept_trees=["/db.lost-1"], lost_trees=[tree]), WORKS).is_healthy
-
-
-def test_a_failed_database_gets_one_set_of_commands(tmp_path):
-    path = tmp_path / "config.db"
-    reason = _damaged_error(path, OSError("disk I/O error"), has_cluster=True)
-    value = status(writable=False, database__state="failed", database__reason=str(reason))
-    [cause] = findings(value, WORKS).causes
-    assert cause.details[0] == f"cannot use {path}: disk I/O error"
 
 
 def test_changes_that_wait_for_the_disk_come_with_a_remedy():

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from pmxcfs.advice import Recipe
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
 from pmxcfs.tools import client
@@ -51,11 +52,10 @@ def test_advice_for_damaged_database_is_repair_if_standalone_else_resync(host, d
     host.database.write_bytes(content)
     [alone] = startup_problems(host)
     assert alone.code == "database-damaged"
-    assert any(line.startswith("pmxcfs-db repair ") for line in alone.commands)
+    assert alone.recipe is Recipe.REPAIR_DATABASE
     host.corosync_conf.write_text(CLUSTER)
     in_cluster = next(each for each in startup_problems(host) if each.code == "database-damaged")
-    moving = next(line for line in in_cluster.commands if "mv " in line)
-    assert moving.startswith("ssh other pmxcfs-ctl status | grep 'state  *writable' && ")
+    assert in_cluster.recipe is Recipe.TAKE_OTHERS_COPY
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_repair_is_not_advised_for_a_non_database_file(host):
     host.database.write_bytes(b"garbage\n" * 100)
     [found] = startup_problems(host)
     assert found.code == "database-damaged"
-    assert not any("pmxcfs-db repair" in line for line in found.commands)
+    assert found.recipe is Recipe.RESTORE_DATABASE
 
 
 def _stray_file(host):

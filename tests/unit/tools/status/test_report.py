@@ -9,7 +9,7 @@ PROGRAM = """
 from pmxcfs.tools.status.report import show_advice
 from pmxcfs.advice import Advice
 words = " ".join(["synchronisation"] * 12)
-show_advice(Advice("code", words, (words,), (words,)), "")
+show_advice(Advice("code", words, (words,), (f"cat {words}",)), "")
 """
 
 
@@ -29,4 +29,4 @@ def test_prose_is_wrapped_at_words_and_commands_are_never_wrapped():
     assert len(sentences) == 6
     assert max(map(len, sentences)) <= 80
     assert set(" ".join(sentences).split()) == {"synchronisation"}
-    assert command == "    " + " ".join(["synchronisation"] * 12)
+    assert command == "    cat " + " ".join(["synchronisation"] * 12)
