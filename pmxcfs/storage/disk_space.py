@@ -1,4 +1,4 @@
-"""Checks for free disk space in the cases where SQLite cannot safely detect a full disk.
+"""Reserves disk space, and checks for it where SQLite cannot safely detect a full disk.
 
 SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a reader writes to it.
 SQLite allocates one disk block for each memory page of the index. That is not enough if blocks are
@@ -19,7 +19,8 @@ FREE_BYTES_MIN = 4 * 1024 * 1024
 """A disk with less free space counts as full. It is twice the largest file, plus overhead."""
 
 _PLENTY_BYTES = 256 * 1024 * 1024
-_BTRFS = 0x9123683E
+_BTRFS, _ZFS, _BCACHEFS = 0x9123683E, 0x2FC12FC1, 0xCA451A4E
+_COPY_ON_WRITE = (_BTRFS, _ZFS, _BCACHEFS)
 _PAGE_BYTES = 4096
 _STATFS_WORDS_MAX = 32
 """Source: statfs(2). The first two words are the type of the file system, and its block size."""
@@ -42,11 +43,21 @@ def check_free_space(directory: Path, size_bytes: int = 0) -> None:
             raise FullDiskError(f"the disk is full ({error.strerror})") from error
 
 
+def can_reserve(descriptor: int) -> bool:
+    """Whether the allocated part of a file can still be overwritten when the disk is full.
+
+    A copy-on-write file system needs new blocks for each write. It reports success for a
+    preallocation all the same.
+    """
+    facts = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
+    return _libc.fstatfs(descriptor, facts) == 0 and facts[0] not in _COPY_ON_WRITE
+
+
 def try_to_reserve(descriptor: int, size_bytes: int) -> bool:
     """Allocate the beginning of a file, if that is quick and the disk has plenty of free space."""
     with suppress(OSError):
         space = os.fstatvfs(descriptor)
-        if space.f_bavail * space.f_frsize >= _PLENTY_BYTES:
+        if space.f_bavail * space.f_frsize >= _PLENTY_BYTES and can_reserve(descriptor):
             # Where the file system lacks this call, posix_fallocate would write to every block.
             start, length = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
             return bool(_libc.fallocate64(descriptor, 0, start, length) == 0)

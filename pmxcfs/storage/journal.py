@@ -23,7 +23,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import sync
-from pmxcfs.storage.disk_space import try_to_reserve
+from pmxcfs.storage.disk_space import can_reserve, try_to_reserve
 from pmxcfs.tree.state import AppliedMessage
 
 log = get_logger("database")
@@ -274,7 +274,7 @@ class Journal:
             return
         # A deleted file stays open: another thread may be syncing it.
         self._descriptor, self.was_in_place = descriptor, True
-        self.reserved_bytes = RESERVED_BYTES
+        self.reserved_bytes = RESERVED_BYTES if can_reserve(descriptor) else 0
 
     def check(self) -> None:
         """Update ``was_in_place``."""

@@ -370,8 +370,11 @@ class Writer:
 
     def _note_error(self, error: BaseException) -> None:
         if isinstance(error, TemporaryStorageError):
-            self.progress.note_failure(error)
-            pause_s = RETRY_S if isinstance(error, FullDiskError) else RETRY_S / 10
+            is_full = isinstance(error, FullDiskError)
+            # Unlike a lock, a full disk will not clear soon, so a caller must not wait for it.
+            is_awaited = self.awaited > self.progress.stored
+            self.progress.note_failure(error, has_grace=not (is_full and is_awaited))
+            pause_s = RETRY_S if is_full else RETRY_S / 10
             self._retry_s = monotonic() + pause_s
         elif isinstance(error, StorageError):
             self._failure = error

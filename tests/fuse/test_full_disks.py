@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import shutil
 import signal
 import subprocess
 from itertools import count
@@ -167,3 +168,19 @@ def test_daemon_survives_database_write_on_full_btrfs(disk, daemon):
     disk.make_room()
     write_once_it_works(daemon)
     assert daemon.stop() == 0
+
+
+@pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
+def test_no_acknowledgement_rests_on_space_that_btrfs_does_not_reserve(disk, daemon):
+    disk.fill()
+    acknowledged = set()
+    with contextlib.suppress(OSError):
+        for number in range(20):
+            (daemon.mountpoint / f"new{number}").write_text("x" * 20_000)
+            acknowledged.add(f"new{number}")
+    daemon.stop(signal.SIGKILL)
+    shutil.rmtree(daemon.run_dir)
+    disk.make_room()
+    daemon.start("-l")
+    assert acknowledged <= {name for name, text in files_of(daemon).items() if text}
+    assert len(acknowledged) < 20

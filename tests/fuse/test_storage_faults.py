@@ -271,15 +271,13 @@ def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_
     assert (daemon.mountpoint / "new").read_bytes() == b"n" * 900_000
 
 
-def test_write_succeeds_if_space_is_freed_before_the_timeout(small_disk, daemon_on_small_disk):
-    daemon = daemon_on_small_disk
-    filler = fill(small_disk)
+def test_a_caller_does_not_wait_for_a_full_disk(small_disk, new_daemon):
+    daemon = new_daemon()
+    daemon.start("-l")
+    fill(small_disk)
     writer = Writer(daemon.mountpoint / "new", b"n" * 900_000)
-    until(lambda: daemon.status()["disk_behind_s"] > 0.3, "the write waits")
-    filler.unlink()
     writer.join()
-    assert writer.error is None
-    assert (daemon.mountpoint / "new").stat().st_size == 900_000
+    assert writer.error.errno == errno.EIO
 
 
 def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
