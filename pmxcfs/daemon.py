@@ -207,6 +207,7 @@ def _connect(components: Components) -> None:
         publisher=None if cluster is None else cluster.publisher,
         fsync_group=None if cluster is None else cluster.groups.get("durable"),
         on_fsync_wait=None if cluster is None else cluster.timer.speed_up,
+        flow_control=None if cluster is None else cluster.flow_control,
     )
     components.status.wiring = Wiring(
         group=None if cluster is None else cluster.groups["status"],
@@ -232,7 +233,9 @@ def _cluster(
     # Imported here, so that a standalone node does not load corosync's libraries.
     from pmxcfs.node.cluster import ClusterConnection
 
-    return ClusterConnection(driver, status, options.corosync_conf, feed.announcer)
+    return ClusterConnection(
+        driver, status, options.corosync_conf, options.state_dir, feed.announcer
+    )
 
 
 @contextmanager

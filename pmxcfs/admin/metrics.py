@@ -356,6 +356,13 @@ def _queues(components: Components) -> Families:
         "invalidations": 0,  # invalidations are never queued
         "rrd": len(components.rrd),
     }
+    flow = driver.wiring.flow_control
+    lengths["flow_control"] = 0 if flow is None else len(flow.waiting)
+    yield Counter(
+        "pmxcfs_changes_delayed",
+        "Local changes that were held back, so that C daemons can keep up.",
+        0 if flow is None else flow.delayed,
+    )
     if driver.fsyncs.majority is not None:
         lengths["fsync"] = driver.fsyncs.majority.callers
     for group, counts in _traffic(components).items():

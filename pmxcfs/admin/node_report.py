@@ -311,6 +311,20 @@ class QueueReport(TypedDict):
     for_quorum: int
 
 
+class FlowControlReport(TypedDict):
+    """How this node slows its writers, so that the C daemons in the cluster can keep up.
+
+    Attributes:
+        c_nodes: the names of the nodes that are taken for C daemons.
+        waiting: the local changes that are held back now.
+        delayed: those that have been held back since the daemon started.
+    """
+
+    c_nodes: Sequence[str]
+    waiting: int
+    delayed: int
+
+
 class KeptTreeReport(TypedDict):
     """Describes a backup of this node's files, saved when a synchronisation replaced them."""
 
@@ -370,6 +384,7 @@ class NodeReport(TypedDict):
     large_files: NotRequired[Mapping[str, int]]
     waits: Sequence[WaitReport]
     queue: QueueReport
+    flow_control: NotRequired[FlowControlReport]
     kept_trees: Sequence[str]
     lost_trees: NotRequired[Sequence[KeptTreeReport]]
     unmerged_elsewhere: NotRequired[Sequence[str]]

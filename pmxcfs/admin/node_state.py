@@ -15,6 +15,7 @@ from pmxcfs.admin.node_report import (
     CompatibilityReport,
     ConfReport,
     DatabaseReport,
+    FlowControlReport,
     KeptTreeReport,
     LockReport,
     LocksReport,
@@ -145,6 +146,7 @@ def status_report(
             "behind_database": driver.queued,
             "for_quorum": replica.monitor.delayed,
         },
+        "flow_control": _flow_control(components),
         "kept_trees": files.kept_trees,
         "left_out_journals": files.left_out_journals,
         "found_below_mount": files.found_below_mount,
@@ -395,6 +397,19 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
     if node_id == 0 or (replica.is_standalone and node_id is not None):
         return replica.node_name if node_id == 0 else f"node {node_id}"
     return None if node_id is None else membership.name_of(NodeId(node_id))
+
+
+def _flow_control(components: Components) -> FlowControlReport:
+    flow, replica = components.driver.wiring.flow_control, components.driver.replica
+    if flow is None:
+        return {"c_nodes": [], "waiting": 0, "delayed": 0}
+    membership = components.status.node.status.membership
+    node_ids = sorted(member.node_id for member in flow.c_members)
+    return {
+        "c_nodes": [node_name(each, replica, membership) or f"node {each}" for each in node_ids],
+        "waiting": len(flow.waiting),
+        "delayed": flow.delayed,
+    }
 
 
 def _waits(components: Components) -> Iterable[WaitReport]:

@@ -7,6 +7,7 @@ small batches, so that the daemon's other work is not delayed.
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from time import monotonic
 
 import trio
 
@@ -16,6 +17,7 @@ from pmxcfs.corosync.handle import ANSWER_S_MAX, CLOSE_S_MAX, CorosyncError, req
 from pmxcfs.corosync.quorum import QuorumWatch
 from pmxcfs.corosync.reconnecting import ServiceClient
 from pmxcfs.corosync.sender import RETRY_S_MAX, Sender
+from pmxcfs.ids import Member
 from pmxcfs.loop.event_loop import CallbackScheduler, Rank, callback_scheduler, serve_readable
 from pmxcfs.process.counters import MessageCounts
 from pmxcfs.replication.events import (
@@ -57,6 +59,9 @@ class CpgGroup(ServiceClient):
         guard: ends the membership if this process dies, but cannot exit.
         rank: the precedence of the events in the event loop. Only FIRST raises its priority.
 
+    Attributes:
+        members: the current members, each with the time at which this process learned of it.
+
     Source: docs/protocol/replication.md, "corosync".
     """
 
@@ -82,6 +87,7 @@ class CpgGroup(ServiceClient):
         self._sender = Sender(self._report_failures, self._log)
         self._quorum = quorum
         self._delivered = 0
+        self.members: dict[Member, float] = {}
         self._is_member = self._is_alone = False
         self._leave_requested = trio.Event()
         self._has_left_permanently = False
@@ -146,7 +152,7 @@ class CpgGroup(ServiceClient):
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
             self._guard.remove(handle.fd)
-            self._is_member = False
+            self._is_member, self.members = False, {}
             self._on_change()
             self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
@@ -195,6 +201,7 @@ class CpgGroup(ServiceClient):
         the process has left.
         """
         self._on_change()
+        self.members = {each: self.members.get(each, monotonic()) for each in change.members}
         self._is_alone = change.members == (handle.me,)
         if handle.me not in change.members:
             return not self._is_member

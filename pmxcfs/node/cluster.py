@@ -22,6 +22,7 @@ from pmxcfs.ids import NodeId
 from pmxcfs.loop.event_loop import Rank
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
+from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.identity_check import Admission
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
@@ -45,10 +46,12 @@ class ClusterConnection:
 
     Args:
         corosync_conf: the host's corosync.conf, which is updated from the copy in /etc/pve.
+        state_dir: the directory of the database.
         announcer: tells the other nodes who made each change, for the change history; None if no
             history is recorded.
 
     Attributes:
+        flow_control: holds local changes back for the C daemons in the cluster.
         groups: the process groups that appear in the metrics, by their metric labels.
         publisher: writes corosync.conf to the host after each change.
         timer: tells the drivers how much time has passed.
@@ -59,6 +62,7 @@ class ClusterConnection:
         driver: Driver,
         status: StatusDriver,
         corosync_conf: Path,
+        state_dir: Path,
         announcer: AuthorAnnouncer | None,
     ) -> None:
         self._driver = driver
@@ -85,6 +89,10 @@ class ClusterConnection:
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
             fsyncs.on_ping = status.send_time
+        durable = self.groups.get("durable")
+        self.flow_control = FlowControl(
+            driver.replica, lambda: () if durable is None else durable.members, state_dir
+        )
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
             self._all_groups.append(CpgGroup(AUTHORS_GROUP, announcer.receive, guard=self._guard))
@@ -119,6 +127,7 @@ class ClusterConnection:
                 self._driver.publish_corosync_conf()
             nursery.start_soon(self.publisher.run)
             nursery.start_soon(self._guard.run)
+            nursery.start_soon(self.flow_control.run)
             # systemd starts corosync right after pmxcfs, and only if the file exists.
             with trio.move_on_after(FIRST_CONFIG_S_MAX):
                 await self.publisher.settled()

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from errno import EBUSY, EIO
+from functools import partial
 from time import monotonic
 from typing import Protocol
 
@@ -25,6 +26,7 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OrphanedLocks
 from pmxcfs.node.committer import Committer
+from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
@@ -42,7 +44,7 @@ from pmxcfs.replication.events import (
     RemoveLock,
     Ticket,
 )
-from pmxcfs.replication.replica import Event, Replica
+from pmxcfs.replication.replica import Event, Replica, renews_lock
 from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
@@ -105,6 +107,7 @@ class Wiring:
         publisher: writes each new corosync.conf to the host.
         fsync_group: the process group in which nodes confirm that changes are on their disks.
         on_fsync_wait: called before an ``fsync`` call waits for those confirmations.
+        flow_control: holds local changes back for the C daemons in the group.
     """
 
     group: Group | None = None
@@ -114,6 +117,7 @@ class Wiring:
     publisher: ConfPublisher | None = None
     fsync_group: Group | None = None
     on_fsync_wait: Callable[[], None] | None = None
+    flow_control: FlowControl | None = None
 
 
 log = get_logger("dcdb")
@@ -209,10 +213,20 @@ class Driver:
         ``on_result`` is called once, with the result (such as a byte count) or a negative errno.
         """
         self._last_ticket = ticket = Ticket(self._last_ticket + 1)
+        self._send(ticket, operation, on_result)
+        return ticket
+
+    def _send(self, ticket: Ticket, operation: Operation, on_result: Callable[[int], None]) -> None:
         self._callers[ticket] = on_result
         self._inbox.append((ticket, operation))
         self._pump()
-        return ticket
+
+    def _send_with_timeout(
+        self, ticket: Ticket, operation: Operation, answer: Future[int | None]
+    ) -> None:
+        self._send(ticket, operation, answer.set)
+        if not answer.is_done:
+            self._awaited.append((monotonic() + self.replica.monitor.own_message_s_max, answer))
 
     def give_up(self, ticket: Ticket, operation: Operation) -> int:
         """Stop waiting for the result of a submitted operation, after a timeout or an interrupt.
@@ -222,7 +236,8 @@ class Driver:
             be, EIO if its outcome is unknown.
         """
         self._callers.pop(ticket, None)
-        if self.replica.withdraw(ticket):
+        flow = self.wiring.flow_control
+        if (flow is not None and flow.withdraw(ticket)) or self.replica.withdraw(ticket):
             self._orphaned.on_refused(operation)
             return -EBUSY
         on_result = self._orphaned.on_abandoned_result(operation)
@@ -242,13 +257,22 @@ class Driver:
                 sent may still be made.
         """
         size_bytes = len(operation.data) if isinstance(operation, Write) else 0
-        if self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX:
+        is_full = (
+            self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX
+        )
+        if is_full and not renews_lock(operation):  # the kernel sends one at a time for each lock
             self._log_overload()
             raise OperationError(EBUSY)
         answer: Future[int | None] = Future()
-        ticket = self.begin(operation, answer.set)
+        self._last_ticket = ticket = Ticket(self._last_ticket + 1)
+        flow = self.wiring.flow_control
+        if flow is None or flow.admits(operation):
+            self._send_with_timeout(ticket, operation, answer)
+        else:
+            flow.hold(
+                ticket, operation, partial(self._send_with_timeout, ticket, operation, answer)
+            )
         if not answer.is_done:
-            self._awaited.append((monotonic() + self.replica.monitor.own_message_s_max, answer))
             self.caller_count += 1
             self._callers_bytes += size_bytes
             try:
@@ -414,6 +438,8 @@ class Driver:
                 group.multicast(effect.data)
             else:
                 self._perform_rare(effect)
+        if has_changes and wiring.flow_control is not None:
+            wiring.flow_control.note_applied(effects)
         if has_changes and wiring.on_commit is not None:
             wiring.on_commit(effects)
 

@@ -426,7 +426,7 @@ class Replica:
             # HA fences a node that cannot renew its lock. A queued renewal blocks no directory, and
             # gets through even if a stuck group only works for a moment.
             is_stuck = refusal == EBUSY and not self.mode.is_final
-            return None if is_stuck and _renews_lock(operation) else [Answer(ticket, -refusal)]
+            return None if is_stuck and renews_lock(operation) else [Answer(ticket, -refusal)]
         # Sending while the group is not in sync would let the trees of C daemons diverge. A new
         # operation must also not overtake the messages that were resent to new members.
         if not self._machine.may_send:
@@ -488,5 +488,6 @@ class Replica:
         return self._send(change, now_s, ticket)
 
 
-def _renews_lock(operation: Operation) -> bool:
+def renews_lock(operation: Operation) -> bool:
+    """Whether an operation sets the time of a lock, as HA does to keep it."""
     return isinstance(operation, SetMtime) and operation.mtime > 0 and is_lock_path(operation.path)

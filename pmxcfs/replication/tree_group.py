@@ -75,6 +75,8 @@ class TreeApplication(Application):
         startup_wait: keeps this daemon read-only until it has synchronised with the others, and
             tracks which other members are read-only for the same reason.
         claims: the local lock and VMID acquisitions that other nodes may not have received yet.
+        extension_senders: the ``members`` that have sent an extension message, and so are not C
+            daemons.
         applied: how many operations have been applied to the tree, from any node.
         applied_bytes: how many bytes those operations wrote.
     """
@@ -98,7 +100,8 @@ class TreeApplication(Application):
         self.me: Member | None = None
         self.leader: Member | None = None
         self._winners: frozenset[NodeId] = frozenset()
-        self._members: frozenset[Member] = frozenset()
+        self.members: frozenset[Member] = frozenset()
+        self.extension_senders: set[Member] = set()
         self._leader_index: Index | None = None
         self._updates = TreeUpdate()
         self._limit_warnings = LimitWarnings()
@@ -224,7 +227,7 @@ class TreeApplication(Application):
         if is_waiting == self._has_announced_waiting and not (is_waiting and is_new_group):
             return []
         self._has_announced_waiting = is_waiting
-        if len(self._members) < 2:
+        if len(self.members) < 2:
             return []
         return [_extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
@@ -234,6 +237,7 @@ class TreeApplication(Application):
         The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only)
         and ECHO (confirms that earlier messages have arrived).
         """
+        self.extension_senders.add(sender)
         past, chain = self.past, self._chain
         if past is None:
             return ()
@@ -367,7 +371,8 @@ class TreeApplication(Application):
         LINEAGE carries the version history of the local tree. WAITING is sent if this daemon is
         still read-only after its start.
         """
-        self._members = members
+        self.members = members
+        self.extension_senders &= members
         self.startup_wait.waiting_members &= members
         effects = self.announce_waiting(now_s, is_new_group=True)
         if len(members) == 1:  # the only member is its own leader
@@ -381,7 +386,7 @@ class TreeApplication(Application):
         """Record in the version history that all members now have this tree, or are copying it."""
         if self.past is None or self.me is None:
             return ()
-        others = _nodes_of(self._members) - {self.me.node_id}
+        others = _nodes_of(self.members) - {self.me.node_id}
         return self.past.note_agreement(others, self._winners & others)
 
     def on_synced(self, now_s: int) -> Sequence[Effect]:
@@ -407,7 +412,7 @@ class TreeApplication(Application):
         return [PublishCorosyncConf(entry.data, notify)]
 
     def _is_coordinator(self) -> bool:
-        return self.me is not None and self.me.node_id == min(self._members).node_id
+        return self.me is not None and self.me.node_id == min(self.members).node_id
 
 
 def _extension(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:

@@ -322,6 +322,9 @@ def _waits(status: NodeReport) -> list[Text]:
         lines.append(
             Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", WARNING)
         )
+    if (flow := status.get("flow_control")) and flow["waiting"]:
+        text = f"writes are slowed, so that the C daemon on {', '.join(flow['c_nodes'])} keeps up"
+        lines.append(Text(_escaped(text)))
     if queue["behind_database"]:
         lines.append(Text(f"{plural(queue['behind_database'], 'change')} for the database"))
     if queue["for_quorum"]:

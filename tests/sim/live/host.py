@@ -139,9 +139,11 @@ class Host:
         syncs = SharedSync(storage.journal.sync, storage.flush)
         driver = Driver(replica, storage, now_s, trio.current_time, sync_disk=syncs.wait)
         status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
-        cluster = ClusterConnection(driver, status, self.options.corosync_conf, None)
+        cluster = ClusterConnection(
+            driver, status, self.options.corosync_conf, self.options.state_dir, None
+        )
         driver.wiring, status.wiring = (
-            Wiring(cluster.groups["tree"]),
+            Wiring(cluster.groups["tree"], flow_control=cluster.flow_control),
             Wiring(cluster.groups["status"]),
         )
         self.driver, self.started_s = driver, trio.current_time()

@@ -55,7 +55,7 @@ def rejoin_without_a_pause(patch):
 
 
 def refuse_renewals_in_a_stuck_group(patch):
-    patch.setattr("pmxcfs.replication.replica._renews_lock", lambda operation: False)
+    patch.setattr("pmxcfs.replication.replica.renews_lock", lambda operation: False)
 
 
 def spool_nothing(patch):
