@@ -29,6 +29,7 @@ TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse clust
 KERNELS ?= 6.1 6.12 newest
 MOUNT_TESTS := tests/e2e/test_turns.py $(wildcard $(patsubst %,tests/fuse/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
+EVERYDAY := everyday and not repeated
 SLOWEST = $(if $(CI),--durations=25 --durations-min=1)
 # The hash seed fixes the order of sets, so that each run of a test is the same.
 TESTS_BY = PYTHONHASHSEED=0 timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,$(2)) $(SLOWEST) \
@@ -79,7 +80,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 	@ci/docker.sh stop
 
 test: setup ## run a selection of tests from all levels, including a mount and a cluster, in four to five minutes; ARGS='-k lock' filters them
-	@$(PYTEST) $(if $(ARGS),,-m everyday) $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
+	@$(PYTEST) $(if $(ARGS),,-m '$(EVERYDAY)') $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
 	@ci/check.sh
@@ -169,15 +170,15 @@ clean: ## remove .venv, build and all caches
 test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in less than twenty minutes (the longest lab tests are in make e2e)
 
 test-slow: setup ## run the part of make test-all that needs no lab
-	@$(PYTEST) -m 'not everyday' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+	@$(PYTEST) -m 'not ($(EVERYDAY))' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 e2e-compiled: compile ## run the part of make test-all that needs a lab, with the compiled daemon
-	@$(PYTEST_COMPILED) -m 'not everyday' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+	@$(PYTEST_COMPILED) -m 'not ($(EVERYDAY))' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
 test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, under ten minutes each: KERNELS='6.1 6.12 newest' TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
-	@for kernel in $(KERNELS); do printf '%s\n' 'not pyfuse3' pyfuse3 | xargs -P 2 -I CHOICE \
+	@for kernel in $(KERNELS); do printf '%s\n' 'not lowlevel' lowlevel | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
 	    -m everyday -k CHOICE $(SLOWEST) $(MOUNT_TESTS) $(ARGS) || exit; done
 

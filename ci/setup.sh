@@ -216,7 +216,7 @@ install_wheels() {
         -r ci/locked/lab.txt -r ci/locked/build.txt
 }
 
-# Optimizing pyfuse3 takes longer than all the rest of a lab's setup, and a lab only uses it on request. So it is built
+# Optimizing pyfuse3 takes longer than all the rest of a lab's setup, and its code is a small part of a request. So it is built
 # without optimization, and kept out of pip's cache. The full setup replaces it.
 install_unoptimized_pyfuse3() {
     sed -n '/^pyfuse3==/,/# via/p' ci/locked/daemon.txt >build/pyfuse3.txt

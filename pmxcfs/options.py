@@ -85,7 +85,7 @@ class Options:
     fsync_wait_s: float = FSYNC_WAIT_S
     disk_timeout_s: float = DISK_TIMEOUT_S
     history_mib: int = HISTORY_MIB
-    fuse_binding: FuseBinding = FuseBinding.LOWLEVEL
+    fuse_binding: FuseBinding = FuseBinding.PYFUSE3
     gather_writes: bool = False
     ignores_chmod: bool = False
     is_strict: bool = False
@@ -325,10 +325,10 @@ def command_line() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--fuse-binding",
-        default=FuseBinding.LOWLEVEL,
+        default=FuseBinding.PYFUSE3,
         type=FuseBinding,
         choices=list(FuseBinding),
-        help="FUSE library to use; default: %(default)s, the faster of the two",
+        help="FUSE library to use; default: %(default)s; lowlevel reads files faster",
     )
     parser.add_argument(
         "--gather-writes", action="store_true", help="obsolete option that no longer has any effect"

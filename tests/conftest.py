@@ -5,7 +5,8 @@ the capability (``--require=root,fuse,corosync``, as in ``make test``) fails ins
 any skip that ``needs`` does not explain is a failure too.
 
 ``make test`` runs the tests that are marked ``everyday``, and ``make test-all`` runs the rest.
-In-process tests get that marker automatically, unless they are marked ``slow``.
+In-process tests get that marker automatically, unless they are marked ``slow``. With the
+lowlevel binding, ``make test`` only runs a sample: the other tests get the marker ``repeated``.
 """
 
 import os
@@ -29,6 +30,9 @@ IN_PROCESS = {"unit", "property", "golden", "sim"}
 
 CLUSTERS = {"cluster", "e2e"}
 """The test levels that run several corosync processes."""
+
+LOWLEVEL_SAMPLE = {"test_bindings", "test_files", "test_page_cache"}
+"""The modules whose tests `make test` runs with the lowlevel binding too."""
 
 LACKS_KEY = pytest.StashKey[bool]()
 """Set on a test that was skipped for a missing capability that the run does not require."""
@@ -138,6 +142,7 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "unmounts: a test that unmounts a daemon from outside")
     config.addinivalue_line("markers", "everyday: a mount or cluster test that `make test` runs")
     config.addinivalue_line("markers", "slow: an in-process test that only `make test-all` runs")
+    config.addinivalue_line("markers", "repeated: a second run, with the lowlevel binding")
     required = frozenset(filter(None, config.getoption("--require").split(",")))
     if unknown := sorted(required - PROBES.keys()):
         raise pytest.UsageError(f"--require: unknown capability {', '.join(unknown)}")
@@ -157,6 +162,9 @@ def pytest_collection_modifyitems(items):
         time_limits.set_limit(item, level)
         if level in IN_PROCESS and item.get_closest_marker("slow") is None:
             item.add_marker("everyday")
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
+        if parameters.get("binding") == "lowlevel" and item.path.stem not in LOWLEVEL_SAMPLE:
+            item.add_marker("repeated")
         if level not in IN_PROCESS:
             # A starting lab node copies the host's mount table, which would keep this mount alive.
             is_copied = item.get_closest_marker("unmounts") is not None
@@ -203,7 +211,7 @@ def pytest_make_collect_report(
     return report
 
 
-@pytest.fixture(scope="session", params=["lowlevel", "pyfuse3"])
+@pytest.fixture(scope="session", params=["pyfuse3", "lowlevel"])
 def binding(request):
     """Run a mount test once with each FUSE binding."""
     return request.param

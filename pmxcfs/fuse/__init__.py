@@ -1,7 +1,7 @@
 """The FUSE file system: serves reads from memory, and submits writes for replication.
 
 An *id* here is a FUSE node id: the number by which the kernel refers to one of its inodes. It is
-never reused, and it is not the ``st_ino`` that programs see.
+only reused once the kernel has forgotten it, and may differ from the ``st_ino`` that programs see.
 
 A program that takes a lock must see what the previous holder wrote, on any node. The kernel caches
 names, attributes and content, and a notification that invalidates a name or content can block. So
@@ -34,9 +34,9 @@ content, and a directory's id identifies its path.**
 ``inodes``               maps ids to files and directories; implements only the rule above
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
-``lowlevel``             the default binding to libfuse, with ``requests.c`` and ``ffi_build``
-``requests``             runs that binding's requests without tasks; aborts them on fatal signals
-``pyfuse3_binding``      the alternative binding, with ``read_timeout``
+``requests``             runs requests without tasks, counts them, and aborts them on fatal signals
+``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_workers``
+``lowlevel``             the alternative binding, with ``requests.c`` and ``ffi_build``
 ``mount``                mounts and unmounts with either binding
 =======================  ==========================================================================
 

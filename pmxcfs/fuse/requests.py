@@ -1,10 +1,10 @@
-"""Runs FUSE requests directly in libfuse's callback, and tracks those that have to wait.
+"""Runs the FUSE requests of either binding, counts them, and tracks those that have to wait.
 
 A request that waits for corosync to deliver its change is suspended, and resumed when the result
 arrives. Only a request that waits for the disk gets a trio task.
 
-Waiting callers can be interrupted. The kernel reports an interrupt only once per request, and does
-not name the signal. So this module reads the caller's pending signals from /proc, and only aborts
+Waiting callers can be interrupted. The kernel does not name the signal, and pyfuse3 does not report
+interrupts at all. So this module reads the caller's pending signals from /proc, and only aborts
 the request for a fatal signal or SIGINT. A handled signal such as SIGALRM must not abort it, or a
 program that takes a lock would not know whether it got the lock.
 """
@@ -14,31 +14,29 @@ from collections.abc import Callable, Coroutine
 from errno import EINTR, EIO
 from pathlib import Path
 from time import perf_counter_ns
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
-from pmxcfs._libfuse import lib
 from pmxcfs.errors import OperationError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import CoroutineRunner
-from pmxcfs.loop.event_loop import callback_scheduler
-
-if TYPE_CHECKING:
-    from pmxcfs._libfuse import CData
+from pmxcfs.loop.event_loop import callback_scheduler, serve_readable
 
 log = get_logger("main")
 
 GRACE_S = 1.0
-"""How long a request may continue after its caller got a signal. Most changes finish by then."""
+"""How long a request waits before a signal can abort it. Most changes finish by then."""
 
 CHECK_PERIOD_S = 0.5
 """How often to check for callers that have timed out or were interrupted."""
 
+Request = Any
+"""The object by which a binding identifies a request."""
 Handler = Coroutine[Any, Any, Any]
-Reply = Callable[["CData", Any], object]
-"""A function that sends the result of a handler to the kernel."""
+Reply = Callable[[Request, Any], object]
+"""A function that sends the result of a handler, or an errno, to the kernel."""
 
 
 class _PendingRequest:
@@ -46,56 +44,85 @@ class _PendingRequest:
 
     Attributes:
         cancel: aborts the wait, so that the request fails with EINTR.
-        interrupted: (thread id, time) once the kernel has reported that the calling thread got a
-            signal (FUSE_INTERRUPT); None until then.
+        caller: the id of the calling thread; 0 if it is in another pid namespace.
+        waited_s: how long it has waited at least. Reading trio's clock would slow each change.
+        is_interrupted: whether the kernel has reported that the caller got a signal.
     """
 
-    def __init__(self, cancel: Callable[[], None]) -> None:
+    def __init__(self, cancel: Callable[[], None], caller: int) -> None:
         self.cancel = cancel
-        self.interrupted: tuple[int, float] | None = None
+        self.caller = caller
+        self.waited_s = 0.0
+        self.is_interrupted = False
 
 
 class RequestRunner:
     """Runs the handlers of FUSE requests, sends their replies, and tracks pending requests.
 
+    A request's ``name`` labels it in the metrics, and ``reply`` sends its result to the kernel.
+
     Args:
-        spawn: runs a coroutine function in a task.
+        refuse: sends an errno to the kernel.
+        on_waiting: called with each request that cannot be answered at once.
 
     Attributes:
         waiting: the requests that wait for corosync to deliver a change, or for the disk.
     """
 
     def __init__(
-        self, operations: PmxcfsOperations, spawn: Callable[[Callable[[], Handler]], None]
+        self,
+        operations: PmxcfsOperations,
+        refuse: Reply,
+        on_waiting: Callable[[Request], object] | None = None,
     ) -> None:
         self.operations = operations
-        self._spawn = spawn
+        self.waiting: dict[Request, _PendingRequest] = {}
+        self._send_errno = refuse
+        self._on_waiting = on_waiting
         self._loop = callback_scheduler()
-        self.waiting: dict[CData, _PendingRequest] = {}
+        self._reading_scope = trio.CancelScope()
         self._is_check_scheduled = False
         self._one_answered: trio.Event | None = None
+        self._tasks: trio.Nursery | None = None
+
+    async def serve(self, descriptor: int, take_request: Callable[[], bool]) -> None:
+        """Call ``take_request`` for each request, until it returns false or ``stop`` is called.
+
+        Then wait for the pending requests. If this is cancelled, they fail with EINTR.
+        """
+        async with trio.open_nursery() as tasks:
+            self._tasks = tasks
+            try:
+                with self._reading_scope:
+                    await serve_readable(descriptor, take_request)
+                while self.waiting:
+                    self._one_answered = trio.Event()
+                    await self._one_answered.wait()
+            finally:
+                for waiting in list(self.waiting.values()):  # while replies can still be sent
+                    waiting.cancel()
+
+    def stop(self) -> None:
+        """Stop reading new FUSE requests from the kernel."""
+        self._reading_scope.cancel()
 
     def answer(
         self,
-        request: "CData",
+        request: Request,
         name: str,
         reply: Reply,
         handler: Callable[..., Any],
         *arguments: object,
     ) -> None:
-        """Answer a FUSE request at once, with the result or the error of ``handler(*arguments)``.
-
-        ``reply`` is the function that sends the result to the kernel. ``name`` labels the request
-        in the metrics.
-        """
+        """Answer a FUSE request at once, with the result or error of ``handler(*arguments)``."""
         began_ns, errno = perf_counter_ns(), 0
         try:
             reply(request, handler(*arguments))
         except Exception as error:
-            errno = _refuse(request, error)
-        self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
+            errno = self._refuse(request, error)
+        self.count(name, began_ns, errno)
 
-    def run(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
+    def run(self, request: Request, name: str, reply: Reply, handler: Handler, caller: int) -> None:
         """Run a FUSE request's handler without a trio task.
 
         If the handler has to wait for corosync to deliver its change, it is resumed later.
@@ -103,57 +130,55 @@ class RequestRunner:
         runner = CoroutineRunner(self._answer(request, name, reply, handler, perf_counter_ns()))
         runner.run()
         if runner.awaited is not None:
-            self._wait(request, runner.interrupt)
+            self._wait(request, runner.interrupt, caller)
 
-    def run_in_task(self, request: "CData", name: str, reply: Reply, handler: Handler) -> None:
-        """Run a FUSE request's handler in a new trio task.
-
-        Use this instead of ``run`` for handlers that wait for disk I/O, which requires a task.
-        """
-        began_ns = perf_counter_ns()
+    def run_in_task(
+        self, request: Request, name: str, reply: Reply, handler: Handler, caller: int
+    ) -> None:
+        """Run a FUSE request's handler in a new trio task, which waiting for the disk requires."""
+        assert self._tasks is not None, "requests are only read while serving"
         scope = trio.CancelScope()
-        self._wait(request, scope.cancel)
 
         async def result() -> object:
             with scope:
                 return await handler
             raise OperationError(EINTR)
 
-        self._spawn(lambda: self._answer(request, name, reply, result(), began_ns))
+        began_ns = perf_counter_ns()
+        self._tasks.start_soon(lambda: self._answer(request, name, reply, result(), began_ns))
+        self._wait(request, scope.cancel, caller)
+
+    def count(self, name: str, began_ns: int, errno: int) -> None:
+        """Record an answered request in the metrics; ``errno`` is 0 if it succeeded."""
+        self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
 
     async def _answer(
-        self, request: "CData", name: str, reply: Reply, handler: Handler, began_ns: int
+        self, request: Request, name: str, reply: Reply, handler: Handler, began_ns: int
     ) -> None:
         """Answer a request with the result or the error of its handler."""
         errno = 0
         try:
             reply(request, await handler)
         except Exception as error:
-            errno = _refuse(request, error)
+            errno = self._refuse(request, error)
         except trio.Cancelled:  # unmounting; the session still exists for the reply
-            _refuse(request, OperationError(EINTR))
+            self._send_errno(request, EINTR)
             self._end(request)
             raise
         if self.waiting:
             self._end(request)
-        self.operations.requests.note(name, perf_counter_ns() - began_ns, errno)
+        self.count(name, began_ns, errno)
+
+    def _refuse(self, request: Request, error: Exception) -> int:
+        errno = errno_of(error)
+        self._send_errno(request, errno)
+        return errno
 
     # Pending requests
 
-    async def all_answered(self) -> None:
-        """Wait until no request is pending. Call this once no new requests are being read."""
-        while self.waiting:
-            self._one_answered = trio.Event()
-            await self._one_answered.wait()
-
-    def cancel_all(self) -> None:
-        """Answer all waiting requests with EINTR before the file system is unmounted."""
-        for waiting in list(self.waiting.values()):
-            waiting.cancel()
-
-    def on_interrupt(self, request: "CData", thread: int) -> None:
+    def on_interrupt(self, request: Request) -> None:
         """Handle the kernel's notification that the caller of a pending request got a signal."""
-        self.waiting[request].interrupted = thread, trio.current_time()
+        self.waiting[request].is_interrupted = True
 
     def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
@@ -180,34 +205,23 @@ class RequestRunner:
 
     def _end_interrupted(self) -> None:
         """Abort the pending requests of processes that are being killed; they fail with EINTR."""
-        # After the kernel has reported a signal, the request gets GRACE_S more seconds to finish.
-        latest_s = trio.current_time() - GRACE_S
-        for waiting in list(self.waiting.values()):
-            if waiting.interrupted is not None:
-                thread, since_s = waiting.interrupted
-                if since_s <= latest_s and is_being_killed(thread):
-                    waiting.cancel()
+        for request, waiting in list(self.waiting.items()):
+            is_due = waiting.waited_s >= GRACE_S and request in self.waiting
+            waiting.waited_s += CHECK_PERIOD_S
+            if is_due and is_being_killed(waiting.caller, unseen=waiting.is_interrupted):
+                waiting.cancel()
 
-    def _wait(self, request: "CData", cancel: Callable[[], None]) -> None:
-        """Record that a FUSE request is waiting for its result; this call does not block.
-
-        ``cancel`` makes the request fail with EINTR. The runner calls it if the requesting process
-        is being killed, or before unmounting.
-        """
-        self.waiting[request] = _PendingRequest(cancel)
+    def _wait(self, request: Request, cancel: Callable[[], None], caller: int) -> None:
+        """Record that a FUSE request is waiting for its result; this call does not block."""
+        self.waiting[request] = _PendingRequest(cancel, caller)
         self._schedule_check()
-        lib.pmxcfs_let_wait(request)
+        if self._on_waiting is not None:
+            self._on_waiting(request)
 
-    def _end(self, request: "CData") -> None:
-        """Remove an answered request from ``waiting`` if it is there, and wake ``all_answered``."""
+    def _end(self, request: Request) -> None:
+        """Remove an answered request from ``waiting`` if it is there, and wake ``serve``."""
         if self.waiting.pop(request, None) is not None and self._one_answered is not None:
             self._one_answered.set()
-
-
-def _refuse(request: "CData", error: Exception) -> int:
-    errno = errno_of(error)
-    lib.fuse_reply_err(request, errno)
-    return errno
 
 
 def errno_of(error: Exception) -> int:

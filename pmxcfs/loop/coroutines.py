@@ -18,12 +18,13 @@ Result = TypeVar("Result")
 class Future(Generic[Result]):
     """A result that may arrive later. It can be awaited in a trio task or a CoroutineRunner."""
 
-    __slots__ = ("_on_done", "is_done", "result")
+    __slots__ = ("_error", "_on_done", "is_done", "result")
 
     result: Result
 
     def __init__(self) -> None:
         self.is_done = False
+        self._error: Exception | None = None
         self._on_done: Callable[[], None] | None = None
 
     def set(self, result: Result) -> None:
@@ -37,6 +38,13 @@ class Future(Generic[Result]):
         if self._on_done is not None:
             self._on_done()
 
+    def fail(self, error: Exception) -> None:
+        """Like ``set``, but make the ``await`` raise an exception."""
+        self.is_done = True
+        self._error = error
+        if self._on_done is not None:
+            self._on_done()
+
     def then(self, on_done: Callable[[], None]) -> None:
         """Set the callback to run on completion. The future must not be done yet."""
         self._on_done = on_done
@@ -47,6 +55,11 @@ class Future(Generic[Result]):
                 yield self
             else:
                 yield from self._wait_in_task().__await__()
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None  # its traceback refers to this object
         return self.result
 
     async def _wait_in_task(self) -> None:

@@ -154,3 +154,11 @@ def test_every_kind_of_change_is_recorded_with_its_program(daemon, place):
             subprocess.run(command.split(), input=b"text", cwd=place, check=True)
         programs = [told["change"]["program"] for told in islice(watching, 7)]
     assert programs == ["touch", "touch", "tee", "truncate", "mv", "rm", "mkdir"]
+
+
+def test_redirected_output_is_recorded_with_the_program_that_a_shell_started(daemon, place):
+    """The shell's child opens the file, and then becomes the program that writes."""
+    with closing(follow(daemon.run_dir, "watch", path=place.name)) as watching:
+        next(watching)
+        subprocess.run(["bash", "-c", "sleep 0; cat >f; :"], input=b"text", cwd=place, check=True)
+        assert [told["change"]["program"] for told in islice(watching, 2)] == ["bash", "cat"]

@@ -60,6 +60,7 @@ def _chmod_changes_nothing():
             assert refusal(os.chmod, path, mode) == errno.EPERM
         assert Path(path).stat() == before
     draft = os.open("draft", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    list(Path().iterdir())  # as by any other program: a listing is no lookup by name
     os.fchmod(draft, 0o600)  # install(1) repeats this mode, and sets the final one later
     assert refusal(os.fchmod, draft, 0o400) == errno.EPERM
     os.close(draft)

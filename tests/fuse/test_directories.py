@@ -32,15 +32,14 @@ def test_exactly_one_racer_creates_a_lock(place):
     assert len(winners) == 1
 
 
-def test_listing_has_entry_types_and_inode_numbers(place, binding):
+def test_listing_has_entry_types_and_inode_numbers(place):
     (place / "d").mkdir()
     (place / "f").touch()
     found = {entry.name: entry for entry in os.scandir(place)}
     assert found["d"].is_dir(follow_symlinks=False)
     assert found["f"].is_file(follow_symlinks=False)
-    if binding == "lowlevel":  # pyfuse3 lists the kernel's ids, see docs/protocol/system-calls.md
-        for name, entry in found.items():
-            assert entry.inode() == (place / name).stat().st_ino
+    for name, entry in found.items():
+        assert entry.inode() == (place / name).stat().st_ino
 
 
 def test_a_long_listing_is_complete_and_has_no_name_twice(place):

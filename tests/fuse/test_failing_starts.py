@@ -2,11 +2,38 @@
 
 import pytest
 
+OTHER_PYFUSE3 = """
+import pyfuse3, trio
+real, calls = pyfuse3.main, []
 
-def test_a_start_that_fails_after_mounting_leaves_no_mount(new_daemon):
+async def main(**limits):
+    calls.append(limits)
+    {}
+    await real(**limits)
+
+pyfuse3.main = main
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (
+            "await pyfuse3.trio.sleep(0)",
+            "pyfuse3 .* does not work .*sleep.*--fuse-binding=lowlevel",
+        ),
+        ("await trio.sleep(0)", "pyfuse3 .* does not work .*--fuse-binding=lowlevel"),
+        ("return", "pyfuse3 .* does not work .*--fuse-binding=lowlevel"),
+        ("assert len(calls) == 1, 'a late failure'", "a late failure"),
+    ],
+    ids=["needs more", "uses trio itself", "starts no worker", "fails after the check"],
+)
+def test_a_start_that_fails_after_mounting_leaves_no_mount(new_daemon, tmp_path, change, message):
+    (tmp_path / "sitecustomize.py").write_text(OTHER_PYFUSE3.format(change))
     daemon = new_daemon()
-    with pytest.raises(AssertionError, match="cannot create a timer"):
-        daemon.start("-l", "--fuse-binding=pyfuse3", through=["prlimit", "--sigpending=0"])
+    daemon.environment["PYTHONPATH"] = str(tmp_path)
+    with pytest.raises(AssertionError, match=message):
+        daemon.start("-l")
     assert daemon.wait() == 255
     assert not daemon.is_mounted
     assert list(daemon.mountpoint.iterdir()) == []

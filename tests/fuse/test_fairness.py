@@ -9,7 +9,6 @@ import trio
 
 from pmxcfs.fuse.operations import PmxcfsOperations
 from tests.fuse.calls import refusal
-from tests.fuse.mounted_node import Node
 
 CALLERS = 8
 CALLS = 4
@@ -21,7 +20,7 @@ def hold_the_loop():
     time.sleep(0.001)
 
 
-async def test_slow_requests_do_not_starve_the_event_loop(tmp_path, monkeypatch):
+async def test_slow_requests_do_not_starve_the_event_loop(node, monkeypatch):
     """Each request uses up a whole time slice, while further requests are queued in the kernel."""
     asked_in_turn = []
     turn = 0
@@ -44,7 +43,6 @@ async def test_slow_requests_do_not_starve_the_event_loop(tmp_path, monkeypatch)
             assert refusal(os.stat, node.mountpoint / f"nothing-{caller}-{call}") == ENOENT
 
     monkeypatch.setattr(PmxcfsOperations, "lookup", answer_slowly)
-    node = Node(tmp_path / "mnt", "lowlevel")
     async with node.running(), trio.open_nursery() as nursery:
         nursery.start_soon(count_turns)
         async with trio.open_nursery() as callers:

@@ -15,13 +15,13 @@ from subprocess import DEVNULL, PIPE
 import pytest
 import trio
 
-from pmxcfs.fuse import pyfuse3_binding, requests
+from pmxcfs.fuse import requests
 from pmxcfs.fuse.requests import is_being_killed
 from pmxcfs.loop.event_loop import CallbackScheduler
 from pmxcfs.node.driver import Group
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
-from pmxcfs.tree.operations import Create
+from pmxcfs.tree.operations import Create, Write
 from tests.fuse.mounted_node import ME
 from tests.support.polling import until_async
 
@@ -131,9 +131,8 @@ async def test_handled_signal_does_not_interrupt_a_change(node, monkeypatch, har
         seen.append(is_being_killed(thread, **how))
         return seen[-1]
 
-    for module in (requests, pyfuse3_binding):
-        monkeypatch.setattr(module, "GRACE_S", 0.1)
-        monkeypatch.setattr(module, "is_being_killed", looking)
+    monkeypatch.setattr(requests, "GRACE_S", 0.1)
+    monkeypatch.setattr(requests, "is_being_killed", looking)
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         process.send_signal(harmless)
@@ -148,7 +147,7 @@ async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypa
     """The raised priority expires sooner than the grace period after a signal."""
     raised = trio.Semaphore(0)
     monkeypatch.setattr(CallbackScheduler, "raise_priority", lambda self: raised.release())
-    monkeypatch.setattr(pyfuse3_binding, "GRACE_S", 1000)
+    monkeypatch.setattr(requests, "GRACE_S", 1000)
     async with held(node) as group:
         process = await start(node, group, "mkdir")
         with trio.move_on_after(GONE_WITHIN_S) as patience:
@@ -157,6 +156,22 @@ async def test_priority_is_renewed_independently_of_signal_checks(node, monkeypa
         group.deliver()
         assert await words_of(process) == ["asks", "done"]
     assert not patience.cancelled_caught
+
+
+@pytest.mark.parametrize("call", ["write", "fsync"])
+async def test_waiting_request_does_not_block_reads_in_its_directory(node, call):
+    """libfuse 3.17 no longer asks the kernel for parallel requests in one directory."""
+    await node.elsewhere(Create(b"other"), Write(b"other", 0, b"text", False))
+    async with held(node) as group:
+        process = await start(node, group, call)
+        with trio.fail_after(GONE_WITHIN_S):
+            assert await node.read("other") == b"text"
+            assert await node.stat("f")
+            assert await node.stat("missing") is None
+            assert "f" in await node.call(os.listdir, node.mountpoint)
+        assert node.driver.caller_count == (call == "write")
+        process.send_signal(signal.SIGKILL)
+        assert await words_of(process) == ["asks"]
 
 
 async def test_caller_killed_after_a_harmless_signal_exits(node):

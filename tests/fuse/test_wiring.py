@@ -129,11 +129,11 @@ def test_options_reach_their_components(daemon):
         return "/pyfuse3/" in libraries, has_history, daemon.status()["fsync"]
 
     daemon.corosync_conf.write_text("totem {\n}\n")
-    daemon.start("--fuse-binding=pyfuse3", "--history=0", "--fsync-wait=0", without_network=True)
-    assert look() == (True, False, "this node")
+    daemon.start("--fuse-binding=lowlevel", "--history=0", "--fsync-wait=0", without_network=True)
+    assert look() == (False, False, "this node")
     assert daemon.stop() == 0
     daemon.start(without_network=True)
-    assert look() == (False, True, "nothing")  # fsync needs a majority, but corosync is absent
+    assert look() == (True, True, "nothing")  # fsync needs a majority, but corosync is absent
 
 
 def test_unshared_marker_of_earlier_release_is_migrated_and_removed(daemon):

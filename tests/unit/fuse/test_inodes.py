@@ -99,6 +99,20 @@ async def test_memory_for_unlinked_files_is_bounded(scene, monkeypatch):
     assert [scene.fs.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
 
 
+async def test_id_of_a_dropped_orphan_is_not_reused_until_the_kernel_forgets_it(scene, monkeypatch):
+    """Another tree can have the same inode number for another file."""
+    monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 0)
+    number = await scene.find("f")
+    await scene.take_over("other")
+    other = scene.fs.lookup(ROOT_ID, b"other")
+    assert other.st_ino == number != other.number
+    with refused(ESTALE):
+        scene.fs.read(number, 0, 9)
+    scene.fs.inodes.forget(number, 1)
+    scene.fs.inodes.forget(other.number, 1)
+    assert await scene.find("other") == number
+
+
 async def test_open_file_follows_its_path_after_a_synchronisation(scene):
     number = await scene.find("f")
     await scene.take_over("f")

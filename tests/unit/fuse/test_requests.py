@@ -1,5 +1,7 @@
 """Replies to FUSE requests, and their counters."""
 
+import os
+from contextlib import asynccontextmanager
 from errno import EINTR, EIO, ENOENT
 from types import SimpleNamespace
 
@@ -25,23 +27,29 @@ class Kernel:
         self.answers = {}
         self.operations = Scene().fs
         self.told_to_wait = []
-        self.tasks = []
-        self.requests = RequestRunner(self.operations, self.tasks.append)
-        refuse = self.answers.__setitem__
-        self.refused = []
-        library = SimpleNamespace(
-            fuse_reply_err=refuse,
-            pmxcfs_let_wait=self._let_wait,
-            pmxcfs_refuse_given=self.refused.append,
+        self.requests = RequestRunner(
+            self.operations, self.answers.__setitem__, self.told_to_wait.append
         )
-        monkeypatch.setattr(requests, "lib", library)
+        self.refused = []
+        library = SimpleNamespace(pmxcfs_refuse_given=self.refused.append)
         monkeypatch.setattr(lowlevel, "lib", library)
 
-    def _let_wait(self, request):
-        self.told_to_wait.append(request)
-
     def ask(self, handler, name="read"):
-        self.requests.run(1, name, self.answers.__setitem__, handler)
+        self.requests.run(1, name, self.answers.__setitem__, handler, NOBODY)
+
+    def ask_in_task(self, handler):
+        self.requests.run_in_task(1, "fsync", self.answers.__setitem__, handler, NOBODY)
+
+    @asynccontextmanager
+    async def served(self):
+        """Serve a descriptor without requests, and cancel that at the end of the block."""
+        descriptor = os.eventfd(0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.requests.serve, descriptor, bool)
+            await trio.testing.wait_all_tasks_blocked()
+            yield
+            nursery.cancel_scope.cancel()
+        os.close(descriptor)
 
     def counted(self, name):
         durations = self.operations.requests.durations.get(name)
@@ -115,28 +123,22 @@ async def test_deferred_request_is_counted_when_answered(kernel, result, answer,
 
 
 async def test_fsync_request_runs_in_a_task_and_can_be_interrupted(kernel, autojump_clock):
-    request = 1
-    for work, answer in ((lambda: give(None), None), (trio.sleep_forever, EINTR)):
-        handler = work()
-        kernel.requests.run_in_task(request, "fsync", kernel.answers.__setitem__, handler)
-        assert kernel.told_to_wait.pop() == request
-        kernel.requests.on_interrupt(request, NOBODY)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(kernel.tasks.pop())
-            await trio.sleep(GRACE_S + CHECK_PERIOD_S)
-        assert not kernel.requests.waiting
-        assert kernel.answers == {1: answer}
+    async with kernel.served():
+        for work, answer in ((lambda: give(None), None), (trio.sleep_forever, EINTR)):
+            kernel.ask_in_task(work())
+            assert kernel.told_to_wait.pop() == 1
+            kernel.requests.on_interrupt(1)
+            await trio.sleep(GRACE_S + 2 * CHECK_PERIOD_S)
+            assert not kernel.requests.waiting
+            assert kernel.answers == {1: answer}
     assert kernel.counted("fsync") == 2
     assert kernel.operations.requests.errors == {("fsync", EINTR): 1}
 
 
 async def test_pending_request_gets_eintr_at_unmount(kernel):
-    handler = trio.sleep_forever()  # noqa: ASYNC105
-    kernel.requests.run_in_task(1, "fsync", kernel.answers.__setitem__, handler)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(kernel.tasks.pop())
+    async with kernel.served():
+        kernel.ask_in_task(trio.sleep_forever())  # noqa: ASYNC105
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     assert kernel.answers == {1: EINTR}
     assert not kernel.requests.waiting
 
@@ -158,18 +160,23 @@ async def test_timeout_checks_run_only_while_requests_are_pending(
         assert len(looked_s) == times
 
 
-async def test_interrupted_request_gets_eintr_after_grace_period_if_caller_is_killed(
+async def test_request_of_a_killed_caller_gets_eintr_after_the_grace_period(
     kernel, autojump_clock, monkeypatch
 ):
-    is_being_killed = False
-    monkeypatch.setattr(requests, "is_being_killed", lambda thread: is_being_killed)
+    monkeypatch.setattr(requests, "is_being_killed", lambda thread, unseen: True)
     kernel.ask(wait(Future[object]()))
-    kernel.requests.on_interrupt(1, NOBODY)
-    await trio.sleep(GRACE_S)
-    assert kernel.answers == {}, "a signal that ends nobody is no reason"
-    is_being_killed = True
-    kernel.requests.on_interrupt(1, NOBODY)
-    await trio.sleep(GRACE_S / 2)
+    await trio.sleep(GRACE_S * 0.9)
     assert kernel.answers == {}, "it may be about to be answered"
-    await trio.sleep(GRACE_S / 2 + CHECK_PERIOD_S)
+    await trio.sleep(2 * CHECK_PERIOD_S)
+    assert kernel.answers == {1: EINTR}
+
+
+async def test_invisible_caller_is_only_released_once_the_kernel_reports_a_signal(
+    kernel, autojump_clock
+):
+    kernel.ask(wait(Future[object]()))
+    await trio.sleep(10 * GRACE_S)
+    assert kernel.answers == {}
+    kernel.requests.on_interrupt(1)
+    await trio.sleep(2 * CHECK_PERIOD_S)
     assert kernel.answers == {1: EINTR}
