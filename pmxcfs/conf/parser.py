@@ -26,7 +26,7 @@ _BLANKS = " \t\udca0"
 
 _RING = re.compile(r"ring([0-9]+)_addr")
 KEY = re.compile(r"[A-Za-z0-9._/:-]+")
-_VERSION = re.compile(rb"^[ \t]*config_version[ \t]*:[ \t]*([0-9]+)", re.MULTILINE)
+_VERSION = re.compile(rb"^[ \t]*config_version[ \t]*:[ \t]*([0-9]{1,20})", re.MULTILINE)
 
 
 @value(frozen=True, slots=True)
