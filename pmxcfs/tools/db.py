@@ -5,17 +5,16 @@ Each subcommand imports its modules lazily, so that help and shell completion ar
 
 import json
 import os
-import shlex
 import signal
 import sys
-import time
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from pmxcfs.errors import StorageError
-from pmxcfs.options import DATABASE_NAME, STATE_DIR, resolve_link
+from pmxcfs.options import DATABASE_NAME, STATE_DIR
 from pmxcfs.tools.output import (
     AsJson,
     command_with,
@@ -23,13 +22,14 @@ from pmxcfs.tools.output import (
     new_program,
     notes,
     out,
+    path_argument,
     plural,
     print_sentence,
     printable,
-    shell_quote,
 )
 
 if TYPE_CHECKING:
+    from pmxcfs.tools.database.backups import Backup
     from pmxcfs.tools.database.findings import Examination
     from pmxcfs.tree.tree import Tree
 
@@ -43,6 +43,11 @@ ABOUT = """Check, compare, copy and repair pmxcfs databases (config.db) without 
 DB can be any config.db: that of a running or crashed daemon, or one copied from another host
 together with its config.db-wal. Only the commands restore and settle change a database. All other
 commands read a private copy below $TMPDIR; not even SQLite's -wal and -shm files are touched.
+
+DB can also be a backup: a database or an SQL dump, a copy of the files of /etc/pve, or a directory,
+tar or zip archive that contains one of these. It may be compressed (gzip, xz, zstd, bzip2, lz4,
+lzop), and - reads standard input. If there are several in an archive, continue the path into it, as
+in host.tar.gz/etc/pve. A database, log, dump or pipe can have up to 512 MiB.
 
 The commands dump, diff and extract also read damaged databases: they use the files that a repair
 would recover.
@@ -61,13 +66,21 @@ Examples:
   pmxcfs-db check /var/lib/pve-cluster/config.db
   pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/backup/
   pmxcfs-db extract /root/backup/config.db.20260105T020000Z /tmp/pve
+  pmxcfs-db dump /var/lib/pve-cluster/backup/config-1795380122.sql.gz
 """
 
 
 app = new_program("pmxcfs-db", ABOUT)
 
-DatabaseArgument = Annotated[
-    Path, typer.Argument(metavar="DB", help="A config.db.", callback=resolve_link)
+DatabaseArgument = Annotated[Path, typer.Argument(metavar="DB", help="A config.db, or a backup.")]
+NodeOption = Annotated[
+    str | None,
+    typer.Option(
+        "--node",
+        metavar="NAME",
+        help="The node that owns the files in local, qemu-server, lxc and openvz, if these are "
+        "directories instead of links. Only needed if the input does not show it.",
+    ),
 ]
 
 
@@ -85,7 +98,7 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
       schema  the expected table and nothing else
       rows    types, names, sizes, versions
       tree    version row, parents, cycles, duplicate names
-      guests  duplicate VMIDs, files in place of guest directories
+      guests  duplicate VMIDs, files in place of guest directories, hidden guests
       limits  128 MiB and 262144 entries
 
     \b
@@ -94,18 +107,17 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
       pmxcfs-db check --json config.db | jq -r '.problems[].kind'
     """
     from pmxcfs.tools.database import report
-    from pmxcfs.tools.database.check import examine
 
-    examination = examine(database)
+    with _open(database) as backup:
+        database, examination = backup.name, backup.examine()
     if as_json:
         out.print(report.findings_json(database, examination))
     else:
         report.show_findings(database, examination)
         if examination.is_refused and examination.is_readable:
-            name = shell_quote(bytes(database))
             notes.print(
                 "The daemon refuses to start with this database. To write a repaired copy, run "
-                f"pmxcfs-db repair {name} NEW"
+                f"pmxcfs-db repair {path_argument(database)} NEW"
             )
     if not examination.is_readable:
         raise StorageError(f"nothing in {database} is readable")
@@ -172,10 +184,10 @@ def extract(
 
 @app.command()
 def diff(
-    first: Annotated[Path, typer.Argument(metavar="A", help="A config.db.", callback=resolve_link)],
+    first: Annotated[Path, typer.Argument(metavar="A", help="A config.db, or a backup.")],
     second: Annotated[
         Path,
-        typer.Argument(metavar="B", help="The config.db to compare with A.", callback=resolve_link),
+        typer.Argument(metavar="B", help="The config.db or backup to compare with A."),
     ],
     as_json: AsJson = False,
     only_content: Annotated[
@@ -225,7 +237,7 @@ def snapshot(
     """Copy a database, even while it is in use.
 
     The copy is a single, consistent file with all committed changes. If OUT is a directory, the
-    copy is named config.db.TIME (UTC).
+    copy is named config.db.TIME (UTC). If DB is a backup, the copy is the database in it.
 
     \b
     Examples:
@@ -236,22 +248,27 @@ def snapshot(
 
     if target.endswith("/") and not Path(target).is_dir():
         raise StorageError(
-            f"there is no directory {target}; to create it, run mkdir -p {shlex.quote(target)}"
+            f"there is no directory {target}; to create it, run mkdir -p "
+            + path_argument(Path(target))
         )
-    written = take_snapshot(database, Path(target))
-    out.print(f"{written} is a copy of {database}")
+    with _open(database) as backup:
+        _warn(backup)
+        written = take_snapshot(backup.database, Path(target))
+    out.print(f"{written} is a copy of {backup.name}")
     _check_written(written)
+    if not backup.found.is_sound:
+        raise typer.Exit(EXIT_DIFFERENT)
 
 
 @app.command()
 def restore(
     source: Annotated[
         Path,
-        typer.Argument(metavar="SNAPSHOT", help="An undamaged database.", callback=resolve_link),
+        typer.Argument(metavar="SNAPSHOT", help="An undamaged database, or a backup."),
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The database to replace.")],
 ) -> None:
-    """Replace a database with a snapshot.
+    """Replace a database with a snapshot or another backup.
 
     Stop pmxcfs first. The old database is kept as DB.TIME (UTC), with its log. A damaged SNAPSHOT
     is refused.
@@ -267,21 +284,24 @@ def restore(
       systemctl start pve-cluster
     """
     from pmxcfs.tools.database import report
-    from pmxcfs.tools.database.check import examine
     from pmxcfs.tools.database.snapshots import restore as restore_snapshot
 
-    if not (examination := examine(source)).is_sound:
-        report.show_findings(source, examination)
-        old, new, target = (
-            shell_quote(os.fsencode(each)) for each in (source, f"{source}.repaired", database)
-        )
-        way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
-        raise StorageError(
-            f"{source} is damaged, and was not restored. "
-            + (f"Repair it first: {way}" if examination.is_readable else "Use another copy")
-        )
-    kept = restore_snapshot(source, database)
+    with _open(source) as backup:
+        source, examination = backup.name, backup.examine()
+        if not examination.is_sound:
+            report.show_findings(source, examination)
+            repaired = Path(f"{source}.repaired" if source.is_file() else "repaired.db")
+            old, new, target = map(path_argument, (source, repaired, database))
+            way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
+            raise StorageError(
+                f"{source} is damaged, and was not restored. Repair it first: {way}"
+                if examination.is_readable
+                else f"nothing in {source} is readable, so it was not restored. Use another copy"
+            )
+        _warn(backup)
+        kept = restore_snapshot(backup.database, database)
     out.print(f"{database} is now a copy of {source}")
+    report.show_guests(examination)
     if kept is not None:
         out.print(f"the old database is kept as {kept}")
 
@@ -300,6 +320,7 @@ def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config
     """
     from pmxcfs.tools.database.snapshots import settle as settle_database
 
+    database = _in_place(database)
     if count := settle_database(database):
         out.print(f"{plural(count, 'change')} written to {database}")
     else:
@@ -317,6 +338,7 @@ def repair(
     is_dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show what would be done.")
     ] = False,
+    node: NodeOption = None,
 ) -> None:
     """Write a repaired copy of a damaged database.
 
@@ -327,9 +349,11 @@ def repair(
     directories that cannot be included in NEW are saved in the directory NEW.lost+found, under
     names that begin with the inode number. The file report.json there gives the reasons.
 
-    If two entries have the same name, inode number or VMID, the one with the higher version is
-    kept. Entries that have no parent directory, have an invalid name or exceed 1 MiB are set aside.
-    Damaged pages are recovered as far as they can be read.
+    Directories with the same path are joined. If two files have the same path, inode number or
+    VMID, the one with the higher version is kept. Entries that have no parent directory, have an
+    invalid name or exceed 1 MiB are set aside. Files that the mount's links would hide are moved to
+    their node. Damaged pages are recovered as far as they can be read. The plan counts the guests,
+    and names each one that is left out.
 
     If data was lost, NEW gets modification time 0 in its version row, so that the cluster prefers
     another node's database with the same version.
@@ -341,15 +365,16 @@ def repair(
       pmxcfs-db restore new.db /var/lib/pve-cluster/config.db
     """
     from pmxcfs.tools.database import report
-    from pmxcfs.tools.database.check import examine
     from pmxcfs.tools.database.repair import lost_and_found_of, perform_repair
     from pmxcfs.tools.database.snapshots import refuse_existing
 
     refuse_existing(target)
-    examination = examine(database)
-    report.show_findings(database, examination)
+    with _open(database, node=node) as backup:
+        examination = backup.examine()
+    report.show_findings(backup.name, examination)
     if not examination.is_readable:
-        raise StorageError(f"nothing in {database} is readable")
+        raise StorageError(f"nothing in {backup.name} is readable")
+    _reveal(examination, node)
     report.show_plan(examination, lost_and_found_of(target))
     if is_dry_run:
         return
@@ -373,32 +398,51 @@ def import_directory(
     directory: Annotated[
         Path,
         typer.Argument(
-            metavar="DIR", help="The directory with the files that /etc/pve should contain."
+            metavar="DIR",
+            help="The directory with the files that /etc/pve should contain, or another backup.",
         ),
     ],
     database: Annotated[Path, typer.Argument(metavar="DB", help="The new database.")],
+    node: NodeOption = None,
 ) -> None:
-    """Create a database from a directory tree.
+    """Create a database from a copy of the files of /etc/pve.
+
+    DIR is a directory or an archive. The copy may be further down in it, such as in etc/pve.
 
     All files and directories are imported, with the current time and writer 0. The files and links
     that the daemon provides itself are left out: .members, .version, .vmlist, .clusterlog, .rrd,
     .debug, local, qemu-server, lxc and openvz. If anything else cannot be stored in /etc/pve
     (links, files over 1 MiB, duplicate VMIDs), it is listed, and nothing is written.
 
+    If the copy has directories in place of the links, as after rsync -L, their files go to
+    nodes/NODE. The result counts the guests, and names each one that is left out.
+
     \b
     Examples:
       pmxcfs-db import /root/pve-backup config.db
       pmxcfs-db extract old.db tree && vi tree/corosync.conf && pmxcfs-db import tree new.db
     """
-    from pmxcfs.tools.database.import_extract import read_directory
+    from pmxcfs.tools.database import report
+    from pmxcfs.tools.database.backups import Form
     from pmxcfs.tools.database.snapshots import build, refuse_existing
 
     refuse_existing(database)
-    tree, left_out = read_directory(directory, now_s=int(time.time()))
-    for path in left_out:
-        notes.print(f"left out, because the daemon generates this path itself: {printable(path)}")
-    build(tree, database)
-    out.print(f"{database} has {len(tree)} entries")
+    with _open(directory, prefers_files=True, node=node) as backup:
+        examination = backup.found if backup.form is Form.FILES else backup.examine()
+    if not examination.is_sound:
+        faults = "".join(f"\n  {problem.sentence}" for problem in examination.problems)
+        raise StorageError(
+            f"cannot import {backup.name}:{faults}\nTo get a database with all the rest, use "
+            "pmxcfs-db repair instead"
+        )
+    _warn(backup)
+    _reveal(examination, node)
+    if examination.rejected_entries:
+        faults = "".join(f"\n  the file {each.reason}" for each in examination.rejected_entries)
+        raise StorageError(f"cannot import {backup.name}:{faults}")
+    build(examination.tree, database)
+    out.print(f"{database} has {len(examination.tree)} entries")
+    report.show_guests(examination)
 
 
 @app.command()
@@ -441,6 +485,7 @@ def files(
     """
     from pmxcfs.tools.database.files import Retention, list_state_files, removable_item, remove
 
+    database = _in_place(database)
     items = list_state_files(database) if database.parent.is_dir() else []
     if not any(item.kind in ("database", "lock") for item in items):
         raise StorageError(f"there is no database {database}; pass the path of a config.db")
@@ -477,13 +522,46 @@ def files(
         notes.print("To remove the files listed as spare, which are no longer needed, add --clean.")
 
 
-def _examine_readable(database: Path) -> "Examination":
-    """Check a database; raise StorageError if nothing in it is readable."""
-    from pmxcfs.tools.database.check import examine
+def _open(
+    path: Path, *, prefers_files: bool = False, node: str | None = None
+) -> AbstractContextManager["Backup"]:
+    from pmxcfs.tools.database.backups import open_backup
+    from pmxcfs.tools.database.guests import is_node_name
 
-    examination = examine(database)
+    if node is not None and not is_node_name(os.fsencode(node)):
+        raise typer.BadParameter("use the host's name without its domain", param_hint="--node")
+    return open_backup(path, prefers_files=prefers_files, node=os.fsencode(node) if node else None)
+
+
+def _in_place(database: Path) -> Path:
+    """Return the database for a command that works in its directory, and so not on a backup."""
+    from pmxcfs.tools.database.backups import refuse_backup
+
+    refuse_backup(database)
+    return database / DATABASE_NAME if database.is_dir() else database
+
+
+def _warn(backup: "Backup") -> None:
+    """Print the problems of the backup itself, for a command that lists no others."""
+    for problem in backup.found.problems:
+        notes.print(f"warning: {problem.sentence}")
+
+
+def _reveal(examination: "Examination", node: str | None) -> None:
+    """Move the files that the mount would hide to their node; fail if that is unknown."""
+    from pmxcfs.tools.database import guests
+
+    if not guests.reveal(examination, os.fsencode(node) if node else None):
+        raise guests.unknown_node_error(examination)
+
+
+def _examine_readable(database: Path) -> "Examination":
+    """Check a database or backup; raise StorageError if nothing in it is readable."""
+    with _open(database) as backup:
+        examination = backup.examine()
+        _warn(backup)
     if not examination.is_readable:
-        name = shell_quote(bytes(database))
+        name = path_argument(database)
         raise StorageError(
             f"nothing in {database} is readable; for details, run pmxcfs-db check {name}"
         )
@@ -526,6 +604,13 @@ def main() -> None:
         sys.exit(EXIT_USAGE if end.code == EXIT_FAILURE else end.code)
     except (StorageError, OSError) as error:
         notes.print(f"pmxcfs-db: {error}")
+        sys.exit(EXIT_FAILURE)
+    except MemoryError as error:
+        error.__traceback__ = None  # releases what was read
+        notes.print(
+            "pmxcfs-db: out of memory. Reading a database takes up to three times its size; check "
+            "ulimit -v"
+        )
         sys.exit(EXIT_FAILURE)
 
 

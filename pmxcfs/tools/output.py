@@ -138,6 +138,13 @@ def shell_quote(name: bytes) -> str:
     return f"$'{''.join(map(_escape, text))}'"
 
 
+def path_argument(path: Path) -> str:
+    """Quote a path for a command that we suggest, so that it is not taken for an option."""
+    name = bytes(path)
+    is_like_option = name.startswith(b"-") and name != b"-"
+    return shell_quote(b"./" + name if is_like_option else name)
+
+
 def command_with(*options: str) -> str:
     """Return the current command line with extra options, to suggest in an error message."""
     program, *words = sys.argv

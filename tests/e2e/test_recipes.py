@@ -138,7 +138,6 @@ def test_documented_standalone_recovery_recipes_work(make_lab):
     lab = make_lab(1, options=Options(sample=True))
     cook = Cook(lab, after_change=judge)
     cook.run("node1", FURNISH)
-    cook.run("node1", "cp -a /etc/pve /root/pve-backup")
     cook.run("node1", "mkdir -p /var/lib/pve-cluster/backup")
     dump = "/var/lib/pve-cluster/backup/config-1795380122.sql.gz"
     cook.run("node1", f"sqlite3 /root/before.db .dump | gzip >{dump}")

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.database.backups import open_backup
 from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.import_extract import read_directory
 from pmxcfs.tools.database.repair import perform_repair
 from pmxcfs.tools.database.snapshots import build
 from tests.support.damage import DAMAGES, make_sound
@@ -64,7 +64,8 @@ def test_c_daemon_opens_an_imported_database(tmp_path, on_the_reference):
     source = tmp_path / "source"
     (source / "nodes" / "n1" / "lxc").mkdir(parents=True)
     (source / "nodes/n1/lxc/104.conf").write_text("memory: 1\n")
-    build(read_directory(source, 1_700_000_000)[0], tmp_path / "new.db")
+    with open_backup(source) as backup:
+        build(backup.found.tree, tmp_path / "new.db")
     shown = on_the_reference(
         tmp_path / "new.db", "cat /etc/pve/nodes/n1/lxc/104.conf /etc/pve/.vmlist"
     )

@@ -17,7 +17,8 @@ from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
 from pmxcfs.storage.crash_recovery import has_foreign_log, mark_in
 from pmxcfs.storage.database import Database
-from pmxcfs.tools.database.findings import Examination, ProblemKind, Row, Severity
+from pmxcfs.tools.database.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
+from pmxcfs.tools.database.guests import check_links
 from pmxcfs.tools.database.page_recovery import (
     AT_ENCODING,
     MAGIC,
@@ -54,6 +55,7 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
         _read_rows(found, copy)
         if found.rows:
             check_rows(found)
+            check_links(found)
         _check_limits(found)
         found.problems.sort(key=lambda problem: -1 if problem.inode is None else problem.inode)
         origin = _incomplete_copy_warning(copy)  # before the daemon's code changes the copy
@@ -74,7 +76,8 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
 def load_undamaged_tree(database: Path) -> Tree:
     """Load the file tree from a daemon's database; raise StorageError if it is damaged."""
     examination = examine(database, is_complete=True)
-    if not examination.is_sound:
+    faults = {each.kind for each in examination.problems if each.severity is not Severity.WARNING}
+    if faults - {ProblemKind.HIDDEN}:  # hidden files are a part of the tree like any others
         raise StorageError(f"{database} is damaged; for details, run pmxcfs-db check {database}")
     return examination.tree
 
@@ -114,7 +117,8 @@ def _read_rows(found: Examination, copy: Path) -> None:
             for fault in faults:
                 found.add_problem(kind, fault)
             if not found.is_refused and (page_count := connection.pragma("page_count")):
-                found.rows = [Row(*values) for values in connection.execute(schema.SELECT)]
+                rows = connection.execute(f"{schema.SELECT} LIMIT {ROWS_MAX + 1}")
+                found.rows = [Row(*values) for values in rows]
                 if not found.rows and page_count > schema.pages_without_rows(image.page_size):
                     found.add_problem(
                         ProblemKind.NO_ROWS,
@@ -130,6 +134,8 @@ def _read_rows(found: Examination, copy: Path) -> None:
     except StorageError as error:
         if not found.is_refused:
             found.add_problem(ProblemKind.CORRUPT, f"SQLite cannot read it: {error}")
+    if len(found.rows) > ROWS_MAX:
+        raise StorageError(f"the database has more than {ROWS_MAX} rows, which is the limit")
     if found.is_refused:
         _carve_rows(found, image)
 

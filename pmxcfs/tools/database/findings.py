@@ -6,9 +6,13 @@ from typing import TypeAlias
 
 from pmxcfs.tools.output import printable
 from pmxcfs.tree.entry import Entry
+from pmxcfs.tree.limits import ENTRIES_MAX
 from pmxcfs.tree.tree import Tree
 
 ColumnValue: TypeAlias = int | float | str | bytes | None
+
+ROWS_MAX = 2 * ENTRIES_MAX
+"""The most rows that the tools read. The C daemon does not enforce the limit of the tree."""
 
 
 class Severity(StrEnum):
@@ -31,6 +35,8 @@ class ProblemKind(StrEnum):
     LOG = "log"
     NO_LOG = "no-log"
     FOREIGN_LOG = "foreign-log"
+    STRAY_LOG = "stray-log"
+    BACKUP = "backup"
     NO_JOURNAL = "no-journal"
     SCHEMA = "schema"
     NO_ROWS = "no-rows"
@@ -52,6 +58,7 @@ class ProblemKind(StrEnum):
     DUPLICATE_NAME = "duplicate-name"
     DUPLICATE_VMID = "duplicate-vmid"
     FILE_AS_GUEST_DIRECTORY = "file-as-guest-directory"
+    HIDDEN = "hidden"
     TOO_MUCH = "too-much"
     DAEMON = "daemon"
 
@@ -115,6 +122,7 @@ class Examination:
         tree: the valid file tree that was built from the rows with as few changes as possible.
         rejected_entries: the files and directories that had to be left out of ``tree``.
         corrections: a sentence for each other change that was made to build ``tree``.
+        unused_paths: the files of a backup that are not in ``rows``, and may belong to guests.
     """
 
     rows: list[Row] = field(default_factory=list)
@@ -123,6 +131,7 @@ class Examination:
     tree: Tree = field(default_factory=Tree.new)
     rejected_entries: list[RejectedEntry] = field(default_factory=list)
     corrections: list[str] = field(default_factory=list)
+    unused_paths: list[bytes] = field(default_factory=list)
 
     def add_problem(
         self,

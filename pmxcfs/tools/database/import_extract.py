@@ -1,91 +1,116 @@
-"""Converts between a local directory and a pmxcfs file tree, for ``import`` and ``extract``.
+"""Converts between ordinary files and a pmxcfs file tree, for ``import`` and ``extract``.
 
 Extracted files get mode 0600 and directories 0700, since there are private keys among them.
 """
 
-import errno
+import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs.errors import StorageError
-from pmxcfs.ids import LOCAL_NODE_ID
+from pmxcfs.tools.database.archives import Kind, LimitError, Member
+from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
+from pmxcfs.tools.database.guests import VIRTUAL_LINKS, add, is_node_name
 from pmxcfs.tools.output import printable
 from pmxcfs.tree.entry import Entry
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.operations import Create, Mkdir, Operation, Write
+from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
 VIRTUAL_FILES = frozenset(
     {b".clusterlog", b".debug", b".members", b".rrd", b".version", b".vmlist"}
 )
-VIRTUAL_LINKS = frozenset({b"local", b"lxc", b"openvz", b"qemu-server"})
+
+DEPTH_MAX = 100
 
 
-def read_directory(source: Path, now_s: int) -> tuple[Tree, list[bytes]]:
-    """Build a pmxcfs file tree from a local directory; return the tree and the skipped paths.
+class FileCopy:
+    """Collects the files of a copy of /etc/pve, and builds a tree of them.
 
-    Paths that the daemon generates itself, such as .members, are skipped. All entries get the same
-    mtime, and node id 0 as their writer. Names are imported in sorted order, so that equal
-    directories give equal trees.
-
-    Raises StorageError, with a list of the files, if pmxcfs cannot store some of them.
-
-    Source: docs/protocol/filesystem.md, "Operations".
+    Attributes:
+        generated: the paths that are skipped, because the daemon generates them.
+        node: the node on which the copy was made, if ``local`` or ``.members`` shows it.
     """
-    memdb = Memdb(Tree.new(), now_s=0)
-    left_out: list[bytes] = []
-    faults: list[str] = []
-    for place in _walk(source, faults):
-        path = os.fsencode(place.relative_to(source))
-        if path in (VIRTUAL_LINKS if place.is_symlink() else VIRTUAL_FILES):
-            left_out.append(path)
-            continue
-        try:
-            _import(memdb, place, path, now_s)
-        except OSError as error:
-            faults.append(f"'{printable(path)}': {error.strerror}")
-    if memdb.tree.content_size_bytes > CONTENT_BYTES_MAX:
-        faults.append(f"the files total more than the limit of {CONTENT_BYTES_MAX} bytes")
-    if faults:
-        raise StorageError(f"cannot import {source}:\n  " + "\n  ".join(faults))
-    return memdb.tree, left_out
+
+    def __init__(self) -> None:
+        self.generated: list[bytes] = []
+        self.node: bytes | None = None
+        self._contents: dict[bytes, bytes | None] = {}  # None for a directory
+        self._faults: dict[bytes, str] = {}
+        self._size_bytes = 0
+
+    def add(self, member: Member, paths: Sequence[bytes]) -> None:
+        """Add a member under these paths: its own, and those of its hard links.
+
+        Raises:
+            LimitError: the files exceed the limits of a tree.
+        """
+        if not paths:
+            return
+        content = member.content.read(FILE_SIZE_BYTES_MAX + 1) if member.content else None
+        for path in paths:
+            names = path.split(b"/")
+            if member.kind is not Kind.DIRECTORY and path in (*VIRTUAL_FILES, *VIRTUAL_LINKS):
+                self.generated.append(path)
+                self._note_node(path, content or member.target)
+            elif b".." in names or b"\0" in path or names[0] in VIRTUAL_FILES:
+                self._faults[path] = "is not a valid path"
+            elif len(names) > DEPTH_MAX:
+                self._faults[path] = f"is below more than {DEPTH_MAX} directories"
+            elif member.kind is Kind.HARD_LINK:
+                if path not in self._contents:
+                    self._faults[path] = "is a hard link to a file that the backup lacks"
+            elif content is None and member.kind is not Kind.DIRECTORY:
+                self._faults[path] = "is neither a regular file nor a directory"
+            elif len(content or b"") > FILE_SIZE_BYTES_MAX:
+                self._faults[path] = f"has more than {FILE_SIZE_BYTES_MAX} bytes"
+            elif not (member.content and member.content.is_cut_off):
+                self._size_bytes += len(content or b"") - len(self._contents.get(path) or b"")
+                self._contents[path] = content
+            else:
+                self._faults[path] = "cannot be read completely"
+        if self._size_bytes > CONTENT_BYTES_MAX:
+            raise LimitError(
+                f"has files that total more than the limit of {CONTENT_BYTES_MAX} bytes"
+            )
+        _refuse_too_many(len(self._contents) + len(self._faults))
+
+    def build_tree(self, found: Examination, now_s: int) -> None:
+        """Build the tree of ``found``, with a problem for each file that pmxcfs cannot store.
+
+        All entries get the same mtime, and node id 0 as their writer. Names are added in sorted
+        order, so that equal copies give equal trees.
+
+        Source: docs/protocol/filesystem.md, "Operations".
+        """
+        memdb = Memdb(Tree.new(), now_s=0)
+        for path in sorted(self._contents, key=lambda path: path.split(b"/")):
+            try:
+                add(memdb, path, self._contents.pop(path), now_s)
+            except OSError as error:
+                self._faults[path] = str(error.strerror)
+            _refuse_too_many(len(memdb.tree))
+        found.tree = memdb.tree
+        for path, fault in sorted(self._faults.items()):
+            found.add_problem(ProblemKind.BACKUP, f"'{printable(path)}': {fault}", Severity.WRONG)
+            found.unused_paths.append(path)
+
+    def _note_node(self, path: bytes, content: bytes) -> None:
+        name = b""
+        if path == b"local":
+            name = content.rstrip(b"/").rpartition(b"nodes/")[2]
+        elif path == b".members":
+            with suppress(ValueError, LookupError, TypeError, RecursionError):
+                name = os.fsencode(json.loads(content)["nodename"])
+        self.node = name if is_node_name(name) else self.node
 
 
-def _walk(directory: Path, faults: list[str]) -> Iterator[Path]:
-    """Yield everything in a directory, each directory before its content.
-
-    For each directory that cannot be read, an error message is appended to ``faults``.
-    """
-    try:
-        places = sorted(directory.iterdir(), key=os.fsencode)
-    except OSError as error:
-        faults.append(f"{directory}: {error.strerror}")
-        return
-    for place in places:
-        yield place
-        if place.is_dir() and not place.is_symlink():
-            yield from _walk(place, faults)
-
-
-def _import(memdb: Memdb, place: Path, path: bytes, now_s: int) -> None:
-    """Copy the local file or directory ``place`` to ``path`` in ``memdb``, or raise OSError."""
-    status = place.lstat()
-    operations: list[Operation]
-    if stat.S_ISDIR(status.st_mode):
-        operations = [Mkdir(path)]
-    elif not stat.S_ISREG(status.st_mode):
-        raise OSError(errno.EINVAL, "is neither a regular file nor a directory")
-    elif status.st_size > FILE_SIZE_BYTES_MAX:
-        raise OSError(errno.EFBIG, f"has more than {FILE_SIZE_BYTES_MAX} bytes")
-    else:
-        content = place.read_bytes()
-        operations = [Create(path), Write(path, 0, content)] if content else [Create(path)]
-    for operation in operations:
-        if (result := memdb.apply(operation, LOCAL_NODE_ID, now_s, now_s).result) < 0:
-            raise OSError(-result, os.strerror(-result))
+def _refuse_too_many(entries: int) -> None:
+    if entries > ENTRIES_MAX:
+        raise LimitError(f"has more than the limit of {ENTRIES_MAX} files and directories")
 
 
 DIRECTORY_MODE = 0o700

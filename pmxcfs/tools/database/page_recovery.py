@@ -13,7 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
+from pmxcfs.errors import StorageError
 from pmxcfs.storage.schema import signed
+from pmxcfs.tools.database.findings import ROWS_MAX
 
 Checksum: TypeAlias = tuple[int, int]
 
@@ -38,6 +40,11 @@ class WriteAheadLog:
     page_count: int = 0
     ignored_frames: int = 0
     fault: str | None = None
+
+
+def is_log(head: bytes) -> bool:
+    """Whether a file that begins with these bytes is a write-ahead log."""
+    return int.from_bytes(head[:4]) in _MAGIC
 
 
 def read_log(content: bytes) -> WriteAheadLog:
@@ -104,7 +111,7 @@ MAGIC = b"SQLite format 3\0"
 PAGE_SIZES = (1024, 4096, 512, 2048, 8192, 16384, 32768, 65536)
 """All page sizes that SQLite supports. This daemon uses 1024, and the C daemon 4096."""
 
-_SAMPLE_BYTES = 1024 * 1024
+SAMPLE_BYTES = 1024 * 1024
 
 _RESERVED_BYTES_MAX = 32
 AT_ENCODING = 56
@@ -169,6 +176,11 @@ class DatabaseImage:
             return page
         return self._content[(number - 1) * self.page_size : number * self.page_size]
 
+    def stored_pages(self) -> list[int]:
+        """Return the numbers of the pages that exist. A log can claim that there are billions."""
+        in_file = range(1, -(-len(self._content) // self.page_size) + 1)
+        return sorted(number for number in {*in_file, *self.log.pages} if number <= self.page_count)
+
     def free_pages(self) -> set[int]:
         """Return the numbers of the pages on SQLite's freelist, as far as it is readable."""
         free: set[int] = set()
@@ -192,13 +204,23 @@ def _likely_page_size(content: bytes, declared: int) -> int:
 
     In a tie, the size ``declared`` in the header wins.
     """
-    sample = content[:_SAMPLE_BYTES]
+    sample = content[:SAMPLE_BYTES]
 
     def rows(page_size: int) -> int:
         carved = carve(DatabaseImage(sample, page_size=page_size))
         return len(carved.rows) + len(carved.unreferenced)
 
     return max(sorted(PAGE_SIZES, key=lambda size: size != declared), key=rows)
+
+
+def has_rows(sample: bytes) -> bool:
+    """Whether the first SAMPLE_BYTES of a file contain a row of a pmxcfs database."""
+    carved = carve(DatabaseImage(sample))
+    for cell in (*carved.rows, *carved.unreferenced):
+        match cell.record:
+            case (None, int(), int(), int(), int(), 4 | 8, bytes(), _):
+                return True
+    return False
 
 
 Value: TypeAlias = int | float | bytes | None
@@ -246,13 +268,13 @@ def read_cell(image: DatabaseImage, page: bytes, start: int, used: set[int]) -> 
     if size > _PAYLOAD_BYTES_MAX:
         raise InvalidCellError
     local = _local_bytes(size, image.usable)
-    payload, end, pages = page[at : at + local], at + local, []
+    payload, end, pages = bytearray(page[at : at + local]), at + local, []
     if size > local:
         for number, content in _overflow(image, image.number(page, end), size - local, used):
             pages.append(number)
             payload += content
         end += 4
-    record = _record(payload, size - len(payload))
+    record = _record(bytes(payload), size - len(payload))
     end = max(end, start + _CELL_BYTES_MIN)
     return Cell(signed(rowid), record, start, end, tuple(pages), size - len(payload))
 
@@ -271,7 +293,7 @@ def _overflow(
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the number and content of each overflow page of a payload, as far as readable."""
     chain: set[int] = set()
-    while size > 0 and number > 1 and number not in chain | used:
+    while size > 0 and number > 1 and number not in chain and number not in used:
         page = image.page(number)
         if len(page) < image.usable:
             return
@@ -420,13 +442,15 @@ class _Carver:
     def scan_unreferenced_leaves(self) -> None:
         """Scan for leaf pages that were not reached through the B-tree, and recover their rows."""
         skipped = self.seen | self._image.free_pages() | {SCHEMA_ROOT}
-        for number in range(1, self._image.page_count + 1):
+        for number in self._image.stored_pages():
             if number not in skipped and self._page_type(number) == _LEAF:
                 self._read_leaf(number, self.unreferenced)
 
     def _read_leaf(self, number: int, found: list[Cell]) -> None:
         cells = list(self._cells(number, self._cell_offsets(number, _LEAF)))
         found += cells
+        if len(found) > ROWS_MAX:
+            raise StorageError(f"the database has more than {ROWS_MAX} rows, which is the limit")
         if not self._accounts_for_all_bytes(number, cells):
             self.damaged.add(number)
             self.unreferenced += self._cells(number, self._uncounted_cell_offsets(number))

@@ -10,6 +10,7 @@ from pathlib import Path
 from rich.table import Table
 
 from pmxcfs.conf.parser import excerpt, settings_of
+from pmxcfs.tools.database import guests
 from pmxcfs.tools.database.findings import Examination, RejectedEntry, Severity
 from pmxcfs.tools.diff import print_diff, unified_diff
 from pmxcfs.tools.output import format_time, out, printable
@@ -104,6 +105,7 @@ def findings_json(database: Path, examination: Examination) -> str:
         "sound": examination.is_sound,
         "version": root.version,
         "entries": len(examination.tree),
+        "guests": len(guests.guests_of(examination.tree)),
         "bytes": examination.tree.content_size_bytes,
         "checksum": tree_checksum(examination.tree).hex(),
         "problems": [
@@ -190,11 +192,19 @@ def show_plan(examination: Examination, lost_and_found: Path) -> None:
             out.print(f"lost     page {number}, which is missing from the database file")
     tree = examination.tree
     out.print(f"keep     {len(tree)} entries, {tree.content_size_bytes} bytes")
+    show_guests(examination, "keep    ")
     if examination.has_losses:
         out.print(
             f"Everything set aside is written to {lost_and_found}. "
             "The damaged database is not changed."
         )
+
+
+def show_guests(examination: Examination, lead: str = "it has") -> None:
+    """Print how many guests a tree has, and which ones of its input it lacks."""
+    out.print(f"{lead} {guests.summary(examination.tree)}")
+    for sentence in guests.left_out(examination):
+        out.print(f"left out {sentence}")
 
 
 def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:

@@ -54,6 +54,7 @@ class _TreeBuilder:
         self._found = found
         self._entries: dict[Inode, Entry] = {}  # sorted by `_rank`, highest first
         self._reasons: dict[Inode, str] = {}
+        self._joined: dict[Inode, Inode] = {}  # directories, with the one that replaces each
         self._missing: list[Entry] = []  # substitutes for directories without a row
         parents = {row.parent for row in found.rows}
         pairs = [(row, self._entry_of(row, is_parent=row.inode in parents)) for row in found.rows]
@@ -152,13 +153,42 @@ class _TreeBuilder:
             self._set_aside(ProblemKind.OVERSIZED, entry, reason, Severity.WRONG)
 
     def check_names(self) -> None:
-        """Resolve duplicate paths: keep one entry for each path, preferably an undamaged one."""
-        taken: dict[tuple[Inode, bytes], Entry] = {}
-        for entry in sorted(self._entries.values(), key=lambda entry: entry.inode in self._reasons):
-            twin = taken.setdefault((entry.parent, entry.name), entry)
-            if twin is not entry:
+        """Resolve duplicate paths: join directories, and otherwise keep one entry for each path.
+
+        An undamaged entry is preferred, and then a directory, which may have guests below it.
+        """
+        ranks = {
+            inode: (inode in self._reasons, not entry.is_directory, place)
+            for place, (inode, entry) in enumerate(self._entries.items())
+        }
+        children: dict[Inode, list[Inode]] = defaultdict(list)
+        for inode, entry in self._entries.items():
+            children[entry.parent].append(inode)
+        waiting = dict.fromkeys(children)
+        while waiting:
+            parent, _ = waiting.popitem()
+            by_name: dict[bytes, Entry] = {}
+            for inode in sorted(children.pop(parent, ()), key=ranks.__getitem__):
+                entry = self._entries[inode]
+                twin = by_name.setdefault(entry.name, entry)
                 reason = f"has the same directory and name as {entry_label(twin)}"
-                self._set_aside(ProblemKind.DUPLICATE_NAME, entry, reason)
+                if twin is entry:
+                    children[parent].append(inode)
+                elif not entry.is_directory or inode in self._reasons or inode == parent:
+                    self._set_aside(ProblemKind.DUPLICATE_NAME, entry, reason)
+                else:
+                    self._add_problem(ProblemKind.DUPLICATE_NAME, entry, reason)
+                    self._add_correction(entry, f"is joined with {entry_label(twin)}")
+                    self._joined[inode] = twin.inode
+                    del self._entries[inode]
+                    children[twin.inode] += children.pop(inode, ())
+                    waiting[twin.inode] = None
+        for inode, entry in self._entries.items():
+            parent = entry.parent
+            while parent in self._joined:
+                parent = self._joined[parent]
+            if parent != entry.parent:
+                self._entries[inode] = replace(entry, parent=parent)
 
     def check_parents(self) -> None:
         """Reject the entries whose parent is missing or is not a directory."""

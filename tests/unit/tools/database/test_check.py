@@ -136,17 +136,27 @@ def test_newer_guest_wins_for_a_duplicate_vmid():
     assert [rejected.entry.data for rejected in placed([ROOT, *rows]).rejected_entries] == [b"old"]
 
 
-def test_displaced_directory_is_set_aside_with_its_entries():
+def test_directories_with_one_path_are_joined():
     rows = [
         Row(2, 0, 2, 1, 1, 4, b"d", None),
         Row(3, 0, 7, 1, 1, 4, b"d", None),
-        Row(4, 2, 4, 1, 1, 8, b"in-2", b"x"),
-        Row(5, 3, 5, 1, 1, 8, b"in-3", b"y"),
+        Row(4, 2, 4, 1, 1, 4, b"below", None),
+        Row(5, 3, 5, 1, 1, 4, b"below", None),
+        Row(6, 4, 6, 1, 1, 8, b"in-2", b"x"),
+        Row(7, 5, 7, 1, 1, 8, b"in-3", b"y"),
     ]
     placement = placed([ROOT, *rows])
-    assert {entry.name for entry in placement.tree.entries()} == {b"", b"d", b"in-3"}
-    (rejected,) = placement.rejected_entries
-    assert (rejected.entry.inode, [entry.name for entry in rejected.below]) == (2, [b"in-2"])
+    assert [placement.tree.find(b"d/below/in-%d" % n).data for n in (2, 3)] == [b"x", b"y"]
+    assert placement.rejected_entries == []
+
+
+def test_a_newer_file_does_not_displace_a_directory():
+    rows = [
+        Row(2, 0, 2, 1, 1, 4, b"d", None),
+        Row(3, 0, 7, 1, 1, 8, b"d", b"file"),
+        Row(4, 2, 4, 1, 1, 8, b"f", b"x"),
+    ]
+    assert kept(rows) == {b"d": b"", b"f": b"x"}
 
 
 def test_faults_below_a_displaced_directory_are_reported_without_data_loss():
