@@ -1,7 +1,9 @@
 """Keeps the membership guard (``guard.py``) running, and gives it the process groups' sockets."""
 
 import os
+import signal
 import socket
+import subprocess
 from contextlib import suppress
 
 import trio
@@ -13,6 +15,17 @@ from pmxcfs.process.children import start_module
 log = get_logger("dcdb")
 
 RESTART_PAUSE_S = 5.0
+
+
+def start_guard(channel: socket.socket, pid: int) -> subprocess.Popen[bytes]:
+    """Start the guard of a process.
+
+    The guard is killed as soon as this process's descriptors are closed. That is when the sockets
+    would close without a guard, so a stopped or hung one cannot keep them open for longer.
+    """
+    return start_module(
+        "pmxcfs.corosync.guard", [channel.fileno()], str(pid), orphan_signal=signal.SIGKILL
+    )
 
 
 class MembershipGuard:
@@ -50,9 +63,7 @@ class MembershipGuard:
         with ours:
             ours.setblocking(False)
             with theirs:
-                process = await in_worker(
-                    start_module, "pmxcfs.corosync.guard", [theirs.fileno()], str(os.getpid())
-                )
+                process = await in_worker(start_guard, theirs, os.getpid())
             # A guard that still waits for the disk would keep the sockets open without watching.
             await trio.lowlevel.wait_readable(ours)
             ours.recv(1)

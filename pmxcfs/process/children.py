@@ -1,9 +1,12 @@
 """Starts the daemon's child processes. Call these functions in a thread: they read the disk."""
 
+import fcntl
 import os
 import shutil
+import signal
 import subprocess
 import sys
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,23 +21,45 @@ secrets, and clients might be able to read the IPC proxy's memory.
 
 
 def start_module(
-    module: str, descriptors: Sequence[int], *arguments: str, stderr: int | None = None
+    module: str,
+    descriptors: Sequence[int],
+    *arguments: str,
+    stderr: int | None = None,
+    orphan_signal: int = signal.SIGCONT,
 ) -> subprocess.Popen[bytes]:
-    """Run a module as a program. It inherits ``descriptors``, which are its first arguments."""
+    """Run a module as a program. It inherits ``descriptors``, which are its first arguments.
+
+    The kernel sends the child ``orphan_signal`` when this process's descriptors are closed, or the
+    returned object is dropped. By default that wakes a stopped child, so that it notices and exits.
+    """
     prefetch(sys.executable)
-    return subprocess.Popen(
-        [sys.executable, *_ISOLATED, "-m", module, *map(str, descriptors), *arguments],
-        env={
-            name: text
-            for name, text in os.environ.items()
-            if name.startswith(_ENVIRONMENT_PREFIXES)
-        },
-        pass_fds=descriptors,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=stderr,
-        start_new_session=True,
-    )
+    # PR_SET_PDEATHSIG would fire when the calling thread ends. A pipe signals its last close.
+    lifeline, our_end = os.pipe()
+    try:
+        child = subprocess.Popen(
+            [sys.executable, *_ISOLATED, "-m", module, *map(str, descriptors), *arguments],
+            env={
+                name: text
+                for name, text in os.environ.items()
+                if name.startswith(_ENVIRONMENT_PREFIXES)
+            },
+            pass_fds=[*descriptors, lifeline],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=stderr,
+            start_new_session=True,
+        )
+    except BaseException:
+        os.close(our_end)
+        raise
+    else:
+        weakref.finalize(child, os.close, our_end)
+        fcntl.fcntl(lifeline, fcntl.F_SETOWN, child.pid)
+        fcntl.fcntl(lifeline, fcntl.F_SETSIG, orphan_signal)
+        fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+    finally:
+        os.close(lifeline)
+    return child
 
 
 def prefetch(program: str, path: str | None = None) -> None:

@@ -19,6 +19,9 @@ from pmxcfs.process.children import start_module
 
 IDLE_S_MAX = 60.0
 
+REPLY_S_MAX = 30.0
+"""A child that takes longer for one call is killed, and replaced once it has exited."""
+
 
 class LibrrdError(Exception):
     """librrd has refused a call, or cannot be run; the message says why."""
@@ -30,6 +33,7 @@ class Librrd:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._channel: socket.socket | None = None
+        self._child: subprocess.Popen[bytes] | None = None
 
     def call(self, function: str, *arguments: str) -> None:
         """Call a function of the ``rrdtool`` module; raise LibrrdError on failure."""
@@ -41,7 +45,7 @@ class Librrd:
                 except (OSError, RuntimeError) as error:
                     raise LibrrdError(f"cannot start a process for librrd: {error}") from error
                 reply = self._exchange(request)
-        failure = json.loads(reply) if reply else "the process for librrd has died"
+        failure = json.loads(reply) if reply else "the process for librrd has died, or hangs"
         if failure is not None:
             raise LibrrdError(failure)
 
@@ -51,19 +55,24 @@ class Librrd:
             self._channel.close()
 
     def _exchange(self, request: bytes) -> bytes:
-        """Send a request and return the reply, which is empty if no child is running."""
+        """Send a request and return the reply, which is empty if no child answers."""
         if self._channel is not None:
             with suppress(OSError), self._channel.makefile("rb") as replies:
                 self._channel.sendall(request)
                 return replies.readline()
+            self.close()  # a late reply must not be taken for that of the next request
         return b""
 
     def _start(self) -> None:
         self.close()
+        if self._child is not None:
+            self._child.kill()
+            self._child.wait()  # or a stalled disk would collect children
         self._channel, theirs = socket.socketpair()
+        self._channel.settimeout(REPLY_S_MAX)
         with theirs:
-            child = start_module(__name__, [theirs.fileno()], stderr=subprocess.DEVNULL)
-        threading.Thread(target=child.wait, name="librrd", daemon=True).start()
+            self._child = start_module(__name__, [theirs.fileno()], stderr=subprocess.DEVNULL)
+        threading.Thread(target=self._child.wait, name="librrd", daemon=True).start()
 
 
 def _line(value: object) -> bytes:
