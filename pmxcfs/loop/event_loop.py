@@ -213,7 +213,7 @@ class _Loop(CallbackScheduler):
         self._later.append((due_s, call))
 
     def raise_priority(self) -> None:
-        """Temporarily raise the loop's thread to corosync's scheduling priority."""
+        """Temporarily raise the loop's thread to real-time priority."""
         self._priority.raise_temporarily()
 
     def end(self, outcome: _Outcome) -> None:
@@ -238,7 +238,6 @@ class _Loop(CallbackScheduler):
         """Run the event loop until trio's main task finishes; return its result or exception."""
         while self._outcome is None:
             ready = self._poll.poll(self._wait_s(), READY_MAX)
-            self._priority.share()
             if len(ready) > 1:
                 ready.sort(key=lambda event: self._order.get(event[0], 0))
             for descriptor, _ in ready:
@@ -264,8 +263,6 @@ class _Loop(CallbackScheduler):
             if descriptor == self._wakeup_fd:
                 os.eventfd_read(descriptor)
             return
-        if server.rank is Rank.BACKGROUND:
-            self._priority.note_background_turn()
         try:
             if server.serve():
                 return

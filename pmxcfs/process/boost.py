@@ -4,9 +4,11 @@ The node has no ``/etc/pve`` during startup and shutdown. This daemon needs ten 
 time to start as the C daemon, mostly for imports. On a busy host, startup could exceed the 10 s for
 which Proxmox's IPC clients keep retrying. New threads and child processes inherit that priority.
 
-corosync runs at real-time priority, unless corosync.conf disables that. On a shared CPU it would
-preempt the event loop after each token rotation, which slows down changes. So the loop, and no
-other thread, gets corosync's priority during a change.
+During a change the event loop, and no other thread, gets that priority too: on a busy host each of
+its wakeups would otherwise wait behind the guests.
+
+corosync must always come first, or it loses its token. So the priority is the lowest real-time one,
+and is not taken beside a corosync that has no higher one.
 """
 
 # A nice value would not help: it only applies within the service's own scheduling group.
@@ -15,16 +17,15 @@ other thread, gets corosync's priority during a change.
 
 import os
 from collections.abc import Callable
-from time import monotonic
+from time import monotonic, thread_time
 
 PRIORITY_S = 0.6
 """How long the raised priority lasts. The mount renews it in time while a caller waits."""
 
-YIELD_S = 0.01
-"""The interval at which the loop yields the CPU to corosync. Yielding per event would be slower."""
-
-BACKGROUND_TURNS_MAX = 16
-"""After this many batches of status messages without a change, the raised priority ends early."""
+CPU_SHARE_MAX = 0.5
+"""A loop that is busier loses the priority for a while. Otherwise it could starve the kernel's
+network threads, or use up the time that the kernel allows all real-time tasks, corosync included.
+"""
 
 COROSYNC_PID_FILE = "/run/corosync.pid"
 
@@ -33,7 +34,7 @@ _BOOSTED = os.SCHED_RR, 1
 
 _ORDINARY = os.SCHED_OTHER, 0
 
-_is_permitted = False
+_is_permitted = _is_stopping = False
 
 
 def begin_start() -> None:
@@ -43,7 +44,7 @@ def begin_start() -> None:
     a nice value.
     """
     global _is_permitted
-    if _is_ordinary():
+    if _is_ordinary() and _is_corosync_above() is not False:
         _is_permitted = _schedule(0, *_BOOSTED)
 
 
@@ -59,7 +60,9 @@ def begin_stop() -> None:
 
     Nothing is done unless ``begin_start`` was able to raise the priority at startup.
     """
-    if _is_permitted:
+    global _is_stopping
+    if _is_permitted and _is_corosync_above() is not False:
+        _is_stopping = True
         for thread in _threads():
             _schedule(thread, *_BOOSTED)
 
@@ -73,7 +76,7 @@ def drop(thread: int = 0) -> bool:
 
 
 class LoopPriority:
-    """Temporarily raises one thread's CPU scheduling priority to that of corosync.
+    """Temporarily raises one thread's scheduling priority, if this host runs corosync.
 
     The ``call_later`` argument must run its callbacks in that same thread. corosync's priority is
     cached, because looking it up each time would slow down file system requests.
@@ -81,58 +84,38 @@ class LoopPriority:
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], None]) -> None:
         self._call_later = call_later
-        self._next_s = self._until_s = 0.0
-        self._shares_processor = False
-        self._yields_at_s = 0.0
-        self._is_raised = False
-        self._background_turns = 0
-        self._corosync = _ORDINARY
+        self._renewed_s = -PRIORITY_S
+        self._until_s = self._cpu_s = 0.0
+        self._is_raised = self._is_below_corosync = False
 
     def raise_temporarily(self) -> None:
-        """Raise this thread's scheduling priority to corosync's for ``PRIORITY_S`` seconds.
+        """Raise this thread's scheduling priority for ``PRIORITY_S`` seconds.
 
         Nothing changes if the system forbids it, or if the operator has chosen a policy or niceness
         for the daemon.
         """
-        now_s, self._background_turns = monotonic(), 0
-        if now_s < self._next_s:
+        now_s = monotonic()
+        passed_s = now_s - self._renewed_s
+        if passed_s < PRIORITY_S / 2:
             return
-        self._next_s = now_s + PRIORITY_S / 2
+        cpu_s = thread_time()
+        is_too_busy = self._is_raised and cpu_s - self._cpu_s > CPU_SHARE_MAX * passed_s
+        self._renewed_s, self._cpu_s = now_s, cpu_s
+        if is_too_busy:
+            self._lower()
+            return
         self._is_raised = self._is_raised or self._take_priority()
         if self._is_raised:
             if not self._until_s:
                 self._call_later(PRIORITY_S, self._expire)
             self._until_s = now_s + PRIORITY_S
 
-    def note_background_turn(self) -> None:
-        """Count a batch of background work, so that a backlog is not done at a raised priority."""
-        self._background_turns += 1
-        if self._background_turns > BACKGROUND_TURNS_MAX:
-            self._lower()
-
-    def share(self) -> None:
-        """Yield the CPU to corosync if this thread has a raised priority and shares corosync's CPU.
-
-        Call this in every iteration of the event loop. If corosync is starved of CPU time for too
-        long, the other nodes drop this node from the cluster membership.
-        """
-        if self._shares_processor and self._is_raised:
-            now_s = monotonic()
-            if now_s > self._yields_at_s:
-                self._yields_at_s = now_s + YIELD_S
-                os.sched_yield()
-
     def _take_priority(self) -> bool:
-        """Give this thread corosync's scheduling priority, and return whether that succeeded.
-
-        Nothing changes if the thread already has a non-default scheduling policy or niceness.
-        """
         if not _is_ordinary():
             return False
-        if self._corosync == _ORDINARY:
-            self._read_corosync_priority()
-        policy, priority = self._corosync
-        return policy != os.SCHED_OTHER and _schedule(0, policy | os.SCHED_RESET_ON_FORK, priority)
+        self._is_below_corosync = self._is_below_corosync or bool(_is_corosync_above())
+        policy, priority = _BOOSTED
+        return self._is_below_corosync and _schedule(0, policy | os.SCHED_RESET_ON_FORK, priority)
 
     def _expire(self) -> None:
         left_s = self._until_s - monotonic()
@@ -141,23 +124,22 @@ class LoopPriority:
             return
         self._until_s = 0.0
         self._lower()
-        self._read_corosync_priority()  # refresh the cache for the next raise
+        self._is_below_corosync = bool(_is_corosync_above())
 
     def _lower(self) -> None:
-        if self._is_raised:
-            self._is_raised, self._next_s = False, 0.0
-            if _scheduling_of(0) == self._corosync:  # unless boosted for shutdown meanwhile
-                _schedule(0, *_ORDINARY)
+        if self._is_raised and not _is_stopping:
+            drop()
+        self._is_raised = False
 
-    def _read_corosync_priority(self) -> None:
-        """Read and cache corosync's scheduling policy and priority."""
-        # Also refresh this for ``share``: with only one CPU, the loop has to yield to corosync.
-        self._shares_processor = len(os.sched_getaffinity(0)) == 1
-        try:
-            with open(COROSYNC_PID_FILE, "rb") as file:  # noqa: PTH123
-                self._corosync = _scheduling_of(int(file.read())) or _ORDINARY
-        except (OSError, ValueError):  # corosync does not run
-            self._corosync = _ORDINARY
+
+def _is_corosync_above() -> bool | None:
+    """Whether corosync would preempt a boosted thread; None if it is not running."""
+    try:
+        with open(COROSYNC_PID_FILE, "rb") as file:  # noqa: PTH123
+            scheduling = _scheduling_of(int(file.read()))
+    except (OSError, ValueError):
+        return None
+    return None if scheduling is None else scheduling[1] > _BOOSTED[1]
 
 
 def _is_ordinary() -> bool:

@@ -4,16 +4,13 @@ from pmxcfs_lab.plan import WITNESS, NodePlan, Plan
 
 CONF = "/etc/corosync/corosync.conf"
 
-DEFAULT_JOIN_MS = 50
-"""The default of corosync's join timeout."""
-
 TEMPLATE = """\
 totem {{
   version: 2
   cluster_name: {plan.lab}
   config_version: {version}
   transport: knet
-  token: {plan.options.token_ms}{join}
+  token: {plan.options.token_ms}
   secauth: {secauth}
 }}
 
@@ -66,7 +63,6 @@ def corosync_conf(plan: Plan, config_version: int = 1) -> str:
     return TEMPLATE.format(
         plan=plan,
         version=config_version,
-        join=_join(plan),
         secauth="on" if plan.options.crypto else "off",
         device=DEVICE.format(address=plan.address(WITNESS)) if plan.options.qdevice else "",
         nodes="\n".join(_node(plan, node) for node in plan.nodes),
@@ -111,17 +107,6 @@ nodelist {
 }
 """
 """The sample corosync.conf that Debian's package installs and starts corosync with."""
-
-
-def _join(plan: Plan) -> str:
-    """Return a line that raises the join timeout, if the lab is too large for the default.
-
-    While a membership forms, each node sends a join message to every other node once per timeout.
-    One host handles all of them, at real-time priority. If it falls behind, the nodes never agree.
-    This timeout limits the repeats to 1000 messages per second.
-    """
-    join_ms = len(plan.nodes) ** 2
-    return f"\n  join: {join_ms}" if join_ms > DEFAULT_JOIN_MS else ""
 
 
 def _node(plan: Plan, node: NodePlan) -> str:

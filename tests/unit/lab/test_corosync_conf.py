@@ -11,6 +11,5 @@ def test_two_links_and_encryption_are_written_for_all_nodes():
     assert "token: 700" in text
 
 
-def test_only_large_labs_get_a_longer_join_timeout():
-    assert "join:" not in corosync_conf(make_plan("lab", 7))
-    assert "\n  join: 400\n" in corosync_conf(make_plan("lab", 20))
+def test_large_labs_keep_the_default_join_timeout_of_real_clusters():
+    assert "join:" not in corosync_conf(make_plan("lab", 20))

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -71,14 +72,22 @@ def test_loop_gets_real_time_priority_temporarily(corosync, monkeypatch):
 
 
 @pytest.mark.needs("root")
-@pytest.mark.parametrize("processors", [1, 2])
-def test_loop_yields_to_corosync_on_a_single_processor(corosync, monkeypatch, processors):
+def test_corosync_preempts_the_loop(corosync):
     corosync()
-    turns = []
-    monkeypatch.setattr(boost.os, "sched_yield", lambda: turns.append(policy()))
-    monkeypatch.setattr(boost.os, "sched_getaffinity", lambda pid: set(range(processors)))
-    assert policies(monkeypatch) == [os.SCHED_RR, *ORDINARY[1:]]
-    assert set(turns) == ({os.SCHED_RR} if processors == 1 else set())
+
+    def raised_priority():
+        boost.LoopPriority(lambda *timer: None).raise_temporarily()
+        return os.sched_getparam(0).sched_priority
+
+    with ThreadPoolExecutor(1) as thread:
+        assert 0 < thread.submit(raised_priority).result() < 42
+
+
+@pytest.mark.needs("root")
+def test_the_start_has_no_priority_over_an_ordinary_corosync(corosync):
+    corosync(os.SCHED_OTHER)
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: boost.begin_start() or policy()).result() == os.SCHED_OTHER
 
 
 @pytest.mark.needs("root")
@@ -114,25 +123,19 @@ def test_nothing_changes_where_the_system_forbids_priority(corosync, monkeypatch
 
 
 @pytest.mark.needs("root")
-def test_a_backlog_of_status_messages_ends_the_priority_until_the_next_change(
-    corosync, monkeypatch
+@pytest.mark.parametrize(("cpu_share", "raised_periods"), [(0.3, 10), (1.0, 5)])
+def test_a_busy_loop_has_the_priority_only_half_of_the_time(
+    corosync, monkeypatch, cpu_share, raised_periods
 ):
     corosync()
-    monkeypatch.setattr(boost, "monotonic", lambda: 1.0)
-    always_readable, seen = os.eventfd(1), []
+    priority = boost.LoopPriority(lambda *timer: None)
 
-    def serve():
-        seen.append(policy())
-        return len(seen) < 100
+    def policy_at(now_s):
+        monkeypatch.setattr(boost, "monotonic", lambda: now_s)
+        monkeypatch.setattr(boost, "thread_time", lambda: cpu_share * now_s)
+        priority.raise_temporarily()
+        return policy()
 
-    async def main():
-        event_loop.callback_scheduler().raise_priority()
-        await event_loop.serve_readable(always_readable, serve, rank=event_loop.Rank.BACKGROUND)
-        event_loop.callback_scheduler().raise_priority()
-        seen.append(policy())
-
-    thread = threading.Thread(target=event_loop.run, args=[main])
-    thread.start()
-    thread.join()
-    os.close(always_readable)
-    assert seen[20:] == [os.SCHED_OTHER] * 80 + [os.SCHED_RR]
+    with ThreadPoolExecutor(1) as thread:
+        seen = list(thread.map(policy_at, [0.4 * period for period in range(10)]))
+    assert seen.count(os.SCHED_RR) == raised_periods
