@@ -11,7 +11,7 @@ import argparse
 import os
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from pmxcfs_lab.errors import LabError
@@ -24,6 +24,8 @@ from pmxcfs_lab.provider import Service
 
 EVERY_S = 0.5
 RECOVERED_S_MAX = 60.0
+NOT_RECOVERED = "not recovered"
+HELPERS = ("pmxcfs.corosync.guard", "pmxcfs.ipc.proxy", "pmxcfs.rrd.librrd")
 
 WRITER = """
 import os, sys, time
@@ -71,6 +73,7 @@ for process in /proc/[0-9]*; do
         kill "-$2" "${process#/proc/}" && echo "${process#/proc/}"
     fi
 done
+true
 """
 
 
@@ -124,8 +127,7 @@ def _far_behind(lab: Lab, clients: LockClients, seconds: float) -> str:
 
 
 def _helpers(signal: str, lab: Lab, clients: LockClients, seconds: float) -> str:
-    modules = ("pmxcfs.corosync.guard", "pmxcfs.ipc.proxy", "pmxcfs.rrd.librrd")
-    count = sum(len(signal_helper(lab, "node1", module, signal)) for module in modules)
+    count = sum(len(signal_helper(lab, "node1", module, signal)) for module in HELPERS)
     lab.kill("node1", [Service.PMXCFS])
     restart(lab, "node3")
     clients.wait(["node2", "node3"], within_s=RECOVERED_S_MAX)
@@ -147,11 +149,11 @@ CASES: dict[str, Callable[[Lab, LockClients, float], str]] = {
 def measure(lab: Lab, case: str, seconds: float) -> tuple[dict[str, float], str]:
     """Run a case; return each node's longest time without a renewal, and a remark."""
     with LockClients(lab, every_s=EVERY_S) as clients:
-        remark = "not recovered"
-        with suppress(LabError):
-            figure = CASES[case](lab, clients, seconds)
+        try:
+            remark = CASES[case](lab, clients, seconds)
             clients.wait(within_s=RECOVERED_S_MAX)
-            remark = figure
+        except LabError as error:
+            remark = f"{NOT_RECOVERED}: {error}"
         return clients.longest_gaps(), remark
 
 

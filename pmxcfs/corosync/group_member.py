@@ -57,6 +57,8 @@ class CpgGroup(ServiceClient):
         admission: awaited before each attempt to join; returns when this node may join.
         on_change: called on every membership change. The sink receives an event too.
         guard: ends the membership if this process dies, but cannot exit.
+        is_void_after_change: tells which outgoing messages a membership change makes useless. They
+            are dropped without an event, and so is the rest of a ``multicast_all``.
         rank: the precedence of the events in the event loop. Only FIRST raises its priority.
 
     Attributes:
@@ -75,12 +77,15 @@ class CpgGroup(ServiceClient):
         admission: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         on_change: Callable[[], None] = lambda: None,
         guard: MembershipGuard | None = None,
+        is_void_after_change: Callable[[bytes], bool] = lambda data: False,
         rank: Rank = Rank.FIRST,
     ) -> None:
         super().__init__(log_domain)
         self._name = name
         self._sink = sink
         self._rank = rank
+        self._is_void_after_change = is_void_after_change
+        self._is_change_next = False
         self._admission = admission
         self._on_change = on_change
         self._guard = guard or MembershipGuard()
@@ -88,6 +93,7 @@ class CpgGroup(ServiceClient):
         self._quorum = quorum
         self._delivered = 0
         self.members: dict[Member, float] = {}
+        self._handle: CpgHandle | None = None
         self._is_member = self._is_alone = False
         self._leave_requested = trio.Event()
         self._has_left_permanently = False
@@ -97,19 +103,26 @@ class CpgGroup(ServiceClient):
         """The counts of sent, delivered and queued messages of this process group."""
         return self._sender.traffic(self._delivered)
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether events are waiting to be received."""
+        return self._handle is not None and self._handle.has_unread()
+
     def multicast(self, data: bytes) -> None:
         """Send a message to all members, including this one, without blocking.
 
         If sending fails, the group's event callback receives a ``SendFailed`` event.
         """
-        self._sender.put(data)
+        if not (self._is_change_next and self._is_void_after_change(data)):
+            self._sender.put(data)
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send an iterator's messages to the group, generating each one just before it is sent.
 
         If sending is aborted, the rest of the iterator is dropped without a ``SendFailed`` event.
         """
-        self._sender.put_all(messages)
+        if not self._is_change_next:
+            self._sender.put_all(messages)
 
     def leave(self, *, permanently: bool) -> None:
         """Leave the process group, and join it again unless ``permanently`` is set. Never blocks.
@@ -143,16 +156,17 @@ class CpgGroup(ServiceClient):
         self._sink([Connected(handle.me)])
         self._on_change()
         self._guard.add(handle.fd)
+        self._handle = handle
         try:
             # On a reused connection, corosync 3.1.7 to 3.1.10 answers EXIST (notify_lib_joinlist).
             await self._request(handle, handle.join, ANSWER_S_MAX)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._sender.run, handle)
-                nursery.start_soon(self._leave_on_request, handle)
+                nursery.start_soon(self._leave_on_request, handle, nursery.cancel_scope)
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
             self._guard.remove(handle.fd)
-            self._is_member, self.members = False, {}
+            self._handle, self._is_member, self.members = None, False, {}
             self._on_change()
             self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
@@ -175,21 +189,30 @@ class CpgGroup(ServiceClient):
         """
         events = handle.dispatch()
         if events and self._rank is Rank.FIRST:
-            loop.raise_priority()  # otherwise corosync preempts us for each further message
+            loop.raise_priority()  # a program on some node may be waiting for this daemon
         if self._quorum is not None:
             # Quorum notifications that precede these events have arrived by now.
             self._quorum.process_pending()
+        last_change = -1
         for index, event in enumerate(events):
             if isinstance(event, Delivered):
                 self._delivered += 1
                 if event.sender == handle.me:
                     self._sender.note_delivered()
-            elif not self._handle_membership_change(event, handle):
+            elif self._handle_membership_change(event, handle):
+                last_change = index
+            else:
                 # Corosync continues to deliver messages after it has confirmed the leave. Those
                 # messages must not be applied.
                 self._sink(events[: index + 1])
                 membership.cancel()  # at once, so that no other task requests a second leave
                 return False
+        if last_change >= 0:
+            self._sender.discard(self._is_void_after_change)
+        if last_change > 0:
+            self._is_change_next = True
+            self._sink(events[:last_change])
+            self._is_change_next, events = False, events[last_change:]
         if events:
             self._sink(events)
         return True
@@ -216,10 +239,13 @@ class CpgGroup(ServiceClient):
         if not self._leave_requested.is_set():
             self._sender.open()
 
-    async def _leave_on_request(self, handle: CpgHandle) -> None:
+    async def _leave_on_request(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         await self._leave_requested.wait()
         self._log.info("leaving the group", for_good=self._has_left_permanently)
         await self._request(handle, handle.leave, CLOSE_S_MAX)
+        await trio.sleep(CLOSE_S_MAX)
+        if handle.has_unread():  # the confirmation is behind a backlog, which is of no use now
+            membership.cancel()
 
     async def _request(
         self, handle: CpgHandle, request: Callable[[bytes], None], within_s: float

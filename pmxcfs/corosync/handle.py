@@ -8,6 +8,7 @@ request is in progress.
 """
 
 import os
+import select
 import socket
 import threading
 from abc import ABC, abstractmethod
@@ -159,6 +160,12 @@ class Handle(ABC, Generic[Received]):
         if self._socket is not None:
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
+
+    def has_unread(self) -> bool:
+        """Whether corosync has sent events that ``dispatch`` has not returned yet."""
+        poll = select.poll()
+        poll.register(self.fd, select.POLLIN)
+        return bool(poll.poll(0))
 
     def dispatch(self) -> list[Received]:
         """Return the events that corosync has sent, at most ``DISPATCH_EVENTS_MAX``. Never blocks.

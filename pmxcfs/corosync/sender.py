@@ -98,6 +98,10 @@ class Outbox:
         self.waiting.clear()
         return waiting
 
+    def discard(self, is_void: Callable[[bytes], bool]) -> None:
+        """Remove the queued messages for which ``is_void`` is true, and all iterators."""
+        self.waiting.extend([data for data in self.drain() if not is_void(data)])
+
     def clear_in_flight(self) -> None:
         """Reset the count of messages in flight, because this process has left the group."""
         self.sizes_in_flight.clear()
@@ -178,6 +182,11 @@ class Sender:
                 self._send_waiting(self._handle)
             if self._outbox.waiting:
                 self._wakeup.set()
+
+    def discard(self, is_void: Callable[[bytes], bool]) -> None:
+        """Silently drop the queued messages that are void, and the iterators of ``put_all``."""
+        self._outbox.discard(is_void)
+        self._wakeup.set()
 
     def open(self) -> None:
         """Start accepting messages to send, because this process has joined the group."""

@@ -3,7 +3,7 @@
 A standalone node needs neither this module nor corosync's libraries.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -24,10 +24,13 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.identity_check import Admission
+from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
+from pmxcfs.replication.events import GroupEvent
 from pmxcfs.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.replication.replica import QuorumChanged
+from pmxcfs.replication.wire import is_synchronisation
 from pmxcfs.status.state import ClusterInfo
 
 DEVICE_PERIOD_S = 15.0
@@ -76,11 +79,12 @@ class ClusterConnection:
         self.publisher = Publisher(corosync_conf)
         self._guard = MembershipGuard()
         new_group = partial(CpgGroup, on_change=self.timer.speed_up, guard=self._guard)
+        replicated = partial(new_group, is_void_after_change=is_synchronisation)
         self.groups = {
-            "tree": new_group(
-                DCDB_GROUP, driver.feed, quorum=self._quorum, admission=self._admission.wait
+            "tree": replicated(
+                DCDB_GROUP, self._feed_tree, quorum=self._quorum, admission=self._admission.wait
             ),
-            "status": new_group(
+            "status": replicated(
                 KVSTORE_GROUP, status.feed, log_domain="status", rank=Rank.BACKGROUND
             ),
         }
@@ -89,6 +93,7 @@ class ClusterConnection:
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
             fsyncs.on_ping = status.send_time
+        self._lag = LagWatch(driver, status, self.groups["tree"], self.groups["status"])
         durable = self.groups.get("durable")
         self.flow_control = FlowControl(
             driver.replica, lambda: () if durable is None else durable.members, state_dir
@@ -134,7 +139,7 @@ class ClusterConnection:
             for part in (self._quorum, self._nodes, self._admission, self._fsyncs, self.timer):
                 if part is not None:
                     nursery.start_soon(part.run)
-            # Join last: each join costs CPU time on all members, at corosync's scheduling priority.
+            # Join last: each join costs CPU time on all members, at real-time priority.
             for group in self._all_groups:
                 nursery.start_soon(_join_after, is_served, group.run)
             nursery.start_soon(verify_periodically, self._driver.feed)
@@ -142,6 +147,10 @@ class ClusterConnection:
             yield
             self._driver.replica.on_stopping()
             nursery.cancel_scope.cancel()
+
+    def _feed_tree(self, events: Sequence[GroupEvent]) -> None:
+        self._driver.feed(events)
+        self._lag.note(events)
 
     async def _wait_for_disk(self) -> None:
         await self._driver.committer.accepting.wait()

@@ -337,6 +337,10 @@ class Monitor:
     Args:
         handle: processes an event when it is due.
         consequence: the effect of a stall on users, as stated in the logged warning.
+
+    Attributes:
+        is_behind: tells whether this daemon has a backlog of unread messages. Its own messages are
+            then late through no fault of corosync.
     """
 
     def __init__(
@@ -353,6 +357,7 @@ class Monitor:
         self._stale = StaleMembers(domain)
         self._stalls = StallDetector(domain, consequence)
         self._has_rejoined = False
+        self.is_behind: Callable[[], bool] = lambda: False
         self._effects: list[Effect] = []
 
     @property
@@ -456,6 +461,8 @@ class Monitor:
         machine = self._machine
         self._stale.pass_time(passed_s, machine.core.me)
         wait = machine.waits_for
+        if wait is not None and wait.kind is WaitKind.OWN_MESSAGE and self.is_behind():
+            wait = None
         is_late = self._stalls.observe(wait, passed_s)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
             self._effects += machine.leave(

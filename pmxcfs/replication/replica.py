@@ -170,6 +170,11 @@ class Replica:
         return tuple(sorted(self._core.members.all))
 
     @property
+    def synced_members(self) -> frozenset[Member]:
+        """The members that have the leader's tree; none while the states are being exchanged."""
+        return self._core.members.synced
+
+    @property
     def awaiting(self) -> frozenset[Member]:
         """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()
@@ -280,6 +285,11 @@ class Replica:
         """Accept changes again, because the database has become writable."""
         self.application.disk = DiskState.WRITABLE
         return self._finish([], now_s)
+
+    def on_far_behind(self, now_s: int) -> list[Effect]:
+        """Leave the group and drop its unread messages, to copy the tree after rejoining."""
+        reason = "this daemon cannot keep up with the changes of the other nodes"
+        return self._finish(self._machine.leave(reason, EIO), now_s)
 
     def on_stopping(self) -> None:
         """Record that the process is about to leave the group because it is shutting down."""

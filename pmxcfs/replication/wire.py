@@ -48,6 +48,7 @@ class MessageType(IntEnum):
     ECHO = 7
     LINEAGE = 8
     WAITING = 9
+    PROBE = 10
 
 
 @value(frozen=True, slots=True)
@@ -93,6 +94,12 @@ class StateHeader:
 def is_normal(data: bytes) -> bool:
     """Whether a message has the type NORMAL (application data); the rest is not validated."""
     return data[:2] == _TYPE.pack(MessageType.NORMAL)
+
+
+def is_synchronisation(data: bytes) -> bool:
+    """Whether a message is a step of a synchronisation, which a membership change makes void."""
+    kind = int.from_bytes(data[:2], "little")
+    return MessageType.SYNC_START <= kind <= MessageType.UPDATE_COMPLETE
 
 
 def encode_normal(subtype: int, protocol_version: int, time_s: int, count: int) -> bytes:

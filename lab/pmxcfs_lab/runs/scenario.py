@@ -310,6 +310,17 @@ SCENARIOS: tuple[Scenario, ...] = (
         disk=True,
     ),
     Scenario(
+        "busy-writer",
+        "Node 1 rewrites large and small files without a pause. The others must keep renewing "
+        "their locks, also if `--binary` gives them the C daemon.",
+        traffic=(
+            Renewals(),
+            Updates(name="big", every_s=0.001, lines=40_000, sync_one_in=0, on=("node1",)),
+            Updates(name="small", every_s=0.001, sync_one_in=0, on=("node1",)),
+        ),
+        seconds=75,
+    ),
+    Scenario(
         "flapping-link",
         "Two of five nodes are cut off for 13 s, five times. They must rejoin promptly each time.",
         traffic=(Renewals(), Updates(), Reads()),

@@ -1,6 +1,9 @@
 """Runs a script of faults on simulated hosts, then heals them and compares their trees."""
 
+import itertools
 import random
+from functools import partial
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,8 +19,11 @@ from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.sim.live.corosync import TOKEN_S, Corosync, corosync_conf
 from tests.sim.live.disk import FAULTS
-from tests.sim.live.host import DEFECTS, EPOCH_S, Host, simulate
+from tests.sim.live.host import DEFECTS, EPOCH_S, Host, running_as, simulate
 from tests.sim.live.renewals import PERIOD_S, Renewer, file_of, lock_of
+
+FLOODED = b"flooded"
+FLOOD_PERIOD_S = 0.04
 
 
 def run_script(node_count, script):
@@ -45,6 +51,7 @@ async def _run(node_count, script, directory):
     cluster = Cluster(node_count, directory)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cluster.corosync.run)
+        nursery.start_soon(cluster.flood)
         for host, renewer in zip(cluster.hosts.values(), cluster.renewers, strict=True):
             nursery.start_soon(host.run, renewer.run)
         try:
@@ -69,6 +76,22 @@ class Cluster:
             each: Host(each, directory / str(each), self.corosync, entries) for each in node_ids
         }
         self.renewers = [Renewer(host, self.hosts) for host in self.hosts.values()]
+        self._flooder, self._flood_began, self._acknowledged = None, trio.Event(), 0
+
+    async def flood(self):
+        """Keep writing a rising number on the host that the action ``flood`` has named."""
+
+        def note(number, result):
+            if result >= 0:
+                self._acknowledged = number
+
+        await self._flood_began.wait()
+        for number in itertools.count(1):
+            await trio.sleep(FLOOD_PERIOD_S)
+            driver = self._flooder and self._flooder.driver
+            if driver and driver.is_settled:
+                with running_as(self._flooder):
+                    driver.begin(Write(FLOODED, 0, b"%d" % number), partial(note, number))
 
     async def perform(self, action):
         match action.split():
@@ -93,6 +116,18 @@ class Cluster:
         elif verb in DEFECTS:
             host.defect = verb
             host.kill()
+        elif verb == "repair":
+            host.defect = None
+        elif verb == "starve":
+            host.starved_s = trio.current_time()
+        elif verb == "flood":
+            self._flooder = host
+            self._flood_began.set()
+        elif verb == "expect-flood":
+            number = int(host.driver.replica.memdb.tree.find(FLOODED).data or 0)
+            assert number >= self._acknowledged > 0, (
+                f"node {host.node_id} lacks acknowledged changes"
+            )
         elif verb == "restart-corosync":
             await self._interrupt_corosync(host, 0)
         elif verb == "kill-corosync":
@@ -125,8 +160,9 @@ class Cluster:
         healed_s = trio.current_time()
         await self.perform("latency 0.002")
         await self.perform("merge")
+        self._flooder = None
         for host in self.hosts.values():
-            host.defect = None
+            host.defect, host.starved_s = None, inf
             host.disk.set_fault(None)
             host.resume()
         await self._wait(2 * PERIOD_S - healed_s % PERIOD_S + 1)  # ends between two renewals
@@ -145,7 +181,7 @@ class Cluster:
 def _first_tree(node_ids):
     memdb = Memdb(Tree.new(), EPOCH_S)
     conf = Create(COROSYNC_CONF), Write(COROSYNC_CONF, 0, corosync_conf(node_ids))
-    for operation in (*conf, Mkdir(b"priv"), Mkdir(b"priv/lock")):
+    for operation in (*conf, Mkdir(b"priv"), Mkdir(b"priv/lock"), Create(FLOODED)):
         memdb.apply(operation, node_ids[0], EPOCH_S, EPOCH_S)
     for node_id in node_ids:
         for operation in (Mkdir(lock_of(node_id)), Create(file_of(node_id))):

@@ -15,6 +15,9 @@ from tests.sim.world.cpg import SimulatedCpg
 TOKEN_S = 4.0
 """How long corosync delivers nothing before it notices that nodes are unreachable."""
 
+STARVED_BATCH, STARVED_PAUSE_S = 2, 0.5
+"""A daemon with little CPU time reads this many events of a connection, and then pauses."""
+
 
 class Corosync:
     """The corosync processes of all nodes. Each node has one vote.
@@ -93,6 +96,7 @@ class Connection:
         self.me, self.fd, self.is_lost = host.member, -1, False
         self._host, self._corosync = host, host.corosync
         self._events = []
+        self._is_pausing = False
 
     def open(self):
         self._check()
@@ -114,15 +118,27 @@ class Connection:
         """Make new events readable, unless the daemon hangs."""
         if self._host.awake.is_set():
             self._events += () if self.is_lost else self._news()
-            if self._events or self.is_lost:
+            if (self._events and not self._is_pausing) or self.is_lost:
                 os.eventfd_write(self.fd, 1)
 
     def dispatch(self):
         self._check()
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
-        events, self._events = self._events, []
+        count = len(self._events)
+        if self._host.is_starved:
+            count, self._is_pausing = STARVED_BATCH, True
+            trio.lowlevel.spawn_system_task(self._end_pause)
+        events, self._events = self._events[:count], self._events[count:]
         return events
+
+    def has_unread(self):
+        return bool(self._events)
+
+    async def _end_pause(self):
+        await trio.sleep(STARVED_PAUSE_S)
+        self._is_pausing = False
+        self._corosync.wake()
 
     def _news(self):
         return ()

@@ -8,6 +8,7 @@ import sys
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from math import inf
+from types import SimpleNamespace
 
 import trio
 
@@ -46,6 +47,7 @@ class Host:
         driver: that of the running daemon, or None.
         defect: one of ``DEFECTS``, or None. A daemon that garbles cannot parse any message.
         awake: unset while the daemon hangs.
+        starved_s: since when the daemon has had too little CPU time for a flood of changes.
         started_s: when the daemon last started.
         woke_s: when its last hang ended.
     """
@@ -62,6 +64,7 @@ class Host:
         self.disk = Disk(self.options.state_dir)
         self.driver = self.defect = None
         self.started_s = self.woke_s = -inf
+        self.starved_s = inf
         self.awake = trio.Event()
         self.awake.set()
         self._directory = directory
@@ -76,6 +79,10 @@ class Host:
     def tree(self):
         return {entry.inode: entry for entry in self.driver.replica.memdb.tree.entries()}
 
+    @property
+    def is_starved(self):
+        return self.starved_s < inf
+
     def stop(self):
         """Stop the daemon cleanly, unless it cannot stop in time."""
         if self.disk.is_blocking or not self.awake.is_set():
@@ -86,7 +93,7 @@ class Host:
         """Kill the daemon. Whatever it writes while its tasks unwind is undone afterwards."""
         if self.driver is None:
             return
-        with _running_as(None):
+        with running_as(None):
             files = filter(lambda path: path.is_file(), self._directory.rglob("*"))
             self._files_at_kill = {path: path.read_bytes() for path in files}
         for connection in self.corosync.connections:
@@ -116,7 +123,7 @@ class Host:
         """Keep a daemon running, and ``program`` beside it."""
         while True:
             if self.defect != "never-starts":
-                with _running_as(self), trio.CancelScope() as self._process, ExitStack() as stack:
+                with running_as(self), trio.CancelScope() as self._process, ExitStack() as stack:
                     await self._serve(await self.disk.perform(self._open, stack), program)
             if self._files_at_kill is not None:
                 self._restore(self._files_at_kill)
@@ -180,7 +187,7 @@ class Host:
 
 
 @contextmanager
-def _running_as(host):
+def running_as(host):
     token = _current.set(host)
     try:
         yield
@@ -227,6 +234,8 @@ def simulate(patch):
             for name in replacements.keys() & vars(module):
                 patch.setattr(module, name, replacements[name])
     patch.setattr("pmxcfs.corosync.handle.in_thread", _call_corosync)
+    own_process = SimpleNamespace(getpid=lambda: _current.get().member.pid)
+    patch.setattr("pmxcfs.node.announcements.os", own_process)
     notify = Ticker._notify
     patch.setattr(Ticker, "_notify", lambda *tick: _current.get().awake.is_set() and notify(*tick))
     intercept(patch, lambda: getattr(_current.get(), "disk", None))

@@ -4,6 +4,7 @@ Source of the bounds: docs/protocol/timeouts.md.
 """
 
 from contextlib import suppress
+from math import inf
 
 import trio
 
@@ -93,6 +94,10 @@ class Renewer:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_TWO_HANGS_S)
             elif not other.awake.is_set() or other.woke_s >= since_s:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_HANG_S)
+            elif other.is_starved:  # it must stay, unless another daemon has all of its changes
+                peers = (each for each in self._hosts.values() if not each.is_starved)
+                may_leave = any(each.driver and each.started_s < other.starved_s for each in peers)
+                deadline_s = max(deadline_s, since_s + BOUND_WITH_HANG_S if may_leave else inf)
             elif other.driver is None or other.defect:
                 began_s = max(host.started_s, corosync.quorate_since_s[host.node_id])
                 deadline_s = max(deadline_s, began_s + BOUND_WITH_STARTUP_WAIT_S)
@@ -108,6 +113,7 @@ class Renewer:
         return (
             host.driver is not None
             and host.awake.is_set()
+            and not host.is_starved
             and host.defect is None
             and host.node_id in host.corosync.quorate_since_s
             and (disk.fault is None or is_tolerated)

@@ -2,10 +2,13 @@
 
 from pmxcfs.corosync import reconnecting
 from pmxcfs.node.driver import Driver
+from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 
 ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
+ONLY_2_AND_3 = "never-starts 1, wait 3, starve 3, flood 2, wait 7, never-starts 2, repair 1"
+"""Node 1 misses the changes of node 2, whose daemon then dies before node 3 has read them."""
 SCRIPTS = {
     "stalled disk": (3, "stalled 3, wait 3, restart 2, wait 21, kill 3, wait 11"),
     "full disk": (3, f"full 3, {ROLLING}"),
@@ -14,6 +17,12 @@ SCRIPTS = {
     "failing node": (3, "latency 0.7, garbles 3, wait 40"),
     "repeated hangs": (3, "hangs-at-join 3, wait 70"),
     "hang without quorum": (4, "split 3 4, wait 9, stalled 4, hang 4, merge, wait 30.2, wait 5"),
+    "far behind": (3, "starve 1, flood 2, wait 20, restart 3, wait 31, restart 2, wait 5"),
+    "far behind, and alone with changes": (3, f"{ONLY_2_AND_3}, wait 70, expect-flood 1"),
+    "two far behind, and alone with changes": (
+        4,
+        f"starve 4, {ONLY_2_AND_3}, wait 70, expect-flood 1",
+    ),
 }
 """Node counts and scripts that pass without a planted bug."""
 
@@ -58,6 +67,18 @@ def refuse_renewals_in_a_stuck_group(patch):
     patch.setattr("pmxcfs.replication.replica.renews_lock", lambda operation: False)
 
 
+def never_leave_when_behind(patch):
+    patch.setattr(Driver, "on_far_behind", lambda self: None)
+
+
+def leave_without_a_witness(patch):
+    patch.setattr(LagWatch, "_leave_if_safe", lambda self, peers: self._driver.on_far_behind())
+
+
+def trust_a_witness_that_is_behind(patch):
+    patch.setattr("pmxcfs.node.lag_watch.announcements", lambda *arguments: {})
+
+
 def spool_nothing(patch):
     patch.setattr(Spool, "append", lambda self, effects: None)
 
@@ -69,5 +90,8 @@ BUGS = [
     (double_the_pause_after_each_leave, "flapping link", "could not renew"),
     (rejoin_without_a_pause, "failing node", "could not renew"),
     (refuse_renewals_in_a_stuck_group, "repeated hangs", "could not renew"),
+    (never_leave_when_behind, "far behind", "could not renew"),
+    (leave_without_a_witness, "far behind, and alone with changes", "lacks acknowledged"),
+    (trust_a_witness_that_is_behind, "two far behind, and alone with changes", "lacks acknowl"),
     (spool_nothing, "stalled disk", "lost changes in a restart"),
 ]

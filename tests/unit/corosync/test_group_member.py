@@ -104,6 +104,9 @@ class FakeHandle:
             self._ours.recv(1)
         return events
 
+    def has_unread(self):
+        return False
+
     def needs_fragmenting(self, data):
         return False
 
@@ -391,3 +394,25 @@ async def test_exception_in_the_event_sink_stops_the_group(world):
             nursery.start_soon(rig.group.run)
             await rig.join()
             await trio.sleep_forever()
+
+
+async def test_unsent_messages_that_a_membership_change_makes_void_are_dropped(world, nursery):
+    rig = Rig(world, is_void_after_change=lambda data: data.startswith(b"sync"))
+    nursery.start_soon(rig.group.run)
+    await rig.join()
+    await wait_all_tasks_blocked()
+    rig.group.multicast_all(b"sync update" for _ in range(10 * MESSAGES_IN_FLIGHT_MAX))
+    rig.group.multicast(b"sync complete")
+    rig.group.multicast(b"write")
+
+    def answer(events):
+        for event in events:
+            if isinstance(event, Delivered) and event.sender == OTHER:
+                rig.group.multicast(b"sync state " + event.data)
+
+    rig.react = answer
+    delivered = MESSAGES_IN_FLIGHT_MAX * [Delivered(ME, b"sync update")]
+    rig.handle.tell(Delivered(OTHER, b"old"), TOGETHER, Delivered(OTHER, b"new"), *delivered)
+    await rig.heard(5 + len(delivered))
+    await wait_all_tasks_blocked()
+    assert rig.handle.sent[MESSAGES_IN_FLIGHT_MAX:] == [b"write", b"sync state new"]

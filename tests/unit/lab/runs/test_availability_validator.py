@@ -67,6 +67,13 @@ def test_a_sick_c_daemon_may_stop_the_others():
     assert story.violations("renewals") == []
 
 
+def test_a_healthy_c_daemon_has_the_same_bound():
+    story = outage(0, 0, sync_of_node3=None)
+    for t in (20, 50):
+        story.call("renew", "lock3", t, t, client="c3", node="node3", value="1.0")
+    assert "node3 did not renew its lock for 30.0 s" in story.complaint("renewals")
+
+
 def test_a_daemon_that_once_reports_no_state_is_not_taken_for_the_c_daemon():
     story = outage(20, 50)
     story.fault(20, 50, "disk_stall", node="node3")
