@@ -16,6 +16,15 @@ SICK = "node3"
 OUTLAST_WATCHDOG_S = 90
 """A node that renews nothing is reset after 70 s."""
 
+WRITER = f"""\
+import os, pathlib, time
+count, end_s = 0, time.monotonic() + {OUTLAST_WATCHDOG_S}
+while time.monotonic() < end_s:
+    pathlib.Path("/etc/pve", "busy" + str(count % 8)).write_bytes(os.urandom(2**20))
+    count += 1
+print(count, "files written")
+"""
+
 
 @dataclass(frozen=True)
 class Case:
@@ -121,6 +130,17 @@ def stopped_service(cluster):
     time.sleep(OUTLAST_WATCHDOG_S)
 
 
+def busy_writer(cluster):
+    """Rewrite files of the largest size without a pause. The writer may be slowed, not refused."""
+    program, output = cluster.folder / "writer.py", cluster.folder / "writer.log"
+    program.write_text(WRITER)
+    cluster.run(SICK, f"systemd-run -u writer -p StandardOutput=file:{output} python3 {program}")
+    time.sleep(OUTLAST_WATCHDOG_S)
+    if not cluster.fenced():  # otherwise the writer may have lost its node, or quorum
+        cluster.run(SICK, "while systemctl is-active writer; do sleep 1; done")
+        assert output.read_text().endswith(" files written\n"), output.read_text()
+
+
 def rolling_upgrade(cluster):
     """Install our package, install it again, and remove it. The C daemon is only restarted."""
     for step in ("install", "upgrade", "remove"):
@@ -150,6 +170,7 @@ CASES = {
         Case(isolated_node, may_fence=True, must_fence=True),
         Case(hung_daemon),
         Case(stopped_service, may_fence=True, must_fence=True),
+        Case(busy_writer),
         Case(rolling_upgrade, starts_with_c=True),
     )
 }

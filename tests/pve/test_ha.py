@@ -22,6 +22,12 @@ pytestmark = pytest.mark.needs("root", "fuse", "pve-ha-image")
 
 RESULTS = REPOSITORY / "build" / "ha"
 
+OUR_NODES_IF_MIXED = {
+    "stalled_disk": ["node2", SICK],
+    "isolated_node": ["node2", SICK],
+    "busy_writer": [SICK],
+}
+
 
 @pytest.fixture(scope="module")
 def package():
@@ -56,10 +62,12 @@ def play(name, daemons, package=None, our_nodes=()):
 
 
 def assert_no_needless_fencing(name, outcome):
-    assert set(outcome["fenced"]) <= ({SICK} if CASES[name].may_fence else set())
-    recorded = RESULTS / "c" / name / "outcome.json"
-    with_c = json.loads(recorded.read_text()) if recorded.exists() else play(name, "c")
-    assert set(outcome["fenced"]) <= set(with_c["fenced"])
+    case = CASES[name]
+    assert set(outcome["fenced"]) <= ({SICK} if case.may_fence else set())
+    if outcome["fenced"] and not case.must_fence:
+        recorded = RESULTS / "c" / name / "outcome.json"
+        with_c = json.loads(recorded.read_text()) if recorded.exists() else play(name, "c")
+        assert SICK in with_c["fenced"]
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -74,9 +82,9 @@ def test_ours_gets_no_node_fenced_that_is_healthy_or_that_c_keeps_up(name, packa
     assert_no_needless_fencing(name, play(name, "ours", package, nodes))
 
 
-@pytest.mark.parametrize("name", ["stalled_disk", "isolated_node"])
+@pytest.mark.parametrize("name", OUR_NODES_IF_MIXED)
 def test_a_healthy_c_node_in_a_mixed_cluster_causes_no_fencing(name, package):
-    assert_no_needless_fencing(name, play(name, "mixed", package, ["node2", SICK]))
+    assert_no_needless_fencing(name, play(name, "mixed", package, OUR_NODES_IF_MIXED[name]))
 
 
 def test_a_guest_that_runs_twice_is_noticed(tmp_path):
