@@ -61,10 +61,9 @@ configure_system() {
 
 make_root() {
     # shellcheck disable=SC2016  # mmdebstrap expands the hooks
-    INITRD=No DEB=$DEB mmdebstrap --quiet --variant=minbase --include="${PACKAGES//$'\n'/ }" \
+    INITRD=No DEB=$DEB lab/pmxcfs_lab/debian-root.sh "$RELEASE" "$ROOT" "$PACKAGES" --quiet \
         --customize-hook='cp "$DEB" "$1/tmp/pmxcfs.deb"' \
-        --customize-hook='chroot "$1" apt-get -qq --no-install-recommends install /tmp/pmxcfs.deb >/dev/null' \
-        "$RELEASE" "$ROOT" </dev/null
+        --customize-hook='chroot "$1" apt-get -qq --no-install-recommends install /tmp/pmxcfs.deb >/dev/null'
     configure_system
 }
 

@@ -23,7 +23,7 @@ make_base() {
     packages=$(sed -e 's/#.*//' lab/image-packages.txt)
     say "no registry is to be reached: making a base of this machine's packages (a minute)"
     ci/want.sh mmdebstrap mmdebstrap || exit
-    nice mmdebstrap --quiet --variant=minbase --include="${packages//$'\n'/ }" "$RELEASE" - | "$CONTAINER_ENGINE" import - "$1" >/dev/null ||
+    nice lab/pmxcfs_lab/debian-root.sh --host-mirrors "$RELEASE" - "$packages" --quiet | "$CONTAINER_ENGINE" import - "$1" >/dev/null ||
         fail "mmdebstrap could not make a base, which only works on Debian." \
             "Load one: $CONTAINER_ENGINE load <image.tar, then BASE=name lab/build-image.sh"
 }

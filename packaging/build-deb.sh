@@ -76,7 +76,7 @@ build_root() {
     local archive
     archive=$OUT/$RELEASE-build-$(sha256sum <<<"${BUILD_DEPENDS[*]}" | cut -c1-8).tar
     [ -e "$archive" ] || {
-        mmdebstrap --variant=minbase --include="${BUILD_DEPENDS[*]}" "$RELEASE" "$STAGING/new.tar" </dev/null
+        lab/pmxcfs_lab/debian-root.sh "$RELEASE" "$STAGING/new.tar" "${BUILD_DEPENDS[*]}"
         mv "$STAGING/new.tar" "$archive"
     }
     rm -rf --one-file-system "$1" && mkdir -p "$1"

@@ -4,7 +4,9 @@ import fcntl
 import hashlib
 import os
 import subprocess
+from pathlib import Path
 
+SCRIPT = Path(__file__).parents[2] / "lab/pmxcfs_lab/debian-root.sh"
 BUILT_WITHIN_S = 1200
 
 
@@ -17,9 +19,8 @@ def debian_root(cache, release, packages, *options, variables=None, key=""):
         variables: for the hooks. Other values don't cause a new build.
         key: whatever else the result depends on.
     """
-    sources = _apt_sources(release)
-    options = [f"--include={','.join(packages.split())}", *options]
-    digest = hashlib.sha256(repr((options, sources, key)).encode()).hexdigest()[:8]
+    inputs = (packages.split(), options, SCRIPT.read_text(), key)
+    digest = hashlib.sha256(repr(inputs).encode()).hexdigest()[:8]
     root = cache / f"{release}-{digest}"
     cache.mkdir(parents=True, exist_ok=True)
     with root.with_suffix(".lock").open("w") as lock:
@@ -27,12 +28,10 @@ def debian_root(cache, release, packages, *options, variables=None, key=""):
         if not root.exists():
             new = root.with_suffix(".new")
             subprocess.run(["rm", "-rf", "--one-file-system", new], check=True)
-            options += [f"--aptopt={line}" for line in apt_options().splitlines()]
-            options += ["--variant=minbase", "--dpkgopt=force-unsafe-io"]
+            build = [SCRIPT, "--host-mirrors", release, new, packages, *options]
             subprocess.run(
-                ["unshare", "--mount", "mmdebstrap", *options, release, new, *sources],
+                ["unshare", "--mount", *build, "--dpkgopt=force-unsafe-io"],
                 env={**os.environ, "TMPDIR": "/tmp", **(variables or {})},  # hooks use chroot
-                stdin=subprocess.DEVNULL,
                 check=True,
                 timeout=BUILT_WITHIN_S,
             )
@@ -42,17 +41,5 @@ def debian_root(cache, release, packages, *options, variables=None, key=""):
 
 def apt_options():
     """Return how the host's apt reaches its mirrors, such as a proxy."""
-    return _output("apt-config", "dump", "Acquire::http", "Acquire::https", "Acquire::Retries")
-
-
-def _apt_sources(release):
-    """Return the host's Debian mirrors for a release. Without any, mmdebstrap chooses."""
-    sources = []
-    for label, suite in (("Debian", release), ("Debian-Security", f"{release}-security")):
-        found = _output("apt-get", "indextargets", "--format=$(REPO_URI)", f"Label: {label}")
-        sources += [f"deb {uri} {suite} main" for uri in found.split()[:1]]
-    return sources
-
-
-def _output(*argv):
+    argv = ["apt-config", "dump", "Acquire::http", "Acquire::https", "Acquire::Retries"]
     return subprocess.check_output(argv, text=True)

@@ -20,7 +20,8 @@ def test_a_folder_uses_only_its_own_modules_and_the_shared_ones(folder):
     assert [(path, found) for path in sources for found in use.findall(path.read_text())] == []
 
 
-def test_one_module_builds_debian_systems():
-    call = re.compile(r'"mmdebstrap", ["*]')
-    callers = {path for path in TESTS.rglob("*.py") if call.search(path.read_text())}
-    assert callers == {TESTS / "support/debian.py"}
+def test_one_script_builds_debian_systems():
+    folders = [TESTS.with_name(name) for name in ("bench", "ci", "lab", "packaging", "tests")]
+    files = [path for folder in folders for kind in ("*.py", "*.sh") for path in folder.rglob(kind)]
+    call = re.compile(r"""mmdebstrap(?: --| "\$|", ["*])""")
+    assert [path.name for path in files if call.search(path.read_text())] == ["debian-root.sh"]

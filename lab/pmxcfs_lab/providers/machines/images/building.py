@@ -19,6 +19,8 @@ from pmxcfs_lab.node.paths import SYSTEM_PATH
 from pmxcfs_lab.provider import ProgressCallback
 from pmxcfs_lab.providers.machines.images import apt_sources, own_package
 
+DEBIAN_ROOT = Path(__file__).parents[3] / "debian-root.sh"
+
 RELEASES = ("bookworm", "trixie")
 
 PACKAGES = (
@@ -90,13 +92,10 @@ def build(folder: Path, recipe: Recipe, log: Path, say: ProgressCallback) -> Non
     If none of the recipe's packages provides pmxcfs, the pmxcfs of the current Python environment
     is installed.
     """
-    if shutil.which("mmdebstrap", path=SYSTEM_PATH) is None:
-        advice = "run `apt-get install mmdebstrap debian-archive-keyring`"
-        raise LabError(f"Building an image needs mmdebstrap: {advice}.")
     log.write_text("")
     with tempfile.TemporaryDirectory(prefix="pmxcfs-lab-") as scratch:
         Path(scratch).chmod(0o755)  # apt reads as the user _apt
-        _run(_mmdebstrap(folder, recipe, Path(scratch)), log, say)
+        _run(_root_command(folder, recipe, Path(scratch)), log, say)
     if not os.path.lexists(folder / "usr/bin/pmxcfs"):
         say("installing pmxcfs into the image, from this Python environment")
         _run(["chroot", str(folder), "sh", "-ec", own_package.stage(folder)], log, say)
@@ -111,8 +110,8 @@ def describe(folder: Path) -> str:
     return f"{daemons}, built {time.strftime('%F %R', time.localtime(status.stat().st_ctime))}"
 
 
-def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
-    """Return the mmdebstrap command that builds the image specified by `recipe`.
+def _root_command(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
+    """Return the command that builds the image specified by `recipe`.
 
     Local files that the recipe names are copied to the folder `scratch`.
     """
@@ -121,7 +120,7 @@ def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
     for number, source in enumerate(recipe.sources):
         suffix, text = apt_sources.read(source)
         (sources / f"lab-{number}{suffix}").write_text(text, encoding="utf-8")
-    packages = [*PACKAGES, *own_package.dependencies()]
+    packages = [*own_package.dependencies()]
     for number, package in enumerate(recipe.packages):
         is_file = package.lower().endswith(".deb")
         packages.append(
@@ -129,11 +128,11 @@ def _mmdebstrap(folder: Path, recipe: Recipe, scratch: Path) -> list[str]:
         )
     add_sources = f'cp -r {shlex.quote(str(sources))}/. "$1/etc/apt/sources.list.d"'
     return [
-        *("mmdebstrap", "--mode=root", "--variant=minbase", "--format=directory"),
+        *("bash", str(DEBIAN_ROOT), recipe.release or _default_release(), str(folder)),
+        *(" ".join(PACKAGES), "--mode=root", "--format=directory"),
         *(f"--setup-hook={add_sources}", f'--setup-hook=touch "$1{INSTALL_MODE}"'),
         f"--hook-dir={LOCAL_FILES}",
         *(f"--include={package}" for package in packages),
-        *(recipe.release or _default_release(), str(folder)),
     ]
 
 
