@@ -41,19 +41,17 @@ def test_a_node_without_quorum_is_left_alone_until_the_partition_heals(
     pmxcfs_cluster, pmxcfs_inventory
 ):
     cluster = pmxcfs_cluster
-    cluster.partition("1,2", "3")
-    cluster.wait_for_quorum_loss(["node3"])
-    cluster.wait(["node1", "node2"])
-    before = daemons(cluster)
+    with cluster.fault("isolate", node=3):
+        cluster.wait_for_quorum_loss("node3")
+        cluster.wait("1,2")
+        before = daemons(cluster)
 
-    result = play(pmxcfs_inventory, "partitioned")
+        result = play(pmxcfs_inventory, "partitioned")
 
-    assert result.returncode == 2, result.stdout
-    assert "node3 has no quorum" in result.stdout
-    assert restarted_since(cluster, before) == ["node1", "node2"]
+        assert result.returncode == 2, result.stdout
+        assert "node3 has no quorum" in result.stdout
+        assert restarted_since(cluster, before) == ["node1", "node2"]
 
-    cluster.heal()
-    cluster.wait()
     assert records(cluster, "node3") == ["partitioned"] * 2
     before = daemons(cluster)
 

@@ -25,8 +25,8 @@ def configure(collection, cluster, node):
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_integration_target_passes_in_majority_partition(target, collection, pmxcfs_cluster):
-    pmxcfs_cluster.partition("1,2", "3")
-    pmxcfs_cluster.wait(["node1", "node2"])
+    pmxcfs_cluster.fault("isolate", node=3)
+    pmxcfs_cluster.wait("1,2")
     configure(collection, pmxcfs_cluster, "node1")
 
     ansible_test = Path(sys.executable).with_name("ansible-test")
@@ -46,5 +46,4 @@ def test_integration_target_passes_in_majority_partition(target, collection, pmx
     assert recap, result.stdout
     print(recap[0])
     pmxcfs_cluster.heal()
-    pmxcfs_cluster.wait()
     pmxcfs_cluster.trees_are_equal()

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 SCRIPT = str(Path(__file__).with_name("backup_config.py"))
-DATABASE = "/var/lib/pve-cluster/config.db"
 
 
 @pytest.fixture
@@ -32,38 +31,46 @@ def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs
     assert back_up(pmxcfs_nodes["node3"], archive).succeeded
     good = archive.read_bytes()
 
-    pmxcfs_cluster.partition("1,2", "3")
-    pmxcfs_cluster.wait_for_quorum_loss(["node3"])
+    with pmxcfs_cluster.fault("isolate", node=3):
+        pmxcfs_cluster.wait_for_quorum_loss("node3")
+        refused = back_up(pmxcfs_nodes["node3"], archive)
 
-    refused = back_up(pmxcfs_nodes["node3"], archive)
     assert refused.rc == 75
     assert "no quorum" in refused.stderr
     assert archive.read_bytes() == good
 
 
 def test_backup_after_rejoin_includes_missed_changes(pmxcfs_cluster, pmxcfs_nodes, archive):
-    pmxcfs_cluster.kill("node3")
-    pmxcfs_cluster.wait(["node1", "node2"])
-    set_keyboard(pmxcfs_nodes["node1"], "fr")
-    assert "not running" in back_up(pmxcfs_nodes["node3"], archive).stderr
-
-    pmxcfs_cluster.start("node3")
-    pmxcfs_cluster.wait()
+    with pmxcfs_cluster.fault("kill", node=3):
+        pmxcfs_cluster.wait("1,2")
+        set_keyboard(pmxcfs_nodes["node1"], "fr")
+        assert "not running" in back_up(pmxcfs_nodes["node3"], archive).stderr
 
     assert back_up(pmxcfs_nodes["node3"], archive).succeeded
     assert keyboard_in(archive) == "fr"
+
+
+def test_a_node_with_a_damaged_database_is_saved_once_it_has_recovered(
+    pmxcfs_cluster, pmxcfs_nodes, archive
+):
+    set_keyboard(pmxcfs_nodes["node1"], "it")
+    pmxcfs_cluster.fault("damaged_database", node=3, how="truncated")
+    assert "not running" in back_up(pmxcfs_nodes["node3"], archive).stderr
+
+    pmxcfs_cluster.recover("node3")
+
+    assert back_up(pmxcfs_nodes["node3"], archive).succeeded
+    assert keyboard_in(archive) == "it"
 
 
 def test_the_database_of_a_dead_cluster_can_be_saved_on_another_host(
     pmxcfs_cluster, pmxcfs_nodes, pmxcfs_clusters, archive, tmp_path
 ):
     set_keyboard(pmxcfs_nodes["node1"], "es")
-    for name in pmxcfs_nodes:
-        pmxcfs_cluster.kill(name)
-    recovered = tmp_path / "config.db"
-    pmxcfs_nodes["node1"].run_expect([0], "pmxcfs-db snapshot %s %s", DATABASE, str(recovered))
+    pmxcfs_cluster.kill("1,2,3")
+    copy = pmxcfs_cluster.snapshot("node1", tmp_path / "config.db")
 
-    rescue = pmxcfs_clusters.make(nodes=1, local=True, databases={"node1": recovered})
+    rescue = pmxcfs_clusters.make(nodes=1, local=True, databases={"node1": copy})
 
-    rescue.run("node1", "python3", SCRIPT, str(archive))
+    rescue.run("node1", "python3", SCRIPT, archive)
     assert keyboard_in(archive) == "es"

@@ -1,11 +1,16 @@
 """Polls a condition until it holds or a timeout expires."""
 
+import dis
+import inspect
 import os
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
+from types import CodeType, ModuleType
 from typing import TypeVar
 
-from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.errors import LabError, warn
 
 Result = TypeVar("Result")
 
@@ -20,19 +25,57 @@ QUICK_POLL_S = 0.02 * PATIENCE
 LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
 
 
-def eventually(check: Callable[[], Result], *, within_s: float, every_s: float = POLL_S) -> Result:
-    """Call `check` until it raises no AssertionError, and return its result.
+def eventually(
+    check: Callable[[], Result], *, within_s: float = SETTLED_WITHIN_S, every_s: float = POLL_S
+) -> Result:
+    """Call `check` until it neither raises AssertionError nor returns False; return its result.
+
+    If `check` has no assertion of its own, it is a condition: then 0, an empty collection and a
+    failed command also mean "not yet".
 
     Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
     """
+    __tracebackhide__ = True
+    if not callable(check):
+        advice = "Write `eventually(lambda: CONDITION)`."
+        raise LabError(f"`eventually` needs a function to call, not the value {check!r}.", advice)
     deadline_s = time.monotonic() + within_s
     while True:
         try:
-            return check()
+            result = check()
+            _require_success(check, result)
         except AssertionError as failure:
             if time.monotonic() >= deadline_s:
                 raise AssertionError(f"not true within {within_s:g} s: {failure}") from failure
+        else:
+            return result
         time.sleep(every_s)
+
+
+def _require_success(check: Callable[[], object], result: object) -> None:
+    if inspect.isroutine(result) or inspect.isgenerator(result) or inspect.iscoroutine(result):
+        advice = "Call the function, use all() on a generator, and don't pass an async function."
+        raise LabError(f"The check returned {result!r}, which has not run.", advice)
+    code = _code_of(check)
+    if result is not False and (_can_raise(code) or result):
+        return
+    # These are also what a function returns that has asserted something, or has run a command.
+    is_text, is_none = isinstance(result, str | bytes), result is None
+    if not is_text and not is_none:
+        raise AssertionError(f"the check returned {result!r}")
+    if is_text or (code and {"search", "match", "fullmatch"} & set(code.co_names)):
+        warn(f"`eventually` takes the result {result!r} as success. Return True or False instead.")
+
+
+def _code_of(function: Callable[..., object]) -> CodeType | None:
+    if isinstance(function, partial):
+        return _code_of(function.func)
+    return getattr(function, "__code__", None)
+
+
+def _can_raise(code: CodeType | None) -> bool:
+    """Whether a function's own code has an `assert` or a `raise`."""
+    return code is not None and "RAISE_VARARGS" in (op.opname for op in dis.get_instructions(code))
 
 
 def wait_while(
@@ -65,3 +108,12 @@ def wait_for_server(name: str, ask: Callable[[], object], within_s: float) -> No
         return None
 
     wait_while(reason, within_s, f"{name} did not start", every_s=QUICK_POLL_S)
+
+
+class _CallableModule(ModuleType):
+    """`pmxcfs_lab.eventually` names both this module and its function."""
+
+    __call__ = staticmethod(eventually)
+
+
+sys.modules[__name__].__class__ = _CallableModule

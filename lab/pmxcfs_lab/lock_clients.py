@@ -2,12 +2,12 @@
 
 import secrets
 import time
-from collections.abc import Sequence
 from typing import Self
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S, wait_while
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.plan import Nodes
 from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.runs import clients
 from pmxcfs_lab.runs.renewing import RENEW
@@ -26,12 +26,12 @@ class LockClients:
     """
 
     def __init__(
-        self, lab: Lab, nodes: Sequence[str] = (), *, every_s: float = 1.0, watchdog: bool = False
+        self, lab: Lab, nodes: Nodes = (), *, every_s: float = 1.0, watchdog: bool = False
     ) -> None:
         if watchdog and Capability.WATCHDOG not in lab.provider.capabilities:
             raise LabError("Only machines have a watchdog.", "Start the lab with an image.")
         self._lab = lab
-        self._nodes = self._named(nodes) or lab.plan.names
+        self._nodes = lab.plan.select(nodes) or lab.plan.names
         # Earlier clients' locks may not have expired. `explain` never offers to remove ha_* locks.
         name = f"ha_{secrets.token_hex(3)}"
         self._traffic = Renewals(every_s=every_s, watchdog=watchdog, on=self._nodes, name=name)
@@ -59,9 +59,11 @@ class LockClients:
         self._ended_s = self._now_s()
         clients.stop(self._clients, STOPPED_WITHIN_S)
 
-    def wait(self, nodes: Sequence[str] = (), *, within_s: float = SETTLED_WITHIN_S) -> None:
+    def wait(self, nodes: Nodes = (), *, within_s: float = SETTLED_WITHIN_S) -> None:
         """Wait until each of these nodes, by default all, has begun and completed a renewal."""
-        since_s, wanted = self._now_s(), set(self._named(nodes) or self._nodes)
+        since_s, wanted = self._now_s(), set(self._lab.plan.select(nodes) or self._nodes)
+        if strangers := wanted.difference(self._nodes):
+            raise LabError(f"{min(strangers)} has no client: they run on {', '.join(self._nodes)}.")
 
         def reason() -> str | None:
             calls = self.attempts()
@@ -74,15 +76,16 @@ class LockClients:
 
     def attempts(self) -> list[Call]:
         """Return all attempts to renew so far, with their times and errors."""
+        if not self._clients:
+            raise LabError(
+                "The clients have not started.", "Use `with LockClients(...) as clients`."
+            )
         return calls_of([event for event in self._events if event.call == RENEW])
 
     def longest_gaps(self) -> dict[str, float]:
         """Return each node's longest time without a renewal in seconds, even if it still lasts."""
         gaps = renewal_gaps(self.attempts(), self._ended_s or self._now_s())
         return {node: round(max(gap.length_s for gap in gaps[node]), 1) for node in self._nodes}
-
-    def _named(self, nodes: Sequence[str]) -> tuple[str, ...]:
-        return tuple(self._lab.plan.node(name).name for name in nodes)
 
     def _now_s(self) -> float:
         return time.monotonic() - self._began_s

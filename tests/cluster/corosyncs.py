@@ -80,7 +80,10 @@ class Corosyncs:
         self._lab.signal(f"node{node_id}", [Service.COROSYNC], "SIGCONT")
 
     def partition(self, *groups):
-        self._lab.partition(*(",".join(map(str, group)) for group in groups))
+        if len(groups) == 1 and set(groups[0]) == set(self.node_ids):
+            self._lab.heal()
+        else:
+            self._lab.partition(*groups)
 
     def run(self, node_id, *argv):
         """Run a command on a node; return what it printed."""

@@ -86,6 +86,14 @@ class Cook:
         assert ended.exit_status == 0, ended.stdout
         return ended.stdout
 
+    def until(self, node, command, *, within_s=SETTLED_WITHIN_S, every_s=0.1):
+        """Repeat a command on a node until it succeeds."""
+
+        def succeeds():
+            self.run(node, command)
+
+        eventually(succeeds, within_s=within_s, every_s=every_s)
+
     def connect(self, *nodes):
         """Let programs on these nodes reach the other nodes with ssh and scp."""
         shell = f"{PYTHON} {REPOSITORY}/tests/e2e/remote_shell.py"

@@ -262,7 +262,7 @@ def test_node_with_full_disk_follows_the_cluster_and_keeps_its_tree_later(lab, n
         assert "only in memory" in node.run("pmxcfs-ctl merge --yes").stderr
         assert "only in memory" in node.run("pmxcfs-ctl explain").stdout
         run(node, f"rm {STATE}/filler")
-        eventually(lambda: run(node, "touch /etc/pve/accepted"), within_s=60)
+        eventually(lambda: node.run("touch /etc/pve/accepted").succeeded, within_s=60)
         lab.wait()
         assert "config.db.lost-" in run(node, f"ls {STATE}")
         let_hours_pass("notice: data verification successful")

@@ -130,7 +130,7 @@ def test_join_has_the_files_of_the_cluster_before_the_database_has_them(make_lab
     cook.run("node1", "systemctl stop pve-cluster")  # delays the synchronisation
 
     def until(command):
-        eventually(lambda: cook.run("node2", command), within_s=WITHIN_S)
+        cook.until("node2", command, within_s=WITHIN_S)
 
     with ThreadPoolExecutor() as pool:
         join = pool.submit(cook.shell, "node2", "pmxcfs-ctl cluster join --yes", invitation)

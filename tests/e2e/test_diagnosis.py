@@ -47,6 +47,7 @@ FAULTS = (
     "disk_errors node=3 calls=fsync",
     "disk_slow node=3",
     "bit_flips node=3 bits=2000",
+    "damaged_database node=3 how=bad_page",
     "lost_writes node=3",
     "torn_writes node=3",
     "power_off nodes=1,2,3",
@@ -96,7 +97,7 @@ def cook(lab, connected):
 def end_outside_cause(lab, fault):
     """Repair what is not pmxcfs's or corosync's, such as a cable or a disk, and restart nothing."""
     if isinstance(fault, LinkFault) or fault.name in HEALED_BY_HAND:
-        getattr(fault, "meet", fault.heal)(lab)
+        fault.heal(lab)
     elif fault.name.startswith("disk_"):
         lab.ask(fault.node, "fail", socket=disk_layer.SOCKET, **asdict(disk_layer.Failures()))
 
@@ -121,7 +122,7 @@ def test_a_healthy_cluster_under_load_raises_no_alarm(lab, cook):
         for node in lab.plan.names:
             cook.run(node, "touch /run/enough")
     for node in lab.plan.names:
-        eventually(lambda node=node: cook.run(node, "cat /run/load.log /run/ended"), within_s=30)
+        cook.until(node, "cat /run/load.log /run/ended", within_s=30)
         # The judge extends these seconds to 20 minutes, and with them a single resent message.
         assert alerts[node] <= {"PmxcfsRetransmissions"}
         for each in rounds[node]:
@@ -223,6 +224,4 @@ def test_a_corrected_clock_is_no_longer_reported_in_an_idle_cluster(lab, cook):
     eventually(lambda: cook.run("node1", "pmxcfs-ctl status | grep 'node3 is.*ahead'"), within_s=30)
     cook.run("node3", "echo +0 >/run/new && mv /run/new /run/offset")
     for node in ("node1", "node3"):
-        eventually(
-            lambda node=node: cook.run(node, "! pmxcfs-ctl status | grep clock"), within_s=30
-        )
+        cook.until(node, "! pmxcfs-ctl status | grep clock", within_s=30)

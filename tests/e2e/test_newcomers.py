@@ -42,12 +42,12 @@ def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
     # configuration.
     cook.run(two, "echo 10.97.0.2 node2 >/etc/hosts")
     cook.run(two, "cp /etc/corosync/corosync.conf /etc/pve/ && systemctl restart pve-cluster")
-    eventually(lambda: cook.run(two, "touch /etc/pve/worthless"), within_s=WITHIN_S)
+    cook.until(two, "touch /etc/pve/worthless", within_s=WITHIN_S)
     cook.run(two, "for i in $(seq 50); do echo $i >/etc/pve/worthless; done")
     assert write(lab, one, "/etc/pve/corosync.conf", conf(1, 1)) == 0
     cook.run(one, "cp /etc/pve/corosync.conf /etc/corosync/")
     cook.run(one, "systemctl restart corosync pve-cluster")
-    eventually(lambda: cook.run(one, "echo kept >/etc/pve/precious"), within_s=WITHIN_S)
+    cook.until(one, "echo kept >/etc/pve/precious", within_s=WITHIN_S)
 
     assert write(lab, one, "/etc/pve/corosync.conf", conf(2, 1, 2)) == 0
     assert write(lab, two, "/etc/corosync/corosync.conf", conf(2, 1, 2)) == 0

@@ -5,9 +5,11 @@ The tests of a provider share two nodes, and the last test removes them.
 
 import secrets
 import subprocess
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
+from pmxcfs_lab import Active, LabWarning
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.host.record import lab_lock
@@ -152,6 +154,51 @@ def test_ssh_answers_or_is_refused(provider):
         argv = shell_argv(open_lab(provider.layout.lab, print), "node1", ["hostname"])
         assert str(access.ssh_port) in argv
         assert subprocess.check_output(argv, stdin=subprocess.DEVNULL) == b"node1\n"
+
+
+@pytest.fixture
+def cluster(provider):
+    lab = open_lab(provider.layout.lab, print)
+    lab.wait()
+    lab.mark_logs()
+    return lab
+
+
+def test_a_fault_lasts_for_its_block_and_only_new_log_lines_are_found(cluster):
+    with cluster.fault("isolate", node=2):
+        assert "lost quorum" in cluster.wait_for_log("1,2", "lost quorum")
+    cluster.mark_logs()
+    with pytest.raises(LabError, match="only lines from before"):
+        cluster.wait_for_log(2, "lost quorum", within_s=0)
+    assert all(row.quorate for row in cluster.statuses())
+
+
+def test_a_damaged_database_is_recovered_from_a_peer_or_a_copy(cluster, tmp_path):
+    cluster.write(2, "/etc/pve/note", "earlier")
+    copy = cluster.snapshot(2, tmp_path / "copy.db")
+    cluster.write(2, "/etc/pve/note", "later")
+    cluster.fault("damaged_database", node=2, how="bad_page")
+    assert not cluster.exec(2, "cat", "/etc/pve/note")
+    cluster.recover(2)
+    assert cluster.run(2, "cat", "/etc/pve/note") == b"later"
+    cluster.recover("1,2", copy)
+    assert cluster.run(2, "cat", "/etc/pve/note") == b"earlier"
+    assert Active(cluster).faults() == []
+
+
+def test_a_node_gets_a_simulated_disk_for_a_fault_or_that_is_refused(cluster):
+    if offers(cluster.provider, Capability.DISKS, lambda: cluster.fault("disk_full", node=2)):
+        write = ("sh", "-c", "echo text >/var/lib/pve-cluster/new")
+        with cluster.fault("disk_full", node=2):
+            assert not cluster.exec(2, *write)
+        assert cluster.exec(2, *write)
+
+
+def test_no_service_has_failed_and_a_missing_watchdog_is_mentioned(cluster):
+    assert cluster.provider.failed_services("node1") == []
+    has_watchdog = Capability.WATCHDOG in cluster.provider.capabilities
+    with nullcontext() if has_watchdog else pytest.warns(LabWarning, match="no watchdog"):
+        assert cluster.fenced() == {}
 
 
 def test_a_link_is_cut_until_its_rule_is_removed(provider):

@@ -63,7 +63,7 @@ class Machine:
         """Run a shell command until it succeeds; return how long that took."""
         began_s = time.monotonic()
         try:
-            eventually(lambda: self.run(command), within_s=WITHIN_S, every_s=0.1)
+            eventually(lambda: self.run(command) is not None, within_s=WITHIN_S, every_s=0.1)
         except AssertionError as failure:
             failure.add_note(self._journal())
             raise

@@ -3,8 +3,9 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from signal import Signals
 
-from pmxcfs_lab.cluster.observing import quick_statuses, wait_for_corosync
+from pmxcfs_lab.cluster.observing import quick_statuses, wait_for_corosync, wait_for_start
 from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
@@ -16,13 +17,16 @@ STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * P
 
 ALL = tuple(Service)
 
+Services = str | Sequence[str]
+"""One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]."""
+
 START_ONCE = 'pidof "$1" >/dev/null || { mkdir -p "/run/$1" && exec "$@"; }'
 
 
 def start(
     provider: Provider,
     node: str,
-    services: Sequence[Service] = ALL,
+    services: Services = ALL,
     *,
     local: bool = False,
     program: str | None = None,
@@ -40,6 +44,23 @@ def start(
             provider.run(node, "sh", "-c", disk_layer.MOUNT, "sh", provider.python)
         extra = ["-l"] if local or plan.local else []
         launch(provider, node, Override(Service.PMXCFS, program, environment), extra)
+
+
+def has_simulated_disk(provider: Provider, node: str) -> bool:
+    """Whether a node's database is on the disk of `node.disk_layer` now."""
+    mounts = provider.exec(node, "cat", "/proc/mounts").stdout.decode(errors="replace")
+    return f"lab-disk {disk_layer.FOLDER} " in mounts
+
+
+def add_simulated_disk(provider: Provider, node: str) -> None:
+    """Move one node to a simulated disk, in a lab that has none. That restarts its pmxcfs."""
+    if not has_simulated_disk(provider, node):
+        was_running = provider.ask(node, "states")[Service.PMXCFS]["pid"] is not None
+        stop(provider, node, [Service.PMXCFS])
+        provider.run(node, "sh", "-c", disk_layer.MOUNT, "sh", provider.python)
+        if was_running:
+            start(provider, node, [Service.PMXCFS])
+            wait_for_start(provider, node)
 
 
 def launch(provider: Provider, node: str, settings: Override, extra: Sequence[str] = ()) -> None:
@@ -88,7 +109,7 @@ def unusual_services(provider: Provider, node: str) -> list[Service]:
     return [name for name in ALL if started_with.get(name, usual[name]) != usual[name]]
 
 
-def stop(provider: Provider, node: str, services: Sequence[Service] = ALL) -> None:
+def stop(provider: Provider, node: str, services: Services = ALL) -> None:
     """Stop a node's services cleanly, pmxcfs first."""
     for service in reversed(Service):
         if service in _parse_services(services):
@@ -96,7 +117,7 @@ def stop(provider: Provider, node: str, services: Sequence[Service] = ALL) -> No
             wait_for_exit(provider, node, [service], STOPPED_WITHIN_S)
 
 
-def kill(provider: Provider, node: str, services: Sequence[Service] = ALL) -> None:
+def kill(provider: Provider, node: str, services: Services = ALL) -> None:
     """Send SIGKILL to a node's services simultaneously, and wait until they have exited.
 
     While the node's disk is stalled they may be unable to exit, so the wait is short.
@@ -110,8 +131,10 @@ def kill(provider: Provider, node: str, services: Sequence[Service] = ALL) -> No
         wait_for_exit(provider, node, services)
 
 
-def signal(provider: Provider, node: str, services: Sequence[Service], signal: str) -> None:
+def signal(provider: Provider, node: str, services: Services, signal: str) -> None:
     """Send a signal, for example "SIGSTOP", to a node's services, if they are running."""
+    if signal not in Signals.__members__:
+        raise LabError(f"{signal!r} is not the name of a signal.", 'Write it like "SIGSTOP".')
     provider.ask(node, "signal", services=_parse_services(services), signal=signal)
 
 
@@ -139,9 +162,10 @@ def start_quorum_device(provider: Provider, host: str) -> None:
     provider.run(host, "sh", "-c", START_ONCE, "sh", *command.split())
 
 
-def _parse_services(services: Sequence[Service]) -> list[Service]:
+def _parse_services(services: Services) -> list[Service]:
     """Convert one or several service names to `Service`s; LabError for an unknown name."""
     try:
         return [Service(name) for name in ([services] if isinstance(services, str) else services)]
-    except ValueError as error:
-        raise LabError(f'{error}: the services are "corosync" and "pmxcfs".') from None
+    except (ValueError, TypeError):
+        advice = 'The services are "corosync" and "pmxcfs". Write several nodes as "1,2".'
+        raise LabError(f"{services!r} is not a valid Service, or list of them.", advice) from None

@@ -1,5 +1,6 @@
 """Probes the nodes, and waits until they are in sync, have lost quorum, or show equal files."""
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -16,13 +17,17 @@ from pmxcfs_lab.cluster.status import (
 )
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S, eventually, wait_while
-from pmxcfs_lab.plan import node_names
+from pmxcfs_lab.plan import Nodes
 from pmxcfs_lab.provider import Provider, Service, on_all
 
 COROSYNC_WITHIN_S = 30.0 * PATIENCE
 PROBE_WITHIN_S = 8.0 * PATIENCE
 TREE_PROBE_WITHIN_S = 60.0 * PATIENCE
 TREES_POLL_S = 0.5 * PATIENCE
+RESTARTED_WITHIN_S = 10.0 * PATIENCE
+
+MAY_FAIL = "PMXCFS_LAB_MAY_FAIL"
+"""The environment variable that lists the services of an image whose failure `up` accepts."""
 
 LOG_TAIL_LINES = 3
 FOREIGN_LOG_LINE = re.compile(r"--- lab: |.* systemd\[1\]: |\s*$")
@@ -32,7 +37,7 @@ ProbeResult = Mapping[str, Any] | None
 """The result of `probe.inspect_node` plus the key "services"; None if the node did not respond."""
 
 
-def statuses(provider: Provider, nodes: Sequence[str] | None = None) -> list[NodeStatus]:
+def statuses(provider: Provider, nodes: Nodes | None = None) -> list[NodeStatus]:
     """Return the status of each node, and whether its /etc/pve matches that of most nodes.
 
     The comparison uses the checksums that the daemons report. The C daemon reports none. So if
@@ -49,7 +54,7 @@ def statuses(provider: Provider, nodes: Sequence[str] | None = None) -> list[Nod
 
 
 def quick_statuses(
-    provider: Provider, nodes: Sequence[str] | None = None, *, with_tree: bool = False
+    provider: Provider, nodes: Nodes | None = None, *, with_tree: bool = False
 ) -> list[NodeStatus]:
     """Return a `NodeStatus` for each node.
 
@@ -63,7 +68,7 @@ def quick_statuses(
 
 def wait(
     provider: Provider,
-    nodes: Sequence[str] | None = None,
+    nodes: Nodes | None = None,
     *,
     within_s: float = SETTLED_WITHIN_S,
     give_up_on_exit: bool = False,
@@ -83,7 +88,7 @@ def wait(
 
 
 def wait_for_quorum_loss(
-    provider: Provider, nodes: Sequence[str], *, within_s: float = SETTLED_WITHIN_S
+    provider: Provider, nodes: Nodes, *, within_s: float = SETTLED_WITHIN_S
 ) -> None:
     """Wait until pmxcfs on each of these nodes has noticed that it has no quorum."""
 
@@ -109,7 +114,37 @@ def wait_for_corosync(provider: Provider, node: str) -> None:
     wait_while(reason, COROSYNC_WITHIN_S, f"{node}: corosync did not start")
 
 
-def trees(provider: Provider, nodes: Sequence[str] | None = None) -> dict[str, Tree]:
+def wait_for_start(provider: Provider, node: str) -> None:
+    """Wait until a node's pmxcfs, which was just started, has mounted /etc/pve or has exited."""
+
+    def reason() -> str | None:
+        [row] = quick_statuses(provider, [node])
+        return None if row.pmxcfs == "up" or row.pmxcfs.startswith(EXITED) else row.pmxcfs
+
+    wait_while(reason, SETTLED_WITHIN_S, f"{node}: pmxcfs did not start")
+
+
+def require_services(provider: Provider, nodes: Sequence[str]) -> None:
+    """Raise LabError if a service of the nodes' image has failed, and does not recover soon."""
+    excused = os.environ.get(MAY_FAIL, "").replace(",", " ").split()
+
+    def reason() -> str | None:
+        failures = [
+            f"{node}: {unit} has failed"
+            for node, units in on_all(nodes, provider.failed_services).items()
+            for unit in units
+            if not {unit, unit.removesuffix(".service")} & set(excused)
+        ]
+        return "; ".join(failures) or None
+
+    hint = (
+        "`journalctl -u UNIT` on the node shows why. If a unit cannot run in a lab, mask it in "
+        f"the image, or name it in ${MAY_FAIL}."
+    )
+    wait_while(reason, RESTARTED_WITHIN_S, "The image's services did not start", hint, every_s=0.5)
+
+
+def trees(provider: Provider, nodes: Nodes | None = None) -> dict[str, Tree]:
     """Return all entries of /etc/pve by node; AssertionError if a mount cannot be read."""
     found: dict[str, Tree] = {}
     for name, seen in _probes(provider, nodes, with_tree=True).items():
@@ -121,7 +156,7 @@ def trees(provider: Provider, nodes: Sequence[str] | None = None) -> dict[str, T
 
 
 def trees_are_equal(
-    provider: Provider, nodes: Sequence[str] | None = None, *, within_s: float = SETTLED_WITHIN_S
+    provider: Provider, nodes: Nodes | None = None, *, within_s: float = SETTLED_WITHIN_S
 ) -> None:
     """Assert that /etc/pve becomes identical on these nodes within `within_s` seconds.
 
@@ -152,9 +187,7 @@ def _may_run_other_daemon(provider: Provider, node: str) -> bool:
     return program is not None
 
 
-def _probes(
-    provider: Provider, nodes: Sequence[str] | None, *, with_tree: bool
-) -> dict[str, ProbeResult]:
+def _probes(provider: Provider, nodes: Nodes | None, *, with_tree: bool) -> dict[str, ProbeResult]:
     """Probe nodes in parallel, so that a hanging node does not delay the other nodes."""
 
     def probe(name: str) -> ProbeResult:
@@ -165,9 +198,7 @@ def _probes(
             return None
         return seen
 
-    plan = provider.plan
-    names = plan.names if nodes is None else [plan.node(name).name for name in node_names(nodes)]
-    return on_all(names, probe)
+    return on_all(provider.plan.select(nodes), probe)
 
 
 def _require_all_running(provider: Provider, rows: Sequence[NodeStatus]) -> None:

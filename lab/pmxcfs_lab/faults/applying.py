@@ -4,15 +4,43 @@ The active faults are recorded in a file, so that a later command can heal them.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Any, Self
 
-from pmxcfs_lab.cluster.daemons import strictness_lapses
+from pmxcfs_lab.cluster.daemons import add_simulated_disk, strictness_lapses
 from pmxcfs_lab.cluster.status import EXITED
-from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.errors import LabError, warn
+from pmxcfs_lab.faults import catalogue, own_kinds
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
-from pmxcfs_lab.faults.fault import Fault
+from pmxcfs_lab.faults.databases import DamagedDatabase
+from pmxcfs_lab.faults.fault import Fault, Origin
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.provider import Capability
+
+Entry = dict[str, Any]
+"""A fault in the file: its JSON, or for a class of another project that and its `Origin`."""
+
+ENDED_ON_PURPOSE = ("down", f"{EXITED}137")
+
+
+@dataclass(frozen=True, slots=True)
+class _Unloadable(Fault):
+    """Stands in for an active fault whose class this process cannot load."""
+
+    name = "unknown"
+    entry: Entry
+    why: str
+
+    def heal(self, lab: Lab) -> None:
+        advice = "Heal it in the program that has injected it, or run `pmxcfs-lab down`."
+        raise LabError(f"The fault {self.entry['words']} cannot be healed. {self.why}", advice)
+
+
+def describe(fault: Fault) -> str:
+    """Return an active fault as it is written on the command line."""
+    return str(fault.entry["words"]) if isinstance(fault, _Unloadable) else to_words(fault)
 
 
 class Active:
@@ -23,12 +51,11 @@ class Active:
 
     def faults(self) -> list[Fault]:
         """Return the active faults, the oldest first."""
-        try:
-            return [
-                from_json(value) for value in json.loads(self._lab.layout.active_faults.read_text())
-            ]
-        except FileNotFoundError:
-            return []
+        return [_fault_of(entry) for entry in self._read()]
+
+    def has(self, fault: Fault) -> bool:
+        """Whether a fault is active."""
+        return _entry_of(fault) in self._read()
 
     def lapses(self) -> list[str]:
         """Return a line for each partition, fault or strict node that is no longer in force."""
@@ -42,25 +69,26 @@ class Active:
                     lines.append(f"{to_words(fault)}: {reason}")
         return lines + strictness_lapses(self._lab.provider)
 
-    def inject(self, fault: Fault) -> None:
+    def inject(self, fault: Fault, *, waits: bool = True) -> None:
         """Inject a fault.
 
-        If no other fault is active, first wait until all nodes are quorate and in sync.
+        If `waits` is true and no other fault is active, first wait until all nodes are in sync.
 
         Raises LabError if that wait times out, if the lab does not support the fault, or if a
         service exits on a node that the fault should not affect.
         """
-        active = self.faults()
-        reason = fault.available(self._lab)
+        active = self._read()
+        reason = _flaw_of(fault) or fault.available(self._lab)
         if reason is not None:
             raise LabError(f"The fault {fault.name} is not possible in this lab: {reason}")
-        if not active:
+        from_json(to_json(fault), type(fault))  # an invalid field would make the file unreadable
+        if waits and not active:
             self._lab.wait()
         others = [
             name for name in self._lab.plan.names if name not in fault.touched(self._lab.plan)
         ]
         before = self._lab.quick_statuses(others)
-        self._write([*active, fault])
+        self._write([*active, _entry_of(fault)])
         fault.inject(self._lab)
         for was, row in zip(before, self._lab.quick_statuses(others), strict=True):
             for service, word in row.services.items():
@@ -70,13 +98,12 @@ class Active:
                         f"although the fault {fault.name} should not affect that node."
                     )
 
-    def heal(self, fault: Fault) -> None:
-        """Heal a fault. If no other fault remains active, wait until all nodes are in sync.
+    def heal(self, fault: Fault, *, waits: bool = True) -> None:
+        """Heal a fault. If `waits` is true and no other is active, wait until all are in sync.
 
         A fault with `heals_last` is refused, and stays in force, while a disk is stalled.
         """
-        active = self.faults()
-        if fault not in active:
+        if not self.has(fault):
             raise LabError(f'This fault is not active in lab "{self._lab.name}": {to_json(fault)}.')
         stalled = [name for name in self._lab.plan.names if self._lab.layout.is_stalled(name)]
         if fault.heals_last and stalled:
@@ -84,10 +111,9 @@ class Active:
                 f"Healing {fault.name} needs all nodes, but the disk of {stalled[0]} is stalled.",
                 "Heal the disk first, or use `heal_all`.",
             )
-        active.remove(fault)
         fault.heal(self._lab)
-        self._write(active)
-        if not active:
+        self._forget(fault)
+        if waits and not self._read():
             self._lab.wait()
 
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
@@ -97,18 +123,146 @@ class Active:
         wait until all nodes are in sync.
         """
         healed = self.faults()[::-1]
-        healed.sort(key=lambda fault: fault.heals_last)
-        for fault in healed:
-            fault.heal(self._lab)
-        self._lab.heal()
-        if healed:
-            self._write([])
-            if waits:
-                self._lab.wait()
+        healed.sort(key=lambda fault: (isinstance(fault, _Unloadable), fault.heals_last))
+        try:
+            for fault in healed:
+                fault.heal(self._lab)
+                self._forget(fault)
+        finally:
+            self._lab.reconnect()
+        if healed and waits:
+            self._lab.wait()
         return healed
 
-    def _write(self, active: Sequence[Fault]) -> None:
+    def note_recovery(self, nodes: Sequence[str]) -> None:
+        """Record that the databases of these nodes are no longer damaged."""
+        for fault in self.faults():
+            if isinstance(fault, DamagedDatabase) and fault.node in nodes:
+                self._lab.layout.intact_database(fault.node).unlink(missing_ok=True)
+                self._forget(fault)
+
+    def _forget(self, fault: Fault) -> None:
+        active = self._read()
+        with suppress(ValueError):
+            active.remove(_entry_of(fault))
+            self._write(active)
+
+    def _read(self) -> list[Entry]:
+        try:
+            return list(json.loads(self._lab.layout.active_faults.read_text()))
+        except FileNotFoundError:
+            return []
+
+    def _write(self, active: Sequence[Entry]) -> None:
         path = self._lab.layout.active_faults
         new = path.with_suffix(".new")
-        new.write_text(json.dumps([to_json(fault) for fault in active]))
+        new.write_text(json.dumps(active))
         new.rename(path)
+
+
+class InjectedFault:
+    """A fault that `Lab.fault` has injected. `heal` ends it, and so does a `with` block."""
+
+    def __init__(self, lab: Lab, fault: Fault) -> None:
+        self.fault = fault
+        self._lab = lab
+        self._active = Active(lab)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None:
+            self.heal()
+            return
+        try:
+            self.heal()
+        except Exception as other:  # the block's own error is the one to report
+            error.add_note(f"Healing {to_words(self.fault)} then failed too: {other}")
+
+    def heal(self) -> None:
+        """End the fault. If nothing else is broken on purpose, wait until all nodes are in sync."""
+        if self not in self._lab.injected:
+            return
+        self._lab.injected.remove(self)
+        if not self._active.has(self.fault):
+            return
+        lapse = None
+        with suppress(LabError):
+            lapse = self.fault.lapse(self._lab)
+        self._active.heal(self.fault, waits=False)
+        _settle(self._lab)
+        if lapse:
+            warn(f"The fault {to_words(self.fault)} had ended before it was healed: {lapse}.")
+
+
+def inject(
+    lab: Lab, kind: str | type[Fault] | Fault, settings: Mapping[str, object]
+) -> InjectedFault:
+    """Implement `Lab.fault`."""
+    fault = _fault_from(kind, settings)
+    if fault.needs_disk and not lab.plan.options.disk:
+        if Capability.DISKS not in lab.provider.capabilities:
+            raise LabError(f"The provider {lab.provider} has no disks for the fault {fault.name}.")
+        for node in lab.plan.select(fault.touched(lab.plan) or None):
+            add_simulated_disk(lab.provider, node)
+    _settle(lab)
+    if Active(lab).has(fault):
+        raise LabError(f"The fault {to_words(fault)} is active already.")
+    injected = InjectedFault(lab, fault)
+    lab.injected.append(injected)
+    try:
+        Active(lab).inject(fault, waits=False)
+    except BaseException as error:
+        injected.__exit__(None, error, None)  # it may be partly in force
+        raise
+    return injected
+
+
+def _fault_from(kind: object, settings: Mapping[str, object]) -> Fault:
+    if isinstance(kind, str):
+        return catalogue.from_line(kind, settings)
+    if isinstance(kind, type) and issubclass(kind, Fault):
+        return catalogue.from_settings(kind, settings)
+    if isinstance(kind, Fault):
+        return (
+            catalogue.from_settings(type(kind), {**asdict(kind), **settings}) if settings else kind
+        )
+    raise LabError(f"{kind!r} is not a fault.", "Pass a name, or a subclass of Fault or NodeFault.")
+
+
+def _settle(lab: Lab) -> None:
+    """Wait until all nodes are in sync, unless a fault, a partition or a stop prevents that."""
+    plan = lab.plan
+    if Active(lab).faults() or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
+        return
+    for row in lab.quick_statuses():
+        if row.pmxcfs in ENDED_ON_PURPOSE or (row.corosync in ENDED_ON_PURPOSE and not plan.local):
+            return
+    lab.wait()
+
+
+def _flaw_of(fault: Fault) -> str | None:
+    """Return why a class of another project could be injected, but not healed, or the reverse."""
+    kind = type(fault)
+    if kind.inject is Fault.inject or kind.heal is Fault.heal:
+        return f"Its class {kind.__name__} needs the methods `inject` and `heal`."
+    return None
+
+
+def _entry_of(fault: Fault) -> Entry:
+    if isinstance(fault, _Unloadable):
+        return fault.entry
+    entry = to_json(fault)
+    if hasattr(fault, "origin"):
+        entry = {"fault": entry, "origin": asdict(fault.origin), "words": to_words(fault)}
+    return dict(json.loads(json.dumps(entry, default=str)))
+
+
+def _fault_of(entry: Entry) -> Fault:
+    if "name" in entry:
+        return from_json(entry)
+    try:
+        return from_json(entry["fault"], own_kinds.load(Origin(**entry["origin"])))
+    except LabError as error:
+        return _Unloadable(entry, str(error))

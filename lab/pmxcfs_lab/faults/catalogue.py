@@ -3,14 +3,26 @@
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, fields
+from difflib import get_close_matches
+from pathlib import PurePath
 from random import Random
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults import disks, flapping, links, services, split_brain, stale_winner, stalls
-from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, Fault
+from pmxcfs_lab.faults import (
+    databases,
+    disks,
+    flapping,
+    links,
+    own_kinds,
+    services,
+    split_brain,
+    stale_winner,
+    stalls,
+)
+from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, OWN_KINDS, Fault, with_names
 from pmxcfs_lab.plan import Plan, node_name
 
 KINDS: tuple[type[Fault], ...] = (
@@ -49,8 +61,9 @@ MORE_KINDS: tuple[type[Fault], ...] = (
     stalls.RootFreeze,
     stalls.ColdCache,
     flapping.Flap,
+    databases.DamagedDatabase,
 )
-"""Fault kinds that are only generated at random if a scenario names them. Add new kinds here."""
+"""Fault kinds that are only generated at random if a scenario names them."""
 
 CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(
     {kind.name: kind for kind in (*KINDS, *MORE_KINDS)}
@@ -60,13 +73,18 @@ CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(
 
 def to_json(fault: Fault) -> dict[str, Any]:
     """Serialise a fault as {"name": kind, field: value, ...}."""
-    return {"name": fault.name, **asdict(fault)}
+    values = asdict(fault).items()
+    return {
+        "name": fault.name,
+        **{key: str(value) if isinstance(value, PurePath) else value for key, value in values},
+    }
 
 
-def from_json(value: Mapping[str, Any]) -> Fault:
-    """Deserialise a fault from the output of `to_json`."""
+def from_json(value: Mapping[str, Any], kind: type[Fault] | None = None) -> Fault:
+    """Deserialise the output of `to_json`. By default, its name selects `kind`."""
     given = dict(value)
-    return _construct(str(given.pop("name", None)), given, strict=True)
+    name = str(given.pop("name", None))
+    return _construct(kind or kind_named(name), given, strict=True)
 
 
 def from_words(name: str, words: Sequence[str]) -> Fault:
@@ -74,21 +92,51 @@ def from_words(name: str, words: Sequence[str]) -> Fault:
 
     List items are separated by commas, and nested lists by slashes: `partition groups=1,2/3`.
     """
-    hints = get_type_hints(kind_named(name))
-    pairs = [word.partition("=") for word in words]
-    return _construct(
-        name, {key: _parse_value(hints.get(key), key, text) for key, _, text in pairs}
-    )
-
-
-def _construct(name: str, given: Mapping[str, Any], *, strict: bool = False) -> Fault:
     kind = kind_named(name)
+    return from_settings(kind, _settings_in(kind, words))
+
+
+def from_line(line: str, settings: Mapping[str, object] | None = None) -> Fault:
+    """Parse a line such as "kill node=2", which `settings` may complete."""
+    name, *words = line.split() or [""]
+    kind = kind_named(name)
+    return from_settings(kind, {**_settings_in(kind, words), **(settings or {})})
+
+
+def from_settings(kind: type[Fault], settings: Mapping[str, object]) -> Fault:
+    """Make a fault from values of its fields, each either as Python or as on the command line."""
+    hints = get_type_hints(kind)
+    given = {
+        key: _parse_value(hints.get(key), key, value)
+        if isinstance(value, str)
+        else with_names(key, value)
+        for key, value in settings.items()
+    }
+    return _construct(kind, given)
+
+
+def _settings_in(kind: type[Fault], words: Sequence[str]) -> dict[str, str]:
+    settings: dict[str, str] = {}
+    for word in words:
+        key, is_pair, text = word.partition("=")
+        if not key or not is_pair:
+            message = f'"{word}" is not FIELD=VALUE. Write it like node=2, without spaces.'
+            raise LabError(message, usage(kind))
+        if key in settings:
+            raise LabError(f'The field "{key}" is given twice.', usage(kind))
+        settings[key] = text
+    return settings
+
+
+def _construct(kind: type[Fault], given: Mapping[str, Any], *, strict: bool = False) -> Fault:
     if unknown := given.keys() - {field.name for field in fields(kind)}:
-        raise LabError(f'The fault {name} has no field "{min(unknown)}".', usage(kind))
+        raise LabError(f'The fault {kind.name} has no field "{min(unknown)}".', usage(kind))
     try:
-        return msgspec.convert(given, kind, strict=strict)
+        plain = msgspec.to_builtins(given, enc_hook=str)
+        return msgspec.convert(plain, kind, strict=strict, dec_hook=lambda make, text: make(text))
     except msgspec.ValidationError as error:
-        raise LabError(f"Invalid settings for the fault {name}: {error}.", usage(kind)) from None
+        message = f"Invalid settings for the fault {kind.name}: {error}."
+        raise LabError(message, usage(kind)) from None
 
 
 def to_words(fault: Fault) -> str:
@@ -117,9 +165,12 @@ def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Faul
 
 def kind_named(name: str) -> type[Fault]:
     """Return the fault class with this name; LabError if there is none."""
-    kind = CATALOGUE.get(name)
+    kind = CATALOGUE.get(name) or own_kinds.named(name)
     if kind is None:
-        raise LabError(f'There is no fault "{name}".', f"Known: {', '.join(CATALOGUE)}.")
+        names = [*dict.fromkeys([*CATALOGUE, *(each.name for each in OWN_KINDS)])]
+        guess = "".join(f' Did you mean "{close}"?' for close in get_close_matches(name, names, 1))
+        advice = f"Known: {', '.join(names)}. One of your own is FILE.py:NAME."
+        raise LabError(f'There is no fault "{name}".{guess}', advice)
     return kind
 
 

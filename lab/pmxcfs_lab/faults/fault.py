@@ -1,18 +1,37 @@
 """The base classes of faults: immutable values with methods to inject and heal them."""
 
+import re
+import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
 from random import Random
 from typing import Any, ClassVar, Self
 
+from pmxcfs_lab.cluster.daemons import has_simulated_disk
+from pmxcfs_lab.deprecation import keep_names
+from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.plan import Plan
+from pmxcfs_lab.plan import Plan, node_name, node_names
 
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
 """The names of the fault fields that contain node names."""
 
 ALL_NODES = "all"
 """The field value that selects all nodes."""
+
+OWN_KINDS: list[type["Fault"]] = []
+"""The fault classes that other projects have defined in this process, the oldest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """Where a class is defined, so that another process can load it."""
+
+    file: str | None
+    module: str
+    qualname: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +45,8 @@ class Fault:
     name: ClassVar[str]
     """The name of this kind of fault in the catalogue, in JSON and on the command line."""
 
+    origin: ClassVar[Origin]
+
     nodes_min: ClassVar[int] = 1
     needs_corosync: ClassVar[bool] = False
     needs_disk: ClassVar[bool] = False
@@ -34,6 +55,25 @@ class Fault:
 
     heals_last: ClassVar[bool] = False
     """Whether `heal` waits for all nodes to synchronise, which other faults can prevent."""
+
+    def __init_subclass__(cls) -> None:
+        if cls.__module__.startswith("pmxcfs_lab."):
+            return
+        if "origin" not in vars(cls):  # `slots=True` makes a second class, with the same attributes
+            file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+            cls.origin = Origin(
+                file and str(Path(file).resolve()), cls.__module__, cls.__qualname__
+            )
+        if not hasattr(cls, "name"):
+            cls.name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", cls.__name__).lower()
+        OWN_KINDS.append(cls)
+
+    def __post_init__(self) -> None:
+        for field in fields(self):
+            with suppress(LabError):  # `available` reports it
+                object.__setattr__(
+                    self, field.name, with_names(field.name, getattr(self, field.name))
+                )
 
     @classmethod
     def lacks(cls, plan: Plan) -> str | None:
@@ -69,11 +109,16 @@ class Fault:
         named = {name for field in NODE_FIELDS for name in _flatten(getattr(self, field, ()))}
         for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
             return f"There is no {unknown} in this lab."
-        return self.lacks(lab.plan)
+        plan = lab.plan
+        if self.needs_disk and not plan.options.disk:  # `Lab.fault` adds disks to single nodes
+            nodes = self.touched(plan) or plan.names
+            if all(has_simulated_disk(lab.provider, node) for node in nodes):
+                plan = replace(plan, options=replace(plan.options, disk=True))
+        return self.lacks(plan)
 
     def inject(self, lab: Lab) -> None:
         """Inject this fault into the lab. The fault lasts until `heal` is called."""
-        raise NotImplementedError
+        raise NotImplementedError(f"The fault {self.name} has no method `inject`.")
 
     def lapse(self, lab: Lab) -> str | None:
         """Return what shows that something on a node has ended this fault, or None."""
@@ -105,9 +150,22 @@ class NodeFault(Fault):
         lab.start(self.node)
 
 
-def _flatten(value: Any) -> Iterator[str]:  # noqa: ANN401  # a node name, or nested tuples
-    if isinstance(value, str):
-        yield value
-    else:
+def with_names(field: str, value: Any) -> Any:  # noqa: ANN401  # depends on the field
+    """Return a field's value, with the nodes in it as names: "1,2" gives ("node1", "node2")."""
+    if field not in NODE_FIELDS or value in (ALL_NODES, None):
+        return value
+    if field == "groups":
+        groups = value if isinstance(value, list | tuple) else str(value).split("/")
+        return tuple(map(node_names, groups))
+    return node_names(value) if field in ("nodes", "one", "ring") else node_name(value)
+
+
+def _flatten(value: object) -> Iterator[str]:
+    if isinstance(value, list | tuple):
         for item in value:
             yield from _flatten(item)
+    elif value is not None:
+        yield str(value)
+
+
+keep_names(globals(), EVERYBODY="ALL_NODES")

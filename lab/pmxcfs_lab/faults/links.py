@@ -9,6 +9,7 @@ from typing import Annotated, Self
 
 from msgspec import Meta
 
+from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import ALL_NODES, Fault
 from pmxcfs_lab.lab import Lab
@@ -42,7 +43,8 @@ class LinkFault(Fault):
         if reason := super().available(lab):
             return reason
         try:
-            return lab.links().lacks(self.rules(lab.plan)[0].quality)
+            rules = self.rules(lab.plan)
+            return lab.links().lacks(rules[0].quality) if rules else "It would affect no link."
         except LabError as error:
             return str(error)
 
@@ -258,3 +260,6 @@ class LinkQuality(LinkFault):
 
 def _others(plan: Plan, *names: str) -> tuple[str, ...]:
     return tuple(name for name in plan.names if name not in names)
+
+
+keep_names(globals(), Share="Probability")

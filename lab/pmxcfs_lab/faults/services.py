@@ -10,6 +10,7 @@ from msgspec import Meta
 
 from pmxcfs_lab.cluster import configuring, daemons
 from pmxcfs_lab.cluster.overrides import Override, Overrides
+from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
@@ -301,3 +302,6 @@ class OldConfiguration(NodeFault):
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)
+
+
+keep_names(globals(), EditAlone="StandaloneEdit")

@@ -4,6 +4,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from pmxcfs_lab.deprecation import deprecated
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import Partition
@@ -52,12 +53,21 @@ class ForcedQuorum(Fault):
             lab.wait(side, busy=True)
 
     def reconnect(self, lab: Lab) -> None:
-        """Reconnect the network and restore corosync's expected votes.
+        """Reconnect the network, start all stopped daemons, and restore corosync's expected votes.
 
         The nodes then synchronise, and all adopt the /etc/pve of one side.
         """
-        lab.heal()  # other link faults too, since all nodes must see each other
+        lab.reconnect()  # other link faults too, since all nodes must see each other
+        lab.start(lab.plan.names)
         restore_quorum(lab)
+
+    @deprecated("split")
+    def part(self, lab: Lab) -> None:
+        self.split(lab)
+
+    @deprecated("reconnect")
+    def meet(self, lab: Lab) -> None:
+        self.reconnect(lab)
 
 
 def force_quorum(lab: Lab, side: Sequence[str]) -> None:

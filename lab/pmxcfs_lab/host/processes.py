@@ -31,9 +31,15 @@ class Completed:
     stdout: bytes
     stderr: bytes
 
+    def __bool__(self) -> bool:
+        """Whether the command has succeeded, so that `assert cluster.exec(...)` can fail."""
+        return self.exit_status == 0
+
 
 def on_all(names: Sequence[str], work: Callable[[str], Result]) -> dict[str, Result]:
     """Call a function for several nodes at the same time; return the results by node."""
+    if len(names) == 1:  # without a thread, Ctrl-C ends a wait at once
+        return {name: work(name) for name in names}
     with ThreadPoolExecutor(max_workers=max(1, len(names))) as pool:
         return dict(zip(names, pool.map(work, names), strict=True))
 

@@ -79,6 +79,10 @@ class Layout:
         """The path of the file that lists the active faults."""
         return self.run / "faults.json"
 
+    def intact_database(self, node: str) -> Path:
+        """Return the copy of a node's database that exists while a fault has damaged it."""
+        return self.run / f"{node}.intact.db"
+
     def stall_marker(self, node: str, fault: str) -> Path:
         """Return the file that exists while a fault makes a node wait for its disk."""
         return self.run / f"{node}.{fault}.stall"

@@ -66,7 +66,10 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     on_all(names, lambda name: lab.kill(name, unusual_services(lab.provider, name)))
     on_all(names, lab.start)
     lab.wait(within_s=within_s, give_up_on_exit=True)
-    lab.fenced(clear=True)
+    lab.injected.clear()
+    if Capability.WATCHDOG in lab.provider.capabilities:
+        lab.fenced(clear=True)
+    lab.mark_logs()
 
 
 def restore(lab: Lab, initial_state: Snapshot) -> None:

@@ -33,7 +33,7 @@ PARTIAL_PARTITIONS = frozenset({"majority_ring", "bridge", "one_way_loss"})
 """Fault kinds that leave it unpredictable which nodes corosync puts into one ring."""
 
 RING_PRESERVING = frozenset(
-    {"link_quality", "lost_writes", "torn_writes", "bit_flips"}
+    {"link_quality", "lost_writes", "torn_writes", "bit_flips", "damaged_database"}
     | {"disk_full", "disk_errors", "disk_slow", "disk_stall", "slow_syncs"}
 )
 """Fault kinds during which corosync still delivers messages, or reports that it cannot."""
@@ -41,7 +41,9 @@ RING_PRESERVING = frozenset(
 SPLIT_BRAIN = frozenset({"forced_quorum", "edit_alone", "stale_winner"})
 """Fault kinds that cause a split brain: nodes accept changes independently of each other."""
 
-DATA_LOSING = frozenset({"lost_writes", "torn_writes", "power_off", "bit_flips"})
+DATA_LOSING = frozenset(
+    {"lost_writes", "torn_writes", "power_off", "bit_flips", "damaged_database"}
+)
 """Fault kinds that destroy a node's unsynced data, or its whole database."""
 
 

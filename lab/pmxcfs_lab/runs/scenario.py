@@ -6,12 +6,15 @@ Source: docs/lab.md, "Runs".
 import runpy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from random import Random
+from traceback import extract_tb
 from typing import get_args
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
+from pmxcfs_lab.faults.databases import Damage
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.services import Daemons, Kill, Stop
 from pmxcfs_lab.plan import Plan
@@ -31,6 +34,21 @@ QUIET_AT_THE_END_S = 15.0
 """The fault-free time at the end of a run with random faults; at most a quarter of the run."""
 
 
+def _require_seconds(owner: str, **values: object) -> None:
+    for name, value in values.items():
+        if not isinstance(value, int | float) or not 0 <= value < inf:
+            raise LabError(f"{owner}: {name} must be a number of seconds, not {value!r}.")
+
+
+def _require_tuple(owner: str, name: str, value: object, kind: type) -> None:
+    if not isinstance(value, tuple | list):
+        what = f"a tuple of {kind.__name__}, not one {type(value).__name__}"
+        raise LabError(f"{owner}: {name} must be {what}. A tuple of one needs a comma: (x,).")
+    for item in value:
+        if not isinstance(item, kind):
+            raise LabError(f"{owner}: {item!r} in {name} is not a {kind.__name__} object.")
+
+
 @dataclass(frozen=True, slots=True)
 class During:
     """A fault that is injected at a fixed time, for a fixed duration."""
@@ -39,16 +57,18 @@ class During:
     for_s: float  # how long the fault lasts
     fault: Fault | str  # a `Fault`, or arguments of `pmxcfs-lab fault`: "isolate node=3"
 
+    def __post_init__(self) -> None:
+        _require_seconds("During", at_s=self.at_s, for_s=self.for_s)
+        if not isinstance(self.fault, Fault | str):
+            raise LabError(f'During: {self.fault!r} is not a fault, such as "isolate node=3".')
+
     def resolved(self) -> tuple[float, float, Fault]:
         """Return (start time, end time, fault). A fault given as text is parsed first.
 
         Raise LabError if the fault is invalid.
         """
-        value = self.fault
-        if isinstance(value, str):
-            kind, *words = value.split()
-            value = catalogue.from_words(kind, words)
-        return self.at_s, self.at_s + self.for_s, value
+        fault = catalogue.from_line(self.fault) if isinstance(self.fault, str) else self.fault
+        return self.at_s, self.at_s + self.for_s, fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +80,16 @@ class Chaos:
     pause_s: tuple[float, float] = (5.0, 15.0)  # minimum and maximum time between faults
     overlap: float = 0.0  # probability that a fault begins before the previous one has healed
     restarts: int = 0  # how many daemons are restarted during the first half of each fault
+
+    def __post_init__(self) -> None:
+        _require_tuple("Chaos", "kinds", self.kinds, str)
+        for name, span in (("lasts_s", self.lasts_s), ("pause_s", self.pause_s)):
+            if not isinstance(span, tuple | list) or len(span) != 2:
+                raise LabError(f"Chaos: {name} must be a minimum and a maximum, such as (3, 12).")
+            for limit in span:
+                _require_seconds("Chaos", **{name: limit})
+        if not any(self.lasts_s):
+            raise LabError("Chaos: lasts_s must be more than 0.")
 
     def schedule(self, chance: Random, plan: Plan, seconds: float) -> tuple[During, ...]:
         """Choose the random faults of a run. Equal arguments give an equal schedule."""
@@ -103,6 +133,17 @@ class Scenario:
     disk: bool = False  # put the databases on a disk that can fail, if the provider supports it
     qdevice: bool = False  # the cluster has a quorum device
     root_disk: bool = False  # give each node a root disk, if the run has an image
+
+    def __post_init__(self) -> None:
+        _require_seconds("Scenario", seconds=self.seconds)
+        _require_tuple("Scenario", "traffic", self.traffic, Traffic)
+        _require_tuple("Scenario", "validators", self.validators, str)
+        if not isinstance(self.faults, Chaos):
+            _require_tuple("Scenario", "faults", self.faults, During)
+        if not isinstance(self.nodes, int):
+            raise LabError(f"Scenario: nodes must be their number, not {self.nodes!r}.")
+        for kind in self.traffic:
+            _require_seconds(type(kind).__name__, every_s=kind.every_s)
 
     def schedule(
         self, seed: int, plan: Plan, seconds: float
@@ -329,6 +370,16 @@ SCENARIOS: tuple[Scenario, ...] = (
         seconds=160,
     ),
     Scenario(
+        "database-recovery",
+        "One database after the other is damaged or lost, and its node recovers from its peers. "
+        "No change may be lost.",
+        faults=tuple(
+            During(4 + 14 * turn, 4, f"damaged_database node={1 + turn % 3} how={how}")
+            for turn, how in enumerate(get_args(Damage))
+        ),
+        seconds=80,
+    ),
+    Scenario(
         "no-majority",
         "All nodes are isolated from each other. No node may accept changes, and no earlier change "
         "may be lost.",
@@ -348,10 +399,14 @@ def find_scenario(text: str) -> Scenario:
         raise LabError(f'There is no scenario "{text}".', f"Known: {', '.join(BY_NAME)}.")
     if not Path(text).is_file():
         raise LabError(f"There is no file {text}.")
+    path = str(Path(text).resolve())
     try:
-        made = runpy.run_path(str(Path(text).resolve())).get("scenario")
+        made = runpy.run_path(path).get("scenario")
     except Exception as error:
-        raise LabError(f"Cannot load {text}: {type(error).__name__}: {error}") from error
+        lines = [step.lineno for step in extract_tb(error.__traceback__) if step.filename == path]
+        where = f"{text}, line {lines[-1]}" if lines else text
+        kind = "" if isinstance(error, LabError) else f"{type(error).__name__}: "
+        raise LabError(f"Cannot load {where}: {kind}{error}") from error
     if not isinstance(made, Scenario):
         raise LabError(f"{text} defines no scenario.", "It must set `scenario = Scenario(...)`.")
     return made

@@ -24,6 +24,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from pmxcfs_lab.plan import node_names
 from pmxcfs_lab.runs import cache_consistency, text
 from pmxcfs_lab.runs.renewing import Renewer
 from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
@@ -61,6 +62,9 @@ class Traffic:
     every_s: float = 0.1  # the average pause between two iterations of a client
     on: tuple[str, ...] = ()  # the nodes with a client; if empty, the workload's default
     name: str = ""  # used in the report and in client names; if empty, the class name
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "on", node_names(self.on))
 
     @property
     def title(self) -> str:

@@ -1,7 +1,10 @@
 """Polling an assertion with ``eventually``."""
 
+import re
+from functools import partial
+
 import pytest
-from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab import Completed, LabError, LabWarning, eventually
 
 
 def test_the_last_failure_is_in_the_message():
@@ -18,3 +21,35 @@ def test_non_assertion_error_ends_the_wait_immediately():
 
     with pytest.raises(OSError, match="disk on fire"):
         eventually(check, within_s=60)
+
+
+@pytest.mark.parametrize("result", [False, 0, [], {}, set(), Completed(1, b"", b"")])
+def test_a_false_condition_is_retried_and_fails_in_the_end(result):
+    assert eventually(partial(next, iter([result, result, "at last"])), every_s=0) == "at last"
+    with pytest.raises(AssertionError, match=re.escape(f"the check returned {result!r}")):
+        eventually(lambda: result, within_s=0)
+
+
+@pytest.mark.parametrize("result", [None, 0, "", [], False])
+def test_a_check_with_assertions_may_return_anything_but_false(result):
+    def check():
+        assert result is not True
+        return result
+
+    if result is False:
+        with pytest.raises(AssertionError, match="returned False"):
+            eventually(check, within_s=0)
+    else:
+        assert eventually(check, within_s=0) == result
+
+
+@pytest.mark.parametrize("check", [lambda: "", lambda: b"", lambda: re.search("a", "b")])
+def test_a_result_that_may_mean_either_warns(check):
+    with pytest.warns(LabWarning, match="as success"):
+        eventually(check)
+
+
+@pytest.mark.parametrize("check", [False, lambda: [].copy, lambda: (no for no in [False])])
+def test_a_check_that_would_never_run_is_refused(check):
+    with pytest.raises(LabError):
+        eventually(check)

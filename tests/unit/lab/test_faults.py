@@ -1,14 +1,17 @@
 """Faults as values: JSON and command-line forms, seeded draws, and their calls to a lab."""
 
 import json
+import runpy
 import subprocess
 import sys
+from dataclasses import dataclass
 from random import Random
 
 import pytest
+from pmxcfs_lab import LabWarning
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
-from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.faults.applying import Active, describe
 from pmxcfs_lab.faults.disks import FLIP, BitFlips
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.faults.links import (
@@ -111,7 +114,7 @@ def test_node_number_is_accepted_for_a_node_name():
     ("name", "words", "message"),
     [
         ("flood", [], 'no fault "flood"'),
-        ("kill", ["node"], "is not a node"),
+        ("kill", ["node"], "is not FIELD=VALUE"),
         ("kill", ["name=x"], "kill has no field"),
         ("kill", ["node=99"], "is not a node"),
         ("kill", [], "missing required field `node`"),
@@ -286,3 +289,102 @@ def test_healing_a_forced_quorum_during_a_stall_is_refused_and_changes_nothing(l
     stall.heal(lab)
     active.heal(split)
     assert (active.faults(), len(lab.groups())) == ([], 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        ("partition", {"groups": "1/2"}),
+        ("partition", {"groups": [[1], "node2"]}),
+        ("partition groups=1/2", {}),
+        (Partition, {"groups": (1, 2)}),
+        (Partition(("1", "2")), {}),
+    ],
+)
+def test_a_fault_begins_with_the_call_and_ends_with_heal(lab, kind, fields):
+    lab.fault(kind, **fields)
+    assert Active(lab).faults() == [Partition((("node1",), ("node2",)))]
+    lab.heal()
+    assert (Active(lab).faults(), len(lab.groups())) == ([], 1)
+
+
+def test_a_block_heals_its_fault_after_an_error_and_keeps_that_error(lab):
+    with pytest.raises(ZeroDivisionError), lab.fault("kill", node=2):
+        _ = 1 / len(lab.provider.serving & {("node2", "pmxcfs")})
+    assert ("node2", "pmxcfs") in lab.provider.serving
+    assert Active(lab).faults() == []
+
+
+def test_a_block_does_not_wait_for_a_node_that_the_test_has_stopped(lab):
+    lab.stop(1)
+    with lab.fault("isolate", node=2):
+        pass
+    assert ("node1", "pmxcfs") not in lab.provider.serving
+
+
+def test_a_fault_that_ended_early_warns_at_the_end_of_its_block(lab):
+    with pytest.warns(LabWarning, match="had ended before"), lab.fault("isolate", node=2):
+        lab.up(PLAN)
+
+
+def test_healing_a_forced_quorum_starts_a_dead_daemon(lab, monkeypatch):
+    monkeypatch.setattr("pmxcfs_lab.faults.split_brain.force_quorum", lambda *_: None)
+    monkeypatch.setattr(lab, "wait", lambda *_, **__: None)
+    with lab.fault("forced_quorum", groups=1):
+        lab.kill(2)
+    assert ("node2", "pmxcfs") in lab.provider.serving
+
+
+OWN_FAULT = """
+from dataclasses import dataclass
+from pathlib import Path
+from pmxcfs_lab import NodeFault
+
+WORD = "healed"
+
+@dataclass(frozen=True, slots=True)
+class MarkFile(NodeFault):
+    path: Path = Path("/")
+
+    def inject(self, lab):
+        lab.run(self.node, "touch", self.path)
+
+    def heal(self, lab):
+        lab.run(self.node, "echo", WORD)
+
+Path(__file__).with_suffix(".ran").touch()
+"""
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_a_class_of_another_project_is_shown_and_healed_by_a_later_process(
+    lab, tmp_path, monkeypatch, is_script
+):
+    file = tmp_path / f"own_{is_script}.py"
+    file.write_text(OWN_FAULT)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    if is_script:
+        lab.fault(runpy.run_path(str(file))["MarkFile"], node=2, path=tmp_path)
+    else:
+        lab.fault(f"{file}:mark_file node=2 path={tmp_path}")
+    file.with_suffix(".ran").unlink()
+    monkeypatch.setattr("pmxcfs_lab.faults.own_kinds.OWN_KINDS", kinds := [])
+    monkeypatch.setattr("pmxcfs_lab.faults.fault.OWN_KINDS", kinds)
+    [healed] = Active(lab).heal_all()
+    assert describe(healed) == f"mark_file node=node2 path={tmp_path}"
+    assert lab.provider.asked[-1] == "exec node2 healed"
+    assert file.with_suffix(".ran").exists() != is_script
+
+
+def test_a_class_that_cannot_be_loaded_is_shown_and_keeps_no_other_from_healing(lab, monkeypatch):
+    @dataclass(frozen=True)
+    class Local(Kill):
+        pass
+
+    lab.fault("isolate", node=1)
+    lab.fault(Local, node=2)
+    assert Active(lab).faults()[1] == Local("node2")
+    monkeypatch.setattr("pmxcfs_lab.faults.own_kinds.OWN_KINDS", [])
+    with pytest.raises(LabError, match="not at the top level"):
+        Active(lab).heal_all()
+    assert [describe(fault) for fault in Active(lab).faults()] == ["kill node=node2"]

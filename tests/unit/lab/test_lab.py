@@ -1,11 +1,15 @@
 """The lab's logic, on a fake provider that only records its calls."""
 
+import re
+
 import pytest
+from pmxcfs_lab import Completed, LabWarning, LockClients
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.host.record import LabRecord
 from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.testinfra_backend import connect_all
 
 from tests.unit.lab.fake_provider import PLAN, fake_lab
 
@@ -140,6 +144,25 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
     [
         (lambda lab: lab.stop("node1", ["pve-cluster"]), "not a valid Service"),
         (lambda lab: lab.kill("node1", "pve-cluster"), "not a valid Service"),
+        (lambda lab: lab.kill("1", "2"), 'several nodes as "1,2"'),
+        (lambda lab: lab.signal(1, "pmxcfs", "STOP"), "not the name of a signal"),
+        (lambda lab: lab.run("1,2", "ls"), "only one is possible"),
+        (lambda lab: lab.run(1, ["ls", "-l"]), "each word on its own"),
+        (lambda lab: lab.run(1), "not a command"),
+        (lambda lab: lab.wait([]), "is empty"),
+        (lambda lab: lab.wait_for_quorum_loss([]), "is empty"),
+        (lambda lab: lab.wait_for_log(1, ""), "does not select"),
+        (lambda lab: lab.fault("isolat", node=1), 'Did you mean "isolate"'),
+        (lambda lab: lab.fault("isolate node 2"), '"node" is not FIELD=VALUE'),
+        (lambda lab: lab.fault("isolate", nodes=2), 'no field "nodes"'),
+        (lambda lab: lab.fault("isolate", node=3), "no node3"),
+        (lambda lab: lab.fault("partition", groups="1,2"), "affect no link"),
+        (lambda lab: lab.fault("disk_full", node=1), "has no disks"),
+        (lambda lab: lab.fault(print), "is not a fault"),
+        (lambda lab: lab.recover("1,2"), "has an intact tree"),
+        (lambda lab: lab.recover(1, "/nonexistent"), "no file /nonexistent"),
+        (lambda lab: LockClients(lab, "1,2").longest_gaps(), "have not started"),
+        (lambda lab: LockClients(lab, 1).wait(2), "node2 has no client"),
         (lambda lab: lab.wait("1,x"), "is not a node"),
         (lambda lab: lab.wait(["node3"]), "has no node3"),
         (lambda lab: lab.partition(["node1"], "1,2"), "on two sides"),
@@ -156,7 +179,66 @@ def test_nodes_are_given_as_a_string_or_a_list(lab, nodes):
     lab.up(PLAN)
     lab.wait(nodes)
     assert [row.name for row in lab.statuses(nodes)] == ["node1", "node2"]
-    assert lab.partition(nodes) == (("node1", "node2"),)
+    with pytest.warns(LabWarning, match="cuts no link"):
+        assert lab.partition(nodes) == (("node1", "node2"),)
+    for act, word in ((lab.kill, "SIGKILL"), (lab.start, "start"), (lab.stop, "SIGTERM")):
+        lab.provider.asked.clear()
+        act(nodes, "pmxcfs")
+        assert sorted(lab.provider.asked) == [f"{word} node1 pmxcfs", f"{word} node2 pmxcfs"]
+
+
+@pytest.mark.parametrize("node", ["node2", "2", 2])
+def test_one_node_is_given_by_name_or_number(lab, node):
+    lab.up(make_plan("lab", 2, {node: "/other"}))
+    hosts = connect_all(lab)
+    assert lab.plan.node("node2").binary == "/other"
+    assert hosts[node] is hosts.get(node) is hosts["node2"]
+    assert lab.attach_argv(hosts[node], ["ls"]) == ["enter", "node2", "ls"]
+    with pytest.raises(KeyError, match="has no node7"):
+        hosts[7]
+
+
+@pytest.mark.parametrize(
+    ("question", "words"),
+    [(lambda lab: lab.fenced(), "no watchdog"), (lambda lab: lab.trees_are_equal(1), "nothing")],
+)
+def test_a_question_that_the_lab_cannot_answer_warns_at_the_callers_line(lab, question, words):
+    lab.up(PLAN)
+    with pytest.warns(LabWarning, match=words) as warned:
+        question(lab)
+    assert warned[0].filename == __file__
+
+
+def test_a_failed_command_is_false_and_a_shell_line_is_not_taken_for_one(lab, monkeypatch):
+    lab.up(PLAN)
+    assert lab.exec(1, "true") and connect_all(lab)[1].run("true")  # noqa: PT018
+    monkeypatch.setattr(lab.provider, "exec", lambda *_, **__: Completed(127, b"", b""))
+    assert not lab.exec(1, "missing")
+    assert not connect_all(lab)[1].run("missing")
+    with pytest.raises(LabError, match="Pass each word on its own"):
+        lab.exec(1, "ls -l")
+
+
+def test_up_fails_if_a_service_of_the_image_has_failed_unless_it_may(lab, monkeypatch):
+    monkeypatch.setattr("pmxcfs_lab.cluster.observing.RESTARTED_WITHIN_S", 0)
+    monkeypatch.setattr(lab.provider, "failed_services", lambda _: ["pveproxy.service"])
+    with pytest.raises(LabError, match=r"node1: pveproxy\.service has failed"):
+        lab.up(PLAN)
+    monkeypatch.setenv("PMXCFS_LAB_MAY_FAIL", "pveproxy")
+    lab.up(PLAN)
+
+
+def test_each_wait_for_a_log_line_needs_a_new_line(lab, monkeypatch, tmp_path):
+    log, line = tmp_path / "log", "node lost quorum\n"
+    log.write_text(line)
+    monkeypatch.setattr(lab.provider, "logs", lambda _: {"pmxcfs": log})
+    lab.up(PLAN)
+    for count in (2, 3):
+        with pytest.raises(LabError, match="only lines from before"):
+            lab.wait_for_log(1, "lost quorum", within_s=0)
+        log.write_text(line * count)
+        assert lab.wait_for_log(1, "lost quorum", within_s=0) == line.strip()
+    assert lab.wait_for_log(1, re.compile(r"l.st"), within_s=0)
 
 
 def test_a_with_block_removes_only_a_lab_that_it_created(layout):

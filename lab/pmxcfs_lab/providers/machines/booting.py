@@ -40,7 +40,9 @@ def finish(provider: Provider, nodes: Sequence[str]) -> None:
     def finish_one(node: str) -> None:
         provider.run(node, "systemctl", "start", "--no-block", "default.target")
         _wait_for_jobs(provider, node)
-        _report_failed_units(provider, node)
+        for unit in _failed_units(provider, node):
+            restarts = "" if unit["ActiveState"] == "failed" else ", and systemd is restarting it"
+            provider.say(f"{node}: {unit['Id']} has failed{restarts}")
         _wait_for_servers(provider, node)
 
     provider.say("starting the image's other services")
@@ -83,22 +85,37 @@ def _jobs(provider: Provider, node: str) -> list[tuple[str, str, str]]:
     return [(words[0], words[1], words[-1]) for words in rows if len(words) >= 4]
 
 
-def _report_failed_units(provider: Provider, node: str) -> None:
-    """Name the units that have failed, including those that systemd is restarting.
+def failed_services(provider: Provider, node: str) -> list[str]:
+    """Return the failing services that the image has enabled, other than corosync and pmxcfs.
+
+    Those of systemd itself are not "enabled", and some of them always fail in a container.
+    """
+    return [
+        unit["Id"]
+        for unit in _failed_units(provider, node)
+        if unit["Id"].endswith(".service") and unit.get("UnitFileState") == "enabled"
+        if not unit["Id"].startswith(("corosync", "pve-cluster."))
+    ]
+
+
+def _failed_units(provider: Provider, node: str) -> list[dict[str, str]]:
+    """Return the properties of the units that have failed, even if systemd is restarting them.
 
     A unit that fails slowly, as pvedaemon does, never reaches systemd's limit on restarts, and so
     never has the state "failed".
     """
-    states, properties = "failed,activating,deactivating", "Id,ActiveState,SubState,NRestarts"
-    shown = provider.run(
-        node, "systemctl", "show", "--state", states, "-p", properties, "*"
-    ).decode()
-    for block in filter(None, shown.split("\n\n")):
-        unit = dict(line.split("=", 1) for line in block.splitlines())
-        if unit["ActiveState"] == "failed":
-            provider.say(f"{node}: {unit['Id']} has failed")
-        elif unit["SubState"].startswith("auto-restart") or int(unit.get("NRestarts", 0)):
-            provider.say(f"{node}: {unit['Id']} has failed, and systemd is restarting it")
+    states = "failed,activating,deactivating"
+    properties = "Id,ActiveState,SubState,NRestarts,UnitFileState"
+    shown = provider.run(node, "systemctl", "show", "--state", states, "-p", properties, "*")
+    blocks = filter(None, shown.decode().split("\n\n"))
+    units = [dict(line.split("=", 1) for line in block.splitlines()) for block in blocks]
+    return [
+        unit
+        for unit in units
+        if unit["ActiveState"] == "failed"
+        or unit["SubState"].startswith("auto-restart")
+        or int(unit.get("NRestarts", 0))
+    ]
 
 
 def _wait_for_servers(provider: Provider, node: str) -> None:

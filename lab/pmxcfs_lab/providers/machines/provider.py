@@ -62,6 +62,9 @@ class Machines(Namespaces, Power):
     def finish_booting(self, nodes: Sequence[str]) -> None:
         booting.finish(self, nodes)
 
+    def failed_services(self, node: str) -> list[str]:
+        return booting.failed_services(self, node)
+
     def logs(self, node: str) -> Mapping[str, Path]:
         """Copy a machine's logs to the host. If it is off, the earlier copies are returned."""
         folder = self.layout.node_state(node) / "log"

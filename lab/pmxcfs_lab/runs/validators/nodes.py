@@ -150,7 +150,7 @@ EXPECTED: dict[str, re.Pattern[str]] = {
     "a restart may lose the tree": _DISKS,
     "cannot open /var/lib/pve-cluster/config.db": re.compile(r"disk"),
     "cannot use /var/lib/pve-cluster/config.db: IOError": re.compile(r"disk"),
-    "cannot use /var/lib/pve-cluster/config.db": re.compile(r"flip"),
+    "cannot use /var/lib/pve-cluster/config.db": re.compile(r"flip|damaged"),
 }
 """Maps the start of an error message to a pattern for the fault kinds that may cause it.
 

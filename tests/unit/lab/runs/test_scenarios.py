@@ -123,6 +123,10 @@ def test_documented_scenario_is_valid():
         ("x = 1", "defines no scenario"),
         ("scenario = 1", "defines no scenario"),
         ("1/0", "Cannot load"),
+        (TEN_LINES.replace("(5,", '("5s",'), "line 9: During: at_s must be a number"),
+        (TEN_LINES.replace('"),),', '")),'), "faults must be a tuple.*needs a comma"),
+        (TEN_LINES.replace("Reads()", "Reads"), "in traffic is not a Traffic object"),
+        (TEN_LINES.replace("Reads()", 'Reads(on="x")'), '"x" is not a node'),
     ],
 )
 def test_file_without_a_valid_scenario_is_refused(tmp_path, text, complaint):
