@@ -34,8 +34,8 @@ prepare_source() {
     cp -r packaging/debian "$1/debian"
     rm "$1/debian/control.in" "$1"/debian/*.sh
     sed "s/@PYTHON@/${PYTHON##*/}/" packaging/debian/control.in >"$1/debian/control"
-    sed -i -e '/@FUNCTIONS@/{r packaging/debian/diversions.sh' -e 'r packaging/debian/handover.sh' -e 'd}' \
-        "$1"/debian/{pre,post}{inst,rm}
+    sed -i -e '/@FUNCTIONS@/{r packaging/debian/diversions.sh' -e 'r packaging/debian/last_changes.sh' \
+        -e 'r packaging/debian/handover.sh' -e 'd}' "$1"/debian/{pre,post}{inst,rm}
     cat >"$1/debian/changelog" <<CHANGELOG
 pmxcfs ($VERSION) $RELEASE; urgency=medium
 

@@ -10,7 +10,7 @@ readonly PREFIX=${PREFIX:-/usr/local} DESTDIR=${DESTDIR:-}
 readonly UNITDIR=${UNITDIR-$PREFIX/lib/systemd/system} COMMANDS=${COMMANDS:-pmxcfs pmxcfs-db pmxcfs-ctl}
 readonly HOME_DIR=$PREFIX/lib/pmxcfs DEFAULTS=$DESTDIR/etc/default/pmxcfs
 readonly TARGET=$DESTDIR$HOME_DIR
-readonly LIST=$TARGET/installed-files DATABASE=/var/lib/pve-cluster/config.db
+readonly LIST=$TARGET/installed-files
 
 say() { printf '%s\n' "$*"; }
 fail() { printf 'install: %s\n' "$*" >&2; exit 1; }
@@ -149,20 +149,33 @@ install_all() {
     say "pmxcfs is installed in $DESTDIR$PREFIX. Next: docs/install.md, \"The first start\"."
 }
 
+# Stop the service, unless config.db would then lack changes.
+retire_daemon() {
+    local was_active=false
+    # shellcheck source=debian/last_changes.sh
+    . packaging/debian/last_changes.sh
+    if [ -d /run/systemd/system ]; then
+        if systemctl --quiet is-active pve-cluster.service; then
+            was_active=true
+            may_stop "$HOME_DIR" || fail "nothing was removed, and pmxcfs keeps running: ${obstacle:?}"
+        fi
+        systemctl stop pve-cluster.service 2>/dev/null || true
+    fi
+    if ! $was_active && grep -qsaF "$HOME_DIR/bin/python" "/proc/$(cat /run/pve-cluster.pid 2>/dev/null || echo none)/cmdline"; then
+        fail "the daemon is still running, with pid $(cat /run/pve-cluster.pid): stop it, and try again"
+    fi
+    if ! settle "$HOME_DIR"; then
+        ! $was_active || systemctl start pve-cluster.service || true
+        fail "nothing was removed: $obstacle"
+    fi
+    [ ! -d /run/systemd/system ] || systemctl disable pve-cluster.service 2>/dev/null || true
+}
+
 uninstall_all() {
     local path
     [ -f "$LIST" ] || fail "pmxcfs is not installed in $DESTDIR$PREFIX"
     [ -w "$LIST" ] || fail "cannot write to $TARGET: run this as root"
-    if [ -z "$DESTDIR" ] && [ -d /run/systemd/system ]; then
-        systemctl disable --now pve-cluster.service 2>/dev/null || true
-    fi
-    if [ -z "$DESTDIR" ] && grep -qsaF "$HOME_DIR/bin/python" "/proc/$(cat /run/pve-cluster.pid 2>/dev/null || echo none)/cmdline"; then
-        fail "the daemon is still running: stop it with \`kill $(cat /run/pve-cluster.pid)\`, and try again"
-    fi
-    # Apply the journal of a crashed daemon to the database, since no other program reads it.
-    if [ -z "$DESTDIR" ] && [ -e "$DATABASE-redo" ]; then
-        "$PREFIX/bin/pmxcfs-db" settle "$DATABASE" || true
-    fi
+    [ -n "$DESTDIR" ] || (retire_daemon)
     # Earlier releases made the directory below the mount immutable. Then even root cannot write to it.
     if [ -z "$DESTDIR" ] && [ -d /etc/pve ] && [ ! -w /etc/pve ] && ! mountpoint -q /etc/pve; then
         chattr -i /etc/pve 2>/dev/null || say "/etc/pve is still immutable: install e2fsprogs, and run \`chattr -i /etc/pve\`."

@@ -1,11 +1,15 @@
 # shellcheck shell=dash
-# Hands /etc/pve from one daemon to the other. build-deb.sh puts diversions.sh and this file into each maintainer script.
+# Hands /etc/pve from one daemon to the other. build-deb.sh puts this file into each maintainer script, after
+# diversions.sh and last_changes.sh.
 
 UNIT=pve-cluster.service
-DATA=/var/lib/pve-cluster
 # During an upgrade, the daemon starts from a copy of the previous release as long as this link to it exists.
 PREVIOUS_LINK=/usr/lib/pmxcfs/previous
 PREVIOUS=/usr/lib/pmxcfs.previous
+# During a downgrade, a drop-in runs before-downgrade from a copy of this release.
+LATER=/usr/lib/pmxcfs.later
+DOWNGRADE_DROP_IN=/run/systemd/system/$UNIT.d/pmxcfs-downgrade.conf
+START_S_MAX=15
 
 # Ctrl-C, a lost terminal or the end of dpkg must not interrupt a script between one daemon's stop and the other's
 # start. So it runs in its own session, and the next script waits for it.
@@ -15,11 +19,19 @@ if [ -z "${PMXCFS_DETACHED:-}" ]; then
     exec setsid --wait flock --close /run/pve-cluster-handover.lock "$0" "$@"
 fi
 
-say() { (printf 'pmxcfs: %s\n' "$@" >&2) || true; }
-inform() { (echo "$1") || true; }
 systemd_runs() { [ -d /run/systemd/system ]; }
 is_active() { systemd_runs && systemctl --quiet is-active "$UNIT"; }
 reload_units() { ! systemd_runs || systemctl --system daemon-reload >/dev/null || true; }
+main_pid() { systemctl show --value -p MainPID "$UNIT"; }
+
+is_active_after_start() {
+    systemd_runs || return 1
+    for _ in $(seq "$START_S_MAX"); do
+        [ "$(systemctl is-active "$UNIT")" = activating ] || break
+        sleep 1
+    done
+    is_active
+}
 
 # Whether the service runs or has failed, and local policy lets a package restart it.
 needs_restart() {
@@ -42,18 +54,8 @@ empty_mount_point() {
             echo "pmxcfs: files that were hidden below /etc/pve are now in $kept"'
 }
 
-# The last changes of a crashed daemon are in its journal, which neither the C daemon nor an earlier release reads.
-has_journal() { [ -e "$(readlink -f "$DATA/config.db")-redo" ]; }
-
-settle() {
-    has_journal || return 0
-    for home in /usr/lib/pmxcfs "$PREVIOUS"; do
-        if [ -x "$home/bin/python" ] && "$home/bin/python" -IB "$home/bin/pmxcfs-db" settle "$DATA/config.db"; then return; fi
-    done
-    say "cannot write the last changes from the journal to $DATA/config.db. The journal is kept."
-}
-
 remove_previous_release() { rm -rf "$PREVIOUS_LINK" "$PREVIOUS"; }
+forget_downgrade() { rm -rf "$DOWNGRADE_DROP_IN" "$LATER"; }
 
 # Our daemon also runs under the C daemon's unit, but not the reverse. So it is the first to come, and the last to go.
 put_ours_in_place() {
@@ -61,7 +63,20 @@ put_ours_in_place() {
     update_diversions
 }
 
-# Stop our daemon, and put the C daemon in place, if there is one. With the argument "restart", also start it.
+# On a stalled disk, systemd gives up on a daemon that no signal ends. No other one can start while it exists.
+stop_daemon() {
+    pid=$(main_pid)
+    systemctl reset-failed "$UNIT" 2>/dev/null || true
+    systemctl --job-mode=ignore-requirements stop "$UNIT" 2>/dev/null || true
+    if [ "${pid:-0}" != 0 ] && [ -e "/proc/$pid" ]; then
+        say "waiting for the disk of $DATA, on which the stopped daemon hangs."
+        while [ -e "/proc/$pid" ]; do sleep 0.2; done
+    fi
+    stat -f /etc/pve >/dev/null 2>&1 || umount --lazy /etc/pve 2>/dev/null || true # the mount of a crashed daemon
+}
+
+# hand_back restart|files-only OTHERWISE: put the C daemon in place, if there is one, and with "restart" start it.
+# If config.db lacks changes, the function OTHERWISE gets the first argument, and can call keep_ours and exit.
 hand_back() {
     put_in_place pve-cluster "$MANUAL"
     put_in_place pve-cluster "$UNIT_FILE"
@@ -70,13 +85,9 @@ hand_back() {
     lock_mount_point
     # On a busy host, each command would otherwise wait for the CPU while the node has no /etc/pve.
     chrt --rr --pid 1 $$ 2>/dev/null || true
-    if [ "$1" = restart ]; then
-        systemctl reset-failed "$UNIT" 2>/dev/null || true
-        systemctl --job-mode=ignore-requirements stop "$UNIT" 2>/dev/null || true
-        stat -f /etc/pve >/dev/null 2>&1 || umount --lazy /etc/pve 2>/dev/null || true # the mount of a crashed daemon
-        rm -f /run/pve-cluster/control.sock # by which the pre-flight check tells the daemons apart
-    fi
-    settle
+    if [ "$1" = restart ]; then stop_daemon; fi
+    settle /usr/lib/pmxcfs "$PREVIOUS" || "$2" "$1"
+    rm -f /run/pve-cluster/control.sock # by which the pre-flight check tells the daemons apart
     put_in_place pve-cluster "$PROGRAM"
     if [ "$1" = restart ] && c_daemon_is_in_place; then
         systemctl --job-mode=ignore-requirements start "$UNIT" 2>/dev/null || true
@@ -86,6 +97,32 @@ hand_back() {
     update_diversions
 }
 
+# keep_ours restart|files-only: undo hand_back, or as much of it as has happened.
+keep_ours() {
+    put_ours_in_place
+    reload_units
+    if [ "$1" = restart ]; then
+        systemctl reset-failed "$UNIT" 2>/dev/null || true
+        systemctl restart "$UNIT" 2>/dev/null || true
+    fi
+    unlock_mount_point
+}
+
+# refuse ACTION: end the script, and say why.
+refuse() {
+    say "THE $1 WAS STOPPED, because changes could be lost: ${obstacle:?}" \
+        "No change is lost, and this daemon stays in use. For details, run: pmxcfs-ctl explain" \
+        "Try again when the cause is removed. See \"If a removal or downgrade stops\" in upgrade.md."
+    exit 1
+}
+
+refuse_removal() {
+    keep_ours "$1"
+    refuse REMOVAL
+}
+
+# hand_back_for_removal HOME OTHERWISE: a daemon that could not write its last changes is not even stopped.
 hand_back_for_removal() {
-    if needs_restart; then hand_back restart; else hand_back files-only; fi
+    if is_active && ! may_stop "$1"; then "$2" files-only; fi
+    if needs_restart; then hand_back restart "$2"; else hand_back files-only "$2"; fi
 }

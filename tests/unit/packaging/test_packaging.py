@@ -68,7 +68,8 @@ class Host:
     def run(self, script, *arguments):
         """Run a maintainer script as dpkg does; return its output."""
         debian, program = PACKAGING / "debian", self._programs / script
-        functions = (debian / "diversions.sh").read_text() + (debian / "handover.sh").read_text()
+        parts = ("diversions.sh", "last_changes.sh", "handover.sh")
+        functions = "".join((debian / part).read_text() for part in parts)
         program.write_text((debian / script).read_text().replace("@FUNCTIONS@\n", functions))
         program.chmod(0o755)
         own = f"{self._programs}:{Path(sys.executable).parent}"
