@@ -316,6 +316,8 @@ class Database:
 
     def _error_of(self, error: apsw.Error) -> StorageError:
         kind = storage_error_class(error, self._connection.system_errno)
+        if kind is FullDiskError and isinstance(error, apsw.IOError):  # as SQLite reports a quota
+            return kind(f"the disk is full ({os.strerror(self._connection.system_errno)})")
         return kind(f"{type(error).__name__}: {error}")
 
 
