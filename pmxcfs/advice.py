@@ -23,20 +23,20 @@ _CHECKS: Final = (
     r"(cat|df|diff|du|findmnt|getent|grep|head|ls|ping|ps|sha256sum|tail|wc)( .*)?",
     r"dmesg|timedatectl|sort -[hn]|fuser -v \S+|find \S+ -size \S+( -ls)?|apt-cache policy \S+",
     r"journalctl( (-[bnu]|--since|--until) \S+)*|systemctl (cat|status) .*",
-    r"ip( -s| -brief)? (address|link|route)|ip route get \S+|tc -s qdisc",
-    r"iptables-save -c|nft list ruleset",
+    r"ip( -s| -brief)? (address|link|route)|tc -s qdisc",
+    r"ip6?tables-save -c|nft list ruleset|zfs list -o \S+",
     r"corosync-(cfgtool -[ns]|cpgtool|quorumtool -s|qdevice-tool -s)|(qm|pct) status \d+",
     r"pmxcfs-ctl (status|explain|diff \S+)|pmxcfs-db (check \S+|diff \S+ \S+|files)",
 )
 _FIXES: Final = (
-    r"systemctl (start (corosync|corosync-qdevice|pve-cluster)|(reset-failed|restart) pve-cluster)",
+    r"systemctl (start (corosync|pve-cluster)|(reset-failed|restart) pve-cluster)",
     r"kill -CONT \d+|ip link set dev \S+ up|modprobe fuse|groupadd --system \S+",
     r"chown root \S+|chmod go-w \S+|mkdir -p /root/\S+|mv --backup=numbered -t /root/\S+ \S+",
     r"find \S+ -xdev -mindepth 1 -maxdepth 1 -exec mv --backup=numbered -t /root/\S+ \{\} \+",
-    r"pmxcfs-ctl (debug off|merge|undo( [^-\s]\S*)+|cluster edit( --local)?( --file \S+)?)",
+    r"pmxcfs-ctl (debug off|merge|undo( [^-\s]\S*)+|cluster edit)|cp -r \S+ /root/\S+",
 )
 _QUOTED: Final = r"""'[^']*'|"'\""""
-_ELSEWHERE: Final = r"^(sudo|ssh( --)? [^-\s]\S*) "
+_ELSEWHERE: Final = r"^(sudo|ssh -- \S+|ssh [^-\s]\S*) "
 
 
 class Recipe(enum.Enum):
@@ -47,6 +47,21 @@ class Recipe(enum.Enum):
     REPAIR_DATABASE = "recovery.md", "On a single host: repair it"
     RESTORE_DATABASE = "recovery.md", "On a single host: restore a copy"
     MOVE_GUESTS = "recovery.md", "Move its guests"
+    LAST_COPY = "recovery.md", "No other node is left"
+    END_FORCED_QUORUM = "recovery.md", "End a network partition after forced quorum"
+    END_LOCAL_MODE = "recovery.md", "End local mode"
+    FORM_CLUSTER = "cluster.md", "Cluster"
+    REPLACE_KEY = "cluster.md", "Replace the key"
+    TWO_NODES = "cluster.md", "Clusters of two nodes"
+    NEW_ADDRESS = "cluster.md", "One host has another address"
+    EDIT_HOST_CONF = "cluster.md", "corosync starts on no node"
+    COPY_COROSYNC_FILES = "cluster.md", "Copy corosync's files from another node"
+    RESTORE_CONF = "cluster.md", "Restore the cluster's corosync.conf"
+    NOT_LOADED = "cluster.md", "corosync has not loaded a change"
+    RESTORE_NAME = "cluster.md", "Restore a host's name"
+    REMOVED_HOST = "cluster.md", "A host was removed"
+    NO_STABLE_RING = "network.md", "No stable membership"
+    SWITCH_DAEMON = "upgrade.md", "Upgrade one node at a time"
     FREE_LOCK = "administration.md", "Free a stuck lock"
     UPGRADE = "upgrade.md", "From one release to another"
 
@@ -109,6 +124,11 @@ class Advice:
         """The lines to paste."""
         return (*self.checks, self.fix) if self.fix else self.checks
 
+    @property
+    def has_step(self) -> bool:
+        """Whether there is a next step."""
+        return bool(self.fix or self.recipe)
+
     def as_json(self) -> dict[str, object]:
         """Return the form that ``--json`` prints."""
         return {
@@ -123,10 +143,3 @@ class Advice:
     def __str__(self) -> str:
         step = f"follow {self.recipe}" if self.recipe else self.fix or "; ".join(self.checks)
         return f"{self.sentence}: {step}" if step else self.sentence
-
-
-class Unclassified(Advice):
-    """The advice of rules whose commands are not yet divided into the three classes."""
-
-    def __post_init__(self) -> None:
-        pass

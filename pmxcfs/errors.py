@@ -44,6 +44,10 @@ class DamagedDatabaseError(StorageError):
     """This node's database is damaged or not a pmxcfs database; trying again does not help."""
 
 
+class ChangingDatabaseError(StorageError):
+    """A database that is in use changes too often to be copied."""
+
+
 class ReplacedDatabaseError(StorageError):
     """The database file was replaced or modified externally."""
 

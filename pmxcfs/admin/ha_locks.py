@@ -13,6 +13,7 @@ import trio
 
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, HaReport
+from pmxcfs.advice import Recipe
 from pmxcfs.log import get_logger
 from pmxcfs.node.timer import steady_s
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
@@ -36,7 +37,10 @@ class _Renewal:
 
 
 class HaLockWatch:
-    """Tracks the locks on which a watchdog depends: each node's agent lock, and the manager's."""
+    """Tracks each node's agent lock.
+
+    The manager's lock is left out: a manager that loses it closes its watchdog, and is not reset.
+    """
 
     def __init__(self, components: Components) -> None:
         self._components = components
@@ -50,7 +54,7 @@ class HaLockWatch:
         if self._components.options.is_local and is_member and self._has_resources():
             log.warning(
                 "HA is configured, and in local mode it may start guests that run on other nodes: "
-                "run systemctl stop pve-ha-lrm pve-ha-crm"
+                f"follow {Recipe.STOP_HA}"
             )
         while True:
             self._update()
@@ -60,13 +64,13 @@ class HaLockWatch:
         """Return the part of the status report that is about HA."""
         self._update()
         now_s, own = steady_s(), self._replica.node_name
-        ages_s: dict[str, int] = {}
-        for renewal in self._renewals.values():
-            if (age_s := round(now_s - renewal.seen_s)) <= LOCK_LIFETIME_S:
-                ages_s[renewal.node] = max(age_s, ages_s.get(renewal.node, 0))
+        ages = {each.node: round(now_s - each.seen_s) for each in self._renewals.values()}
+        ages_s = {node: age_s for node, age_s in sorted(ages.items()) if age_s <= LOCK_LIFETIME_S}
+        manager = self._replica.memdb.tree.find(b"priv/lock/ha_manager_lock")
         gaps_s = [round(gap_s) for _, gap_s in self._own_gaps]
         return {
             "has_resources": self._has_resources(),
+            "has_manager": manager is not None and time.time() - manager.mtime <= LOCK_LIFETIME_S,
             "lock_ages_s": ages_s,
             "longest_gap_s": max([ages_s[own], *gaps_s]) if own in ages_s else None,
         }
@@ -80,17 +84,15 @@ class HaLockWatch:
         nodes = self._components.status.node.status.membership.nodes
         names = {int(node.node_id): node.name for node in nodes} or {0: own}
         names.setdefault(self._replica.node_id or 0, own)  # it may have been removed from the list
-        # The manager takes the agent lock of a node that it has fenced. That is no renewal.
-        owners = {f"ha_agent_{name}_lock": {name} for name in names.values()}
-        owners["ha_manager_lock"] = set(names.values())
         previous, self._renewals = self._renewals, {}
-        for name, allowed in owners.items():
-            path = f"priv/lock/{name}".encode()
+        for node in set(names.values()):
+            path = f"priv/lock/ha_agent_{node}_lock".encode()
             lock = self._replica.memdb.tree.find(path)
-            if lock is None or (node := names.get(lock.writer, "")) not in allowed:
+            # The manager takes the agent lock of a node that it has fenced. That is no renewal.
+            if lock is None or names.get(lock.writer) != node:
                 continue
             renewal = previous.get(path)
-            if renewal is None or renewal.node != node:  # only the mtime tells its age
+            if renewal is None:  # only the mtime tells its age
                 age_s = max(0.0, time.time() - lock.mtime)
                 renewal = _Renewal(node, lock.mtime, now_s - age_s, is_logged=age_s >= HA_LATE_S)
             elif renewal.mtime != lock.mtime:

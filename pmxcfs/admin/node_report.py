@@ -266,11 +266,13 @@ class HaReport(TypedDict):
     """The state of Proxmox HA, as far as its files and locks show it.
 
     Attributes:
-        lock_ages_s: for each node on which HA is active, the time since it renewed its lock.
+        has_manager: whether a cluster resource manager holds its lock.
+        lock_ages_s: for each node on which HA is active, the time since it renewed its agent lock.
         longest_gap_s: this node's longest such time in the last hour; None if it is not active.
     """
 
     has_resources: bool
+    has_manager: NotRequired[bool]
     lock_ages_s: Mapping[str, int]
     longest_gap_s: int | None
 

@@ -10,7 +10,14 @@ from difflib import get_close_matches
 from functools import lru_cache
 from itertools import chain, islice
 
-from pmxcfs.conf.parser import Configuration, ConfProblem, addresses_of, excerpt, settings_of
+from pmxcfs.conf.parser import (
+    Configuration,
+    ConfProblem,
+    addresses_of,
+    as_number,
+    excerpt,
+    settings_of,
+)
 from pmxcfs.conf.value_rules import CHOICE_KEYS, LINKS_MAX, NUMBER_RANGES, UINT8_MAX
 
 SIMILARITY_MIN = 0.8
@@ -48,7 +55,7 @@ _SECTIONS = (
 )
 _REMEDY_FOR_UNKNOWN = "delete it, unless a newer corosync or another program reads it"
 
-_OBSOLETE_KEYS = re.compile(r"rrp_.*|vsftype|ringnumber")
+_OBSOLETE_KEYS = re.compile(r"rrp_.*|vsftype")
 """The keys of corosync 2, which the files of old clusters still have."""
 
 _DSCP = re.compile(r"cs[0-7]|af[1-4][1-3]|ef|[1-5]?[0-9]|6[0-3]|0[0-7]{1,2}|0[xX][0-3]?[0-9a-fA-F]")
@@ -78,7 +85,9 @@ def _findings(text: bytes) -> list[tuple[ConfProblem, bool]]:
     like a misspelt key.
     """
     found = settings_of(text)
-    mistakes = chain(_check_hosts(found), _check_quorum(found), _check_values(found))
+    mistakes = chain(
+        _check_hosts(found), _check_quorum(found), _check_links(found), _check_values(found)
+    )
     every = chain(((each, False) for each in mistakes), _check_sections(found), _check_keys(found))
     return sorted(islice(every, FINDINGS_MAX), key=lambda each: each[0].line or 0)
 
@@ -132,11 +141,14 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report the option two_node in a cluster of three or more nodes.
+    """Report a QDevice without a server, and two_node in a cluster of three or more nodes.
 
-    Corosync claims to ignore the option in such a cluster, but applies it during a network
-    partition.
+    Corosync claims to ignore two_node in such a cluster, but applies it during a network partition.
     """
+    model = configuration.settings.get("quorum.device.model")
+    if model and model.value == "net" and not configuration.value("quorum.device.net.host"):
+        sentence = "the quorum device has no `host`, so it never casts its vote"
+        yield ConfProblem(model.line, sentence, "write `host: ADDRESS` in device { net { } }")
     count = len(configuration.hosts)
     if count > 2 and configuration.number("quorum.two_node"):
         sentence = (
@@ -145,6 +157,25 @@ def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
         )
         line = configuration.settings["quorum.two_node"].line
         yield ConfProblem(line, sentence, "delete this line")
+
+
+def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:
+    """Report ``interface`` sections whose settings end up on another link than intended."""
+    seen = set()
+    for section in configuration.root.walk():
+        if section.path != "totem.interface":
+            continue
+        settings = {setting.key: setting for setting in section.settings}
+        link, ring = settings.get("linknumber"), settings.get("ringnumber")
+        number = (as_number(link.value) if link else 0) or 0
+        if ring and not link and as_number(ring.value):
+            sentence = "corosync ignores `ringnumber`, and applies this section to link 0"
+            yield ConfProblem(ring.line, sentence, f"write `linknumber: {excerpt(ring.value)}`")
+            continue
+        if number in seen:
+            sentence = f"a second `interface` section for link {number} overwrites the first one"
+            yield ConfProblem(section.line, sentence, "give each section its own `linknumber`")
+        seen.add(number)
 
 
 def _check_values(configuration: Configuration) -> Iterator[ConfProblem]:
@@ -174,7 +205,12 @@ def _check_keys(configuration: Configuration) -> Iterator[tuple[ConfProblem, boo
         for setting in section.settings if section.path in _KEYS else ():
             key, known = setting.key, _KEYS[section.path]
             sentence = f"corosync ignores `{excerpt(key)}`"
-            if why := _why_unused(section.path, key, configuration):
+            if (section.path, key) == ("totem.interface", "ringnumber"):
+                if any(each.key == "linknumber" for each in section.settings):
+                    yield ConfProblem(setting.line, sentence, "delete this line"), True
+                elif not as_number(setting.value):  # _check_links reports the others
+                    yield ConfProblem(setting.line, sentence, "write `linknumber: 0`"), True
+            elif why := _why_unused(section.path, key, configuration):
                 yield ConfProblem(setting.line, f"{sentence} {why}", "delete this line"), True
             elif key in known:
                 continue

@@ -99,7 +99,9 @@ def another_node(host_file: Path) -> str | None:
     return next((host.name for host in hosts if host != own), None)
 
 
-def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[ConfProblem]:
+def missing_on_host(
+    text: bytes, directory: Path, in_use: bytes = b"", *, has_key: bool = False
+) -> list[ConfProblem]:
     """Report each key file, user or directory that ``text`` needs but this host lacks.
 
     Args:
@@ -108,14 +110,17 @@ def missing_on_host(text: bytes, directory: Path, in_use: bytes = b"") -> list[C
             corosync is not installed, and nothing is reported.
         in_use: the content of the host's current corosync.conf. Problems that already exist in that
             file are not reported.
+        has_key: whether the file authkey in ``directory`` is about to be written.
     """
     if not directory.is_dir():
         return []
-    found, known = (_find_missing(settings_of(each), directory) for each in (text, in_use))
+    found, known = (_find_missing(settings_of(each), directory, has_key) for each in (text, in_use))
     return without_inherited(found, text, known, in_use)
 
 
-def _find_missing(configuration: Configuration, directory: Path) -> Iterator[ConfProblem]:
+def _find_missing(
+    configuration: Configuration, directory: Path, has_key: bool
+) -> Iterator[ConfProblem]:
     for path, setting in configuration.settings.items():
         place, shown = path_of(setting.value), excerpt(setting.value)
         if path.startswith("logging.") and setting.key == "logfile" and place.is_absolute():
@@ -138,7 +143,7 @@ def _find_missing(configuration: Configuration, directory: Path) -> Iterator[Con
     if configuration.is_encrypted and (keyfile or "totem.key" not in configuration.settings):
         key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
         key = key / path_of(keyfile) if keyfile else directory / "authkey"
-        if _size_of(key) < KEY_BYTES_MIN:
+        if _size_of(key) < KEY_BYTES_MIN and not (has_key and key == directory / "authkey"):
             remedy = (
                 "copy the key file from another node; if no node has one, create it with "
                 "corosync-keygen and copy it to all nodes"

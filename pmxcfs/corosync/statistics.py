@@ -72,5 +72,6 @@ def read_statistics(own_id: int | None) -> Statistics | None:
         memberships=ring["operational_entered"],
         token_losses=ring["operational_token_lost"],
         retransmissions=ring["mcast_retx"],
-        token_age_s=ring["time_since_token_last_received"] / 1000,
+        # Before 3.1.9, corosync subtracts a time of 32 bits, which wraps after 49.7 days of uptime.
+        token_age_s=ring["time_since_token_last_received"] % 2**32 / 1000,
     )

@@ -12,7 +12,6 @@ program that takes a lock would not know whether it got the lock.
 import signal
 from collections.abc import Callable, Coroutine
 from errno import EINTR, EIO
-from pathlib import Path
 from time import perf_counter_ns
 from typing import Any
 
@@ -23,6 +22,7 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import CoroutineRunner
 from pmxcfs.loop.event_loop import callback_scheduler, serve_readable
+from pmxcfs.process import procfs
 
 log = get_logger("main")
 
@@ -252,15 +252,11 @@ def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
     SIGINT counts even if the program handles it. Return ``unseen`` if the thread is not in /proc,
     because it has exited or is in another pid namespace.
     """
-    try:
-        lines = Path(f"/proc/{thread}/status").read_bytes().split(b"\n")  # names may be non-UTF-8
-    except OSError:
+    status = procfs.status_of(thread)
+    if not status:
         return unseen
-    bits = {
-        name: int(value, 16)
-        for name, _, value in (line.partition(b":") for line in lines)
-        if name in (b"SigPnd", b"ShdPnd", b"SigBlk", b"SigIgn", b"SigCgt")
-    }
-    pending = (bits[b"SigPnd"] | bits[b"ShdPnd"]) & ~bits[b"SigBlk"] & ~bits[b"SigIgn"]
-    handled = bits[b"SigCgt"] & ~_SIGINT_BITS
+    names = ("SigPnd", "ShdPnd", "SigBlk", "SigIgn", "SigCgt")
+    bits = {name: int(status[name], 16) for name in names}
+    pending = (bits["SigPnd"] | bits["ShdPnd"]) & ~bits["SigBlk"] & ~bits["SigIgn"]
+    handled = bits["SigCgt"] & ~_SIGINT_BITS
     return bool(pending & ~handled & ~_HARMLESS_BITS)

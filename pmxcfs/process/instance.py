@@ -21,6 +21,7 @@ from pathlib import Path
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, LOCK_NAME, Options
+from pmxcfs.process import procfs
 from pmxcfs.process.files import mount_on, write_atomically
 
 log = get_logger("main")
@@ -81,7 +82,7 @@ def daemon_in(pid_file: Path) -> Daemon:
     """
     with suppress(OSError, ValueError):
         pid = int(pid_file.read_text())
-        if Path(f"/proc/{pid}").exists():
+        if procfs.state_of(pid):
             return Daemon(pid)
     return Daemon(None)
 
@@ -276,12 +277,7 @@ def _holders_of(wanted: os.stat_result) -> list[int]:
 
 def _uids_of(pid: int) -> set[int]:
     """Return the set of a process's real, effective and saved uids; {-1} if it has exited."""
-    with suppress(OSError):
-        # A process chooses its own name, which may be any bytes.
-        for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n"):
-            if line.startswith(b"Uid:"):
-                return {int(word) for word in line.split()[1:4]}
-    return {-1}
+    return {int(word) for word in procfs.status_of(pid).get("Uid", "-1").split()[:3]}
 
 
 def prepare_directories(options: Options, gid: int) -> None:

@@ -3,6 +3,12 @@
 This runs while files are written, so mypyc compiles the module for speed.
 """
 
+import os
+import time
+from typing import Final
+
+PROC: Final = "/proc"
+
 Identity = tuple[str, ...]
 """A process's name, session id and start time; empty if the process is gone or not visible."""
 
@@ -23,9 +29,7 @@ def is_running(processes: str, number: int, identity: Identity) -> bool:
 
     ``processes`` is the path of /proc.
     """
-    fields = (
-        read_proc(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")[2].split()
-    )
+    fields = _stat_fields(processes, number)
     return bool(fields) and fields[0] != "Z" and (fields[19],) == identity[2:]
 
 
@@ -46,3 +50,81 @@ def read_proc(path: str) -> bytes:
             return file.read(4096)
     except OSError:
         return b""
+
+
+def state_of(pid: int) -> str:
+    """Return the letter for a process's state, such as T (stopped); empty if it is not visible."""
+    fields = _stat_fields(PROC, pid)
+    return fields[0] if fields else ""
+
+
+def age_s(pid: int) -> float | None:
+    """Return how long a process has been running; None if it is not visible."""
+    fields = _stat_fields(PROC, pid)
+    if not fields:
+        return None
+    started_s = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # since boot
+    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - started_s)
+
+
+def status_of(pid: int) -> dict[str, str]:
+    """Return the fields of the file ``status`` of a process or thread; none if it is gone."""
+    try:
+        with open(f"{PROC}/{pid}/status", "rb") as file:  # noqa: PTH123
+            lines = file.read().decode(errors="replace").split("\n")  # names may be any bytes
+    except OSError:
+        return {}
+    return {line.partition(":")[0]: line.partition(":")[2].strip() for line in lines}
+
+
+def command_line_of(pid: int) -> bytes:
+    """Return the beginning of a process's arguments, each ended by a zero byte."""
+    return read_proc(f"{PROC}/{pid}/cmdline")
+
+
+def cgroups_of(pid: int) -> str:
+    """Return the lines that name a process's control groups."""
+    return read_proc(f"{PROC}/{pid}/cgroup").decode(errors="replace")
+
+
+def executable_of(pid: int) -> str:
+    """Return the path of a process's program; empty if that is not visible."""
+    return _link(pid, "exe")
+
+
+def mount_table(pid: int) -> str:
+    """Return the path of the file that lists a process's mounts."""
+    return f"{PROC}/{pid}/mountinfo"
+
+
+def root_of(pid: int) -> str:
+    """Return the path that leads to a process's root directory, and through its mounts."""
+    return f"{PROC}/{pid}/root"
+
+
+def pids_named(name: str) -> list[int]:
+    """Return all visible processes with this name."""
+    return [pid for pid in _pids() if identity_of(PROC, pid)[:1] == (name,)]
+
+
+def pid_of_each_mount_namespace() -> list[int]:
+    """Return one process of each mount namespace that we may look into, this process first."""
+    pids: dict[str, int] = {}
+    for pid in [os.getpid(), *_pids()]:
+        pids.setdefault(_link(pid, "ns/mnt"), pid)
+    return [pid for namespace, pid in pids.items() if namespace]
+
+
+def _pids() -> list[int]:
+    return sorted(int(name) for name in os.listdir(PROC) if name.isdecimal())  # noqa: PTH208
+
+
+def _link(pid: int, name: str) -> str:
+    try:
+        return os.readlink(f"{PROC}/{pid}/{name}")  # noqa: PTH115
+    except OSError:
+        return ""
+
+
+def _stat_fields(processes: str, pid: int) -> list[str]:
+    return read_proc(f"{processes}/{pid}/stat").decode(errors="replace").rpartition(")")[2].split()

@@ -2,41 +2,24 @@
 
 import json
 import sys
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from enum import Enum
-from pathlib import Path
-from typing import Annotated, NoReturn, cast
+from typing import Annotated, NoReturn
 
 import typer
 
-from pmxcfs.admin.node_report import NodeReport, NodeView
-from pmxcfs.advice import Advice, Unclassified
+from pmxcfs.advice import Advice
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
-from pmxcfs.process.files import mount_on
-from pmxcfs.tools.client import (
-    CorosyncState,
-    UnreachableError,
-    ask,
-    follow,
-    free_bytes_of,
-    lacks_inodes,
-    last_exit,
-    query_corosync,
-    startup_problems,
-    status_of,
-)
+from pmxcfs.tools.client import UnreachableError, ask, follow, status_of
 from pmxcfs.tools.cluster import command_line as cluster
-from pmxcfs.tools.diagnosis.dead_mounts import dead_mounts
-from pmxcfs.tools.diagnosis.explain import Findings, findings, is_writable
-from pmxcfs.tools.diagnosis.guest_findings import guest_findings
-from pmxcfs.tools.diagnosis.last_reset import last_reset
-from pmxcfs.tools.diagnosis.network import Network, inspect_network
+from pmxcfs.tools.diagnosis import no_answer
+from pmxcfs.tools.diagnosis.explain import findings, gather, with_one_step
+from pmxcfs.tools.diagnosis.host_probes import last_reset
 from pmxcfs.tools.diagnosis.preflight import preflight
+from pmxcfs.tools.diagnosis.reset_findings import reset_advice
 from pmxcfs.tools.merge import command_line as merging
 from pmxcfs.tools.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
-from pmxcfs.tools.proxmox import WATCHDOG_ARMED, is_proxmox_host
 from pmxcfs.tools.status import report as rendering
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
@@ -78,7 +61,6 @@ Examples:
 app = new_program("pmxcfs-ctl", ABOUT)
 
 
-SHARED_MEMORY = Path("/dev/shm")
 EXPORTER_METRIC_PREFIXES = ("process_", "python_")
 """The prefixes of metrics that the node exporter already exports for its own process."""
 
@@ -103,19 +85,20 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
       pmxcfs-ctl status >/dev/null || pmxcfs-ctl explain
       pmxcfs-ctl status --json | jq '.status.waits'
     """
-    state, corosync, network, found = _query_and_diagnose(run_dir)
+    facts = gather(run_dir, is_thorough=False)
+    found = findings(facts)
     if as_json:
-        statistics = asdict(network.statistics) if network.statistics else None
+        statistics = asdict(facts.network.statistics) if facts.network.statistics else None
         _print_json(
             {
-                "status": state,
-                "corosync": asdict(corosync),
+                "status": facts.status,
+                "corosync": asdict(facts.corosync),
                 "network": statistics,
                 "findings": found.as_json(),
             }
         )
     else:
-        rendering.show_status(state, corosync, found, network)
+        rendering.show_status(facts, found)
     if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 
@@ -129,7 +112,8 @@ def explain(
 ) -> None:
     """Explain why pmxcfs is read-only or does not start.
 
-    Each cause, and any other problem, is listed with details and the commands to run next. After an
+    The output is the cause, the evidence, and one next step: a harmless command, or a recipe of the
+    manual. If the cause is unknown, it has checks instead, which change nothing. After an
     unexpected reset of the host, the events that preceded it are listed too.
 
     If pmxcfs is not running, its startup checks are run without starting it. Pass the daemon's
@@ -141,19 +125,19 @@ def explain(
       pmxcfs-ctl explain --json | jq -r '.causes[].code'
     """
     try:
-        state, _, _, found = _query_and_diagnose(run_dir, listens=True)
+        facts = gather(run_dir, is_thorough=True)
     except UnreachableError as error:
-        if error.advice.code != "not-running":
+        silence = no_answer.inspect_silence(error)
+        if silence.state or silence.is_forbidden:
             raise
         options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
-        _explain_start(error.advice, options, as_json=as_json)
+        _explain_start(silence, options, as_json=as_json)
         raise typer.Exit(EXIT_UNREACHABLE) from None
-    notices = (*last_reset(run_dir), *found.notices, *dead_mounts(Path(state["mountpoint"])))
-    found = replace(found, notices=notices)
+    found = findings(facts)
     if as_json:
         _print_json({"writable": not found.causes, **found.as_json()})
     else:
-        rendering.show_findings(state, found)
+        rendering.show_findings(facts.status, found)
     if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 
@@ -274,65 +258,20 @@ for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, m
     app.command()(_command)
 
 
-def _query_and_diagnose(
-    run_dir: Path, *, listens: bool = False
-) -> tuple[NodeView, CorosyncState, Network, Findings]:
-    """Query the daemon and corosync; return their states and the diagnosis."""
-    report = status_of(run_dir)
-    looked_up = {
-        "mounted": mount_on(Path(report["mountpoint"])) is not None,
-        "is_proxmox": is_proxmox_host(),
-        "shared_memory_free_bytes": free_bytes_of(SHARED_MEMORY),
-    }
-    state = cast(NodeView, {**looked_up, **report})
-    if not state["mounted"] and _has_own_mount(report):
-        state["mount_is_hidden"] = True
-    if state["database"]["answers"] and lacks_inodes(state["database"]["path"]):
-        state["lacks_inodes"] = True
-    corosync = query_corosync() if state["mode"] == "cluster" else CorosyncState("unknown")
-    state["writable"] = is_writable(state, corosync)
-    network = inspect_network(state, corosync, listens=listens)
-    found = findings(state, corosync, network, guest_findings(state))
-    return state, corosync, network, found
-
-
-def _has_own_mount(state: NodeReport) -> bool:
-    """Whether the daemon sees /etc/pve mounted in its own mount namespace.
-
-    ``pmxcfs-ctl`` may run in another namespace, where the mount is not visible. Return False if the
-    daemon's /proc/PID/mountinfo cannot be read.
-    """
-    with suppress(OSError):  # reading the daemon's mount table may require root
-        mounts = Path("/proc", str(state["pid"]), "mountinfo")
-        return mount_on(Path(state["mountpoint"]), mounts) is not None
-    return False
-
-
-def _explain_start(advice: Advice, options: Options, *, as_json: bool) -> None:
+def _explain_start(silence: no_answer.Silence, options: Options, *, as_json: bool) -> None:
     """Print that the daemon is not running, how it last exited, and why it cannot start."""
-    if (ended := last_exit(options.run_dir)) is not None:
-        advice = replace(advice, details=(*advice.details[:1], ended))
-    if WATCHDOG_ARMED.exists():
-        warning = "HA is active: the watchdog resets this node a minute after pmxcfs stopped"
-        advice = replace(advice, details=(*advice.details, warning))
-    found, notices = list(startup_problems(options)), list(last_reset(options.run_dir))
+    reset = last_reset(options.run_dir)
+    notices = [reset_advice(reset, options.node_name)] if reset else []
+    found = with_one_step([*no_answer.startup_problems(options)], (), notices)
+    advice = no_answer.start_advice(silence, found.causes)
     if as_json:
+        ranks = found.as_json()
         _print_json(
-            {
-                "error": advice.as_json(),
-                "causes": [each.as_json() for each in found],
-                "notices": [*map(Advice.as_json, notices)],
-            }
+            {"error": advice.as_json(), **{key: ranks[key] for key in ("causes", "notices")}}
         )
         return
-    if found:
-        for each in (replace(advice, checks=advice.commands[:1]), *found):
-            rendering.show_advice(each, rendering.BAD)
-        start = Unclassified("start", "then start pmxcfs:", (), advice.commands[1:])
-        rendering.show_advice(start, rendering.WARNING)
-    else:
-        sentence = "the startup checks found nothing that would prevent a start"
-        rendering.show_advice(replace(advice, details=(*advice.details, sentence)), rendering.BAD)
+    for each in (advice, *found.causes):
+        rendering.show_advice(each, rendering.BAD)
     for notice in notices:
         rendering.show_advice(notice, "")
 
@@ -352,8 +291,6 @@ def _report_unreachable(advice: Advice) -> None:
     if "--json" in sys.argv[1:]:
         _print_json({"error": advice.as_json()})
         return
-    if advice.code == "not-running":
-        advice = replace(advice, checks=("pmxcfs-ctl explain", *advice.commands))
     rendering.show_advice(advice, rendering.BAD)
 
 
@@ -367,7 +304,7 @@ def main() -> None:
         is_our_status = isinstance(end.__context__, typer.Exit)  # else 2 is click's usage error
         sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_our_status else end.code)
     except UnreachableError as error:
-        _report_unreachable(error.advice)
+        _report_unreachable(no_answer.silence_advice(no_answer.inspect_silence(error)))
         sys.exit(EXIT_UNREACHABLE)
     except CommandError as error:
         notes.print(f"pmxcfs-ctl: {error}")

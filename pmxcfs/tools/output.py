@@ -145,6 +145,11 @@ def path_argument(path: Path) -> str:
     return shell_quote(b"./" + name if is_like_option else name)
 
 
+def quote_argument(text: str) -> str:
+    """Quote a host name or address, which another node may have written, as a shell argument."""
+    return f"-- {shlex.quote(text)}" if text.startswith("-") else shlex.quote(text)
+
+
 def command_with(*options: str) -> str:
     """Return the current command line with extra options, to suggest in an error message."""
     program, *words = sys.argv

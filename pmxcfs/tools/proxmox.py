@@ -2,11 +2,12 @@
 
 import re
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.process.procfs import read_proc
+from pmxcfs.process.procfs import command_line_of, read_proc
 from pmxcfs.tree.guests import parse_guest_path
 
 WATCHDOG_ARMED: Final = Path("/run/watchdog-mux.active")
@@ -15,8 +16,12 @@ CONTAINER_CGROUPS: Final = Path("/sys/fs/cgroup/lxc")
 
 _HA_RESOURCE: Final = re.compile(rb"^(?:vm|ct):[ \t]*(\d+).*((?:\n[ \t]+\S.*)*)", re.MULTILINE)
 _HA_IGNORES: Final = re.compile(rb"^\s+state\s+ignored\s*$", re.MULTILINE)
-_GUEST_SAMPLE: Final = re.compile(rb"^pve[^/]*-vm[^/]*/(\d+):[^:]*:[^:]*:([^:]*):", re.MULTILINE)
-"""A guest's line in ``.rrd``, whose fields begin with its uptime, name and state."""
+_GUEST_SAMPLE: Final = re.compile(rb"(?m)^pve[^/]*-vm[^/]*/(\d+):[^:]*:[^:]*:([^:]*):[^:]*:(\d*)")
+"""A guest's line in ``.rrd``, which begins with its uptime, name, state, template and time."""
+
+SAMPLE_AGE_S_MAX: Final = 5
+SAMPLE_WAIT_S = 15.0
+"""How long to wait for a sample that is new enough. pvestatd sends one every 10 s."""
 
 
 def is_proxmox_host() -> bool:
@@ -33,11 +38,12 @@ class GuestActivity:
 
     def __init__(self, read: Callable[[bytes], bytes]) -> None:
         resources = read(b"ha/resources.cfg")
+        self._read = read
         self._managed = managed_guests(resources)
-        samples = _GUEST_SAMPLE.findall(read(b".rrd"))
-        self._reported = {int(vmid) for vmid, _ in samples}
-        self._running = {int(vmid) for vmid, state in samples if state != b"stopped"}
-        self._can_run_guests = bool(_HA_RESOURCE.search(resources) or samples) or is_proxmox_host()
+        self._first = self._samples()
+        self._has_proxmox = bool(_HA_RESOURCE.search(resources) or self._first) or is_proxmox_host()
+        self._began_s, self._deadline_s = time.time(), time.monotonic() + SAMPLE_WAIT_S
+        self._states: dict[int, bytes | None] = {}
 
     def objection(self, path: bytes) -> str | None:
         """Return why a file must be neither moved nor removed, such as "guest 100 is running"."""
@@ -46,16 +52,40 @@ class GuestActivity:
             return None
         if guest.vmid in self._managed:
             return f"guest {guest.vmid} is managed by HA"
-        if guest.vmid in self._running or _runs_here(guest.vmid):
+        if _runs_here(guest.vmid) or self._state(guest.vmid) not in (None, b"stopped"):
             return f"guest {guest.vmid} is running"
-        return self.doubt(path) if self._can_run_guests else None
+        return self.doubt(path) if self._has_proxmox else None
 
     def doubt(self, path: bytes) -> str | None:
         """Return a warning if a file configures a guest whose state is unknown."""
         guest = parse_guest_path(path)
-        if guest is None or guest.vmid in self._reported:
+        if guest is None or self._state(guest.vmid) is not None:
             return None
         return f"guest {guest.vmid} may be running (no pvestatd reports its state)"
+
+    def _state(self, vmid: int) -> bytes | None:
+        """Return a guest's state. Only a sample that has just been taken proves it stopped."""
+        if vmid in self._first and vmid not in self._states:
+            self._states[vmid] = self._await_state(vmid)
+        return self._states.get(vmid)
+
+    def _await_state(self, vmid: int) -> bytes | None:
+        state, time_s = first = self._first[vmid]
+        if state != b"stopped" or abs(self._began_s - time_s) <= SAMPLE_AGE_S_MAX:
+            return state
+        # The sender's clock may differ from ours, but a sample that arrives now is new.
+        while (sample := self._samples().get(vmid, first)) == first:
+            if time.monotonic() >= self._deadline_s:
+                return None
+            time.sleep(0.2)
+        return sample[0]
+
+    def _samples(self) -> dict[int, tuple[bytes, int]]:
+        """Return each guest's newest state and its time. After an upgrade it has two lines."""
+        lines = sorted(
+            _GUEST_SAMPLE.findall(self._read(b".rrd")), key=lambda line: int(line[2] or 0)
+        )
+        return {int(vmid): (state, int(time_s or 0)) for vmid, state, time_s in lines}
 
 
 def managed_guests(resources: bytes) -> set[int]:
@@ -73,5 +103,5 @@ def guests_running_here() -> set[int]:
 def _runs_here(vmid: int) -> bool:
     """Whether a guest runs on this host. pvestatd omits it if its file is on another node."""
     pid = read_proc(f"{QEMU_PID_FILES}/{vmid}.pid").strip()
-    is_vm = pid.isdigit() and b"/%d.pid\0" % vmid in read_proc(f"/proc/{int(pid)}/cmdline")
+    is_vm = pid.isdigit() and b"/%d.pid\0" % vmid in command_line_of(int(pid))
     return is_vm or (CONTAINER_CGROUPS / str(vmid)).exists()

@@ -4,6 +4,7 @@ Prometheus' own promtool evaluates the alerts, as if the measured state lasted f
 """
 
 import json
+import os
 import re
 import subprocess
 import tempfile
@@ -12,6 +13,8 @@ from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.provider import on_all
+
+from tests.support.recipes import recipe_named
 
 from .nodes import PYTHON, REPOSITORY
 
@@ -22,11 +25,7 @@ SCRAPE_S, SCRAPES = 30, 40
 HEALTHY_WITHIN_S = 60.0 * PATIENCE
 
 _GROWING = re.compile(r"\w+(_total|_sum|_count|_tree_version)\b")
-_LOOKS = (
-    *("journalctl ", "dmesg ", "df ", "fuser ", "ping ", "cat ", "ls ", "ps ", "ssh ", "ip -s"),
-    *("corosync-cfgtool -s", "pmxcfs-ctl status", "pmxcfs-db check"),
-)
-"""Prefixes of suggested commands that only display information, and are therefore skipped."""
+RECORDED = REPOSITORY / "tests/unit/tools/diagnosis/recorded"
 
 
 def judge(lab, seconds=0):
@@ -90,30 +89,46 @@ def _promtool():
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
-def advised_commands(cook, node, conditions=()):
-    """Return the commands that explain advises, without those whose condition does not hold.
+def assert_findings(lab, node, name, *codes):
+    """Wait until a node has these findings, or none. RECORD=1 saves its facts for unit tests."""
 
-    A comment on a command is its condition. It holds if it contains one of ``conditions``.
-    """
+    def check():
+        recording = json.loads(lab.run(node, PYTHON, f"{REPOSITORY}/tests/e2e/facts_probe.py"))
+        seen = recording["codes"]
+        assert {*seen} >= {*codes} if codes else not seen, seen
+        if os.environ.get("RECORD"):
+            recording["codes"] = [*dict.fromkeys([*seen[:1], *codes])]
+            text = json.dumps(recording, separators=(",", ":"))
+            Path(RECORDED, f"{name}-{node}.json").write_text(f"{text}\n")
+
+    eventually(check, within_s=HEALTHY_WITHIN_S, every_s=1)
+
+
+def record(lab, node, name, *codes):
+    """With RECORD=1, save the facts of a state that a test has checked in another way."""
+    if os.environ.get("RECORD"):
+        assert_findings(lab, node, name, *codes)
+
+
+def next_steps(cook, node):
+    """Return the shell lines for the next step of `explain`: its fix, or its recipe's commands."""
     explained = json.loads(cook.shell(node, "pmxcfs-ctl explain --json").stdout)
     findings = [*explained.get("causes", ()), *explained.get("concerns", ())]
     findings += [explained["error"]] if "error" in explained else []
-    lines = [line.partition("   # ") for each in findings for line in each["commands"]]
-    return [
-        command
-        for command, _, comment in lines
-        if not comment or any(each in comment for each in conditions)
-        if "&&" in command or not command.startswith(_LOOKS)
-    ]
+    lines = [each["fix"] for each in findings if each["fix"]]
+    for recipe in (each["recipe"] for each in findings if each["recipe"]):
+        steps = recipe_named(**recipe).steps
+        lines += [each.command for each in steps if each.node == "node3" and not each.only_looks]
+    return lines
 
 
-def follow_advice(cook, lab, conditions=()):
-    """Run the commands that explain suggests until all nodes are healthy; return them."""
+def follow_advice(cook, lab):
+    """Take the next steps that explain gives until all nodes are healthy; return them."""
     typed = []
 
     def is_healthy():
         for node in lab.plan.names:
-            for command in advised_commands(cook, node, conditions):
+            for command in next_steps(cook, node):
                 typed.append(command)
                 cook.shell(node, f"{command} --yes" if command.endswith(" merge") else command)
         for node in lab.plan.names:

@@ -13,13 +13,15 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.catalogue import CATALOGUE, draw, from_words
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.faults.services import FAKETIME
+from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Service
 
-from .diagnosis import advised_commands, follow_advice, judge
+from .diagnosis import follow_advice, judge, next_steps
 from .nodes import PYTHON
+from .pasting import as_on_proxmox, paste_all_advice
 from .recipes import Cook
 
 pytestmark = pytest.mark.lab_has("namespaces")
@@ -65,6 +67,17 @@ ON_LIGHT_NODES = {name for name, fault in CATALOGUE.items() if not fault.needs_r
 HEALED_BY_HAND = ("clock_skew", "edit_alone", "forced_quorum")
 """Faults that only the operator who caused them can end. explain advises on what is left."""
 
+UNSTEADY = (
+    "bridge",
+    "flap",
+    "link_quality",
+    "restart_storm",
+    "disk_full",
+    "disk_errors",
+    "disk_slow",
+)
+"""Faults under which a writable node may stop renewing its lock, whatever is typed."""
+
 # Larger files would arrive faster than the lab's disk layer stores them, which deserves a warning.
 LOAD = """\
 mkdir -p /etc/pve/priv/lock; cd /etc/pve; me=$(hostname)
@@ -91,6 +104,7 @@ def connected(lab):
 @pytest.fixture
 def cook(lab, connected):
     repair(lab)
+    as_on_proxmox(lab, connected)
     return connected
 
 
@@ -103,12 +117,14 @@ def end_outside_cause(lab, fault):
 
 
 def check_fault(lab, cook, fault):
-    fault.inject(lab)
-    try:
-        rounds, alerts = judge(lab, DISK_WATCH_S if fault.name.startswith("disk_") else WATCH_S)
-    finally:
-        end_outside_cause(lab, fault)
-    follow_advice(cook, lab, conditions=["another config version", "or from another node"])
+    with LockClients(lab) as clients:
+        fault.inject(lab)
+        try:
+            rounds, alerts = judge(lab, DISK_WATCH_S if fault.name.startswith("disk_") else WATCH_S)
+            paste_all_advice(lab, cook, None if fault.name in UNSTEADY else clients)
+        finally:
+            end_outside_cause(lab, fault)
+    follow_advice(cook, lab)
     lab.wait()
     return rounds, alerts
 
@@ -149,7 +165,9 @@ def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
 @pytest.mark.parametrize("kind", sorted(ON_LIGHT_NODES - NAMED))
 def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind):
     lab = make_lab(5, options=Options(disk=True))
-    check_fault(lab, Cook(lab), draw(Random(1), lab.plan, [kind]))
+    (cook := Cook(lab)).connect(*lab.plan.names)
+    as_on_proxmox(lab, cook)
+    check_fault(lab, cook, draw(Random(1), lab.plan, [kind]))
     lab.down()
 
 
@@ -174,16 +192,19 @@ def test_a_full_disk_is_an_alarm_but_not_read_only_while_small_writes_succeed(ma
     lab.down()
 
 
-def test_the_lock_of_a_killed_program_is_reported_with_the_command_that_frees_it(lab, cook):
+def test_the_lock_of_a_killed_program_is_reported_but_no_line_removes_it(lab, cook):
     lock = "/etc/pve/priv/lock/file-storage_cfg"
     cook.run("node1", f"echo 'mkdir -p {lock}; sleep 600' >backup-job")
     pid = int(cook.run("node1", "sh backup-job </dev/null >/dev/null 2>&1 & echo $!"))
     held = f"held by node1 (backup-job, pid {pid})"
     eventually(lambda: cook.run("node1", f"pmxcfs-ctl status | grep -F '{held}'"), within_s=20)
-    assert advised_commands(cook, "node1") == []
+    assert next_steps(cook, "node1") == []
     cook.run("node1", f"kill -9 {pid}")
-    assert b"which is dead" in cook.shell("node1", "pmxcfs-ctl explain").stdout
-    assert follow_advice(cook, lab) == [f"rmdir {lock}"]
+    said = cook.shell("node1", "pmxcfs-ctl explain").stdout
+    assert b"which is dead" in said
+    assert b'"Free a stuck lock"' in said
+    paste_all_advice(lab, cook, None)
+    cook.run("node1", f"rmdir {lock}")
 
 
 def test_unmounted_node_is_read_only_until_advice_is_followed(lab, cook):

@@ -42,7 +42,8 @@ def edit(lab, script, options="", environment=""):
 def test_a_dry_run_fails_if_the_real_run_would_ask(lab, script, words, option):
     status, said = edit(lab, script, "--dry-run")
     assert (status, words in said, "can be used" in said) == (1, True, False), said
-    assert said.strip().endswith(f"corosync.conf {option}")
+    assert said.strip().endswith(option)
+    assert "corosync.conf --force" not in said, "what may stop the cluster is no line to paste"
 
 
 def test_printed_override_command_works_in_any_locale(lab):

@@ -1,5 +1,7 @@
 """After a partition in which both sides were changed, one command recovers what was lost."""
 
+import re
+
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
@@ -96,9 +98,11 @@ def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
     for ended in (undo, merge):
         assert ended.exit_status == 1
         assert b"guest 101 is running" in ended.stdout
+    assert not printed_commands(undo.stdout.decode())
     cook.run("node1", f"ls {conf}")
 
     # A qemu that was killed leaves its PID file behind.
     cook.run("node1", f"kill -9 $(cat {pid_file})")
-    cook.run("node1", printed_commands(undo.stdout.decode())[-1].replace(" --force", ""))
+    revision = re.search(r"just before revision (\d+)", undo.stdout.decode())[1]
+    cook.run("node1", f"pmxcfs-ctl undo --yes --exact --before {revision} {conf}")
     cook.run("node1", f"test ! -e {conf}")

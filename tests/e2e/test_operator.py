@@ -34,6 +34,10 @@ def ctl(node, arguments, user="root"):
     return result.rc, result.stdout
 
 
+def address_of(lab):
+    return lab.plan.address("node3")
+
+
 def explained(node):
     """Return the causes that `explain` reports on a node, by code."""
     _, text = ctl(node, "explain --json")
@@ -126,7 +130,7 @@ def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
         lab.stop("node2", [Service.PMXCFS])
         cause = wait_for_causes(nodes["node1"], "not-synced")["not-synced"]
         assert "waiting for node3 (id 3, pid" in cause["details"][0]
-        assert "ssh node3 pmxcfs-ctl status" in cause["commands"]
+        assert f"ssh {address_of(lab)} pmxcfs-ctl status" in cause["commands"]
         status, text = ctl(nodes["node3"], "status")
         assert status == 2
         assert "pmxcfs is running, but does not answer" in text
@@ -147,7 +151,7 @@ def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
         for asked in ("node1", "node2"):
             # A second request within one second gets the cached result of the first.
             eventually(partial(is_named, asked), within_s=3)
-            assert "ssh node3 pmxcfs-ctl status" in ctl(nodes[asked], "explain")[1]
+            assert f"ssh {address_of(lab)} pmxcfs-ctl status" in ctl(nodes[asked], "explain")[1]
 
         def is_counted():
             assert metrics_of(nodes["node1"])["pmxcfs_silent_members"] == 1

@@ -10,7 +10,7 @@ from pmxcfs_lab.provider import Service
 from pmxcfs.tools.cluster import editing
 from tests.support.recipes import for_node3, recipes_in
 
-from .diagnosis import advised_commands, follow_advice, judge
+from .diagnosis import follow_advice, judge
 from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook
 
 LIFE = recipes_in("cluster.md")
@@ -164,8 +164,10 @@ def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     )
     assert b"cluster create" not in cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert not judge(spare)[0]["node1"][-1]["written"]
-    for command in advised_commands(cook, "node1", conditions=["no other node exists"]):
-        cook.run("node1", command)
+    assert b"Copy corosync's files" in cook.shell("node1", "pmxcfs-ctl explain").stdout
+    cook.run("node1", "corosync-keygen")  # since no other node is left
+    cook.run("node1", "until grep -q demo /etc/corosync/corosync.conf; do sleep 0.2; done")
+    cook.run("node1", "systemctl restart corosync")
     carry_out(cook, replace(LAST_COPY, steps=LAST_COPY.steps[-2:]))
 
 

@@ -165,7 +165,7 @@ def test_explain_names_a_dead_bind_mount(running, tmp_path):
     def dead_mounts():
         command = [*CTL, "explain", "--json", "--run-dir", running.run_dir]
         found = json.loads(subprocess.run(command, capture_output=True, check=False).stdout)
-        return [each for each in found["notices"] if str(tmp_path) in each["commands"][0]]
+        return [each for each in found["notices"] if str(tmp_path) in each["sentence"]]
 
     bound = tmp_path / "bound here"
     bound.mkdir()
@@ -175,7 +175,7 @@ def test_explain_names_a_dead_bind_mount(running, tmp_path):
         running.stop(signal.SIGKILL)
         running.start("-l")
         [advice] = dead_mounts()
-        assert advice["commands"][0].startswith(f"umount --lazy '{bound}'")
+        assert advice["sentence"].startswith(f"this host still has a dead mount at {bound},")
     finally:
         subprocess.run(["umount", "--lazy", bound], check=True)
 

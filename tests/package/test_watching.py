@@ -52,7 +52,7 @@ def test_explain_names_a_service_with_a_dead_mount_and_the_drop_in_prevents_it(s
     node.run(is_sandboxed)
     restart_daemon(node, CRASH)
     assert node.try_to(f"{IN_WEB} cat /mnt/.version").returncode != 0
-    assert "systemctl restart web.service" in node.try_to("pmxcfs-ctl explain").stdout
+    assert "web.service still has a dead mount" in node.try_to("pmxcfs-ctl explain").stdout
 
     site.type(RECIPES["Restart a service along with the daemon"])
     for command in RESTARTS:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.pve.ha_cluster import guest_of, running_cluster
 from tests.support.machines import package_for
+from tests.support.recipes import recipe_named
 
 pytestmark = pytest.mark.needs("root", "fuse", "pve-ha-image")
 
@@ -37,16 +38,14 @@ def assert_unharmed(cluster):
     assert not cluster.fenced()
 
 
-def test_the_printed_commands_end_the_split_brain(cluster):
+def test_the_recipe_that_explain_names_ends_the_split_brain(cluster):
     said = json.loads(cluster.lab.exec("node3", "pmxcfs-ctl", "explain", "--json").stdout)
     print(json.dumps(said, indent=1))
     assert said["concerns"][0]["code"] == "forced-quorum"
-    for command in said["concerns"][0]["commands"]:
-        if "each qemu guest" in command:
-            for vmid in cluster.guests():
-                cluster.run("node3", command.replace("VMID", vmid))
-        elif "each lxc guest" not in command:
-            cluster.run("node3", command)
+    for step in recipe_named(**said["concerns"][0]["recipe"]).steps:
+        if step.command == "systemctl stop pve-cluster":
+            cluster.run("node3", "kill $(cat /run/qemu-server/*.pid)")
+        cluster.run("node3", step.command)
     cluster.lab.heal()
     cluster.lab.wait(busy=True)
     time.sleep(LONGER_THAN_THE_WATCHDOG_S)

@@ -49,7 +49,12 @@ pveum pool modify db --vms 103
 for turn in $(seq 200); do echo $turn >notes; done
 """
 REPORT_STOPPED = """perl -I$PVE_PERL_LIB -MPVE::Cluster -e '
-    PVE::Cluster::broadcast_rrd("pve2.3-vm/$_", "0:a:stopped:0:" . time . ":U" x 10) for 100..104'
+    for (1..120) {
+        PVE::Cluster::broadcast_rrd("pve2.3-vm/$_", "0:a:stopped:0:" . time . ":U" x 10)
+            for 100..104;
+        sleep 1;
+    }' </dev/null >/dev/null 2>&1 &
+    until grep -q vm/104 /etc/pve/.rrd; do sleep 0.2; done
 """
 READ = """perl -I$PVE_PERL_LIB -MJSON -MPVE::AccessControl -MPVE::Storage -MPVE::HA::Config \
 -MPVE::TokenConfig -MPVE::CLI::ha_manager -MPVE::QemuConfig -e '

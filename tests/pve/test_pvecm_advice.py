@@ -1,4 +1,4 @@
-"""The commands that `explain` prints on Proxmox VE work with the real pvecm.
+"""The steps that `explain` and the manual give for Proxmox VE work with the real pvecm.
 
 The tests run in sequence: each begins with the state that the previous one has left. The hosts have
 no API, so `pvecm add` gets the option `--use_ssh`.
@@ -11,10 +11,12 @@ from pmxcfs_lab.eventually import eventually
 
 from tests.pve.hosts import address_of, running_hosts
 from tests.support.machines import WITHIN_S
+from tests.support.recipes import recipe_named
 
 pytestmark = pytest.mark.needs("root", "fuse", "perl")
 
 HOST_CONF = "/etc/corosync/corosync.conf"
+ADD = f"systemctl stop corosync; pvecm add {address_of(1)} --use_ssh"
 
 
 @pytest.fixture(scope="module")
@@ -27,8 +29,8 @@ def hosts(tmp_path_factory):
         yield hosts
 
 
-def follow(host, cause, choice):
-    """Wait until the first finding names the cause, and run its command that contains `choice`."""
+def follow(host, cause, *commands):
+    """Wait until the first finding names the cause, and run its fix or these commands."""
 
     def find():
         said = json.loads(host.try_to("pmxcfs-ctl explain --json").stdout)
@@ -38,8 +40,8 @@ def follow(host, cause, choice):
         return findings[0]
 
     print(finding := eventually(find, within_s=WITHIN_S, every_s=2))
-    (command,) = (each for each in finding["commands"] if choice in each)
-    host.run(command.replace("NAME", "demo").replace("MEMBER", f"{address_of(1)} --use_ssh"))
+    for command in commands or [finding["fix"]]:
+        host.run(command)
 
 
 def assert_healthy(*cluster):
@@ -51,18 +53,18 @@ def assert_healthy(*cluster):
 
 
 def test_hosts_with_debians_sample_form_a_cluster(hosts):
-    follow(hosts[0], "sample configuration", "pvecm create")
+    follow(hosts[0], "sample configuration", "pvecm create demo")
     hosts[0].until("pvecm status | grep 'Quorate: *Yes'")
-    follow(hosts[1], "sample configuration", "pvecm add")
+    follow(hosts[1], "sample configuration", ADD)
     assert_healthy(*hosts[:2])
 
 
 def test_the_last_of_two_hosts_becomes_writable(hosts):
     first, second, _ = hosts
     second.run("systemctl stop corosync")
-    follow(first, "no quorum", "pvecm expected")
+    follow(first, "no quorum", "pvecm expected 1")
     first.until("date >/etc/pve/alone")
-    follow(second, "corosync is not running", "systemctl start")
+    follow(second, "corosync is not running")
     assert_healthy(first, second)
 
 
@@ -70,14 +72,14 @@ def test_an_unused_invitation_is_revoked(hosts):
     node = f"name: node9\\nnodeid: 9\\nquorum_votes: 0\\ninvited: yes\\nring0_addr: {address_of(9)}"
     edit = f"sed '/^nodelist/,/^}}/s/^}}/node {{\\n{node}\\n}}\\n}}/' {HOST_CONF}"
     hosts[0].run(f"{edit} | pmxcfs-ctl cluster edit --yes --file -")
-    follow(hosts[0], "node9 was invited", "pvecm delnode")
+    follow(hosts[0], "node9 was invited", "pvecm delnode node9")
     hosts[1].until(f"! grep node9 {HOST_CONF}")
     assert_healthy(*hosts[:2])
 
 
 def test_a_host_that_was_given_a_copy_of_corosync_conf_joins(hosts):
     hosts[2].run(f"scp node1:{HOST_CONF} /root && ! cp /root/corosync.conf /etc/pve")
-    follow(hosts[2], "of another cluster was refused", "pvecm add")
+    follow(hosts[2], "of another cluster was refused", ADD)
     assert_healthy(*hosts)
 
 
@@ -90,7 +92,9 @@ def test_a_deleted_host_is_separated_without_ha_and_can_join_again(hosts, was_ru
     first.run("pvecm delnode node3")
     if not was_running:
         leaver.run("systemctl restart pve-cluster corosync")
-    follow(leaver, "removed", "pmxcfs -l")
+    steps = recipe_named("cluster.md", "A host was removed").steps
+    cause = "removed" if was_running else "no quorum"
+    follow(leaver, cause, f"{steps[0].command} || true", *(each.command for each in steps[1:]))
     assert_healthy(leaver)
     assert_healthy(first, second)
     leaver.run("test ! -e /etc/pve/ha/resources.cfg")

@@ -55,6 +55,13 @@ def recipes_in(document, where=""):
     return found
 
 
+def recipe_named(page, title):
+    """Return the recipe under a heading, as `explain` names it."""
+    sections = re.split(r"^#+ ", (DOCS / page).read_text(), flags=re.M)
+    (lines,) = (each.splitlines() for each in sections if each.startswith(f"{title}\n"))
+    return Recipe(title, tuple(_steps(line[4:] for line in lines if line.startswith("    "))))
+
+
 def _steps(lines):
     node, command, expected = "", "", list[str]()
     is_here_document = False

@@ -13,17 +13,18 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.advice import Recipe
 from pmxcfs.conf import this_host
 from pmxcfs.conf.parser import version_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.process.files import save_in_mount, write_atomically
-from pmxcfs.tools.client import query_corosync
 from pmxcfs.tools.cluster import editing, host
 from pmxcfs.tools.cluster.editing import encode, parse
 from pmxcfs.tools.cluster.host import CONF, TREE_CONF
 from pmxcfs.tools.cluster.impact import ClusterView, quorum_shortfall
+from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.output import join_words, notes
 
 LOCK = MOUNTPOINT / "priv/lock/file-corosync_conf"
@@ -95,8 +96,7 @@ def _require_loaded(text: str) -> None:
     if 0 < running.version() < version and not running.reload():
         raise CommandError(
             f"nothing was changed, because corosync on {host_name()} cannot load version "
-            f"{version} of corosync.conf without a restart: restart it on all nodes first, with "
-            "systemctl restart corosync"
+            f"{version} of corosync.conf without a restart: follow {Recipe.NOT_LOADED}"
         )
 
 

@@ -67,9 +67,8 @@ def create(cluster: str, address: str | None) -> None:
         f"{host_name()} is the first node of the cluster {cluster}. To add a host, run this on "
         "the new host:"
     )
-    out.print(
-        f"    ssh {host_name()} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join"
-    )
+    member = parse(text).hosts[0].address
+    out.print(f"    ssh {member} pmxcfs-ctl cluster invite NAME ADDRESS | pmxcfs-ctl cluster join")
 
 
 def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
@@ -217,9 +216,9 @@ def _check_host(invitation: Invitation, cluster: Configuration, node: Host) -> N
     for address in (address for each in others for address in each.addresses):
         if not this_host.resolve(address):
             raise CommandError(f"{node.name} cannot resolve {address}: add it to /etc/hosts")
-    for problem in this_host.missing_on_host(encode(invitation.conf), CONF.parent):
-        if str(KEY) not in problem.sentence:  # the invitation contains the key
-            raise CommandError(f"corosync would not start on {node.name}: {problem}")
+    has_key = bool(invitation.key)
+    for problem in this_host.missing_on_host(encode(invitation.conf), CONF.parent, has_key=has_key):
+        raise CommandError(f"corosync would not start on {node.name}: {problem}")
     if others and all(
         host.is_unreachable(address) for each in others for address in each.addresses
     ):

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
+from pmxcfs.advice import Recipe
 from pmxcfs.conf import this_host
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.parser import (
@@ -30,16 +31,14 @@ from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import host_name
 from pmxcfs.process.files import write_atomically
-from pmxcfs.tools.client import query_corosync
 from pmxcfs.tools.cluster import conf_update, editing, host, impact
 from pmxcfs.tools.cluster.dry_run import dry_run
 from pmxcfs.tools.cluster.editing import encode, parse
 from pmxcfs.tools.cluster.host import CONF, TREE_CONF
-from pmxcfs.tools.diagnosis.proxmox_advice import START_HA, STOP_HA
+from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.diff import print_diff, unified_diff
-from pmxcfs.tools.output import join_words, notes, out, printable
+from pmxcfs.tools.output import join_words, notes, out, printable, quote_argument
 from pmxcfs.tools.proxmox import is_proxmox_host
-from pmxcfs.tools.status.cluster_view import quote_argument
 
 EDITOR = "editor"
 """The fallback if $VISUAL and $EDITOR are unset: Debian's link to the default editor."""
@@ -220,13 +219,21 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
 
 def _add_ha(review: ValidationResult) -> None:
     """Ask for HA to be stopped before a change that makes nodes read-only."""
-    status = host.status()
-    if status and status["writable"] and "ha" in status and status["ha"]["lock_ages_s"]:
+    if host.is_writable() and _may_ha_be_active():
         review.dangers.append(
-            f"HA is active on {join_words(sorted(status['ha']['lock_ages_s']))}, and resets a node "
-            f"that is read-only for a minute. First run '{STOP_HA[0]}' on all nodes, then "
-            f"'{STOP_HA[1]}' on all nodes. Afterwards run '{START_HA}'"
+            "HA is active, and resets a node that is read-only for a minute. First follow "
+            f"{Recipe.STOP_HA}"
         )
+
+
+def _may_ha_be_active() -> bool:
+    """Whether HA holds a lock. A read-only node does not see that, and assumes the worst."""
+    status = host.status()
+    if status is None or "ha" not in status:
+        return is_proxmox_host()
+    ha = status["ha"]
+    is_unknown = ha["has_resources"] and not status["writable"]
+    return bool(ha["lock_ages_s"] or ha.get("has_manager") or is_unknown)
 
 
 def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:
@@ -315,9 +322,7 @@ def _apply(
         )
     if options.is_dry_run:
         if review.dangers and not options.is_forced:
-            raise CommandError(
-                f"this configuration may stop the cluster. To use it anyway: {command} --force"
-            )
+            raise CommandError("this configuration may stop the cluster, and needs --force")
         if (review.warnings or review.restarts) and not assume_yes:
             raise CommandError(
                 f"this configuration has warnings. To use it anyway: {command} --yes"
@@ -329,9 +334,7 @@ def _apply(
         return
     if review.dangers and not options.is_forced:
         if options.assume_yes or not host.ask_yes_no("This may stop the cluster. Use it anyway?"):
-            raise CommandError(
-                f"nothing was changed. To use the new configuration anyway: {command} --force"
-            )
+            raise CommandError("nothing was changed: this configuration needs --force")
     elif review.warnings or review.restarts:
         host.require_confirmation(
             "Use this configuration?", assume_yes=assume_yes, override=f"{command} --yes"
@@ -355,7 +358,7 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
             raise CommandError(
                 "somebody else has changed corosync.conf in the meantime: edit it again"
             )
-        used, ring = host.conf_text(), host.ring()
+        used, ring, is_ha_active = host.conf_text(), host.ring(), _may_ha_be_active()
         text = conf_update.with_next_version(after)
         conf_update.write_to_tree(text)
         # The operator has accepted that corosync needs a restart, or that the cluster may stop.
@@ -364,7 +367,8 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
             conf_update.wait_until_on_host(text)
             out.print(f"{TREE_CONF} has version {parse(text).version}.")
             if review.restarts:
-                _print_restarts(text, ring - conf_update.nodes_without_daemon().keys())
+                present = ring - conf_update.nodes_without_daemon().keys()
+                _print_restarts(text, present, is_ha_active=is_ha_active)
             else:
                 out.print("If the cluster is now read-only, get advice with pmxcfs-ctl explain")
             return
@@ -378,7 +382,11 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
     if absent := _offline_hosts(text, staying):
         out.print("Each offline host needs the new corosync.conf before it can rejoin the cluster:")
         for each in absent:
-            out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
+            out.print(f"    scp {CONF} {_scp_target(each.address)}")
+
+
+def _scp_target(address: str) -> str:
+    return f"{quote_argument(f'[{address}]' if ':' in address else address)}:{CONF.parent}/"
 
 
 def _offline_hosts(text: str, present: set[int]) -> list[Host]:
@@ -390,23 +398,35 @@ def _offline_hosts(text: str, present: set[int]) -> list[Host]:
     ]
 
 
-def _print_restarts(text: str, present: set[int]) -> None:
-    """Print the commands that restart corosync on all hosts with the new corosync.conf ``text``.
+def _print_restarts(text: str, present: set[int], *, is_ha_active: bool) -> None:
+    """Print one line that restarts corosync on all hosts with the new corosync.conf ``text``.
 
-    ``present`` holds the ids of the nodes that receive the file through pmxcfs. For the other
-    nodes, an scp command that copies the file to them is printed first.
+    ``present`` holds the ids of the nodes that receive the file through pmxcfs. The others get a
+    copy. No corosync is restarted until every host has been reached.
     """
-    out.print(
-        "To activate the new configuration, run these commands. Nodes may be read-only until "
-        "corosync has restarted on all of them:"
-    )
-    for each in _offline_hosts(text, present):
-        out.print(f"    scp {CONF} {quote_argument(each.name)}:{CONF.parent}/")
+    if is_ha_active:
+        out.print(f"HA may be active. To activate the configuration, follow {Recipe.NOT_LOADED}")
+        return
     own = this_host.own_host(hosts := parse(text).hosts)
-    for each in hosts:
-        if not each.is_invited:
-            place = "" if each == own else f"ssh {quote_argument(each.name)} "
-            out.print(f"    {place}systemctl restart corosync")
+    announced = {each["node_id"]: each["ip"] for each in host.present_members()}
+    addresses = {
+        each: announced.get(each.node_id) or each.address
+        for each in hosts
+        if each != own and not each.is_invited
+    }
+    steps = [
+        f"ssh {quote_argument(address)} true"
+        if each.node_id in present
+        else f"scp {CONF} {_scp_target(address)}"
+        for each, address in addresses.items()
+    ]
+    places = (f"ssh {quote_argument(address)} " for address in addresses.values())
+    steps += [f"{place}systemctl restart corosync" for place in ("", *places)]
+    out.print(
+        "To activate the new configuration, run this line, without any host that is switched off. "
+        "Nodes may be read-only until corosync has restarted on all of them:"
+    )
+    out.print(f"    {' && '.join(steps)}")
 
 
 def _write_to_host(after: str) -> None:
@@ -417,5 +437,5 @@ def _write_to_host(after: str) -> None:
     text = conf_update.with_next_version(after)
     write_atomically(CONF, encode(text), 0o644)
     out.print(f"{CONF} has version {parse(text).version}, on this host only.")
-    _print_restarts(text, set())
-    out.print(f"    cp {CONF} {TREE_CONF}   # as soon as this node is writable")
+    _print_restarts(text, set(), is_ha_active=_may_ha_be_active())
+    out.print(f"Once this node is writable, follow {Recipe.RESTORE_CONF}")

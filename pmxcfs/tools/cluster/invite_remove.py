@@ -4,18 +4,17 @@ import shlex
 import sys
 import time
 
+from pmxcfs.advice import Recipe
 from pmxcfs.conf.this_host import resolve
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.tools.client import query_corosync
 from pmxcfs.tools.cluster import conf_update, editing, host
 from pmxcfs.tools.cluster.editing import ConfError, parse
 from pmxcfs.tools.cluster.host import KEY
 from pmxcfs.tools.cluster.invitation import Invitation
-from pmxcfs.tools.output import command_with, out
-
-NEW_KEY = "/root/authkey"
+from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
+from pmxcfs.tools.output import command_with, join_words, out
 
 
 def invite(name: str, addresses: list[str], *, is_shown: bool) -> None:
@@ -80,7 +79,7 @@ def remove(name: str, *, assume_yes: bool) -> None:
         return
     found = host.status()
     if found is not None and not found["quorum"]["quorate"]:
-        _force_quorum(name, assume_yes=assume_yes)
+        _force_quorum(assume_yes=assume_yes)
     if any(member["name"] == name for member in host.present_members()):
         conf_update.remove_vote(name)
     conf_update.change(
@@ -94,46 +93,32 @@ def remove(name: str, *, assume_yes: bool) -> None:
         out.print(
             f"The removed host's files stay in {MOUNTPOINT}/nodes/{name} until you remove them."
         )
-    _offer_new_key(name)
+    if parse(conf_update.current_conf()).is_encrypted:
+        out.print(
+            f"{name} still has the cluster's key. If that host is no longer trusted, follow "
+            f"{Recipe.REPLACE_KEY}"
+        )
 
 
-def _offer_new_key(removed: str) -> None:
-    """Print the commands that replace the authkey, which the removed host still has."""
-    text = conf_update.current_conf()
-    if not parse(text).is_encrypted:
-        return
-    out.print(
-        f"{removed} still has the cluster's key. If that host is no longer trusted, replace the "
-        "key:"
-    )
-    others = [node.name for node in parse(text).hosts if node.name != host_name()]
-    copying = [f"scp {NEW_KEY} {shlex.quote(other)}:{KEY.parent}/" for other in others]
-    for command in (
-        f"corosync-keygen -k {NEW_KEY}",
-        *copying,
-        f"mv {NEW_KEY} {KEY.parent}/",
-        "corosync-cfgtool -R",
-    ):
-        out.print(f"    {command}")
-
-
-def _force_quorum(name: str, *, assume_yes: bool) -> None:
+def _force_quorum(*, assume_yes: bool) -> None:
     """Lower the expected votes to regain quorum, so that an offline host can be removed.
 
-    The operator must first confirm that the host ``name`` is switched off.
+    The operator must first confirm that all absent hosts are switched off.
     """
     votes = query_corosync().votes
     if votes is None:
         raise CommandError(
             f"corosync is not running on {host_name()}: to find out why, run pmxcfs-ctl explain"
         )
-    command = ("corosync-quorumtool", "-e", str(votes["present"]))
-    host.require_confirmation(
-        f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes. "
-        f"`{' '.join(command)}` will be run to force quorum if you confirm. If {name} is still "
-        f"running, this causes a split brain, and one side's changes will be lost. Is {name} "
-        "switched off?",
-        assume_yes=assume_yes,
+    present = {member["name"] for member in host.present_members()} | {host_name()}
+    hosts = parse(conf_update.current_conf()).hosts
+    absent = join_words([each.name for each in hosts if each.name not in present and each.votes])
+    question = (
+        f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes, so "
+        f"quorum has to be forced. If any of {absent} is still running, that causes a split brain, "
+        "and one side's changes will be lost. Are they switched off?"
     )
-    running.run_tool(*command)
+    if not (assume_yes or host.ask_yes_no(question)):
+        raise CommandError(f"nothing was changed. {question} --yes confirms that")
+    running.run_tool("corosync-quorumtool", "-e", str(votes["present"]))
     host.wait_until_writable()

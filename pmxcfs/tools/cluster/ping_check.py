@@ -18,7 +18,7 @@ from pmxcfs.conf.parser import Configuration, Host, as_number
 from pmxcfs.conf.this_host import interface_addresses, resolve
 from pmxcfs.errors import CommandError
 from pmxcfs.tools.cluster.host import COROSYNC_PORT
-from pmxcfs.tools.output import join_words, notes
+from pmxcfs.tools.output import join_words, notes, quote_argument
 
 LISTEN_S_MIN = 8.0
 TURN_S_MAX = 25.0
@@ -74,9 +74,9 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
 
 def invite_command(cluster: Configuration, own: Host) -> str:
     """Return the shell command that fetches a new invitation and joins this host with it."""
-    member = next((each.name for each in cluster.hosts if each != own and each.votes), "MEMBER")
+    member = next((each.address for each in cluster.hosts if each != own and each.votes), "MEMBER")
     invite = f"pmxcfs-ctl cluster invite {own.name} {' '.join(own.addresses)}"
-    return f"ssh {member} {invite} | pmxcfs-ctl cluster join"
+    return f"ssh {quote_argument(member)} {invite} | pmxcfs-ctl cluster join"
 
 
 def _port_of(cluster: Configuration, link: int) -> int:

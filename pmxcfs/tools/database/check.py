@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.advice import Advice
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import ChangingDatabaseError, StorageError
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
 from pmxcfs.storage.crash_recovery import has_foreign_log, mark_in
@@ -90,7 +90,8 @@ def damage_advice(database: Path, *, has_cluster: bool) -> Iterator[Advice]:
     try:
         examination = examine(database)
     except (StorageError, OSError) as error:
-        yield Advice("database", f"{database} cannot be read: {error}", (), (f"ls -l {name}",))
+        code = "database-busy" if isinstance(error, ChangingDatabaseError) else "database"
+        yield Advice(code, f"{database} cannot be read: {error}", (), (f"ls -l {name}",))
         return
     faults = [each for each in examination.problems if each.severity is Severity.REFUSED]
     if not faults:

@@ -88,7 +88,7 @@ def removable_item(name: str, items: list[StateFile]) -> StateFile:
     for item in items:
         if Path(name) in (item.paths[0], Path(item.paths[0].name)):
             if item.need in (Retention.NEEDED, Retention.FOREIGN):
-                way = f"If you are sure: rm -r {shlex.quote(str(item.paths[0]))}"
+                way = "If you are sure, remove it yourself"
                 if item.need is Retention.NEEDED:
                     way = (
                         "To remove only the files that are no longer needed, run pmxcfs-db files "

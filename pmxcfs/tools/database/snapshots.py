@@ -24,7 +24,8 @@ from urllib.parse import quote
 
 import apsw
 
-from pmxcfs.errors import DamagedDatabaseError, StorageError
+from pmxcfs.advice import Recipe
+from pmxcfs.errors import ChangingDatabaseError, DamagedDatabaseError, StorageError
 from pmxcfs.options import resolve_link
 from pmxcfs.process.files import rename_durably, sync, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
@@ -101,7 +102,7 @@ def copy_database(original: Path, copy: Path) -> None:
         except OSError as error:
             raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
         time.sleep(PAUSE_S)
-    raise StorageError(
+    raise ChangingDatabaseError(
         f"{original} keeps changing while it is being copied; stop the daemon, or try again"
     )
 
@@ -240,7 +241,7 @@ def exclude_daemon(database: Path) -> Iterator[None]:
         with claim_database(database):
             yield
     except StartError as error:
-        raise StorageError(f"{error} (systemctl stop pve-cluster)") from error
+        raise StorageError(f"{error}. Under HA, begin with {Recipe.STOP_HA}") from error
 
 
 def files_of(database: Path) -> list[Path]:

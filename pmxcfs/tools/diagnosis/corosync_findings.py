@@ -1,377 +1,288 @@
-"""Diagnoses corosync: why a node has no quorum, or may lose it."""
+"""Diagnoses corosync: why a node has no quorum, may lose it, or has it apart from its cluster."""
 
 import re
-import shlex
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator
+from typing import Final
 
-from pmxcfs.admin.node_report import MemberReport, NodeReport
-from pmxcfs.advice import Advice, Unclassified
-from pmxcfs.tools.client import CorosyncState
-from pmxcfs.tools.diagnosis.conf_findings import (
-    EDIT,
-    HOST_CONF,
-    LOGS,
-    TREE_CONF,
-    authkey_commands,
-    conf_versions,
-)
-from pmxcfs.tools.diagnosis.network import START_S_MAX, Network
+from pmxcfs.admin.node_report import HA_RESET_S
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, HOST_CONF, TREE_CONF, Facts
+from pmxcfs.tools.diagnosis.network_findings import link_checks, link_evidence
+from pmxcfs.tools.diagnosis.replication_findings import startup_wait
 from pmxcfs.tools.output import join_words, plural
-from pmxcfs.tools.status.cluster_view import (
-    UNREACHABLE,
-    addresses_of,
-    conf_of,
-    format_since,
-    is_only_invited,
-    is_removed,
-    node_label,
-    quote_argument,
-    ssh_command,
-    vote_counts,
-)
+from pmxcfs.tools.status.cluster_view import format_since, node_label, vote_counts
+
+START_S_MAX: Final = 15.0
+"""The grace period after corosync's start, in which it is still discovering other nodes."""
 
 
-def corosync_causes(
-    status: NodeReport, corosync: CorosyncState, network: Network
-) -> Iterator[Advice]:
-    """Yield the reasons why this node has no quorum, starting with the root cause."""
-    if status["mode"] != "cluster":
-        return
-    troubles = [
-        f"{each['service']}: {each['trouble']}, {format_since(each['since_s'], status)}"
-        for each in status["corosync"]
-        if each["trouble"] is not None
-    ]
-    is_cut_off = not status["quorum"]["quorate"]
-    if corosync.state == "dead":
-        yield _with_exit_reason(_corosync_down_advice(status, troubles), status, network)
-    elif corosync.state == "hangs":
-        yield _corosync_hanging_advice(corosync, troubles, network)
-    elif is_cut_off and (newcomer := _check_newcomer(status)) is not None:
-        yield newcomer
-    elif conf_of(status).get("other_cluster") is not None:
-        yield _other_cluster_advice(status)
-    elif is_cut_off and (addresses := conf_of(status).get("absent_addresses")):
-        yield _missing_address_advice(addresses, status, network)
-    elif is_cut_off and is_removed(status):
-        yield _removed_node_advice(status)
-    elif is_cut_off and corosync.age_s is not None and corosync.age_s < START_S_MAX:
-        yield Unclassified(
-            "corosync-starts",
-            f"corosync started {corosync.age_s:.0f} s ago, and is looking for the other nodes",
-            (
-                "this takes a few seconds; the node becomes writable if corosync finds enough "
-                "nodes for quorum",
-            ),
-            ("pmxcfs-ctl status   # check again in a few seconds", LOGS),
+def split_brain(facts: Facts) -> Iterator[Advice]:
+    """Report that this node accepts changes that the other nodes do not get."""
+    status, conf = facts.status, facts.conf
+    details: tuple[str, ...] = (
+        "when it rejoins, the side with more changes wins, and the other can be merged",
+    )
+    if facts.uses_ha:
+        details = (
+            "HA may have started the other nodes' guests here, and taken their locks: if this "
+            "node's /etc/pve replaces theirs, they are fenced",
         )
-    elif is_cut_off:
-        if troubles:
-            yield Unclassified(
-                "corosync-connection",
-                "pmxcfs has no connection to corosync, and keeps trying to connect",
-                tuple(troubles),
-                ("systemctl status corosync", LOGS),
+    if facts.is_clustered:
+        _, needed, expected = vote_counts(status, facts.corosync)
+        total = sum(member["votes"] for member in status["members"])
+        is_lowered = facts.corosync.votes and expected < total and 2 * needed <= total
+        if status["quorum"]["quorate"] and is_lowered:
+            yield Advice(
+                "forced-quorum",
+                f"quorum is forced: corosync expects {plural(expected, 'vote')}, but the cluster "
+                f"has {total}",
+                (
+                    *details,
+                    "if the other nodes are off, this ends when they return or are removed. If "
+                    "they run, change nothing here, and do not repair the network yet",
+                ),
+                recipe=Recipe.END_FORCED_QUORUM,
             )
-        yield _no_quorum_advice(status, corosync)
+        return
+    if facts.uses_ha:  # outside of the cluster it has another id, and cannot renew its lock
+        details += (f"if HA was active here, it resets this node {HA_RESET_S} s after it left",)
+    is_member = status["host_has_corosync_conf"] and not conf.get("is_sample")
+    if status["forced_local"]:
+        if peers := conf.get("peers"):
+            sentence = f"pmxcfs runs in local mode (-l), so it is cut off from {join_words(peers)}"
+            yield Advice("local", sentence, details, recipe=Recipe.END_LOCAL_MODE)
+    elif is_member and facts.conf_versions[0] is None:
+        sentence = "this node runs standalone, although its host has a corosync.conf"
+        details = ("/etc/pve has none, so other nodes do not get this node's changes", *details)
+        yield Advice("corosync-conf-missing", sentence, details, recipe=Recipe.END_LOCAL_MODE)
+    elif is_member and conf.get("peers"):
+        sentence = "this node runs standalone, because pmxcfs started without a corosync.conf"
+        yield Advice("standalone", sentence, details, recipe=Recipe.END_LOCAL_MODE)
 
 
-def _check_newcomer(status: NodeReport) -> Advice | None:
-    """Explain that a newly joined node is read-only until it has received the cluster's files.
+def not_usable(facts: Facts) -> Iterator[Advice]:
+    """Report that this host's corosync is stopped, or cannot be a member of the cluster."""
+    if facts.is_clustered and (advice := _local_obstacle(facts)):
+        yield advice
 
-    Returns None if the node is not new, or if corosync reports no members.
-    """
-    newcomer = status.get("newcomer")
-    if newcomer is None or not any(member["in_ring"] for member in status["members"]):
+
+def _local_obstacle(facts: Facts) -> Advice | None:
+    if facts.corosync.state == "dead":
+        return _not_running(facts)
+    if facts.corosync.is_stopped:
+        return Advice(
+            "corosync-hangs",
+            "corosync is hanging on this node",
+            ("its process is stopped (SIGSTOP): writes block, then fail with EIO",),
+            fix=f"kill -CONT {facts.corosync.pid}",
+        )
+    if facts.corosync.state == "hangs" or _is_newcomer(facts):
         return None
-    names = [str(name) for name in newcomer["waits_for"]]
-    listed_names = {member["name"] for member in status["members"]}
-    if not names:
-        return Unclassified("newcomer", "this node is about to receive the cluster's files", (), ())
-    is_outdated = not listed_names.issuperset([*names, str(status["node"])])
-    running = [
-        "corosync is running with a configuration that differs from the cluster's: its node list "
-        f"has only {join_words(sorted(listed_names))}"
-    ]
-    return Unclassified(
-        "newcomer",
-        f"this node is new in its cluster, and waits for the files of {join_words(names)}",
-        (
-            *(running if is_outdated else []),
-            "this node becomes writable as soon as it reaches a node that has the cluster's files",
-        ),
-        (
-            *(["systemctl restart corosync"] if is_outdated else []),
-            *(f"ssh {shlex.quote(name)} pmxcfs-ctl status" for name in names),
-            "pmxcfs-ctl cluster create --anew   # only if no node has the cluster's files any more",
-        ),
+    if facts.conf.get("other_cluster") is not None:
+        return _other_cluster(facts)
+    if facts.status["quorum"]["quorate"]:
+        return None
+    if facts.conf.get("absent_addresses"):
+        return _missing_address(facts)
+    return _removed(facts) if facts.is_removed else None
+
+
+def _not_running(facts: Facts) -> Advice:
+    conf, (tree, host, _) = facts.conf, facts.conf_versions
+    code, sentence = "corosync-dead", "corosync is not running on this node"
+    log = "\n".join(line.text for line in facts.network.log[-30:]).rpartition("starting up")[2]
+    copy = Recipe.COPY_COROSYNC_FILES if facts.peer_names else Recipe.LAST_COPY
+    if line := re.search("Killed by node.*", log):
+        sentence += ": another node has killed it, as pvecm delnode does when a host is removed"
+        return Advice(code, sentence, (line[0],), _node_lists(facts), recipe=Recipe.REMOVED_HOST)
+    if line := re.search("Received config version.*Exiting", log):
+        sentence += ": it has exited, because another node has a newer corosync.conf"
+        return Advice(code, sentence, (line[0],), recipe=copy)
+    if facts.is_removed:
+        return Advice(
+            code, f"{sentence}, and {TREE_CONF} does not list it", recipe=Recipe.REMOVED_HOST
+        )
+    if conf and host is None:
+        return Advice(code, f"{sentence}: {HOST_CONF} is missing", recipe=copy)
+    if flaw := conf.get("host_flaw") or conf.get("lack"):
+        is_tree_better = (
+            tree and not conf.get("tree_flaw") and (tree != host or conf.get("differences"))
+        )
+        can_copy = is_tree_better if conf.get("host_flaw") else not facts.has_key
+        details = (f"corosync cannot use {HOST_CONF}: {flaw}",)
+        return Advice(code, sentence, details, recipe=copy if can_copy else Recipe.EDIT_HOST_CONF)
+    return Advice(
+        code,
+        f"{sentence}, so the node is cut off from its cluster",
+        ("pmxcfs rejoins by itself within a second once corosync works",),
+        (COROSYNC_LOGS,),
+        fix="systemctl start corosync",
     )
 
 
-def _other_cluster_advice(status: NodeReport) -> Advice:
-    """Explain that the running corosync belongs to a different cluster than this node's files.
-
-    This happens, for example, if corosync was started with Debian's sample configuration.
-    """
-    conf = conf_of(status)
+def _other_cluster(facts: Facts) -> Advice:
+    """Explain a corosync that was started with another file, such as Debian's sample."""
+    conf = facts.conf
+    owner = f'the cluster "{name}"' if (name := conf.get("tree_cluster")) else "another cluster"
     details = ["the node stays read-only, because the other nodes would not get its changes"]
-    commands = [*authkey_commands(status), "systemctl restart corosync"]
-    if not conf.get("lists_this_host", True):
+    if not (is_listed := conf.get("lists_this_host", True)):
         details.append(f"{TREE_CONF} does not list this host, either by name or by address")
-        commands = [
-            f"grep -E 'name:|_addr:' {TREE_CONF}",
-            "hostnamectl set-hostname NAME   # use a node name from corosync.conf, and give this "
-            "host that node's address",
-            "systemctl restart pve-cluster corosync",
-            "pmxcfs-ctl cluster leave   # or to keep /etc/pve and run without a cluster",
-        ]
-    name = conf.get("tree_cluster")
-    owner = f'the cluster "{name}"' if name else "another cluster"
-    return Unclassified(
+    return Advice(
         "other-cluster",
         f'corosync runs the cluster "{conf["other_cluster"]}", but the files of this node belong '
         f"to {owner}",
         (*details, *filter(None, [conf.get("lack")])),
-        tuple(commands),
+        () if is_listed else (f"grep -E 'name:|_addr:' {TREE_CONF}",),
+        recipe=Recipe.COPY_COROSYNC_FILES if is_listed else Recipe.REMOVED_HOST,
     )
 
 
-def _other_members(status: NodeReport) -> list[MemberReport]:
-    members = status["members"]
-    return [each for each in members if not each["is_this_node"] and not is_only_invited(each)]
-
-
-def _corosync_down_advice(status: NodeReport, troubles: list[str]) -> Advice:
-    conf = conf_of(status)
-    flaw = conf.get("host_flaw") or conf.get("lack")
-    is_missing = "host_config_version" in conf and conf["host_config_version"] is None
-    broken = [f"corosync cannot use {HOST_CONF}: {flaw}"] if flaw else []
-    tree, host, _ = conf_versions(status)
-    is_tree_conf_valid = tree and not conf.get("tree_flaw") and not conf.get("lack")
-    edit_command = f"{EDIT} --local   # tests the file with corosync, and lets you correct it"
-    if is_missing and tree and not conf.get("tree_flaw"):
-        copy = f"install -D -m 644 {TREE_CONF} {HOST_CONF}"
-        commands = [copy, *authkey_commands(status), "systemctl start corosync"]
-    elif not flaw:
-        commands = [
-            LOGS,
-            "systemctl start corosync",
-            *(
-                f"scp {quote_argument(other['name'])}:{HOST_CONF} {HOST_CONF} && systemctl "
-                "restart corosync   # only if corosync is running on that node, and this node's "
-                "log mentions another config version"
-                for other in _other_members(status)[:1]
-            ),
-            edit_command,
-        ]
-    elif key_commands := authkey_commands(status):
-        commands = [*key_commands, "systemctl start corosync"]
-    elif is_tree_conf_valid and (tree != host or conf.get("differences")):
-        commands = [f"cp {TREE_CONF} {HOST_CONF}", "systemctl start corosync"]
-    else:
-        commands = [edit_command]
-    return Unclassified(
-        "corosync-dead",
-        "corosync is not running on this node, so the node is cut off from its cluster"
-        + f": {HOST_CONF} is missing" * is_missing,
-        (*broken, *troubles, "pmxcfs rejoins by itself within a second once corosync works"),
-        tuple(commands),
-    )
-
-
-def _with_exit_reason(advice: Advice, status: NodeReport, network: Network) -> Advice:
-    """Add why corosync has exited, if the log of its last run says so."""
-    log = "\n".join(network.last_lines).rpartition("starting up")[2]
-    peers = [each["name"] for each in _other_members(status)] or conf_of(status).get("peers")
-    if peers and (line := re.search("Killed by node.*", log)):
-        reason = "another node has killed it, as pvecm delnode does when a host is removed"
-        start = "systemctl start corosync   # otherwise"
-        commands = (*removal_commands(status, peers[0]), start)
-    elif peers and (line := re.search("Received config version.*Exiting", log)):
-        reason = "it has exited, because another node has a newer corosync.conf"
-        peer = quote_argument(peers[0])
-        commands = (
-            *(f"ssh {quote_argument(each)} grep config_version {HOST_CONF}" for each in peers),
-            f"scp {peer}:{HOST_CONF} {HOST_CONF} && systemctl start corosync   # or from another "
-            "node, if its version is higher",
-        )
-    else:
-        return advice
-    sentence = f"corosync is not running on this node: {reason}"
-    return replace(advice, sentence=sentence, details=(line[0], *advice.details), checks=commands)
-
-
-def _corosync_hanging_advice(
-    corosync: CorosyncState, troubles: list[str], network: Network
-) -> Advice:
-    if network.is_struggling or network.congestion:
-        return Unclassified(
-            "corosync-hangs",
-            "corosync does not answer, probably because it cannot complete a new membership",
-            ("packets are being lost: check the network before you restart anything", *troubles),
-            (LOGS, "ip -s link"),
-        )
-    details = ["corosync is running, but does not answer: writes block, then fail with EIO"]
-    details += ["its process is stopped (SIGSTOP)"] if corosync.is_stopped else []
-    commands = [f"kill -CONT {corosync.pid}"] if corosync.is_stopped else []
-    return Unclassified(
-        "corosync-hangs",
-        "corosync is hanging on this node",
-        (*details, *troubles),
-        (*commands, LOGS, "systemctl restart corosync"),
-    )
-
-
-def _missing_address_advice(
-    addresses: Sequence[str], status: NodeReport, network: Network
-) -> Advice:
-    """Explain that this node is isolated because no local interface has its corosync address.
-
-    ``addresses`` are the missing addresses, which corosync.conf lists for this node.
-    """
-    return Unclassified(
+def _missing_address(facts: Facts) -> Advice:
+    return Advice(
         "other-address",
-        f"corosync.conf lists {join_words(addresses)} for this node, but no interface here has "
-        "that address",
-        (
-            "without it, corosync cannot use that link",
-            "to keep this host's new address, put it into corosync.conf on a writable node; if no "
-            "node is writable, run this on this host: pmxcfs-ctl cluster edit --local",
-        ),
-        (
-            "ip -brief address",
-            *(f"ip address add {network.place_of(each)}   # to restore it" for each in addresses),
-            "systemctl restart corosync",
-            *(
-                f"ssh -t {quote_argument(other['name'])} {EDIT}   # or configure the new address"
-                for other in _other_members(status)[:1]
-            ),
-            f"{EDIT} --local   # or configure the new address locally, if no node is writable",
-        ),
+        f"corosync.conf lists {join_words(facts.conf['absent_addresses'])} for this node, but no "
+        "interface here has that address",
+        ("corosync cannot use that link. Restore the address, unless the host has moved",),
+        ("ip -brief address",),
+        recipe=Recipe.NEW_ADDRESS,
     )
 
 
-def _removed_node_advice(status: NodeReport) -> Advice:
-    others = [member["name"] for member in _other_members(status)]
-    return Unclassified(
+def _removed(facts: Facts) -> Advice:
+    tree, host, _ = facts.conf_versions
+    is_on_host = any(each.node_id == facts.status["node_id"] for each in facts.network.hosts)
+    if is_on_host and (host or 0) > (tree or 0):
+        sentence = f"{HOST_CONF} lists this host again, but corosync has not been restarted"
+        return Advice("not-in-the-cluster", sentence, recipe=Recipe.COPY_COROSYNC_FILES)
+    return Advice(
         "not-in-the-cluster",
-        "this host has been removed from the cluster's corosync.conf",
-        (f"the cluster now consists of {join_words(others)}",) if others else (),
-        (
-            f"cat {TREE_CONF}",
-            *(ssh_command(each, "pmxcfs-ctl status") for each in _other_members(status)[:1]),
-            *(
-                f"ssh -t {peer} pmxcfs-ctl undo {TREE_CONF} && scp {peer}:{TREE_CONF} {HOST_CONF} "
-                "&& systemctl restart corosync   # if that was a mistake"
-                for peer in map(quote_argument, others[:1])
-            ),
-            "pmxcfs-ctl cluster leave   # or to run this host standalone",
-        ),
+        f"this host was removed in version {tree} of corosync.conf, the last that it has received",
+        ("it cannot see whether it has been added again since: another node's file shows that",),
+        _node_lists(facts),
+        recipe=Recipe.REMOVED_HOST,
     )
 
 
-def _no_quorum_advice(status: NodeReport, corosync: CorosyncState) -> Advice:
-    known = bool(status["members"])
-    present, needed, total = vote_counts(status, corosync)
-    absent = [member for member in _other_members(status) if not member["in_ring"]]
+def _node_lists(facts: Facts) -> tuple[str, ...]:
+    return facts.on(facts.peer_names[:1], f"grep -e name: -e config_version: {HOST_CONF}")
+
+
+def no_quorum(facts: Facts) -> Iterator[Advice]:
+    """Report that this node lacks quorum, or waits for it, although its corosync could work."""
+    corosync = facts.corosync
+    if not facts.is_clustered or _local_obstacle(facts):
+        return
+    if corosync.state == "hangs":
+        yield Advice(
+            "corosync-hangs",
+            "corosync does not answer: writes block, then fail with EIO",
+            (
+                "it answers nothing while it forms a membership, so check the network first",
+                *link_evidence(facts),
+            ),
+            (COROSYNC_LOGS, *link_checks(facts, facts.suspect_links)),
+        )
+    elif waiting := startup_wait(facts):
+        yield waiting
+    elif _is_newcomer(facts):
+        yield _newcomer(facts)
+    elif facts.status["quorum"]["quorate"]:
+        return
+    elif corosync.age_s is not None and corosync.age_s < START_S_MAX:
+        yield Advice(
+            "corosync-starts",
+            f"corosync started {corosync.age_s:.0f} s ago, and is looking for the other nodes",
+            ("the node becomes writable in a few seconds if corosync finds enough of them",),
+            ("pmxcfs-ctl status",),
+        )
+    else:
+        if troubles := _troubles(facts):
+            sentence = "pmxcfs has no connection to corosync, and keeps trying to connect"
+            yield Advice("corosync-connection", sentence, troubles, (COROSYNC_LOGS,))
+        yield _too_few_votes(facts)
+
+
+def _troubles(facts: Facts) -> tuple[str, ...]:
+    return tuple(
+        f"{each['service']}: {each['trouble']}, {format_since(each['since_s'], facts.status)}"
+        for each in facts.status["corosync"]
+        if each["trouble"] is not None
+    )
+
+
+def _is_newcomer(facts: Facts) -> bool:
+    status = facts.status
+    has_ring = any(member["in_ring"] for member in status["members"])
+    return status.get("newcomer") is not None and has_ring and not status["quorum"]["quorate"]
+
+
+def _newcomer(facts: Facts) -> Advice:
+    newcomer = facts.status.get("newcomer")
+    if not (names := newcomer["waits_for"] if newcomer else ()):
+        return Advice("newcomer", "this node is about to receive the cluster's files")
+    sentence = f"this node is new in its cluster, and waits for the files of {join_words(names)}"
+    listed = {member["name"] for member in facts.status["members"]}
+    if not listed.issuperset([*names, facts.status["node"]]):
+        running = f"corosync runs with another node list, of only {join_words(sorted(listed))}"
+        return Advice("newcomer", sentence, (running,), recipe=Recipe.COPY_COROSYNC_FILES)
+    hint = (
+        "it becomes writable as soon as it reaches a node that has them. If none has them any "
+        "more, see the option --anew in the help of cluster create"
+    )
+    return Advice("newcomer", sentence, (hint,), facts.on(names, "pmxcfs-ctl explain"))
+
+
+def _too_few_votes(facts: Facts) -> Advice:
+    status = facts.status
+    present, needed, total = vote_counts(status, facts.corosync)
+    absent = [member for member in facts.peers if not member["in_ring"]]
+    names = [member["name"] for member in absent]
     details = [f"no quorum {format_since(status['quorum']['since_s'], status)}"]
-    details += [f"{node_label(member)}: {UNREACHABLE}" for member in absent]
-    details.append(_quorum_remedy(present, needed, absent) if known else _NO_NODE_LIST)
-    commands = [
-        "corosync-cfgtool -s",
-        *(
-            f"ping -c 3 {quote_argument(each)}"
-            for member in absent
-            for each in addresses_of(member)
-        ),
-        *(ssh_command(member, "pmxcfs-ctl status") for member in absent),
-    ]
-    if absent:
-        checks = (
-            "if ping fails, check power, cables and switches; otherwise check that corosync runs "
-            "there, and that UDP ports 5405 to 5412 are open"
-        )
-        details.insert(-1, checks)
-    cut_off_s = status["now_s"] - (status["quorum"]["since_s"] or status["started_s"])
-    if absent and corosync.age_s is not None and corosync.age_s < cut_off_s + 5:
-        details.insert(-1, "this corosync has never had quorum: was the host removed while off?")
-        commands += removal_commands(status, absent[0]["name"])
-    if absent and sum(member["votes"] for member in absent) >= needed:
+    if not status["members"]:
+        details.append("corosync's node list has not been read yet: try again in a few seconds")
+    elif present >= needed:
         details.append(
-            "the other nodes may be working without this node: do not force quorum here "
-            f"(corosync-quorumtool -e {max(1, present)}) unless all of them are switched off or "
-            "permanently lost"
+            "enough votes are present: quorum is about to return, or wait_for_all is set"
         )
-    elif absent:
-        commands.append(
-            f"corosync-quorumtool -e {max(1, present)}   # only if "
-            f"{join_words([str(member['name']) for member in absent])} cannot come back: "
-            "otherwise you risk a split brain and lost changes"
-        )
-    return Unclassified(
+    elif not absent:
+        details.append("all configured nodes are present: check expected_votes in corosync.conf")
+    else:
+        details += [
+            f"corosync does not reach {join_words([*map(node_label, absent)])}. The cause cannot "
+            "be seen from here",
+            *link_evidence(facts),
+            f"the node becomes writable once it gets {plural(needed - present, 'more vote')} from "
+            f"{join_words(names, 'or')}",
+            "the other nodes may be working without this node: do not force quorum here"
+            if total - present >= needed
+            else f"if {join_words(names)} cannot come back, see {Recipe.TWO_NODES}",
+        ]
+    links = [link for link in facts.network.links if facts.name_of(link.node_id) in names]
+    return Advice(
         "no-quorum",
         f"no quorum: this node sees {present} of {plural(total, 'vote')} and needs {needed}",
         tuple(details),
-        tuple(commands),
+        (*link_checks(facts, links), *facts.on(names[:1], "pmxcfs-ctl status")) or (COROSYNC_LOGS,),
     )
 
 
-def removal_commands(status: NodeReport, peer: str) -> list[str]:
-    """Return the commands that ask a peer whether this host was removed, and then separate it."""
-    count = f"ssh {quote_argument(peer)} grep -cw {quote_argument(status['node'])} {HOST_CONF}"
-    return [
-        f"{count}   # 0 means that this host was removed",
-        f"{count} | grep -qx 0 && pmxcfs-ctl cluster leave   # only if this host was removed",
-    ]
+def missing_address(facts: Facts) -> Iterator[Advice]:
+    """Report that a node with quorum lacks the address that its corosync uses on one link."""
+    running = {each for host in facts.network.running_hosts for each in host.addresses}
+    absent = facts.conf.get("absent_addresses")
+    if facts.status["quorum"]["quorate"] and absent and (not running or running & {*absent}):
+        yield _missing_address(facts)
 
 
-_NO_NODE_LIST = "corosync's node list has not been read yet: try again in a few seconds"
-
-
-def _quorum_remedy(present: int, needed: int, absent: list[MemberReport]) -> str:
-    """Return a sentence that says which nodes are needed to regain quorum."""
-    lacking = needed - present
-    if lacking <= 0:
-        return "enough votes are present: quorum is about to return, or wait_for_all is set"
-    if not absent:
-        return "all configured nodes are present: check expected_votes in corosync.conf"
-    names = [member["name"] for member in absent]
-    if sum(member["votes"] for member in absent) == lacking:
-        return f"the node becomes writable when it reaches {join_words(names)} again"
-    votes_wanted = plural(lacking, "more vote")
-    return f"the node becomes writable once it gets {votes_wanted} from {join_words(names, 'or')}"
-
-
-def corosync_concerns(
-    status: NodeReport, corosync: CorosyncState, network: Network
-) -> Iterator[Advice]:
-    """Yield warnings about the quorum device (QDevice) and this node's addresses."""
-    yield from _check_qdevice(status, corosync)
-    conf = conf_of(status)
-    if (
-        status["quorum"]["quorate"]
-        and conf.get("absent_addresses")
-        and not network.changed_addresses
-    ):
-        yield _missing_address_advice(conf["absent_addresses"], status, network)
-
-
-def _check_qdevice(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    if not conf_of(status).get("has_device") or corosync.votes is None or corosync.device_votes:
+def idle_device(facts: Facts) -> Iterator[Advice]:
+    """Report a quorum device (QDevice) that casts no vote."""
+    corosync = facts.corosync
+    if not facts.conf.get("has_device") or corosync.votes is None or corosync.device_votes:
         return
-    present, needed, _ = vote_counts(status, corosync)
-    others = [member["name"] for member in _other_members(status) if member["in_ring"]]
+    present, needed, _ = vote_counts(facts.status, corosync)
+    others = [member["name"] for member in facts.peers if member["in_ring"]]
     details = ["corosync-qdevice is not running on this node, or cannot reach its server"]
-    if status["quorum"]["quorate"] and others and present - 1 < needed:
+    if facts.status["quorum"]["quorate"] and others and present - 1 < needed:
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
-    yield Unclassified(
-        "device",
-        "the quorum device (QDevice) is not casting a vote",
-        tuple(details),
-        (
-            "systemctl status corosync-qdevice",
-            "corosync-qdevice-tool -s",
-            "systemctl enable --now corosync-qdevice",
-        ),
-    )
+    checks = ("systemctl status corosync-qdevice", "corosync-qdevice-tool -s")
+    yield Advice("device", "the quorum device (QDevice) is not casting a vote", (*details,), checks)

@@ -1,15 +1,17 @@
 """Diagnoses the database and its disk: full, stalled, damaged, or behind the tree in memory."""
 
+import shlex
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import DatabaseReport, NodeReport, NodeView
-from pmxcfs.advice import Advice, Unclassified
+from pmxcfs.admin.node_report import DatabaseReport
+from pmxcfs.advice import Advice, Recipe
 from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
+from pmxcfs.tools.diagnosis.facts import Facts
 from pmxcfs.tools.output import format_bytes, format_duration, join_words
-from pmxcfs.tools.status.cluster_view import format_since, quote_argument, ssh_command
+from pmxcfs.tools.status.cluster_view import format_since
 
 FREE_BYTES_MIN = 64 * 1024 * 1024
-DISK_COMMANDS = ("dmesg | tail -n 30", "cat /proc/pressure/io")
+DISK_CHECKS = ("dmesg | tail -n 30", "cat /proc/pressure/io")
 
 
 def is_lagging(database: DatabaseReport) -> bool:
@@ -17,18 +19,71 @@ def is_lagging(database: DatabaseReport) -> bool:
     return database.get("behind_s", 0) >= DISK_DELAY_S_NORMAL
 
 
-def is_silent(database: DatabaseReport) -> bool:
-    """Whether the daemon has waited for the disk for longer than a healthy one needs."""
-    return database.get("silent_s", 0) >= DISK_DELAY_S_NORMAL
+def safe_restart(facts: Facts) -> str:
+    """Return the fix that restarts a read-only daemon, if it would return as it is now."""
+    database = facts.status["database"]
+    is_stored = database["state"] == "writable" and database["answers"] and not is_lagging(database)
+    keeps_mode = facts.is_clustered == (facts.conf_versions[0] is not None)
+    is_safe = is_stored and not database.get("unsaved_trees") and keeps_mode
+    return "systemctl restart pve-cluster" if is_safe and not facts.status["forced_local"] else ""
 
 
-def disk_concerns(database: DatabaseReport) -> Iterator[Advice]:
+def database_refuses(facts: Facts) -> Iterator[Advice]:
+    """Report that the database or its disk blocks or refuses writes."""
+    database = facts.status["database"]
+    if database["state"] == "writable":
+        return
+    yield from _check_inodes(facts)
+    began = format_since(database["since_s"], facts.status)
+    details = (*filter(None, [database["reason"]]), *_free_space(facts))
+    if database["state"] == "failed":
+        yield _failed_database(facts, began, details)
+    elif database.get("silent_s", 0) >= DISK_DELAY_S_NORMAL:
+        yield Advice(
+            "disk-silent",
+            f"the disk has not responded for {format_duration(database['silent_s'])}: writes fail "
+            "with EIO until it does",
+            ("it is stalled, or its file system is frozen; no restart needed",),
+            DISK_CHECKS,
+        )
+    elif database["state"] == "waiting":
+        sentence = f"writes have been blocked on the disk {began}; after 30 s they fail with EIO"
+        yield Advice("database-waits", sentence, (*details, _remedy(facts)), _space_checks(facts))
+    else:
+        sentence = f"the database has not been writable {began}: writes fail with EIO meanwhile"
+        yield Advice("database-refuses", sentence, (*details, _remedy(facts)), _space_checks(facts))
+
+
+def _failed_database(facts: Facts, began: str, details: tuple[str, ...]) -> Advice:
+    """Say how to replace an unusable database. The latest changes may only be in memory."""
+    status, fix, recipe = facts.status, "", None
+    if any(each["in_status_group"] for each in facts.peers):
+        hint, recipe = "the other nodes have all files", Recipe.TAKE_OTHERS_COPY
+        if absent := [each["name"] for each in facts.peers if not each["in_ring"]]:
+            hint = f"start {join_words(absent)} first: it may have changes that the others lack"
+    elif rescued := status["database"].get("rescued"):
+        hint, recipe = (
+            f"the copy to restore is {rescued}, saved from memory",
+            Recipe.RESTORE_DATABASE,
+        )
+    else:
+        hint = (
+            "the contents of /etc/pve are in memory only: copy them before you stop pmxcfs. "
+            f"Afterwards, see {Recipe.RESTORE_DATABASE}"
+        )
+        fix = f"cp -r {shlex.quote(status['mountpoint'])} /root/pve-{status['now_s']}"
+    sentence = f"the database has been unusable {began}: this node is read-only until it restarts"
+    return Advice("database-failed", sentence, (*details, hint), DISK_CHECKS[:1], fix, recipe)
+
+
+def falling_behind(facts: Facts) -> Iterator[Advice]:
     """Report what is only in memory, and when the node will refuse changes."""
+    database = facts.status["database"]
     if database["state"] == "writable" and is_lagging(database):
         error = database.get("behind_because")
         timeout = format_duration(database.get("timeout_s", DISK_TIMEOUT_S))
         limit = "after a minute" if error else f"once the disk has not responded for {timeout}"
-        yield Unclassified(
+        yield Advice(
             "disk-behind",
             f"the disk is {format_duration(database['behind_s'])} behind: this node has newer "
             "changes only in memory",
@@ -38,182 +93,107 @@ def disk_concerns(database: DatabaseReport) -> Iterator[Advice]:
                 "migrate the guests",
                 "do not restart pmxcfs meanwhile: it needs the disk to start",
             ),
-            (f"df -h {database['path']}",) if error else DISK_COMMANDS,
+            _space_checks(facts) if error else DISK_CHECKS,
         )
     if database.get("unsaved_trees"):
-        yield Unclassified(
+        yield Advice(
             "unsaved-tree",
             "this node has changes that the cluster does not have, and they are only in memory",
-            ("do not reboot. Once the disk has stored them, run pmxcfs-ctl merge",),
-            DISK_COMMANDS,
+            ("do not reboot. Once the disk has stored them, they can be merged",),
+            DISK_CHECKS,
         )
     if spool_error := database.get("spool_error"):
-        yield Unclassified(
+        yield Advice(
             "spool",
             "the run directory cannot be written: each change of this node waits for the disk",
             (spool_error, "free some space there; pmxcfs needs no restart"),
             ("df -h /run/pve-cluster", "du -ax /run | sort -n | tail"),
         )
-    yield from _check_space(database)
 
 
-def peer_disk_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Pass on what other nodes have last reported of their disks."""
-    for name, troubles in status.get("disk_troubles_elsewhere", {}).items():
-        commands = (f"ssh {quote_argument(name)} pmxcfs-ctl explain",)
-        effect = "refuses writes" if "refusing" in troubles else "holds changes in memory"
-        yield Unclassified(
-            "disk-elsewhere",
-            f"{name} has reported that it {effect}, because its disk is stalled, slow or full",
-            ("HA fences a node that refuses writes: repair that disk, or migrate the guests",),
-            commands,
-        )
-        if "unsaved" in troubles:
-            yield Unclassified(
-                "unsaved-elsewhere",
-                f"{name} has changes that the cluster does not have, and they are only in memory",
-                ("do not reboot it. Once its disk has stored them, run pmxcfs-ctl merge there",),
-                commands,
-            )
-
-
-def _check_space(database: DatabaseReport) -> Iterator[Advice]:
+def short_of_space(facts: Facts) -> Iterator[Advice]:
     """Report a disk that is full or slow while writes still succeed."""
+    database = facts.status["database"]
     if database["state"] != "writable":
         return
+    yield from _check_inodes(facts)
     if behind := database.get("behind_because"):
-        yield Unclassified(
+        yield Advice(
             "database-behind",
             "the database cannot be written: small writes to /etc/pve still succeed until the "
             "journal is full",
-            (
-                *filter(None, (behind, _free_sentence(database))),
-                "nothing is lost. pmxcfs retries every second, and needs no restart",
-                _remedy_sentence(database),
-            ),
-            (f"df -h {database['path']}", f"fuser -v {database['path']}"),
+            (behind, *_free_space(facts), _remedy(facts)),
+            _space_checks(facts),
         )
     elif not database["answers"]:
         sentence = "the disk is slow: it did not report the size of the database within 1 s"
-        yield Unclassified("disk-slow", sentence, (), ("dmesg | tail -n 30",))
+        yield Advice("disk-slow", sentence, (), DISK_CHECKS)
     else:
         yield from check_free_space(database["path"], database["free_bytes"])
+
+
+def trouble_elsewhere(facts: Facts) -> Iterator[Advice]:
+    """Pass on what other nodes have last reported of their disks."""
+    for name, troubles in facts.status.get("disk_troubles_elsewhere", {}).items():
+        checks = facts.on([name], "pmxcfs-ctl explain")
+        effect = "refuses writes" if "refusing" in troubles else "holds changes in memory"
+        yield Advice(
+            "disk-elsewhere",
+            f"{name} has reported that it {effect}, because its disk is stalled, slow or full",
+            ("HA fences a node that refuses writes: repair that disk, or migrate the guests",),
+            checks,
+        )
+        if "unsaved" in troubles:
+            yield Advice(
+                "unsaved-elsewhere",
+                f"{name} has changes that the cluster does not have, and they are only in memory",
+                ("do not reboot it. Once its disk has stored them, they can be merged there",),
+                checks,
+            )
 
 
 def check_free_space(path: str, free_bytes: int | None) -> Iterator[Advice]:
     """Report that the database's disk is nearly full."""
     if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
         sentence = f"the database's disk is nearly full: {format_bytes(free_bytes)} left"
-        yield Unclassified("disk-nearly-full", sentence, (), (f"df -h {path}",))
+        yield Advice("disk-nearly-full", sentence, (), (f"df -h {shlex.quote(path)}",))
 
 
-def check_inodes(status: NodeView) -> Iterator[Advice]:
-    """Report that no file can be created beside the database, however much space is free."""
-    if status.get("lacks_inodes"):
-        path = status["database"]["path"]
-        yield Unclassified(
+def _check_inodes(facts: Facts) -> Iterator[Advice]:
+    if facts.status.get("lacks_inodes"):
+        yield Advice(
             "disk-inodes",
             "the database's file system has run out of inodes: it has too many files",
             ("remove those that you do not need, such as mail or caches; pmxcfs needs no restart",),
-            (f"df -i {path}", f"du -x --inodes $(stat -c %m {path}) | sort -n | tail"),
+            (f"df -i {shlex.quote(facts.status['database']['path'])}",),
         )
 
 
-def database_causes(status: NodeView) -> Iterator[Advice]:
-    """Report that the database or its disk blocks or refuses writes."""
-    database = status["database"]
-    if database["state"] == "writable":
-        return
-    yield from check_inodes(status)
-    path, reason = database["path"], database["reason"]
-    began = format_since(database["since_s"], status)
-    space = (f"df -h {path}", f"fuser -v {path}")
-    details = tuple(filter(None, [reason, _free_sentence(database)]))
-    least = format_bytes(database["free_bytes_needed"])
-    if database["state"] == "failed":
-        yield _failed_database_advice(status, began, details)
-    elif is_silent(database):
-        yield Unclassified(
-            "disk-silent",
-            f"the disk has not responded for {format_duration(database['silent_s'])}: writes fail "
-            "with EIO until it does",
-            ("it is stalled, or its file system is frozen; no restart needed",),
-            DISK_COMMANDS,
-        )
-    elif database["state"] == "waiting":
-        sentence = f"writes have been blocked on the disk {began}; after 30 s they fail with EIO"
-        yield Unclassified(
-            "database-waits", sentence, (*details, _remedy_sentence(database)), space
-        )
-    else:
-        retries = (
-            f"pmxcfs retries every second; if the disk was full, it needs {least} of free space "
-            "to resume"
-        )
-        yield Unclassified(
-            "database-refuses",
-            f"the database has not been writable {began}: writes fail with EIO until it recovers",
-            (*details, f"{retries}; no restart needed"),
-            space,
-        )
-
-
-def _failed_database_advice(status: NodeReport, began: str, details: tuple[str, ...]) -> Advice:
-    """Return advice for an unusable config.db: how to restart the daemon without losing data.
-
-    A plain restart is not safe, as the latest changes may exist only in the daemon's memory.
-    ``began`` is a phrase that says for how long the database has been unusable.
-    """
-    database = status["database"]
-    path, rescued = database["path"], database.get("rescued")
-    saving, replacing = [], []
-    others = [each for each in status["members"] if each["in_ring"] and not each["is_this_node"]]
-    if others:
-        absent = [str(each["name"]) for each in status["members"] if not each["in_ring"]]
-        kept = "when started without a database, this node copies all files from the other nodes"
-        if absent:
-            kept += (
-                f"; start {join_words(absent)} first, because an offline node may have changes "
-                "that the running nodes lack"
-            )
-        writable = ssh_command(others[0], "pmxcfs-ctl status | grep 'state  *writable'")
-        aside = f"mkdir -p /root/damaged && mv --backup=numbered {path}* /root/damaged/"
-        replacing = [f"{writable} && {aside}"]
-    elif rescued is None:
-        kept = (
-            "the contents of /etc/pve are in memory only: copy them before you restart pmxcfs, or "
-            "they may be lost"
-        )
-        saving = ["cp -r /etc/pve /root/pve-before-restart"]
-        replacing = [
-            f"pmxcfs-db check {path}",
-            "pmxcfs-db import /root/pve-before-restart /root/pve-before-restart.db",
-            f"pmxcfs-db restore /root/pve-before-restart.db {path}   # if the check finds damage",
-        ]
-    else:
-        kept = f"the contents of /etc/pve were saved from memory to {rescued}"
-        replacing = [
-            f"pmxcfs-db check {path}",
-            f"pmxcfs-db restore {rescued} {path}   # if the check finds damage",
-        ]
-    return Unclassified(
-        "database-failed",
-        f"the database has been unusable {began}: this node is read-only until pmxcfs is restarted",
-        (*details, kept),
-        (
-            *("dmesg | tail -n 30", *saving, "systemctl stop pve-cluster"),
-            *(*replacing, "systemctl start pve-cluster"),
-        ),
-    )
-
-
-def _free_sentence(database: DatabaseReport) -> str:
-    free = database["free_bytes"]
+def _free_space(facts: Facts) -> Iterator[str]:
+    database = facts.status["database"]
     if not database["answers"]:
-        return "the database's disk does not respond"
-    return "" if free is None else f"{format_bytes(free)} free on that disk"
+        yield "the database's disk does not respond"
+    elif database["free_bytes"] is not None:
+        yield f"{format_bytes(database['free_bytes'])} free on that disk"
 
 
-def _remedy_sentence(database: DatabaseReport) -> str:
-    least = format_bytes(database["free_bytes_needed"])
-    return f"free {least} if the disk is full, or stop the program that is locking the database"
+def _is_full(facts: Facts) -> bool:
+    database = facts.status["database"]
+    return (database["free_bytes"] or 0) < database["free_bytes_needed"]
+
+
+def _remedy(facts: Facts) -> str:
+    remedy = "if a program is locking the database, stop it"
+    if _is_full(facts):
+        remedy = f"free {format_bytes(facts.status['database']['free_bytes_needed'])}, but keep "
+        remedy += "all of config.db*" + " (ZFS snapshots hold on to deleted files)" * (
+            facts.file_system == "zfs"
+        )
+    return f"{remedy}. pmxcfs retries every second; no restart needed"
+
+
+def _space_checks(facts: Facts) -> tuple[str, ...]:
+    path = shlex.quote(facts.status["database"]["path"])
+    if facts.file_system == "zfs" and _is_full(facts):
+        return ("zfs list -o space,quota,refquota",)
+    return (f"df -h {path}",) if _is_full(facts) else (f"fuser -v {path}",)

@@ -1,66 +1,104 @@
-"""Diagnoses why a node is read-only, what else needs attention, and which commands fix it.
+"""Gathers the facts about a node, and applies all rules to them in order."""
 
-The input is the daemon's status report (``status --json``) and corosync's state. Each finding is
-an ``Advice``: a description for the operator, with the commands to run next.
-"""
+import enum
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from pmxcfs.advice import Advice
+from pmxcfs.options import COROSYNC_CONF, RRD_DIR
+from pmxcfs.tools.client import status_of
+from pmxcfs.tools.diagnosis import conf_findings as conf
+from pmxcfs.tools.diagnosis import corosync_findings as corosync
+from pmxcfs.tools.diagnosis import disk_findings as disk
+from pmxcfs.tools.diagnosis import file_findings as files
+from pmxcfs.tools.diagnosis import host_findings as host
+from pmxcfs.tools.diagnosis import host_probes
+from pmxcfs.tools.diagnosis import network_findings as network
+from pmxcfs.tools.diagnosis import proxmox_findings as proxmox
+from pmxcfs.tools.diagnosis import replication_findings as replication
+from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
+from pmxcfs.tools.diagnosis.facts import LOGS, CorosyncState, Facts
+from pmxcfs.tools.diagnosis.network_probes import inspect_network
+from pmxcfs.tools.diagnosis.reset_findings import unexpected_reset
 
-from pmxcfs.admin.node_report import NodeReport, NodeView
-from pmxcfs.advice import Advice, Unclassified
-from pmxcfs.tools.client import LOGS, CorosyncState
-from pmxcfs.tools.diagnosis.conf_findings import conf_concerns, conf_notices
-from pmxcfs.tools.diagnosis.corosync_findings import corosync_causes, corosync_concerns
-from pmxcfs.tools.diagnosis.disk_findings import (
-    check_inodes,
-    database_causes,
-    disk_concerns,
-    peer_disk_concerns,
-)
-from pmxcfs.tools.diagnosis.file_findings import file_concerns, file_notices
-from pmxcfs.tools.diagnosis.guest_findings import UNCHECKED
-from pmxcfs.tools.diagnosis.host_findings import (
-    address_concerns,
-    ha_concerns,
-    ha_notices,
-    ipc_concerns,
-    mount_causes,
-    name_concerns,
-    setting_notices,
-)
-from pmxcfs.tools.diagnosis.lock_findings import lock_concerns, lock_notices
-from pmxcfs.tools.diagnosis.network import Network
-from pmxcfs.tools.diagnosis.network_findings import (
-    network_concerns,
-    network_faults,
-    network_notices,
-)
-from pmxcfs.tools.diagnosis.proxmox_advice import with_ha, with_pvecm
-from pmxcfs.tools.diagnosis.proxmox_findings import proxmox_concerns, proxmox_notices
-from pmxcfs.tools.diagnosis.replication_findings import (
-    member_concerns,
-    member_notices,
-    queue_causes,
-    startup_causes,
-    sync_causes,
-    wait_concerns,
-)
-from pmxcfs.tools.diagnosis.split_findings import split_concerns
 
-_NETWORK_SYMPTOMS = (
-    *("no-quorum", "corosync-starts", "corosync-stalled", "corosync-hangs", "newcomer"),
-    *("looking-around", "not-synced", "joining", "leaving"),
+class Rank(enum.Enum):
+    """Where the findings of a rule are listed. On a writable node, the first three are concerns."""
+
+    FAULT = "a cause, if it comes with a symptom"
+    SYMPTOM = "a cause that a fault of the network may explain"
+    CAUSE = "refuses or blocks writes"
+    CONCERN = "needs attention"
+    NOTICE = "is no fault"
+
+
+RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
+    # A split brain comes first: repairing anything else might reconnect its sides.
+    (Rank.FAULT, corosync.split_brain),
+    (Rank.CAUSE, host.not_mounted),
+    (Rank.CAUSE, corosync.not_usable),
+    (Rank.FAULT, network.interface_down),
+    (Rank.FAULT, network.wrong_key),
+    (Rank.FAULT, network.firewall),
+    (Rank.FAULT, network.misrouted),
+    (Rank.FAULT, network.one_way),
+    (Rank.FAULT, network.congested),
+    (Rank.FAULT, network.lost_messages),
+    (Rank.FAULT, network.mtu_differs),
+    (Rank.SYMPTOM, corosync.no_quorum),
+    (Rank.CAUSE, disk.database_refuses),
+    (Rank.SYMPTOM, replication.not_in_sync),
+    (Rank.CAUSE, replication.queue_full),
+    (Rank.CONCERN, proxmox.guests_without_conf),
+    (Rank.CONCERN, corosync.idle_device),
+    (Rank.CONCERN, corosync.missing_address),
+    (Rank.CONCERN, conf.likely_mistake),
+    (Rank.CONCERN, conf.copies_differ),
+    (Rank.CONCERN, network.unstable),
+    (Rank.CONCERN, network.link_down),
+    (Rank.CONCERN, network.retransmissions),
+    (Rank.CONCERN, disk.falling_behind),
+    (Rank.CONCERN, disk.short_of_space),
+    (Rank.CONCERN, disk.trouble_elsewhere),
+    (Rank.CONCERN, replication.members_missing),
+    (Rank.CONCERN, replication.clocks_differ),
+    (Rank.CONCERN, replication.long_waits),
+    (Rank.CONCERN, host.wrong_name),
+    (Rank.CONCERN, files.near_limit),
+    (Rank.CONCERN, files.new_database),
+    (Rank.CONCERN, files.left_out_journals),
+    (Rank.CONCERN, files.unmerged),
+    (Rank.CONCERN, host.ipc_unusable),
+    (Rank.CONCERN, proxmox.newer_proxmox),
+    (Rank.CONCERN, files.dead_lock_holders),
+    (Rank.CONCERN, host.wrong_address),
+    (Rank.CONCERN, proxmox.ha_lock_late),
+    (Rank.NOTICE, unexpected_reset),
+    (Rank.NOTICE, proxmox.ha_lock_was_late),
+    (Rank.NOTICE, conf.refused),
+    (Rank.NOTICE, conf.remarks),
+    (Rank.NOTICE, files.old_locks),
+    (Rank.NOTICE, proxmox.remarks),
+    (Rank.NOTICE, replication.unknown_members),
+    (Rank.NOTICE, files.stray_guests),
+    (Rank.NOTICE, files.set_aside),
+    (Rank.NOTICE, files.large_files),
+    (Rank.NOTICE, host.temporary_settings),
+    (Rank.NOTICE, network.earlier_trouble),
+    (Rank.NOTICE, host.dead_mounts),
 )
-"""The causes of a read-only node that a fault of the network explains."""
+"""All rules. A cause stands before its consequences."""
 
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All findings about a node.
+    """All findings about a node. At most one of them has a next step.
 
     Attributes:
-        causes: why writes are refused or blocked; empty if the node is writable.
+        causes: why writes are refused or blocked; empty if and only if the node is writable.
         concerns: problems that need attention, but do not make the node read-only.
         notices: information that does not indicate a fault.
     """
@@ -80,82 +118,49 @@ class Findings:
         return {name: [each.as_json() for each in advice] for name, advice in ranks.items()}
 
 
-def findings(
-    status: NodeView,
-    corosync: CorosyncState,
-    network: Network | None = None,
-    of_guests: Iterable[Advice] = (),
-) -> Findings:
-    """Diagnose a node. ``causes`` in the result is empty if and only if the node is writable."""
-    network, of_guests = network or Network(), list(of_guests)
-    of_quorum = [*startup_causes(status, corosync)] or corosync_causes(status, corosync, network)
-    causes = [*mount_causes(status), *of_quorum]
-    causes += sync_causes(status, is_cut_off=bool(causes))
-    causes += database_causes(status)
-    causes += queue_causes(status)
-    # Root causes come before their consequences.
-    split = [*split_concerns(status, corosync)]  # these have their own steps for HA
-    roots = [*split, *network_faults(status, network)]
-    warnings = [*network_concerns(status, network)]
-    mistakes = [
-        *(each for each in of_guests if each.code != UNCHECKED),
-        *corosync_concerns(status, corosync, network),
-        *conf_concerns(status, corosync, network),
-    ]
-    if is_writable(status, corosync):
-        causes, concerns = [], [*roots, *mistakes, *warnings, *causes]
-    elif causes and causes[0].code in _NETWORK_SYMPTOMS:
-        if causes[0].code in ("no-quorum", "corosync-stalled"):
-            roots += [each for each in warnings if each.code != "link-down"]
-        causes = [*roots, *causes]
-        concerns = [each for each in (*mistakes, *warnings) if each not in roots]
-    else:
+def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
+    """Query the daemon, corosync and the host. Being thorough can take some seconds."""
+    status, file_system = host_probes.view_of(status_of(run_dir))
+    facts = Facts(
+        status,
+        query_corosync() if status["mode"] == "cluster" else CorosyncState("unknown"),
+        file_system=file_system,
+        has_key=os.access(COROSYNC_CONF.with_name("authkey"), os.F_OK),
+        has_graphs_9=os.access(RRD_DIR / "pve-node-9.0", os.F_OK),
+    )
+    status["writable"] = facts.is_writable
+    return replace(
+        facts,
+        network=inspect_network(facts, listens=is_thorough),
+        guests=host_probes.inspect_guests(facts),
+        dead_mounts=[*host_probes.dead_mounts(status["mountpoint"])] if is_thorough else (),
+        reset=host_probes.last_reset(run_dir) if is_thorough else None,
+    )
+
+
+def findings(facts: Facts) -> Findings:
+    """Diagnose a node."""
+    ranked = [(rank, advice) for rank, rule in RULES for advice in rule(facts)]
+    blocking = set() if facts.is_writable else {Rank.CAUSE, Rank.SYMPTOM}
+    if next((rank for rank, _ in ranked if rank in blocking), None) is Rank.SYMPTOM:
+        blocking.add(Rank.FAULT)
+    causes = [advice for rank, advice in ranked if rank in blocking]
+    if blocking and not causes:
         sentence = "writes were refused a moment ago, but the cause has cleared"
-        causes = causes or [Unclassified("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
-        concerns = [*roots, *mistakes, *warnings]
-    concerns += [*_concerns(status, corosync), *address_concerns(status), *ha_concerns(status)]
-    reported = {each.code for each in (*causes, *concerns)} & {
-        "local",
-        "unstable",
-        "retransmissions",
-    }
-    notices = [*ha_notices(status), *_notices(status), *network_notices(status, network)]
-    notices += [each for each in of_guests if each.code == UNCHECKED]
-
-    def for_this_host(advice: Iterable[Advice]) -> tuple[Advice, ...]:
-        safe = (each if each in split else with_ha(each, status) for each in advice)
-        return tuple(map(with_pvecm, safe) if status.get("is_proxmox") else safe)
-
-    notices = [each for each in notices if each.code not in reported]
-    return Findings(*map(for_this_host, (causes, concerns, notices)))
+        causes = [Advice("unknown", sentence, (), ("pmxcfs-ctl status", LOGS))]
+    concerns = [advice for rank, advice in ranked if rank not in (*blocking, Rank.NOTICE)]
+    codes = {advice.code for advice in (*causes, *concerns)}
+    notices = [each for rank, each in ranked if rank is Rank.NOTICE and each.code not in codes]
+    return with_one_step(causes, concerns, notices)
 
 
-def is_writable(status: NodeView, corosync: CorosyncState) -> bool:
-    """Whether the daemon reports itself as writable, and its mount and corosync work too."""
-    lacks_corosync = status["mode"] == "cluster" and corosync.state in ("dead", "hangs")
-    return status["writable"] and status["mounted"] and not lacks_corosync
-
-
-def _concerns(status: NodeView, corosync: CorosyncState) -> Iterator[Advice]:
-    """Yield the problems that do not make the node read-only."""
-    yield from member_concerns(status, corosync)
-    if status["database"]["state"] == "writable":
-        yield from check_inodes(status)
-    yield from disk_concerns(status["database"])
-    yield from peer_disk_concerns(status)
-    yield from wait_concerns(status)
-    yield from name_concerns(status)
-    yield from file_concerns(status)
-    yield from ipc_concerns(status)
-    yield from proxmox_concerns(status)
-    yield from lock_concerns(status)
-
-
-def _notices(status: NodeReport) -> Iterator[Advice]:
-    """Yield the information that does not indicate a fault."""
-    yield from conf_notices(status)
-    yield from lock_notices(status)
-    yield from proxmox_notices(status)
-    yield from member_notices(status)
-    yield from file_notices(status)
-    yield from setting_notices(status)
+def with_one_step(*ranks: Sequence[Advice]) -> Findings:
+    """Keep the next step of the first cause. Without causes, keep the first of the highest rank."""
+    causes, concerns, notices = ranks
+    chosen = next((each for each in causes[:1] or concerns or notices if each.has_step), None)
+    return Findings(
+        *(
+            tuple(each if each is chosen else replace(each, fix="", recipe=None) for each in rank)
+            for rank in ranks
+        )
+    )

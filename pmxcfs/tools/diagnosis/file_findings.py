@@ -1,162 +1,36 @@
-"""Diagnoses the files of /etc/pve: limits, unmerged changes, and copies that were set aside."""
+"""Diagnoses the files of /etc/pve: limits, locks, unmerged changes, and copies beside them."""
 
 import shlex
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice, Unclassified
-from pmxcfs.tools.output import format_period, percent, plural
-from pmxcfs.tools.status.cluster_view import lists_other_cluster, quote_argument
+from pmxcfs.admin.node_report import LockReport
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.tools.diagnosis.facts import Facts
+from pmxcfs.tools.output import format_duration, format_period, percent, plural
 
 NEAR_LIMIT_PERCENT = 80
+OLD_LOCK_AGE_S = 10
+"""The age at which a lock is reported. Proxmox's tools time out after waiting this long."""
 
 
-def file_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Report a tree that is nearly full, or lacks changes."""
-    yield from _check_capacity(status)
-    yield from _check_new_database(status)
-    yield from _check_unmerged_trees(status)
-
-
-def file_notices(status: NodeReport) -> Iterator[Advice]:
-    """Report files that the operator should review."""
-    yield from _check_stray_guests(status)
-    yield from _check_set_aside(status)
-    yield from _check_large_files(status)
-    yield from _check_copies(status)
-
-
-def _check_capacity(status: NodeReport) -> Iterator[Advice]:
+def near_limit(facts: Facts) -> Iterator[Advice]:
     """Report if /etc/pve is near a capacity limit."""
-    tree = status["tree"]
+    tree = facts.status["tree"]
     for of, used, limit in (
         ("files and directories", tree["entries"], tree["entries_max"]),
         ("total file size", tree["bytes"], tree["bytes_max"]),
     ):
         if percent(used, limit) >= NEAR_LIMIT_PERCENT:
             sentence = f"/etc/pve has reached {percent(used, limit)} % of its limit on {of}"
-            yield Unclassified(
-                "near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",)
-            )
+            yield Advice("near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",))
 
 
-def _check_new_database(status: NodeReport) -> Iterator[Advice]:
-    """Report that a standalone node has lost its database, and started with an empty config.db.
-
-    This is only reported if there is a backup to restore: a ``config.db.lost-DATE`` file next to
-    config.db.
-    """
-    kept, path = status["kept_trees"], status["database"]["path"]
-    is_new = status["database"]["was_new_beside_kept_trees"]
-    if kept and is_new and status["mode"] == "standalone":
-        yield Unclassified(
-            "new-database",
-            "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
-            "in the database's directory",
-            (
-                "restoring the saved copy brings back the earlier files; the new database and its "
-                "changes are kept as a backup",
-            ),
-            (
-                "systemctl stop pve-cluster",
-                f"pmxcfs-db restore {kept[-1]} {path}",
-                "systemctl start pve-cluster",
-            ),
-        )
-
-
-def _check_unmerged_trees(status: NodeReport) -> Iterator[Advice]:
-    """Report each node whose changes were overwritten when it rejoined the cluster.
-
-    This happens after a split brain. The node has saved its own version of the files, and is
-    reported until ``pmxcfs-ctl merge`` has recovered the changes.
-    """
-    for name in status.get("unmerged_elsewhere", ()):
-        yield Unclassified(
-            "unmerged-elsewhere",
-            f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
-            (
-                "a synchronisation replaced that node's files with the cluster's; the node has "
-                "saved a copy of its previous files",
-            ),
-            (f"ssh -t {quote_argument(name)} pmxcfs-ctl merge",),
-        )
-    trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
-    if trees and status["mode"] == "cluster":
-        began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
-        first_s = min(began_s) if len(began_s) == len(trees) else None
-        when = format_period(first_s, max(tree["ended_s"] for tree in trees))
-        yield Unclassified(
-            "unmerged",
-            f"{status['node']} has changes that the cluster does not have (made {when}): run "
-            "pmxcfs-ctl merge",
-            (
-                "other nodes made more changes in the same period, so their version of /etc/pve "
-                "replaced this node's",
-            ),
-            ("pmxcfs-ctl merge",),
-        )
-
-
-def _check_set_aside(status: NodeReport) -> Iterator[Advice]:
-    """Report the files that the daemon moved aside at startup, for the operator to review.
-
-    There are two kinds: redo logs of config.db that could not be replayed after a crash, and files
-    that were written into the /etc/pve directory while it was not mounted.
-    """
-    if journals := status.get("left_out_journals"):
-        yield Unclassified(
-            "left-out-journal",
-            "the changes in a journal were not replayed, because it does not match the database: "
-            "that was changed after a crash, or a backup has copied the two at different times",
-            tuple(journals),
-            ("pmxcfs-db files   # lists the changed paths",),
-        )
-    if directories := status.get("found_below_mount"):
-        yield Unclassified(
-            "found-below-mount",
-            "files were written while nothing was mounted on /etc/pve, and were moved aside: copy "
-            "back those that you need",
-            tuple(directories),
-            ("pmxcfs-db files   # lists which of these files are missing from /etc/pve",),
-        )
-
-
-def _check_stray_guests(status: NodeReport) -> Iterator[Advice]:
-    """Report guests that are still assigned to a host that was renamed or removed."""
-    nodes = [status["node"], *(member["name"] for member in status["members"])]
-    if status["mode"] == "cluster" and (len(nodes) == 1 or lists_other_cluster(status)):
-        return  # the cluster's node list is unknown
-    conf = status.get("corosync_conf", {})
-    is_member = status["host_has_corosync_conf"] and not conf.get("is_sample")
-    if status["mode"] != "cluster" and (is_member or conf.get("peers")):
-        return  # a member in local mode, or without its corosync.conf, does not see the others
-    for name, count in status.get("guests", {}).items():
-        if name not in nodes:
-            place, ours = (shlex.quote(f"/etc/pve/nodes/{node}") for node in (name, status["node"]))
-            yield Unclassified(
-                "stray-guests",
-                f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
-                "of this cluster",
-                (
-                    "when a host is renamed or removed, its guest configurations stay under its "
-                    "old name",
-                    "if that host was removed by mistake: pmxcfs-ctl undo /etc/pve/corosync.conf",
-                ),
-                (
-                    f"ls {place}/*/*.conf",
-                    f"mkdir -p {ours}/qemu-server && mv {place}/qemu-server/*.conf "
-                    f"{ours}/qemu-server   # only if that was this host's name, or that host is "
-                    "switched off for good; do the same for lxc",
-                ),
-            )
-
-
-def _check_large_files(status: NodeReport) -> Iterator[Advice]:
-    if large := status.get("large_files"):
+def large_files(facts: Facts) -> Iterator[Advice]:
+    """Report files that are near the size limit."""
+    if large := facts.status.get("large_files"):
         name = max(large, key=large.__getitem__)
         others = f", and {len(large) - 1} more are close to it" if len(large) > 1 else ""
-        yield Unclassified(
+        yield Advice(
             "large-file",
             f"{name} has reached {large[name]} % of the size limit of a file{others}",
             ('beyond 1 MiB, a save fails with "File too large"',),
@@ -164,23 +38,148 @@ def _check_large_files(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def _check_copies(status: NodeReport) -> Iterator[Advice]:
-    needed = {status["database"].get("rescued")}
-    needed |= {tree["path"] for tree in status.get("lost_trees", ())}
-    kept = [str(path) for path in status["kept_trees"] if path not in needed]
-    if kept:
-        yield Unclassified(
-            "kept-trees",
-            f"the database's directory has {plural(len(kept), 'older version')} of /etc/pve; "
-            "remove those that you no longer need",
-            tuple(kept),
-            (f"pmxcfs-db diff {kept[-1]} {status['database']['path']}", "pmxcfs-db files"),
+def new_database(facts: Facts) -> Iterator[Advice]:
+    """Report that a standalone node has started with an empty database, beside a kept tree."""
+    kept = facts.status["kept_trees"]
+    if kept and facts.status["database"]["was_new_beside_kept_trees"] and not facts.is_clustered:
+        yield Advice(
+            "new-database",
+            "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
+            "in the database's directory",
+            (f"the copy to restore is {kept[-1]}",),
+            recipe=Recipe.RESTORE_DATABASE,
         )
-    if status["unshared_since"] is not None and (
-        status["mode"] == "cluster" or status["forced_local"]
-    ):
+
+
+def unmerged(facts: Facts) -> Iterator[Advice]:
+    """Report each node whose files were replaced in a synchronisation, until they are merged."""
+    status = facts.status
+    trees = [tree for tree in status.get("lost_trees", ()) if not tree["is_merged"]]
+    if trees and facts.is_clustered:
+        began_s = [tree["began_s"] for tree in trees if tree["began_s"] is not None]
+        first_s = min(began_s) if len(began_s) == len(trees) else None
+        when = format_period(first_s, max(tree["ended_s"] for tree in trees))
+        yield Advice(
+            "unmerged",
+            f"{status['node']} has changes that the cluster does not have (made {when}): run "
+            "pmxcfs-ctl merge",
+            (
+                "another node's /etc/pve replaced this node's. That follows a split brain, or a "
+                "restore or direct edit of that node's database",
+                "merge shows the differences, and asks before it changes anything",
+            ),
+            fix="pmxcfs-ctl merge",
+        )
+    for name in status.get("unmerged_elsewhere", ()):
+        yield Advice(
+            "unmerged-elsewhere",
+            f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
+            ("a synchronisation replaced that node's files, and it has kept the previous ones",),
+            facts.on([name], "pmxcfs-ctl explain"),
+        )
+
+
+def left_out_journals(facts: Facts) -> Iterator[Advice]:
+    """Report logs whose changes were not replayed into the database."""
+    if journals := facts.status.get("left_out_journals"):
+        sentence = (
+            "changes from before a crash are not in /etc/pve, because their journal does not match "
+            "the database: that was replaced, or changed by another program"
+        )
+        hint = "copy back what you need. This is reported until the files are removed"
+        yield Advice("left-out-journal", sentence, (*journals, hint), ("pmxcfs-db files",))
+
+
+def set_aside(facts: Facts) -> Iterator[Advice]:
+    """Report the files that the daemon has kept beside its database, for the operator to review."""
+    status, checks = facts.status, ("pmxcfs-db files",)
+    if directories := status.get("found_below_mount"):
+        sentence = (
+            "files were written while nothing was mounted on /etc/pve, and were moved aside: copy "
+            "back those that you need"
+        )
+        yield Advice("found-below-mount", sentence, tuple(directories), checks)
+    needed = {tree["path"] for tree in status.get("lost_trees", ())}
+    rescued = status["database"].get("rescued")
+    if kept := [path for path in status["kept_trees"] if path not in (*needed, rescued)]:
+        sentence = (
+            f"the database's directory has {plural(len(kept), 'older version')} of /etc/pve; "
+            "remove those that you no longer need"
+        )
+        diff = shlex.join(["pmxcfs-db", "diff", kept[-1], status["database"]["path"]])
+        yield Advice("kept-trees", sentence, tuple(kept), (diff, *checks))
+    if status["unshared_since"] is not None and (facts.is_clustered or status["forced_local"]):
         sentence = (
             f"changes to /etc/pve since version {status['unshared_since']} may not have been "
             "replicated to any other node"
         )
-        yield Unclassified("unshared", sentence)
+        yield Advice("unshared", sentence)
+
+
+def stray_guests(facts: Facts) -> Iterator[Advice]:
+    """Report guests that are still assigned to a host that was renamed or removed."""
+    status, conf = facts.status, facts.conf
+    nodes = [status["node"], *(member["name"] for member in status["members"])]
+    is_member = status["host_has_corosync_conf"] and not conf.get("is_sample")
+    if facts.is_clustered and (len(nodes) == 1 or conf.get("other_cluster") is not None):
+        return  # the cluster's node list is unknown
+    if not facts.is_clustered and (is_member or conf.get("peers")):
+        return  # a member in local mode, or without its corosync.conf, does not see the others
+    for name, count in status.get("guests", {}).items():
+        if name not in nodes:
+            yield Advice(
+                "stray-guests",
+                f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
+                "of this cluster",
+                (
+                    "if that host still runs, leave them alone. If it was this host's name, or "
+                    f"is off for good, see {Recipe.MOVE_GUESTS}",
+                ),
+                (f"ls {shlex.quote(f'/etc/pve/nodes/{name}')}/*/*.conf",),
+            )
+
+
+def holder_of(lock: LockReport) -> str:
+    """Return who holds a lock: the node, and the program if it is known."""
+    node, process = lock["holder"] or f"node {lock['node_id']}", lock.get("process")
+    if process is None:
+        return node
+    program = f"{process['program'] or 'a program'}, pid {process['pid']}"
+    return f"{node} ({program}{'' if process['is_running'] else ', which is dead'})"
+
+
+def dead_lock_holders(facts: Facts) -> Iterator[Advice]:
+    """Report unexpired locks whose holder has died."""
+    for lock, left_s in _locks(facts):
+        if (process := lock.get("process")) and not process["is_running"] and left_s >= 0:
+            yield _lock_advice("lock-holder-dead", lock, left_s)
+
+
+def old_locks(facts: Facts) -> Iterator[Advice]:
+    """Report expired locks whose holder has died, and old ones whose holder is unknown."""
+    for lock, left_s in _locks(facts):
+        process = lock.get("process")
+        if process and not process["is_running"] and left_s < 0:
+            yield _lock_advice("lock-holder-dead", lock, left_s)
+        elif process is None and lock["age_s"] >= OLD_LOCK_AGE_S:
+            yield _lock_advice("lock-old", lock, left_s)
+
+
+def _locks(facts: Facts) -> Iterator[tuple[LockReport, int]]:
+    """Yield the locks with their remaining seconds, except HA's, which must expire."""
+    locks = facts.status["locks"]
+    for lock in locks["held"]:
+        if not lock["path"].startswith("priv/lock/ha_"):
+            yield lock, locks["lifetime_s"] - lock["age_s"]
+
+
+def _lock_advice(code: str, lock: LockReport, left_s: int) -> Advice:
+    # No rmdir is printed: by the time it is pasted, another program may hold the lock.
+    when = f"expires in {format_duration(left_s)}" if left_s >= 0 else "has expired"
+    return Advice(
+        code,
+        f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
+        f"{format_duration(lock['age_s'])} ago",
+        (f"it {when}; an expired lock is taken over by the next Proxmox tool that needs it",),
+        recipe=Recipe.FREE_LOCK,
+    )

@@ -1,156 +1,112 @@
-"""Diagnoses this host: its mount, name and IPC service, forgotten settings, and HA's locks."""
+"""Diagnoses this host: its mounts, name and IPC service, and forgotten settings."""
 
+import re
 from collections.abc import Iterator
+from typing import Final
 
-from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, NodeReport, NodeView
-from pmxcfs.advice import Advice, Unclassified
-from pmxcfs.tools.client import LOGS
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.tools.diagnosis.disk_findings import safe_restart
+from pmxcfs.tools.diagnosis.facts import LOGS, Facts
 from pmxcfs.tools.output import format_bytes
-from pmxcfs.tools.status.cluster_view import lists_other_cluster, quote_argument
 
-SHARED_MEMORY_BYTES_MIN = 4 * 1024 * 1024
+SHARED_MEMORY_BYTES_MIN: Final = 4 * 1024 * 1024
 """The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
 
-WATCHDOG_DEVICE_S = 10
-"""The time from when watchdog-mux gives up until the reset."""
-
-_STRAY_FILES = (
-    "files written to the unmounted directory are not replicated: pmxcfs moves them aside at its "
-    "next start. To list them afterwards, run pmxcfs-db files"
+_CONTAINER: Final = re.compile(
+    r"/lxc/(\d+)\b|/lxc\.payload\.([^/\n]+)|/(?:docker[-/]|libpod-)([0-9a-f]{12})"
+    r"|/systemd-nspawn@([^/\n]+)\.service|/machine-([^/\n]+)\.scope"
 )
+_SERVICE: Final = re.compile(r"/system\.slice/(?:[^/\n]+\.slice/)*([^/\n]+\.service)")
 
 
-def address_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Report that the address which this node announces in ``.members`` is not its own."""
-    if address := status.get("foreign_address"):
-        yield Unclassified(
-            "hosts-address",
-            f"this node announces the address {address}, which none of its interfaces has: check "
-            f"{status['node']} in /etc/hosts",
-            (
-                "other nodes use it for the web interface, consoles and migrations",
-                "pmxcfs resolves the host name when it starts",
-            ),
-            ("ip -brief address", "${EDITOR:-editor} /etc/hosts", "systemctl restart pve-cluster"),
-        )
-
-
-def ha_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Report the nodes that HA is about to reset."""
-    # Every node waits for some seconds when another one fails.
-    only_waits = status["quorum"]["quorate"] and status["database"]["state"] == "writable"
-    for node, age_s in status["ha"]["lock_ages_s"].items() if "ha" in status else ():
-        is_here = node == status["node"]
-        # A read-only node cannot renew its own lock, and does not see the renewals of others.
-        if not (status["writable"] or is_here):
-            continue
-        if age_s < HA_LATE_S and (status["writable"] or only_waits):
-            continue
-        remote = "" if is_here else f"ssh {quote_argument(node)} "
-        outlook = f"the watchdog resets a node after {HA_RESET_S} s"
-        if age_s > HA_RESET_S + WATCHDOG_DEVICE_S:
-            outlook = "it has already been reset, or its watchdog is not armed"
-        yield Unclassified(
-            "ha-lock-late",
-            f"{node} has not renewed its HA lock for {age_s} s: {outlook}",
-            (
-                "a renewal needs a writable /etc/pve, and so does stopping HA",
-                "do not remove the lock or force quorum: a guest could then run on two nodes",
-            ),
-            (f"{remote}systemctl status pve-ha-lrm pve-ha-crm",),
-        )
-
-
-def ha_notices(status: NodeReport) -> Iterator[Advice]:
-    """Report that this node came close to a reset."""
-    gap_s = (status["ha"]["longest_gap_s"] or 0) if "ha" in status else 0
-    if gap_s >= HA_LATE_S > status["ha"]["lock_ages_s"][status["node"]]:
-        yield Unclassified(
-            "ha-lock-was-late",
-            f"within the last hour, this node did not renew its HA lock for {gap_s} s; the limit "
-            f"is {HA_RESET_S} s",
-            checks=("journalctl --since -1h -u corosync -u pve-cluster -u pve-ha-lrm",),
-        )
-
-
-def mount_causes(status: NodeView) -> Iterator[Advice]:
+def not_mounted(facts: Facts) -> Iterator[Advice]:
     """Report that /etc/pve is not mounted, or not visible to other programs."""
-    if status["mounted"]:
-        return
-    place = status["mountpoint"]
-    if status.get("mount_is_hidden"):
-        yield Unclassified(
+    place = facts.status["mountpoint"]
+    strays = "files that are written there meanwhile are moved aside at the next start of pmxcfs"
+    if facts.status.get("mount_is_hidden"):
+        yield Advice(
             "mount-hidden",
             f"the mount on {place} is only visible to pmxcfs, which runs in a private mount "
             "namespace",
             (
-                "settings like PrivateTmp=, ProtectHome= and ProtectSystem= in the systemd unit "
-                "create a private mount namespace",
-                _STRAY_FILES,
+                "remove settings like PrivateTmp=, ProtectHome= and ProtectSystem= from the unit, "
+                "and restart it",
+                strays,
             ),
-            (
-                "systemctl cat pve-cluster",
-                "systemctl edit pve-cluster",
-                "systemctl restart pve-cluster",
-            ),
+            ("systemctl cat pve-cluster",),
         )
-        return
-    yield Unclassified(
-        "not-mounted",
-        f"nothing is mounted on {place}: it was unmounted while pmxcfs was running",
-        (_STRAY_FILES,),
-        ("systemctl restart pve-cluster",),
-    )
+    elif not facts.status["mounted"]:
+        sentence = f"nothing is mounted on {place}: it was unmounted while pmxcfs was running"
+        yield Advice("not-mounted", sentence, (strays,), (LOGS,), safe_restart(facts))
 
 
-def name_concerns(status: NodeReport) -> Iterator[Advice]:
+def wrong_name(facts: Facts) -> Iterator[Advice]:
     """Report that the host name differs from this node's name in corosync.conf."""
-    this = next((member for member in status["members"] if member["is_this_node"]), None)
-    if this is not None and this["name"] != status["node"] and not lists_other_cluster(status):
-        name = quote_argument(this["name"])
-        yield Unclassified(
-            "other-name",
-            f"this host is called {status['node']}, but corosync.conf calls it {this['name']}: "
-            "the two names must match",
-            (
-                "tools look for a node's files and address under its host name",
-                'the commands restore the name. To change it properly, see "Rename a host" in the '
-                "manual",
-            ),
-            (
-                f"hostname {name} && hostname >/etc/hostname",
-                f"getent hosts {name} || ${{EDITOR:-editor}} /etc/hosts",
-                "systemctl restart pve-cluster",
-            ),
+    status = facts.status
+    for name in (member["name"] for member in status["members"] if member["is_this_node"]):
+        if name != status["node"] and facts.conf.get("other_cluster") is None:
+            yield Advice(
+                "other-name",
+                f"this host is called {status['node']}, but corosync.conf calls it {name}: the two "
+                "names must match",
+                ("tools look for a node's files and address under its host name",),
+                recipe=Recipe.RESTORE_NAME,
+            )
+
+
+def wrong_address(facts: Facts) -> Iterator[Advice]:
+    """Report that the address which this node announces in ``.members`` is not its own."""
+    if address := facts.status.get("foreign_address"):
+        yield Advice(
+            "hosts-address",
+            f"this node announces the address {address}, which none of its interfaces has: check "
+            f"{facts.status['node']} in /etc/hosts",
+            ("other nodes use it for the web interface, consoles and migrations",),
+            ("ip -brief address",),
+            recipe=Recipe.RESTORE_NAME,
         )
 
 
-def ipc_concerns(status: NodeView) -> Iterator[Advice]:
+def ipc_unusable(facts: Facts) -> Iterator[Advice]:
     """Report problems of the IPC service, which the web interface, pvestatd and others need."""
-    trouble, free_bytes = status["ipc_trouble"], status["shared_memory_free_bytes"]
+    trouble, free_bytes = facts.status["ipc_trouble"], facts.status["shared_memory_free_bytes"]
     if trouble is None and free_bytes is not None and free_bytes < SHARED_MEMORY_BYTES_MIN:
         trouble = f"/dev/shm has {format_bytes(free_bytes)} left"
     if trouble is not None:
-        yield Unclassified(
-            "ipc",
-            f"management tools cannot connect: {trouble}",
-            (),
-            ("df -h /dev/shm", "ls -lS /dev/shm | head", "grep pve2 /proc/net/unix", LOGS),
-        )
+        checks = ("df -h /dev/shm", "ls -lS /dev/shm | head", "grep pve2 /proc/net/unix", LOGS)
+        yield Advice("ipc", f"management tools cannot connect: {trouble}", (), checks)
 
 
-def setting_notices(status: NodeReport) -> Iterator[Advice]:
+def temporary_settings(facts: Facts) -> Iterator[Advice]:
     """Report settings that are meant to be temporary."""
-    conf = status.get("corosync_conf")
-    if status["forced_local"] and (conf is None or conf["tree_config_version"] is not None):
-        yield Unclassified(
-            "local", "pmxcfs was started with --local: other nodes do not get this node's changes"
-        )
+    status = facts.status
+    if status["forced_local"] and (not facts.conf or facts.conf_versions[0] is not None):
+        sentence = "pmxcfs was started with --local: other nodes do not get this node's changes"
+        yield Advice("local", sentence)
     if status["restart_flag"]:
-        yield Unclassified(
+        yield Advice(
             "restart-flag",
             "the restart flag file exists, so Proxmox tools keep retrying their connection to "
             "pmxcfs instead of failing at once",
         )
     if status["debug"]:
-        yield Unclassified("debug", "debug logging is on", (), ("pmxcfs-ctl debug off",))
+        yield Advice("debug", "debug logging is on", fix="pmxcfs-ctl debug off")
+
+
+def dead_mounts(facts: Facts) -> Iterator[Advice]:
+    """Report services and containers whose bind mount of /etc/pve belongs to an earlier daemon."""
+    for pid, cgroups, paths in facts.dead_mounts:
+        holder, remedy = f"process {pid}", "restart it"
+        if not pid:
+            holder, remedy = "this host", "unmount that path, and mount it again"
+        elif container := _CONTAINER.search(cgroups):
+            holder = f"container {next(filter(None, container.groups()))}"
+        elif service := _SERVICE.search(cgroups):
+            holder = service[1]
+        yield Advice(
+            "dead-mount",
+            f"{holder} still has a dead mount at {', '.join(paths)}, left from before a pmxcfs "
+            "restart",
+            (f'every access fails with "Transport endpoint is not connected": {remedy}',),
+            (f"ps -fp {pid}" if pid else "findmnt -t fuse",),
+        )

@@ -1,21 +1,30 @@
 """Diagnoses the cluster network: why a node is unreachable, and which links are unreliable."""
 
-from collections import defaultdict
+import shlex
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from ipaddress import ip_interface
 from typing import Final
 
-from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice, Unclassified
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.conf.parser import ip_of
 from pmxcfs.corosync.statistics import Link
-from pmxcfs.tools.diagnosis.conf_findings import HOST_CONF, KEY, LOGS
-from pmxcfs.tools.diagnosis.corosync_findings import removal_commands
-from pmxcfs.tools.diagnosis.network import RECENT_S, STRUGGLE_S, Network
-from pmxcfs.tools.output import format_time, join_words, plural
-from pmxcfs.tools.status.cluster_view import quote_argument
+from pmxcfs.tools.diagnosis.facts import (
+    COROSYNC_LOGS,
+    HOST_CONF,
+    PEERS_MAX,
+    RECENT_S,
+    Facts,
+    Network,
+)
+from pmxcfs.tools.diagnosis.firewall import LISTINGS, Flow, dropping_rules
+from pmxcfs.tools.output import format_time, join_words, plural, quote_argument
 
 ONGOING_S: Final = 10
 """A fault that corosync logs continuously has ended if its last line is older than this."""
 
+STRUGGLE_S: Final = 40
 UNSTABLE_S: Final = 300
 FAILURES_MIN: Final = 4
 """So many failures of one node or link within ``UNSTABLE_S`` are a warning, and later a notice."""
@@ -25,333 +34,358 @@ LOSSY_SECONDS_MIN: Final = 20
 """Retransmissions in so many different seconds within ``UNSTABLE_S`` are more than a burst."""
 
 _RETRANSMIT: Final = r"Retransmit List: (\w+)"
+_SHAPERS: Final = ("tbf", "htb", "hfsc", "cake", "netem")
 _CHECK_HARDWARE: Final = (
     "check cables and switch ports, and whether backups, migrations or storage saturate the link"
 )
 
 
-def network_faults(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Yield the faults that cut nodes off or stop messages now. Other findings follow from them."""
-    down = [link for link in network.links if not link.is_up]
-    faults = [
-        *_check_interfaces(status, network, down),
-        *_check_key(status, network, down),
-        *_check_firewalls(status, network),
-        *_check_routes(status, network),
+def link_evidence(facts: Facts) -> list[str]:
+    """Return what is known about the links, for a finding whose cause is unknown."""
+    links = facts.network.links or facts.suspect_links
+    silent = [link for link in facts.network.links if not link.received_pings + link.received_pongs]
+    interfaces = {link.number: each for link in links if (each := facts.interface(link))}
+    lines = [
+        f"{each.name} (link {n}) has MTU {each.mtu_bytes} here" for n, each in interfaces.items()
     ]
-    yield from faults or _check_ignored(status, network)
-    yield from [*_check_congestion(network), *_check_partial_connectivity(status, network)] or (
-        _check_stuck_messages(status, network)
-    )
+    lines += [
+        f"packets to {peer} take the gateway {route.gateway} on {route.interface}"
+        for peer, route in facts.network.routes.items()
+        if route.gateway
+    ][:PEERS_MAX]
+    if silent:
+        lines.append(f"nothing has arrived on {_describe(facts, silent)} since corosync started")
+    return lines
 
 
-def network_concerns(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Yield warnings about a network that still works, or works again."""
-    yield from _check_stability(status, network, UNSTABLE_S)
-    yield from _check_redundancy(status, network)
-    yield from _check_mtu(status, network)
-    if network.logged(_RETRANSMIT, 3 * ONGOING_S):
-        yield from _check_retransmissions(network, LOSSY_SECONDS_MIN)
+def link_checks(facts: Facts, links: Sequence[Link]) -> tuple[str, ...]:
+    """Return pings that show whether the smallest and the largest frames pass some links."""
+    return (*_pings(facts, links, "-c 3"), *_large_pings(facts, links))
 
 
-def network_notices(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Yield trouble that is older or milder than that of ``network_concerns``."""
-    for advice in (
-        *_check_stability(status, network, RECENT_S),
-        *_check_retransmissions(network, LOSSY_SECONDS_MIN // 4),
-    ):
-        # The evidence alone: it does not justify the verdict before the colon.
-        yield Unclassified(
-            advice.code, f"earlier, {advice.sentence.partition(': ')[2]}", (), (LOGS,)
-        )
+def _large_pings(facts: Facts, links: Sequence[Link]) -> Iterator[str]:
+    for link in links[:PEERS_MAX]:
+        if (own := facts.interface(link)) and (link.is_up or own.mtu_bytes > 1500):
+            headers = 48 if ":" in facts.ends(link)[1] else 28
+            yield from _pings(facts, [link], f"-c 3 -M do -s {own.mtu_bytes - headers}")
 
 
-def peer_name(status: NodeReport, node_id: int) -> str:
-    """Return the name of a node, or else its id."""
-    names = (member["name"] for member in status["members"] if member["node_id"] == node_id)
-    return next(names, f"node {node_id}")
+def _peers(facts: Facts, links: Iterable[Link]) -> list[str]:
+    return list(dict.fromkeys(facts.name_of(link.node_id) for link in links))
 
 
-def _peers(status: NodeReport, links: Iterable[Link]) -> list[str]:
-    return list(dict.fromkeys(peer_name(status, link.node_id) for link in links))
-
-
-def _describe(status: NodeReport, links: Sequence[Link]) -> str:
+def _describe(facts: Facts, links: Sequence[Link]) -> str:
     """Name links as in "link 1 to node2 and node3"."""
-    by_number = defaultdict(list)
-    for link in links:
-        by_number[link.number].append(link)
     return ", and ".join(
-        f"link {number} to {join_words(_peers(status, by_number[number]))}"
-        for number in sorted(by_number)
+        f"link {number} to {join_words(_peers(facts, (e for e in links if e.number == number)))}"
+        for number in sorted({link.number for link in links})
     )
 
 
-def _pings(network: Network, links: Iterable[Link], options: str = "-c 3") -> list[str]:
-    addresses = filter(None, (network.address(link.node_id, link.number) for link in links))
-    return [f"ping {options} {quote_argument(address)}" for address in addresses]
+def _pings(facts: Facts, links: Iterable[Link], options: str = "-q -c 100 -i 0.1") -> list[str]:
+    addresses = [*filter(None, (facts.ends(link)[1] for link in links))]
+    return [f"ping {options} {quote_argument(each)}" for each in addresses[:PEERS_MAX]]
 
 
-def _ask_peers(status: NodeReport, links: Iterable[Link]) -> tuple[str, ...]:
-    return tuple(f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in _peers(status, links))
+def _ports(facts: Facts, links: Iterable[Link]) -> str:
+    return join_words(sorted({str(facts.network.ports[link.number]) for link in links}))
 
 
-def _check_interfaces(
-    status: NodeReport, network: Network, down: Sequence[Link]
-) -> Iterator[Advice]:
-    for number in sorted({link.number for link in down}):
-        if (interface := network.interface(status["node_id"], number)) and interface.is_down:
-            name = interface.name
-            yield Unclassified(
-                "interface-down",
-                f"the interface {name}, which carries corosync's link {number}, is down",
-                ("if it shows NO-CARRIER, check its cable and its switch port",),
-                (f"ip link show {quote_argument(name)}", f"ip link set {quote_argument(name)} up"),
-            )
+def interface_down(facts: Facts) -> Iterator[Advice]:
+    """Report that the interface of a link is switched off, or has no carrier."""
+    for number, own in {link.number: facts.interface(link) for link in facts.suspect_links}.items():
+        if own is None or not own.is_down:
+            continue
+        sentence = f"the interface {own.name}, which carries corosync's link {number}, is down"
+        if "UP" in own.flags:
+            hint = "it has no carrier: check its cable, its switch port, and any bond or bridge"
+            yield Advice("interface-down", sentence, (hint,), ("ip -brief link",))
+        else:
+            fix = f"ip link set dev {shlex.quote(own.name)} up"
+            yield Advice("interface-down", sentence, ("it is switched off on this host",), fix=fix)
 
 
-def _check_key(status: NodeReport, network: Network, down: Sequence[Link]) -> Iterator[Advice]:
-    errors = network.logged(
-        r"decrypt packet from \[?(\S+?)\]?:\d+ |Digest does not match", ONGOING_S
-    )
+def wrong_key(facts: Facts) -> Iterator[Advice]:
+    """Report peers whose packets corosync cannot decrypt."""
+    pattern = r"decrypt packet from \[?(\S+?)\]?:\d+ |Digest does not match"
+    errors, down = facts.network.logged(pattern, ONGOING_S), facts.suspect_links
     senders = {match[1] for _, match in errors if match[1]}  # older versions of knet name none
-    links = [link for link in down if network.address(link.node_id, link.number) in senders]
+    links = [link for link in down if facts.ends(link)[1] in senders]
     if not down or not errors or (senders and not links):
         return
-    names = _peers(status, links or down)
-    peers, restart = [*map(quote_argument, names)], "systemctl restart corosync"
-    commands = [f"sha256sum {KEY}", *(f"ssh {peer} sha256sum {KEY}" for peer in peers)]
-    if status["quorum"]["quorate"]:
-        commands += [f"scp {KEY} {peer}:{KEY} && ssh {peer} {restart}" for peer in peers]
-    else:
-        commands.append(f"scp {peers[0]}:{KEY} {KEY} && {restart}")
-    yield Unclassified(
+    names = join_words(_peers(facts, links or down), "and" if links else "or")
+    odd = names if facts.status["quorum"]["quorate"] else "this node, if the others have quorum"
+    yield Advice(
         "wrong-key",
-        f"corosync cannot decrypt the packets of {join_words(names, 'and' if links else 'or')}: "
-        "the nodes use different keys",
-        (f"if the keys are equal, compare secauth and the crypto settings in {HOST_CONF}",),
-        tuple(commands),
+        f"corosync cannot decrypt the packets of {names}: the nodes use different keys",
+        (f"the key, or the crypto settings in {HOST_CONF}, must be corrected on {odd}",),
+        recipe=Recipe.COPY_COROSYNC_FILES,
     )
 
 
-def _check_firewalls(status: NodeReport, network: Network) -> Iterator[Advice]:
-    if blocks := [block for each in network.blocks.values() for block in each]:
-        yield Unclassified(
+def firewall(facts: Facts) -> Iterator[Advice]:
+    """Report the rules of this host's firewall that are certain to drop a link's packets."""
+    network, rules = facts.network, {}
+    for link in facts.suspect_links if network.firewalls else ():
+        own = facts.interface(link)
+        flow = Flow(*facts.ends(link), network.ports[link.number], own.name if own else "")
+        if dropping := dropping_rules(network.firewalls, flow):
+            rules[link] = dropping
+    if rules:
+        tools, texts = zip(*(each for listed in rules.values() for each in listed), strict=True)
+        yield Advice(
             "firewall",
             "a firewall rule on this host drops corosync's packets on "
-            f"{_describe(status, [*network.blocks])}",
+            f"{_describe(facts, [*rules])}",
             (
-                *dict.fromkeys(block.rule for block in blocks),
-                "also correct the firewall's configuration, or its next reload undoes the repair",
+                *dict.fromkeys(texts),
+                f"in the firewall's configuration, accept UDP port {_ports(facts, rules)} between "
+                "the nodes",
             ),
-            tuple(dict.fromkeys(block.command for block in blocks)),
-        )
-    elif links := [link for link in network.one_way if link not in network.misrouted]:
-        ports = join_words(sorted({str(network.port(link.number)) for link in links}))
-        yield Unclassified(
-            "one-way",
-            f"{_describe(status, links)} works in one direction only: heartbeats arrive here, but "
-            "this node's get no answer",
-            (
-                f"corosync runs there, so either a firewall drops UDP port {ports} to it, or "
-                "another host has its address",
-            ),
-            _ask_peers(status, links),
+            tuple(" ".join(command) for command in LISTINGS if command[0] in tools),
         )
 
 
-def _check_routes(status: NodeReport, network: Network) -> Iterator[Advice]:
-    if blocks := network.misrouted.values():
-        first, *others = dict.fromkeys(block.rule for block in blocks)
-        yield Unclassified(
+def misrouted(facts: Facts) -> Iterator[Advice]:
+    """Report that the kernel does not send the packets of a link to its peer."""
+    if reasons := {link: text for link in facts.suspect_links if (text := _detour(facts, link))}:
+        first, *others = dict.fromkeys(reasons.values())
+        yield Advice(
             "misrouted",
-            f"this host misroutes corosync's {_describe(status, [*network.misrouted])}: {first}",
-            (*others, "also correct /etc/network/interfaces, or the program that has set this"),
-            tuple(dict.fromkeys(block.command for block in blocks)),
+            f"this host misroutes corosync's {_describe(facts, [*reasons])}: {first}",
+            (*others, "correct /etc/network/interfaces, or the program that has set this"),
+            ("ip -brief address", "ip route"),
         )
 
 
-def _check_ignored(status: NodeReport, network: Network) -> Iterator[Advice]:
-    if not network.ignored or any(link.received_pings for link in network.links):
-        return
-    names = _peers(status, network.ignored)
-    yield Unclassified(
-        "ignored",
-        f"corosync's packets are ignored by {join_words(names)}: this host was removed from the "
-        "cluster, its corosync.conf is outdated, or a firewall drops them",
-        ("the network reaches them, but corosync has received nothing since it started",),
-        (
-            f"ssh {quote_argument(names[0])} cat {HOST_CONF} | diff - {HOST_CONF}",
-            *removal_commands(status, names[0]),
-            f"ssh {quote_argument(names[0])} pmxcfs-ctl explain",
-        ),
-    )
+def _detour(facts: Facts, link: Link) -> str:
+    (address, peer), own = facts.ends(link), facts.interface(link)
+    route, peer_ip = facts.network.routes.get(peer), ip_of(peer)
+    if own is None or own.is_down or route is None or peer_ip is None:
+        return ""
+    if twin := facts.network.interfaces.get(peer):
+        return f"the peer's address {peer} is also on this host's {twin.name}"
+    # With an address on a loopback or dummy, a routing daemon withdraws the route of a dead peer.
+    if route.is_direct or {"LOOPBACK", "NOARP"} & {*own.flags}:
+        return ""
+    subnet = ip_interface(f"{address}/{own.prefix_length}")
+    if not route.interface:
+        return f"it has no usable route to {peer} from {subnet}"
+    way = route.gateway or route.interface
+    return f"it sends to {peer} through {way}, not {own.name}" if peer_ip in subnet.network else ""
 
 
-def _check_congestion(network: Network) -> Iterator[Advice]:
-    for cause, command in network.congestion:
-        yield Unclassified(
-            "congested",
-            f"this host drops corosync's packets before it sends them: {cause}",
-            ("pause backups and migrations. Restarting corosync or pmxcfs does not help",),
-            ("tc -s qdisc", command),
-        )
-
-
-def _check_partial_connectivity(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Report that corosync forms one membership repeatedly, as some members hear an outsider."""
-    formed = network.logged(r"was formed\. Members(.*)", 2 * STRUGGLE_S)
-    listed = network.logged(r"Sync members\[\d+\]:(.*)", STRUGGLE_S)
-    inside = {int(word) for _, match in listed[-1:] for word in match[1].split()}
-    outside = {each["node_id"]: each for each in status["members"] if each["node_id"] not in inside}
-    heard = [link for link in network.links if link.is_up and link.node_id in outside]
-    count = 1 if heard else 2  # a lost token alone can cause one repetition
-    if not (inside and outside) or [each[1].strip() for _, each in formed[-count:]] != [""] * count:
-        return
-    names = [each["name"] for each in outside.values()]
-    outside_votes = sum(each["votes"] for each in outside.values())
-    is_majority = 2 * outside_votes < sum(each["votes"] for each in status["members"])
-    places = [f"ssh {quote_argument(name)} " for name in names] if is_majority else []
-    yield Unclassified(
-        "partial-connectivity",
-        f"corosync keeps forming the same membership, without {join_words(names)}: probably a node "
-        "reaches only some of the others",
-        (
-            *([f"{_describe(status, heard)} is up"] if heard else []),
-            "this can block all nodes, so that HA resets them all. Repair the network at once, or "
-            "stop corosync on the nodes outside of the majority: HA then resets only those",
-        ),
-        (
-            *(f"ssh {quote_argument(name)} pmxcfs-ctl explain" for name in names),
-            *(
-                f"{each}systemctl stop corosync   # unless it is repaired at once"
-                for each in places
-            ),
-        ),
-    )
-
-
-def _check_stuck_messages(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Report that messages do not arrive, although small packets such as the token do."""
-    if network.statistics is None or network.statistics.token_age_s > 1:
-        return
-    resent = network.logged(_RETRANSMIT, ONGOING_S)
-    times = [time_s for time_s, match in resent if match[1] == resent[-1][1][1]]
-    is_resending = bool(times) and times[0] + STUCK_S <= times[-1] >= network.now_s - STUCK_S
-    # The node that lacks a message logs nothing.
-    is_waiting = any(wait["who"] == "query" for wait in status["waits"]) and not network.logged(
-        r"Token has not|A processor failed|new membership|not scheduled|is down", 2 * ONGOING_S
-    )
-    if is_resending or is_waiting:
-        yield _mtu_advice(
-            "corosync's small packets pass, but a message does not reach all nodes: large frames "
-            "are probably dropped (MTU)",
-            status,
-            network,
-            [link for link in network.links if link.is_up],
-        )
-
-
-def _check_mtu(status: NodeReport, network: Network) -> Iterator[Advice]:
-    overhead_bytes_max = 200  # of IP, UDP, knet and its encryption
+def one_way(facts: Facts) -> Iterator[Advice]:
+    """Report links that are down, although the peer's heartbeats arrive."""
+    earlier = {(link.node_id, link.number): link for link in facts.network.earlier_links}
     links = [
         link
-        for link in network.links
-        for _, match in network.logged(_mtu_warning(link))[-1:]
+        for link in facts.network.links
+        if (before := earlier.get((link.node_id, link.number))) and not (link.is_up or before.is_up)
+        if link.received_pings > before.received_pings
+        and link.received_pongs == before.received_pongs
+    ]
+    if links:
+        yield Advice(
+            "one-way",
+            f"{_describe(facts, links)} works in one direction only: heartbeats arrive here, but "
+            "this node's get no answer",
+            (f"corosync runs there, but packets to its UDP port {_ports(facts, links)} are lost",),
+            facts.on(_peers(facts, links), "pmxcfs-ctl explain"),
+        )
+
+
+def congested(facts: Facts) -> Iterator[Advice]:
+    """Report that the send queue of a link's interface overflows."""
+    for name, kind in facts.network.full_queues.items():
+        cause = f"a rate limit (tc {kind}) chokes" if kind in _SHAPERS else "traffic saturates"
+        yield Advice(
+            "congested",
+            f"this host drops corosync's packets before it sends them: {cause} {name}",
+            ("pause backups and migrations. Restarting corosync or pmxcfs does not help",),
+            ("tc -s qdisc",),
+        )
+
+
+def lost_messages(facts: Facts) -> Iterator[Advice]:
+    """Report that corosync gets no message through, or cannot keep a membership."""
+    network = facts.network
+    links = [link for link in network.links if link.is_up] or facts.suspect_links
+    resent = network.logged(_RETRANSMIT, ONGOING_S)
+    times = [time_s for time_s, match in resent if match[1] == resent[-1][1][1]]
+    is_stuck = bool(times) and times[0] + STUCK_S <= times[-1] >= network.now_s - STUCK_S
+    if network.full_queues or facts.corosync.state == "dead":
+        return
+    urgency = "this can block all nodes, so that HA resets them all: act at once"
+    if outside := _left_out(facts):
+        yield Advice(
+            "partial-connectivity",
+            f"corosync keeps forming the same membership, without {join_words(outside)}",
+            (
+                "it does so if a node reaches only some of the others, or loses many packets",
+                urgency,
+            ),
+            recipe=Recipe.NO_STABLE_RING,
+        )
+    elif losses := _signs_of_loss(facts):
+        every = network.links or links
+        yield Advice(
+            "packet-loss",
+            "the cluster network loses packets, so that corosync keeps no stable membership",
+            (f"within {STRUGGLE_S} s, {join_words(losses)}", *link_evidence(facts), urgency),
+            (*_pings(facts, every), *_large_pings(facts, every)),
+            recipe=Recipe.NO_STABLE_RING,
+        )
+    elif is_stuck and network.statistics and network.statistics.token_age_s <= 1:
+        yield Advice(
+            "mtu",
+            "corosync's small packets pass, but it resends a message in vain: compare the MTU of "
+            "all nodes and switches",
+            (*link_evidence(facts), "restarting corosync or pmxcfs does not help"),
+            (*link_checks(facts, links), *facts.on(_peers(facts, links), "ip link")),
+        )
+
+
+def _signs_of_loss(facts: Facts) -> list[str]:
+    """Return the evidence of heavy packet loss. A plain outage costs one token per membership."""
+    logged = partial(facts.network.logged, within_s=STRUGGLE_S)
+    late = logged("Token has not been received")
+    if len(late) <= max(2, len(logged("A new membership"))) or logged("was not scheduled"):
+        return []
+    messages = {match[1] for _, match in logged(_RETRANSMIT)}
+    returns = Counter(int(match[1]) for _, match in logged(r"host: (\d+) link: \d+ is up"))
+    signs = [f"{len(messages)} messages were resent"] * (len(messages) >= FAILURES_MIN)
+    signs += [f"a link to {facts.name_of(n)} failed {c} times" for n, c in returns.items() if c > 1]
+    is_ongoing = late[-1][0] >= facts.network.now_s - STRUGGLE_S / 2
+    return [f"the token was late {len(late)} times", *signs] if signs and is_ongoing else []
+
+
+def _left_out(facts: Facts) -> list[str]:
+    """Return the nodes outside of a membership that corosync has formed again unchanged."""
+    formed = facts.network.logged(r"was formed\. Members(.*)", STRUGGLE_S)
+    listed = facts.network.logged(r"Sync members\[\d+\]:(.*)", STRUGGLE_S / 2)
+    inside = {int(word) for _, match in listed[-1:] for word in match[1].split()}
+    outside = {member["node_id"] for member in facts.peers} - inside
+    is_heard = any(link.is_up and link.node_id in outside for link in facts.network.links)
+    count = 1 if is_heard else 2  # a lost token alone can cause one repetition
+    is_repeated = [match[1].strip() for _, match in formed[-count:]] == [""] * count
+    return [*map(facts.name_of, sorted(outside))] if inside and is_repeated else []
+
+
+def mtu_differs(facts: Facts) -> Iterator[Advice]:
+    """Report links on which corosync has found that large frames do not pass."""
+    overhead_bytes_max = 200  # of IP, UDP, knet and its encryption
+    warning = r"reporting MTU: (\d+) bytes for host {0.node_id} link {0.number} "
+    links = [
+        link
+        for link in facts.network.links
+        for _, match in facts.network.logged(warning.format(link))[-1:]
         if link.is_up and link.mtu_bytes < int(match[1]) - overhead_bytes_max
     ]
     if links:
-        sentence = f"{_describe(status, links)} drops large frames: the MTU differs along the path"
-        yield _mtu_advice(sentence, status, network, links)
-
-
-def _mtu_warning(link: Link) -> str:
-    return rf"reporting MTU: (\d+) bytes for host {link.node_id} link {link.number} "
-
-
-def _mtu_advice(
-    sentence: str, status: NodeReport, network: Network, links: Sequence[Link]
-) -> Advice:
-    commands = [
-        "ip link",
-        *(f"ssh {quote_argument(name)} ip link" for name in _peers(status, links)),
-    ]
-    own_mtus = {}
-    for link in links:
-        sizes = [int(match[1]) for _, match in network.logged(_mtu_warning(link))]
-        if own := network.interface(status["node_id"], link.number):
-            own_mtus[link.number] = f"{own.name} (link {link.number}) has MTU {own.mtu_bytes} here"
-            sizes.append(own.mtu_bytes)
-        headers = 48 if ":" in network.address(link.node_id, link.number) else 28
-        size = max(1500, link.mtu_bytes, *sizes) - headers
-        commands += _pings(network, [link], f"-c 3 -M do -s {size}")
-    details = (
-        *own_mtus.values(),
-        "where the ping below fails, give the interfaces, bridges and switch ports one MTU",
-        "if it fails only at times, the link loses packets. Restarting pmxcfs does not help",
-    )
-    return Unclassified("mtu", sentence, details, tuple(commands))
-
-
-def _check_redundancy(status: NodeReport, network: Network) -> Iterator[Advice]:
-    """Report dead links to nodes that another link still reaches."""
-    reached = {link.node_id for link in network.links if link.is_up}
-    reached &= {member["node_id"] for member in status["members"] if member["in_ring"]}
-    is_settled = not network.logged("Members joined", STUCK_S)  # links come up one by one
-    down = [link for link in network.links if not link.is_up and link.node_id in reached]
-    if down and is_settled:
-        times = [time_s for link in down if (time_s := network.down_since_s(link))]
-        since = f"has been down since {format_time(max(times))}" if times else "is down"
-        ports = join_words(sorted({str(network.port(link.number)) for link in down}))
-        yield Unclassified(
-            "link-down",
-            f"corosync's {_describe(status, down)} {since}",
-            (
-                "another link carries the traffic; if the last one fails, the node is cut off",
-                f"check the cable, the switch, the addresses, and that UDP port {ports} is open",
-            ),
-            ("corosync-cfgtool -n", *_pings(network, down), *_ask_peers(status, down)),
+        yield Advice(
+            "mtu",
+            f"{_describe(facts, links)} drops large frames: the MTU differs along the path",
+            (*link_evidence(facts), "give the interfaces, bridges and switch ports one MTU"),
+            (*link_checks(facts, links), *facts.on(_peers(facts, links), "ip link")),
         )
 
 
-def _check_stability(status: NodeReport, network: Network, within_s: int) -> Iterator[Advice]:
-    def repeated(times: list[float]) -> str:
-        times = [time_s for time_s in times if time_s >= network.now_s - within_s]
-        if len(times) < FAILURES_MIN:
-            return ""
-        return f"{len(times)} times from {format_time(times[0])} to {format_time(times[-1])[11:]}"
+def link_down(facts: Facts) -> Iterator[Advice]:
+    """Report dead links to nodes that another link still reaches."""
+    network = facts.network
+    reached = {link.node_id for link in network.links if link.is_up}
+    reached &= {member["node_id"] for member in facts.peers if member["in_ring"]}
+    down = [link for link in network.links if not link.is_up and link.node_id in reached]
+    if not down or network.logged("Members joined", STUCK_S):  # links come up one by one
+        return
+    event = "host: {0.node_id} link: {0.number} is (up|down)|starting up"
+    last = (each for link in down for each in network.logged(event.format(link))[-1:])
+    times = [time_s for time_s, match in last if match[1] == "down"]
+    since = f"has been down since {format_time(max(times))}" if times else "is down"
+    yield Advice(
+        "link-down",
+        f"corosync's {_describe(facts, down)} {since}",
+        (
+            "another link carries the traffic; if the last one fails, the node is cut off",
+            *link_evidence(facts),
+            f"check the cable, the switch, the addresses, and UDP port {_ports(facts, down)}",
+        ),
+        (*link_checks(facts, down), *facts.on(_peers(facts, down), "pmxcfs-ctl explain")),
+    )
 
-    events = [
-        f"this node lost contact with {member['name']} {when}"
-        for member in status["members"]
-        if (when := repeated(network.dropouts(member["node_id"])))
-    ]
-    links = {link: when for link in network.links if (when := repeated(network.losses(link)))}
-    events += [f"{_describe(status, [link])} went down {when}" for link, when in links.items()]
-    if not events:
+
+def unstable(facts: Facts) -> Iterator[Advice]:
+    """Report nodes and links that have failed repeatedly within the last minutes."""
+    if not (events := _failures(facts, UNSTABLE_S)):
         return
     subject, hint = "the cluster network is unstable", _CHECK_HARDWARE
-    if when := repeated([time_s for time_s, _ in network.logged("was not scheduled")]):
+    stalls = [time_s for time_s, _ in facts.network.logged("was not scheduled")]
+    if when := _repeated(facts.network, stalls, UNSTABLE_S):
         subject, hint = (
             "this host stalls",
             f"corosync was not scheduled {when}: check load and swap",
         )
-    yield Unclassified(
+    yield Advice(
         "unstable",
         f"{subject}: {events[0]}",
-        (*events[1:], hint, "if all nodes name the same one, run pmxcfs-ctl explain there"),
-        ("ip -s link", *_pings(network, links, "-q -c 100 -i 0.1"), LOGS),
+        (*events[1:], hint, "if all nodes name the same one, look there"),
+        ("ip -s link", *_pings(facts, facts.network.links), COROSYNC_LOGS),
     )
 
 
-def _check_retransmissions(network: Network, seconds_min: int) -> Iterator[Advice]:
+def _failures(facts: Facts, within_s: int) -> list[str]:
+    network = facts.network
+    times = {
+        f"this node lost contact with {member['name']}": network.dropouts(member["node_id"])
+        for member in facts.peers
+    }
+    for link in network.links:
+        times[f"{_describe(facts, [link])} went down"] = _losses(network, link)
+    events = ((what, _repeated(network, each, within_s)) for what, each in times.items())
+    return [f"{what} {when}" for what, when in events if when]
+
+
+def _losses(network: Network, link: Link) -> list[float]:
+    """Return the times at which a link went down, except after its peer had left."""
+    times, is_member = [], True
+    peer = rf"(?: \d+)* {link.node_id}\b"
+    pattern = rf"Members (joined|left):{peer}|host: {link.node_id} link: {link.number} is down"
+    for time_s, match in network.logged(pattern):
+        if match[1]:
+            is_member = match[1] == "joined"
+        elif is_member:
+            times.append(time_s)
+    return times
+
+
+def _repeated(network: Network, times: list[float], within_s: int) -> str:
+    times = [time_s for time_s in times if time_s >= network.now_s - within_s]
+    if len(times) < FAILURES_MIN:
+        return ""
+    return f"{len(times)} times from {format_time(times[0])} to {format_time(times[-1])[11:]}"
+
+
+def retransmissions(facts: Facts) -> Iterator[Advice]:
+    """Report that corosync has been resending messages for a while, and still does."""
+    network = facts.network
+    if network.logged(_RETRANSMIT, 3 * ONGOING_S) and (text := _resent(network, LOSSY_SECONDS_MIN)):
+        sentence = f"the cluster network loses packets: {text}"
+        checks = ("ip -s link", *_pings(facts, network.links))
+        yield Advice("retransmissions", sentence, (_CHECK_HARDWARE,), checks)
+
+
+def _resent(network: Network, seconds_min: int) -> str:
     seconds = {int(time_s) for time_s, _ in network.logged(_RETRANSMIT, UNSTABLE_S)}
-    if len(seconds) >= seconds_min:
-        yield Unclassified(
-            "retransmissions",
-            f"the cluster network loses packets: corosync resent messages in "
-            f"{plural(len(seconds), 'second')} of the last 5 minutes, until "
-            f"{format_time(max(seconds))}",
-            (_CHECK_HARDWARE,),
-            ("ip -s link", *_pings(network, network.links, "-q -c 100 -i 0.1")),
-        )
+    if len(seconds) < seconds_min:
+        return ""
+    count, until = plural(len(seconds), "second"), format_time(max(seconds))
+    return f"corosync resent messages in {count} of the last 5 minutes, until {until}"
+
+
+def earlier_trouble(facts: Facts) -> Iterator[Advice]:
+    """Report trouble that is older or milder than a concern."""
+    for event in _failures(facts, RECENT_S)[:1]:
+        yield Advice("unstable", f"earlier, {event}", (), (COROSYNC_LOGS,))
+    if text := _resent(facts.network, LOSSY_SECONDS_MIN // 4):
+        yield Advice("retransmissions", f"earlier, {text}", (), (COROSYNC_LOGS,))

@@ -11,14 +11,16 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.advice import Advice, Unclassified
+from pmxcfs.advice import Advice, Recipe
 from pmxcfs.corosync.running import run_tool
 from pmxcfs.errors import CommandError
 from pmxcfs.options import Options, parse
 from pmxcfs.process import proxmox, start_checks
 from pmxcfs.process.instance import daemon_of
-from pmxcfs.tools.client import LOGS, SYSTEMD, free_bytes_of, startup_problems
 from pmxcfs.tools.diagnosis.disk_findings import check_free_space
+from pmxcfs.tools.diagnosis.facts import LOGS
+from pmxcfs.tools.diagnosis.host_probes import free_bytes_of
+from pmxcfs.tools.diagnosis.no_answer import SYSTEMD, startup_problems
 from pmxcfs.tools.output import AsJson, out
 from pmxcfs.tools.status import report as rendering
 
@@ -48,12 +50,12 @@ def preflight(
     obstacles = [each for each in startup_problems(options) if each.code != "other-daemon"]
     warnings = [*proxmox.check_version(version), *_check_options(options, options_file)]
     warnings += check_free_space(str(options.state_dir), free_bytes_of(options.state_dir))
-    if busy := next((each for each in obstacles if "keeps changing" in each.sentence), None):
+    if busy := next((each for each in obstacles if each.code == "database-busy"), None):
         # The C daemon holds no locks, so only a pause in its writes gives a consistent copy.
         obstacles.remove(busy)
         sentence = "the database was not checked, because it changes too often to be copied"
         hint = "if the new daemon refuses it, the package starts the C daemon again"
-        warnings.append(Unclassified("database-busy", sentence, (hint,)))
+        warnings.append(Advice("database-busy", sentence, (hint,)))
     obstacles += _check_drop_ins()
     # A new release may be the remedy for a sick node, but a trial needs a healthy one.
     is_upgrade = (options.run_dir / "control.sock").exists()
@@ -61,9 +63,7 @@ def preflight(
     if version and not any(each.code == "no-address" for each in obstacles):
         ailments.extend(_check_rollback(options))
     if daemon_of(options.database) is None:
-        warnings.append(
-            Unclassified("not-running", "no daemon runs, so quorum and HA were not checked")
-        )
+        warnings.append(Advice("not-running", "no daemon runs, so quorum and HA were not checked"))
     else:
         ailments.extend(_check_cluster(options))
         warnings += _check_ha(options)
@@ -98,9 +98,7 @@ def _read_options(file: Path) -> Options:
 def _check_options(options: Options, file: Path) -> Iterator[Advice]:
     if options.ignored:
         sentence = "pmxcfs will ignore some of its options"
-        yield Unclassified(
-            "options", sentence, options.ignored, (f"editor {shlex.quote(str(file))}",)
-        )
+        yield Advice("options", sentence, (*options.ignored, f"correct them in {file}"))
 
 
 def _check_drop_ins() -> Iterator[Advice]:
@@ -114,11 +112,11 @@ def _check_drop_ins() -> Iterator[Advice]:
     if not program.endswith("/pmxcfs") or "Type" in settings or "$" in "".join(words):
         return
     if not parse(words, is_service=True).is_foreground:
-        yield Unclassified(
+        yield Advice(
             "drop-in",
             "a drop-in of pve-cluster.service overrides ExecStart, so the start would fail",
-            (f"remove its ExecStart lines. Options belong in DAEMON_OPTS in {OPTIONS_FILE}",),
-            (f"grep -H ExecStart= {shlex.join(paths)}", "systemctl daemon-reload   # afterwards"),
+            (f"remove its ExecStart lines, and reload systemd. Options belong in {OPTIONS_FILE}",),
+            (f"grep -H ExecStart= {shlex.join(paths)}",),
         )
 
 
@@ -136,9 +134,9 @@ def _check_cluster(options: Options) -> Iterator[Advice]:
     members = _read_from_mount(options, ".members")
     if not members:
         sentence = f"the running daemon does not serve {options.mountpoint}: repair that first"
-        yield Unclassified("no-answer", sentence, (), (LOGS, "systemctl restart pve-cluster"))
+        yield Advice("no-answer", sentence, (), (LOGS,))
     elif '"quorate": 1' not in members and _read_from_mount(options, "corosync.conf"):
-        yield Unclassified(
+        yield Advice(
             "no-quorum",
             "this node has no quorum: restore it first",
             (
@@ -151,12 +149,12 @@ def _check_cluster(options: Options) -> Iterator[Advice]:
 
 def _check_ha(options: Options) -> Iterator[Advice]:
     if re.search(r"^\w+:", _read_from_mount(options, "ha/resources.cfg"), re.MULTILINE):
-        yield Unclassified(
+        yield Advice(
             "ha-active",
             "HA manages guests in this cluster, and resets a node that has no /etc/pve for 60 s",
             (
                 "replacing the daemon takes a few seconds, like an upgrade of pve-cluster",
                 "for a first trial, move the HA guests off this node",
             ),
-            (f"ha-manager crm-command node-maintenance enable {options.node_name}",),
+            recipe=Recipe.SWITCH_DAEMON,
         )

@@ -1,47 +1,108 @@
-"""Reports signs that Proxmox VE, on this node or another, differs from the supported versions."""
+"""Diagnoses what concerns Proxmox VE: its guests, HA's locks, and unsupported versions."""
 
-import os
+import shlex
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.advice import Advice, Unclassified
+from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S
+from pmxcfs.advice import Advice, Recipe
 from pmxcfs.options import RRD_DIR
 from pmxcfs.process import proxmox
-from pmxcfs.tools.client import LOGS
-from pmxcfs.tools.output import join_words
+from pmxcfs.tools.diagnosis.facts import LOGS, Facts
+from pmxcfs.tools.output import join_words, percent
 
 CLIENT_BUFFER_BYTES = 2**20
 """The size of the largest IPC response that Proxmox's programs can receive."""
 
 METRICS_WARNING_PERCENT = 80
+WATCHDOG_DEVICE_S = 10
+"""The time from when watchdog-mux gives up until the reset."""
 
 
-def proxmox_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Yield the requests and changes that are known to need a newer pmxcfs."""
-    if (report := status.get("compatibility")) is None:
+def guests_without_conf(facts: Facts) -> Iterator[Advice]:
+    """Report guests that are in use, but whose configuration is missing or on another node."""
+    for vmid, kind, owner in facts.guests.misplaced:
+        yield Advice(
+            "guest-misplaced",
+            f"guest {vmid} runs on this node, but its configuration is on {owner}, where it can be "
+            "started a second time",
+            (
+                "if it runs on both nodes, stop one of them at once: they write to the same disks. "
+                "Otherwise move its configuration to this node",
+            ),
+            facts.on([owner], f"{'qm' if kind == 'qemu' else 'pct'} status {vmid}"),
+            recipe=Recipe.MOVE_GUESTS,
+        )
+    if missing := facts.guests.missing:
+        patterns = (f"{facts.status['mountpoint']}/nodes/*/*/{vmid}.conf" for vmid in missing)
+        yield Advice(
+            "guest-without-conf",
+            f"the configuration of guest {join_words([*map(str, missing)])} is missing, although "
+            "it runs here or HA manages it",
+            ("undo shows who removed it and what else, and asks before it restores anything",),
+            fix=shlex.join(["pmxcfs-ctl", "undo", *patterns]),
+        )
+
+
+def ha_lock_late(facts: Facts) -> Iterator[Advice]:
+    """Report the nodes that HA is about to reset."""
+    status = facts.status
+    # Every node waits for some seconds when another one fails.
+    only_waits = status["quorum"]["quorate"] and status["database"]["state"] == "writable"
+    for node, age_s in status["ha"]["lock_ages_s"].items() if "ha" in status else ():
+        # A read-only node cannot renew its own lock, and does not see the renewals of others.
+        if not (status["writable"] or node == status["node"]):
+            continue
+        if age_s < HA_LATE_S and (status["writable"] or only_waits):
+            continue
+        outlook = f"the watchdog resets a node after {HA_RESET_S} s"
+        if age_s > HA_RESET_S + WATCHDOG_DEVICE_S:
+            outlook = "it has already been reset, or its watchdog is not armed"
+        yield Advice(
+            "ha-lock-late",
+            f"{node} has not renewed its HA lock for {age_s} s: {outlook}",
+            (
+                "a renewal needs a writable /etc/pve, and so does stopping HA",
+                "do not remove the lock or force quorum: a guest could then run on two nodes",
+            ),
+            facts.on([node], "systemctl status pve-ha-lrm pve-ha-crm"),
+        )
+
+
+def ha_lock_was_late(facts: Facts) -> Iterator[Advice]:
+    """Report that this node came close to a reset."""
+    ha = facts.status.get("ha")
+    if ha and (ha["longest_gap_s"] or 0) >= HA_LATE_S > ha["lock_ages_s"][facts.status["node"]]:
+        yield Advice(
+            "ha-lock-was-late",
+            "within the last hour, this node did not renew its HA lock for "
+            f"{ha['longest_gap_s']} s; the limit is {HA_RESET_S} s",
+            checks=("journalctl --since -1h -u corosync -u pve-cluster -u pve-ha-lrm",),
+        )
+
+
+def newer_proxmox(facts: Facts) -> Iterator[Advice]:
+    """Report the requests and changes that are known to need a newer pmxcfs."""
+    if (report := facts.status.get("compatibility")) is None:
         return
+    lasting = "this is reported until pmxcfs is restarted"
     if numbers := report["unknown_requests"]:
-        yield Unclassified(
+        yield Advice(
             "unknown-request",
             f"pmxcfs has refused unknown IPC requests: {', '.join(map(str, numbers))}",
-            (
-                "Proxmox VE is probably newer than this pmxcfs, and some of its functions fail",
-                "this is reported until pmxcfs is restarted",
-            ),
+            ("if Proxmox VE is newer than this pmxcfs, upgrade pmxcfs or roll back", lasting),
             (proxmox.NEWER_RELEASE,),
+            recipe=Recipe.UPGRADE,
         )
     if report["has_larger_files"]:
-        yield Unclassified(
+        yield Advice(
             "larger-files",
             "another node allows files of more than 1 MiB, which this node cannot write",
-            (
-                "this node copies each such file in a synchronisation, which delays other changes",
-                "this is reported until pmxcfs is restarted",
-            ),
-            (f"find {status['mountpoint']} -size +1024k", proxmox.NEWER_RELEASE),
+            ("this node copies each such file in a synchronisation, which delays changes", lasting),
+            (f"find {shlex.quote(facts.status['mountpoint'])} -size +1024k", proxmox.NEWER_RELEASE),
+            recipe=Recipe.UPGRADE,
         )
-    if status["sync"]["mode"] == "unverified":
-        yield Unclassified(
+    if facts.status["sync"]["mode"] == "unverified":
+        yield Advice(
             "unverified",
             "this node has skipped an oversized write, so a file may be incomplete here",
             ("it compares its files with those of the other nodes within 20 s",),
@@ -49,24 +110,27 @@ def proxmox_concerns(status: NodeReport) -> Iterator[Advice]:
         )
 
 
-def proxmox_notices(status: NodeReport) -> Iterator[Advice]:
-    """Yield the differences that need not be faults."""
-    if (report := status.get("compatibility")) is None:
+def remarks(facts: Facts) -> Iterator[Advice]:
+    """Report the differences that need not be faults."""
+    if error := facts.guests.read_error:
+        sentence = "the guests in use could not be compared with their configurations"
+        yield Advice("guests-unchecked", sentence, (error,))
+    if (report := facts.status.get("compatibility")) is None:
         return
     yield from proxmox.check_version(report["pve_cluster"])
-    percent = 100 * report.get("metrics_bytes", 0) // CLIENT_BUFFER_BYTES
-    if percent >= METRICS_WARNING_PERCENT:
-        yield Unclassified(
+    used = percent(report.get("metrics_bytes", 0), CLIENT_BUFFER_BYTES)
+    if used >= METRICS_WARNING_PERCENT:
+        yield Advice(
             "metrics-size",
-            f"the cluster's metrics take {percent} % of the 1 MiB that Proxmox VE can receive",
+            f"the cluster's metrics take {used} % of the 1 MiB that Proxmox VE can receive",
             (
                 "beyond that, its request for the state of all guests fails, as with the C daemon",
                 "remove unused guests and storages, or move guests to another cluster",
             ),
-            (f"wc {status['mountpoint']}/.rrd",),
+            (f"wc {shlex.quote(facts.status['mountpoint'])}/.rrd",),
         )
     if reasons := report["unapplied_changes"]:
-        yield Unclassified(
+        yield Advice(
             "unapplied-changes",
             f"this node could not apply a change from {join_words([*reasons])}",
             (
@@ -76,10 +140,11 @@ def proxmox_notices(status: NodeReport) -> Iterator[Advice]:
             ),
             (LOGS, proxmox.NEWER_RELEASE),
         )
-    if proxmox.is_release_8(report["pve_cluster"]) and os.access(RRD_DIR / "pve-node-9.0", os.F_OK):
-        yield Unclassified(
+    if proxmox.is_release_8(report["pve_cluster"]) and facts.has_graphs_9:
+        aside = "/root/graphs-9.0"
+        yield Advice(
             "unused-graphs",
             "an earlier pmxcfs has written graph data in the format of Proxmox VE 9: move it aside",
             ("pve8to9 takes its folders for a finished migration",),
-            (f"mkdir -p /root/graphs-9.0 && mv {RRD_DIR}/pve-*-9.0 /root/graphs-9.0/",),
+            fix=f"mkdir -p {aside} && mv --backup=numbered -t {aside} {RRD_DIR}/pve-*-9.0",
         )

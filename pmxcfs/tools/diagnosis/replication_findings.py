@@ -2,18 +2,13 @@
 
 from collections.abc import Iterator
 
-from pmxcfs.admin.node_report import NodeReport, WaitReport
-from pmxcfs.advice import Advice, Unclassified
-from pmxcfs.tools.client import LOGS, CorosyncState
+from pmxcfs.admin.node_report import WaitReport
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.tools.diagnosis.disk_findings import safe_restart
+from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, LOGS, Facts
+from pmxcfs.tools.diagnosis.network_findings import link_checks, link_evidence
 from pmxcfs.tools.output import format_duration, join_words, plural
-from pmxcfs.tools.status.cluster_view import (
-    is_in_tree_group,
-    node_label,
-    problem_of,
-    quote_argument,
-    ssh_command,
-    vote_counts,
-)
+from pmxcfs.tools.status.cluster_view import is_in_tree_group, node_label, problem_of, vote_counts
 
 WAIT_S_NORMAL = 2.0
 """A synchronisation step or a write is reported as slow if it takes this long."""
@@ -25,172 +20,128 @@ CLOCK_SKEW_S_MAX = 60
 """The tolerated clock skew. Messages can be late by seconds, and locks expire after 120 s."""
 
 
-def startup_causes(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Report that this node is read-only while it waits to synchronise with the other nodes.
+def _wait_of(facts: Facts, who: str) -> WaitReport | None:
+    return next((each for each in facts.status["waits"] if each["who"] == who), None)
 
-    The daemon waits like this for up to 10 s after it has started or regained quorum.
-    """
-    wait = next((each for each in status["waits"] if each["who"] == "arrival"), None)
-    if wait is None or status.get("newcomer") or corosync.state in ("dead", "hangs"):
-        return
-    whom = join_words([str(each) for each in wait["waits_for"]])
-    yield Unclassified(
+
+def _describe(wait: WaitReport) -> str:
+    whom = join_words(wait["waits_for"])
+    return f"waiting for {whom} for {format_duration(wait['waited_s'])}: {wait['what']}"
+
+
+def _checks_for(wait: WaitReport | None, facts: Facts) -> tuple[str, ...]:
+    """Return checks of the nodes that hold up a long wait."""
+    if wait is None or wait["waited_s"] < WAIT_S_NORMAL:
+        return ("pmxcfs-ctl status", LOGS)
+    late = [
+        each["name"]
+        for each in facts.peers
+        if each["in_ring"] and (each["awaited"] or each["answers"] is False or not each["in_group"])
+    ]
+    return (*facts.on(late, "pmxcfs-ctl status"), LOGS)
+
+
+def startup_wait(facts: Facts) -> Advice | None:
+    """Report the wait of up to 10 s for other daemons, after a start or a regained quorum."""
+    if (wait := _wait_of(facts, "arrival")) is None or facts.status.get("newcomer"):
+        return None
+    return Advice(
         "looking-around",
         "this node has just started pmxcfs or regained quorum, and is waiting for pmxcfs on "
-        f"{whom}",
-        (
-            _wait_sentence(wait),
-            "this node becomes writable as soon as it is in sync with the other nodes; it stops "
-            "waiting for them after 10 s",
-        ),
-        _commands_for(wait, status),
+        f"{join_words(wait['waits_for'])}",
+        (_describe(wait), "it becomes writable as soon as it is in sync, or after 10 s"),
+        _checks_for(wait, facts),
     )
 
 
-def sync_causes(status: NodeReport, *, is_cut_off: bool) -> Iterator[Advice]:
-    """Report that this node is not in sync. ``is_cut_off`` says that a cause is already known."""
-    if status["mode"] != "cluster":
-        return
+def not_in_sync(facts: Facts) -> Iterator[Advice]:
+    """Report that this node is not in sync, or that corosync does not deliver its messages."""
+    status, wait = facts.status, _wait_of(facts, "tree")
     mode, database = status["sync"]["mode"], status["database"]["state"]
-    wait = next((each for each in status["waits"] if each["who"] == "tree"), None)
-    waited = () if wait is None else (_wait_sentence(wait),)
-    if mode == "synced":
-        if not is_cut_off:
-            yield from _check_delivery(status, wait)
+    waited = () if wait is None else (_describe(wait),)
+    has_ring = status["quorum"]["quorate"] and facts.corosync.state not in ("dead", "hangs")
+    if not facts.is_clustered:
+        return
+    if mode == "synced" and has_ring and (query := _wait_of(facts, "query")):
+        yield Advice(
+            "corosync-stalled",
+            f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
+            "block",
+            (
+                "that is normal for some seconds after a node has failed. If it lasts, check "
+                "whether small and large packets pass",
+                *link_evidence(facts),
+            ),
+            (COROSYNC_LOGS, *link_checks(facts, facts.network.links)),
+        )
+    elif mode == "synced" and has_ring and wait and wait["waited_s"] >= WAIT_S_NORMAL:
+        yield Advice("slow", "writes are slow", waited, ("corosync-cfgtool -s", COROSYNC_LOGS))
     elif mode in ("start-sync", "update"):
-        sentence = (
-            "the nodes are synchronising their files: writes block, and fail with EBUSY after 10 s"
-        )
-        yield Unclassified("not-synced", sentence, waited, _commands_for(wait, status))
-    elif mode == "start" and not is_cut_off:
+        sentence = "the nodes are synchronising their files: writes block, and fail with EBUSY"
+        checks = _checks_for(wait, facts)
+        if _wait_of(facts, "query"):  # corosync delivers nothing, so no node is to blame
+            waited, checks = (
+                (*waited, *link_evidence(facts)),
+                link_checks(facts, facts.network.links),
+            )
+        yield Advice("not-synced", f"{sentence} after 10 s", waited, checks or (LOGS,))
+    elif mode == "start" and has_ring:
         sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
-        yield Unclassified("joining", sentence, waited, ("corosync-cpgtool", LOGS))
+        yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
-        sentence = (
-            "pmxcfs is leaving corosync's process group, and will rejoin automatically to "
-            "resynchronise its files"
-        )
-        yield Unclassified("leaving", sentence, waited, (LOGS,))
+        sentence = "pmxcfs is leaving corosync's process group, and will rejoin by itself"
+        yield Advice("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
-        yield Unclassified(
-            "version",
-            "another node uses a newer protocol version: upgrade pmxcfs on this node to rejoin",
-            (),
-            (LOGS, "apt update && apt full-upgrade", "systemctl restart pve-cluster"),
-        )
+        sentence = "another node uses a newer protocol version: upgrade pmxcfs here to rejoin"
+        yield Advice("version", sentence, (), (LOGS,), recipe=Recipe.UPGRADE)
     elif mode == "error" and database != "failed":
         sentence = (
             "this node could not copy /etc/pve from the other nodes, and cannot rejoin until "
             "pmxcfs is restarted"
         )
-        yield Unclassified("out", sentence, (), (LOGS, "systemctl restart pve-cluster"))
+        yield Advice("out", sentence, (), (LOGS,), safe_restart(facts))
 
 
-def queue_causes(status: NodeReport) -> Iterator[Advice]:
+def queue_full(facts: Facts) -> Iterator[Advice]:
     """Report that too many writes are waiting."""
-    queue = status["queue"]
+    queue = facts.status["queue"]
     if queue["callers"] >= queue["callers_max"]:
         sentence = f"{queue['callers']} writes are queued: further writes fail with EBUSY"
-        yield Unclassified("busy", sentence, (), (LOGS,))
+        yield Advice("busy", sentence, (), (LOGS,))
 
 
-def member_concerns(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
-    """Report nodes that are missing, or whose clock is wrong."""
-    yield from _check_members(status, corosync)
-    yield from _check_clocks(status)
-
-
-def wait_concerns(status: NodeReport) -> Iterator[Advice]:
-    """Report waits that do not block writes."""
-    yield from _check_status_group(status)
-    yield from _check_fsync(status)
-
-
-def member_notices(status: NodeReport) -> Iterator[Advice]:
-    """Report nodes whose state this node does not know."""
-    yield from _check_stale_metrics(status)
-    yield from _check_never_synced(status)
-
-
-def _wait_sentence(wait: WaitReport) -> str:
-    """Return a sentence that says which nodes this node is waiting for, for how long, and why."""
-    whom = join_words([str(each) for each in wait["waits_for"]])
-    return f"waiting for {whom} for {format_duration(wait['waited_s'])}: {wait['what']}"
-
-
-def _commands_for(wait: WaitReport | None, status: NodeReport) -> tuple[str, ...]:
-    """Return commands to inspect and restart the nodes that an operation is waiting for.
-
-    ``wait`` is the blocked operation's entry in the status report. The command that shows this
-    node's log is always included, even if ``wait`` is None.
-    """
-    if wait is None or wait["waited_s"] < WAIT_S_NORMAL:
-        return ("pmxcfs-ctl status   # check again in a few seconds", LOGS)
-    awaited = [str(each) for each in wait["waits_for"]]
-    slow = [
-        member
-        for member in status["members"]
-        if any(each.startswith(f"{member['name']} ") for each in awaited)
-    ]
-    restarts = [ssh_command(each, "systemctl restart pve-cluster   # if it hangs") for each in slow]
-    return (*(ssh_command(each, "pmxcfs-ctl status") for each in slow), *restarts, LOGS)
-
-
-def _check_delivery(status: NodeReport, write: WaitReport | None) -> Iterator[Advice]:
-    """Report that corosync delivers messages late, or not at all.
-
-    ``write`` gives the cause and duration of a blocked write to /etc/pve; None if there is none.
-    """
-    commands = ("corosync-cfgtool -s", "journalctl -u corosync -n 50")
-    if query := next((each for each in status["waits"] if each["who"] == "query"), None):
-        yield Unclassified(
-            "corosync-stalled",
-            f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
-            "block",
-            (
-                "either a node has just failed and corosync is forming a new membership, or the "
-                "network is losing packets",
-            ),
-            commands,
-        )
-    elif write is not None and write["waited_s"] >= WAIT_S_NORMAL:
-        yield Unclassified("slow", "writes are slow", (_wait_sentence(write),), commands)
-
-
-def _check_members(status: NodeReport, corosync: CorosyncState) -> Iterator[Advice]:
+def members_missing(facts: Facts) -> Iterator[Advice]:
+    """Report nodes that do not take part, on a node that does."""
+    status, wait = facts.status, _wait_of(facts, "tree")
     if not status["quorum"]["quorate"] or not is_in_tree_group(status):
         return  # already reported as a cause
     missing = [member for member in status["members"] if problem_of(member, status)]
-    if any(each["who"] == "tree" and each["waited_s"] < WAIT_S_NORMAL for each in status["waits"]):
+    if wait and wait["waited_s"] < WAIT_S_NORMAL:
         missing = [member for member in missing if not member["awaited"]]  # they are not late yet
-    if not missing:
+    if _wait_of(facts, "query"):  # corosync delivers nothing, so silence says nothing of a daemon
+        missing = [member for member in missing if not member["in_group"]]
+    if not (names := [member["name"] for member in missing]):
         return
     details = [f"{node_label(each)}: {problem_of(each, status)}" for each in missing]
-    present, needed, _ = vote_counts(status, corosync)
+    present, needed, _ = vote_counts(status, facts.corosync)
     if present - 1 < needed:
         details.append("if one more vote is lost, the cluster becomes read-only")
-    yield Unclassified(
-        "members-missing",
-        "some nodes do not take part in replication: "
-        f"{join_words([str(member['name']) for member in missing])}",
-        tuple(details),
-        tuple(ssh_command(member, "pmxcfs-ctl status") for member in missing),
-    )
+    sentence = f"some nodes do not take part in replication: {join_words(names)}"
+    yield Advice("members-missing", sentence, tuple(details), facts.on(names, "pmxcfs-ctl status"))
 
 
-def _check_clocks(status: NodeReport) -> Iterator[Advice]:
+def clocks_differ(facts: Facts) -> Iterator[Advice]:
     """Report clock skew between nodes, naming the node whose clock is the outlier."""
     ahead_s = {
         member["name"]: member.get("clock_ahead_s") or 0
-        for member in status["members"]
+        for member in facts.status["members"]
         if member["is_this_node"] or member.get("clock_ahead_s") is not None
     }
 
     def disagreements(name: str) -> int:
         return sum(abs(other - ahead_s[name]) > CLOCK_SKEW_S_MAX for other in ahead_s.values())
 
-    worst = max(map(disagreements, ahead_s), default=0)
-    if not worst:
+    if not (worst := max(map(disagreements, ahead_s), default=0)):
         return
     wrong = [name for name in ahead_s if disagreements(name) == worst]
     right = [name for name in ahead_s if disagreements(name) < worst]
@@ -203,67 +154,40 @@ def _check_clocks(status: NodeReport) -> Iterator[Advice]:
             f"the clock of {name} is {format_duration(abs(s))} {'ahead' if s > 0 else 'behind'}"
             for name, s in by_s.items()
         )
-    yield Unclassified(
-        "clock",
-        sentence,
-        ("locks, login tickets, certificates and the cluster log need synchronised clocks",),
-        tuple(f"ssh {quote_argument(name)} timedatectl" for name in wrong),
-    )
+    hint = "locks, login tickets, certificates and the cluster log need synchronised clocks"
+    yield Advice("clock", sentence, (hint,), facts.on(wrong, "timedatectl"))
 
 
-def _check_status_group(status: NodeReport) -> Iterator[Advice]:
-    waits = [each for each in status["waits"] if each["who"] == "status"]
-    if status["sync"]["mode"] == "synced" and waits and waits[0]["waited_s"] >= WAIT_S_NORMAL:
+def long_waits(facts: Facts) -> Iterator[Advice]:
+    """Report waits that do not block writes."""
+    wait, is_synced = _wait_of(facts, "status"), facts.status["sync"]["mode"] == "synced"
+    if is_synced and wait and wait["waited_s"] >= WAIT_S_NORMAL:
         sentence = "metrics, addresses and log entries of other nodes are missing"
-        yield Unclassified("status-group", sentence, (_wait_sentence(waits[0]),), (LOGS,))
+        yield Advice("status-group", sentence, (_describe(wait),), (LOGS,))
+    if (wait := _wait_of(facts, "fsync")) and wait["waited_s"] >= WAIT_S_NORMAL:
+        callers = plural(wait["callers"], "caller")
+        sentence = f"{callers} blocked in fsync, waiting for the nodes to write to disk"
+        yield Advice("fsync-waits", sentence, (_describe(wait),), _checks_for(wait, facts))
 
 
-def _check_fsync(status: NodeReport) -> Iterator[Advice]:
-    wait = next((each for each in status["waits"] if each["who"] == "fsync"), None)
-    if wait is not None and wait["waited_s"] >= WAIT_S_NORMAL:
-        sentence = (
-            f"{plural(wait['callers'], 'caller')} blocked in fsync, waiting for the nodes to "
-            "write to disk"
-        )
-        yield Unclassified(
-            "fsync-waits", sentence, (_wait_sentence(wait),), _commands_for(wait, status)
-        )
-
-
-def _check_never_synced(status: NodeReport) -> Iterator[Advice]:
-    """Report the nodes with which this node's database has never been synchronised.
-
-    Such nodes exist if config.db is new, was restored from a backup, or was last used by another
-    daemon, such as the C pmxcfs. They may have changes that are missing on this node.
-    """
-    # The missing changes may even include writes that this node once acknowledged.
-    names = [str(each["name"]) for each in status["members"] if not each.get("was_in_sync", True)]
-    if names and status["mode"] == "cluster" and status["writable"]:
-        yield Unclassified(
+def unknown_members(facts: Facts) -> Iterator[Advice]:
+    """Report nodes that cannot be queried and send no metrics, or that this one has never met."""
+    members = facts.status["members"]
+    for member in members:
+        age_s, is_asked = member["metrics_age_s"] or 0, member["answers"] is not None
+        if member["in_group"] and not is_asked and age_s >= METRICS_AGE_S_NORMAL:
+            yield Advice(
+                "silent",
+                f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd "
+                "is not running, or its pmxcfs is hanging",
+                ("that node runs the C daemon or another pmxcfs version, which cannot be queried",),
+                facts.on([member["name"]], "systemctl status pvestatd pve-cluster"),
+            )
+    names = [each["name"] for each in members if not each.get("was_in_sync", True)]
+    if names and facts.is_clustered and facts.is_writable:
+        yield Advice(
             "not-met",
             f"{join_words(names)} may have changes that this node lacks, because this node has "
             "not yet synchronised with every node",
-            (
-                "this node's database is new or restored, or was last used by a different daemon, "
-                "such as the C pmxcfs",
-            ),
-        )
-
-
-def _check_stale_metrics(status: NodeReport) -> Iterator[Advice]:
-    """Report nodes that have stopped sending RRD metrics, which may mean that their pmxcfs hangs.
-
-    This check is a fallback for nodes that do not support status queries, such as those that run
-    Proxmox's original C pmxcfs.
-    """
-    for member in status["members"]:
-        age_s, is_asked = member["metrics_age_s"], member["answers"] is not None
-        if not member["in_group"] or is_asked or age_s is None or age_s < METRICS_AGE_S_NORMAL:
-            continue
-        yield Unclassified(
-            "silent",
-            f"{member['name']} has sent no metrics for {format_duration(age_s)}: its pvestatd is "
-            "not running, or its pmxcfs is hanging",
-            ("that node runs the C daemon or another pmxcfs version, which cannot be queried",),
-            (ssh_command(member, "systemctl status pvestatd pve-cluster"),),
+            ("this node's database is new or restored, or was last used by the C daemon",),
         )

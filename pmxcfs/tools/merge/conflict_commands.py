@@ -1,8 +1,10 @@
 """Builds the commands with which an operator resolves the conflicts of a merge."""
 
+import json
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -81,6 +83,13 @@ def quote_path(path: Path) -> str:
     return shell_quote(os.fsencode(path))
 
 
+def _address_of(node: str, mountpoint: Path) -> str:
+    """Return a node's address in ``.members`` for the shell, since its name may not resolve."""
+    with suppress(OSError, ValueError, KeyError):
+        node = json.loads((mountpoint / ".members").read_bytes())["nodelist"][node]["ip"]
+    return shell_quote(node.encode())
+
+
 def _renumbered(versions: Versions, vmid: int, saved: Path) -> Iterator[tuple[Path, Path]]:
     """Yield (old path, new path) for each file that is renamed when a guest gets the VMID ``vmid``.
 
@@ -108,7 +117,7 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str,
     if conflict.reason is Reason.IN_USE:
         guests = [file.guest for file in (current, kept) if file and file.guest]
         pattern = f"'[/]{guests[0].vmid}.pid|[l]xc-start .*-n {guests[0].vmid}$'"
-        nodes = " ".join(sorted({shell_quote(guest.node.encode()) for guest in guests}))
+        nodes = " ".join(sorted({_address_of(guest.node, mountpoint) for guest in guests}))
         return _IN_USE, f'for n in {nodes}; do echo "$n:"; ssh -- "$n" "pgrep -f {pattern}"; done'
     if kept is None:  # without a base, the file may simply be new in the cluster
         is_removed_here = conflict.reason is not Reason.UNKNOWN_BASE

@@ -1,9 +1,7 @@
 """Describes the quorum and the state of each node, for ``status`` and ``explain``."""
 
-import shlex
-
-from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeReport
-from pmxcfs.tools.client import CorosyncState
+from pmxcfs.admin.node_report import MemberReport, NodeReport
+from pmxcfs.tools.diagnosis.facts import CorosyncState
 from pmxcfs.tools.output import format_duration, plural
 
 UNREACHABLE = (
@@ -95,34 +93,3 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
 def node_label(member: MemberReport) -> str:
     """Return the name, id and votes of a node, for use in a sentence."""
     return f"{member['name']} (id {member['node_id']}, {plural(member['votes'], 'vote')})"
-
-
-def quote_argument(text: object) -> str:
-    """Quote an untrusted value, which another node may have written, as a shell argument."""
-    quoted = shlex.quote(str(text))
-    return f"-- {quoted}" if str(text).startswith("-") else quoted
-
-
-def ssh_command(member: MemberReport, command: str) -> str:
-    """Return the ssh command line that runs a command on another node."""
-    return f"ssh {quote_argument(member['name'])} {command}"
-
-
-def conf_of(status: NodeReport) -> ConfReport:
-    """Return the ``corosync_conf`` section of the daemon's status report.
-
-    The result is empty if the daemon is an older release that does not report this section.
-    """
-    return status.get("corosync_conf", {})
-
-
-def is_removed(status: NodeReport) -> bool:
-    """Whether the cluster's corosync.conf no longer lists this host."""
-    known = [member["node_id"] for member in status["members"]]
-    is_listed = conf_of(status).get("lists_this_host", True)
-    return not is_listed or bool(known and status["node_id"] not in (None, *known))
-
-
-def lists_other_cluster(status: NodeReport) -> bool:
-    """Whether the running corosync belongs to a different cluster than /etc/pve/corosync.conf."""
-    return status.get("corosync_conf", {}).get("other_cluster") is not None

@@ -1,18 +1,18 @@
 """Prints the human-readable output of ``status``, ``explain``, ``members`` and ``log``."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from rich.table import Table
 from rich.text import Text
 
 from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, MemberReport, NodeReport
 from pmxcfs.advice import Advice
-from pmxcfs.tools.client import CorosyncState, JsonObject
+from pmxcfs.tools.client import JsonObject
 from pmxcfs.tools.diagnosis.disk_findings import is_lagging
 from pmxcfs.tools.diagnosis.explain import Findings
-from pmxcfs.tools.diagnosis.lock_findings import holder_of
-from pmxcfs.tools.diagnosis.network import Network
-from pmxcfs.tools.diagnosis.network_findings import peer_name
+from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
+from pmxcfs.tools.diagnosis.file_findings import holder_of
 from pmxcfs.tools.output import (
     format_bytes,
     format_duration,
@@ -53,16 +53,12 @@ _FSYNC_GUARANTEES = {
 Row = tuple[str, Text]
 
 
-def show_status(
-    status: NodeReport, corosync: CorosyncState, found: Findings, network: Network | None = None
-) -> None:
+def show_status(facts: Facts, found: Findings) -> None:
     """Print the status screen of a node."""
+    status, corosync = facts.status, facts.corosync
     out.print(_title(status))
     grid = Table.grid(padding=(0, 2))
-    for name, text in (
-        *_rows(status, corosync, found),
-        *_network_rows(status, network or Network()),
-    ):
+    for name, text in (*_rows(status, corosync, found), *_network_rows(facts)):
         grid.add_row(Text(name, QUIET), text)
     print_table(grid)
     if status["members"]:
@@ -130,22 +126,34 @@ def show_findings(status: NodeReport, found: Findings) -> None:
         out.print(Text(f"{_escaped(status['node'])} is read-only.", BAD))
     else:
         out.print(Text(f"{_escaped(status['node'])} is writable.", GOOD))
-    for advice in found.causes:
-        show_advice(advice, BAD)
-    for advice in found.concerns:
-        show_advice(advice, WARNING)
+    problems = [*found.causes, *found.concerns]
+    for advice in problems[:1]:
+        show_advice(advice, BAD if found.causes else WARNING)
+    if found.causes and problems[1:]:
+        out.print("\nAlso:")
+    for advice in problems[1:]:
+        if found.causes:  # most of these are consequences of the first cause
+            print_sentence(_escaped(advice.sentence), WARNING, indent="  ")
+        else:
+            show_advice(replace(advice, checks=()), WARNING)
     for advice in found.notices:
-        show_advice(advice, "")
+        show_advice(replace(advice, checks=()) if problems else advice, "")
 
 
 def show_advice(advice: Advice, style: str) -> None:
-    """Print one finding: the problem, its details, and the commands to run."""
+    """Print one finding: the problem, its evidence, the checks, and the next step."""
     out.print()
     print_sentence(_escaped(advice.sentence), style)
     for detail in advice.details:
         print_sentence(_escaped(detail), indent="  ")
-    for command in advice.commands:
-        out.print(Text(f"    {_escaped(command)}", "bold"))
+    for heading, lines in (
+        ("To see more (this changes nothing):", advice.checks),
+        ("Next step:", [advice.fix] if advice.fix else []),
+    ):
+        if lines:
+            out.print(f"  {heading}")
+        for line in lines:
+            out.print(Text(f"    {_escaped(line)}", "bold"))
     if advice.recipe:
         print_sentence(f"Next step: follow {advice.recipe}", "bold", indent="  ")
 
@@ -206,13 +214,14 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
     yield from _multiline_rows("waiting", _waits(status))
 
 
-def _network_rows(status: NodeReport, network: Network) -> Iterator[Row]:
+def _network_rows(facts: Facts) -> Iterator[Row]:
+    network = facts.network
     if network.statistics is None:
         return
     peers: dict[int, list[Text]] = {}
     for link in network.links:
         state = f"up, {link.latency_s * 1000:.1f} ms" if link.is_up else "DOWN"
-        texts = peers.setdefault(link.node_id, [Text(_escaped(peer_name(status, link.node_id)))])
+        texts = peers.setdefault(link.node_id, [Text(_escaped(facts.name_of(link.node_id)))])
         texts.append(Text(f"link {link.number} {state}", GOOD if link.is_up else BAD))
     for node_id, texts in peers.items():
         if times := network.dropouts(node_id):

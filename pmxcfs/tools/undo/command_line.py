@@ -156,6 +156,7 @@ def undo(
         return
     if plan.doable and not assume_yes:
         _ask(plan, report, mountpoint)
+        _refuse_started_guests(plan, mount)
     failures = mount.apply(plan.doable)
     _report_result(plan, failures, report)
 
@@ -186,6 +187,15 @@ def _ask(plan: _Plan, report: Report, mountpoint: Path) -> None:
     except typer.Abort:
         echo(f"\nTo run this without confirmation: {report.command(plan.request, assume_yes=True)}")
         raise
+
+
+def _refuse_started_guests(plan: _Plan, mount: Mount) -> None:
+    """Fail if a guest that would lose its configuration has come into use since the plan."""
+    activity = GuestActivity(lambda path: mount.read_state(path)[1])
+    for step in plan.doable:
+        is_at_risk = step.displaces_guest and not step.objection
+        if is_at_risk and (objection := activity.objection(step.goal.path)):
+            raise CommandError(f"nothing was changed, because now {objection}")
 
 
 def _report_dry_run(plan: _Plan) -> None:

@@ -85,6 +85,8 @@ class UndoStep:
         content: the content to write, if the path is to become a file.
         refusal: why the undo leaves the path unchanged; None if the step is carried out.
         warnings: messages for the operator, shown whether or not the step is refused.
+        displaces_guest: whether a guest loses its configuration.
+        objection: why that guest must keep it.
     """
 
     goal: TargetState
@@ -93,6 +95,8 @@ class UndoStep:
     content: bytes = b""
     refusal: Refusal | None = None
     warnings: list[str] = field(default_factory=list)
+    displaces_guest: bool = False
+    objection: str | None = None
 
     @property
     def changes_type(self) -> bool:
@@ -220,8 +224,10 @@ class Planner:
             return refusal
         risks = list(self._risks(step))
         needs_force = self._check_storage(step, risks)
-        if self._displaces_guest(step) and (objection := self.objection(step.goal.path)):
-            risks.insert(0, objection)
+        step.displaces_guest = self._displaces_guest(step)
+        step.objection = self.objection(step.goal.path) if step.displaces_guest else None
+        if step.objection:
+            risks.insert(0, step.objection)
             needs_force = True
         may_overwrite = is_recorded or request.is_forced or isinstance(request.target, ToRevision)
         if not may_overwrite:

@@ -36,6 +36,7 @@ ACTIONS_MAX = 5
 _UNDOES = {"restore": "removed", "revert": "changed", "remove": "created"}
 """For each kind of undo step, the word for the change that it reverses."""
 
+_STOP_GUEST = "Stop the guest and take it out of HA, then try again"
 _INDENT = " " * 9
 
 
@@ -334,7 +335,10 @@ class Report:
                 f"{_INDENT}The file changed at some point in the period {_period(gap)}; the "
                 f"history on {_other_node(gap)} may have recorded that change."
             )
-        if override := self._planner.override(step, request):
+        override = self._planner.override(step, request)
+        if override and any(each.objection for each in self._planner.plan(override)):
+            echo(f"{_INDENT}{_STOP_GUEST}. If you know that it is stopped, --force overrides this.")
+        elif override:
             purposes = {
                 Cause.NEW: "to remove it",
                 Cause.SWAP_FILE: "to include it",
@@ -373,10 +377,10 @@ class Report:
         else:
             directory = self.full_path(old.rpartition(b"/")[0])
             move = f"mkdir -p {directory} && mv {self.full_path(new)} {self.full_path(old)}"
-            purpose = "to move the guest back, if it is not running"
             if objection := self._planner.objection(new):
-                purpose = f"{objection}; only if it does not run on its new node, move it back"
-            self._offer(purpose, move)
+                echo(f"{_INDENT}{objection}. {_STOP_GUEST}.")
+            else:
+                self._offer("to move the guest back, if it is not running", move)
 
     def _list_short_lived_files(self, request: Request) -> None:
         """List the files that were created and removed again within the period being undone."""

@@ -110,7 +110,7 @@ def _events(run_dir: Path, scopes: Sequence[bytes], *, reconnects: bool) -> Iter
                 is_accepted, is_reported = True, False
                 yield event
         except UnreachableError as error:
-            if error.advice.code == "not-allowed":
+            if error.is_forbidden:
                 raise
         except CommandError:
             if not is_accepted:  # otherwise a crash has cut off the last event

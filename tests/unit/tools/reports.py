@@ -2,7 +2,8 @@
 
 import copy
 
-from pmxcfs.tools.client import CorosyncState
+from pmxcfs.tools.diagnosis import explain
+from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
 
 WORKS = CorosyncState("works", 11, votes={"expected": 3, "present": 3, "needed": 2})
 LONELY = CorosyncState("works", 11, votes={"expected": 3, "present": 1, "needed": 2})
@@ -112,6 +113,10 @@ def status(**changes):
         else:
             state[part] = value
     return state
+
+
+def findings(state, corosync, **facts):
+    return explain.findings(Facts(state, corosync, **facts))
 
 
 def awaited(who="tree", waited_s=5.0):

@@ -129,7 +129,7 @@ def test_explain_names_causes_and_commands(run, tmp_path):
     assert result.status == 1
     assert "node1 is read-only." in result.out
     assert "\n  I/O error\n" in result.out
-    assert "\n    systemctl start pve-cluster\n" in result.out
+    assert "\n  Next step: follow " in result.out
 
 
 def test_json_has_the_state_and_the_findings(run, tmp_path):
@@ -194,7 +194,7 @@ def test_missing_daemon_is_reported_and_exits_with_2(run, tmp_path):
     assert result.status == 2
     assert "pmxcfs is not running on this node" in result.out
     assert "pmxcfs either failed, or has not run since boot" in result.out
-    assert "systemctl start pve-cluster" in result.out
+    assert result.out.endswith("    pmxcfs-ctl explain\n")
     value = json.loads(run("explain", "--json").out)
     assert value["error"]["code"] == "not-running"
 
@@ -237,7 +237,7 @@ def test_hung_daemon_is_distinguished_from_a_missing_one(run, tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (("status", "--run-dir"), "permission denied"),
+        (("status", "--run-dir"), "Permission denied"),
         (("history", "--state-dir"), "only root may read"),
     ],
 )

@@ -2,11 +2,12 @@
 
 import pytest
 
+from pmxcfs.advice import Recipe
+from pmxcfs.conf.parser import Host
 from pmxcfs.conf.this_host import missing_on_host
-from pmxcfs.tools.client import CorosyncState
-from pmxcfs.tools.diagnosis.explain import findings
-from pmxcfs.tools.diagnosis.network import START_S_MAX
-from tests.unit.tools.reports import DEAD, LONELY, NOW_S, WORKS, member, status
+from pmxcfs.tools.diagnosis.corosync_findings import START_S_MAX
+from pmxcfs.tools.diagnosis.facts import CorosyncState, Network
+from tests.unit.tools.reports import DEAD, LONELY, NOW_S, WORKS, findings, member, status
 
 SOUND = {
     "tree_config_version": 1,
@@ -14,7 +15,6 @@ SOUND = {
     "host_config_version": 1,
     "host_flaw": None,
 }
-FORCE = "corosync-quorumtool -e"
 
 
 def found(corosync=WORKS, *, absent=(), **conf):
@@ -32,12 +32,13 @@ def commands(findings):
 
 def test_forcing_quorum_is_not_advised_if_other_nodes_may_be_quorate():
     cut_off = found(LONELY, absent=(2, 3))
-    assert FORCE not in commands(cut_off)
+    assert not cut_off.causes[0].has_step
     assert "may be working without this node" in "\n".join(cut_off.causes[0].details)
     two = [member(1), member(2, in_ring=False)]
     state = status(members=two, writable=False, quorum__quorate=False, cluster__votes_needed=2)
     votes = {"expected": 2, "present": 1, "needed": 2}
-    assert f"{FORCE} 1" in commands(findings(state, CorosyncState("works", 11, votes=votes)))
+    [cause] = findings(state, CorosyncState("works", 11, votes=votes)).causes
+    assert str(Recipe.TWO_NODES) in cause.details[-1]
 
 
 def test_a_corosync_that_has_just_started_is_waited_for():
@@ -72,18 +73,17 @@ def test_refused_configuration_is_reported_with_lines_and_remedies():
     assert result.is_healthy, "the text in use is sound"
     [notice] = result.notices
     assert "was refused 1 min 0 s ago" in notice.sentence
-    assert notice.details == ("line 25: nodeid 2 is also used by node2; write 3",)
+    assert notice.details[0] == "line 25: nodeid 2 is also used by node2; write 3"
 
 
 def test_removed_temporary_file_is_not_mentioned():
     refused = {"draft": "new", "time_s": NOW_S, "problems": [], "has_draft": False}
-    assert commands(found(refused=refused)) == "pmxcfs-ctl cluster edit"
+    assert found(refused=refused).notices[0].details == ()
 
 
 def test_copying_is_not_advised_for_a_file_that_corosync_cannot_start_with():
-    advice = commands(found(DEAD, absent=(1, 2, 3), host_flaw="line 3: no"))
-    assert "cluster edit --local" in advice
-    assert "cp " not in advice
+    [cause] = found(DEAD, absent=(1, 2, 3), host_flaw="line 3: no").causes
+    assert cause.recipe is Recipe.EDIT_HOST_CONF
 
 
 def test_unused_invitation_is_not_a_missing_node():
@@ -98,7 +98,7 @@ def test_copied_configuration_of_another_cluster_yields_advice_to_join():
     refused = {"draft": "new", "time_s": NOW_S, "problems": [problem], "is_anothers": True}
     [notice] = found(refused=refused).notices
     assert "another cluster" in notice.sentence
-    assert notice.commands[0].endswith("| pmxcfs-ctl cluster join")
+    assert notice.recipe is Recipe.FORM_CLUSTER
 
 
 def test_edited_host_file_is_reported_before_it_is_replaced():
@@ -107,19 +107,16 @@ def test_edited_host_file_is_reported_before_it_is_replaced():
     assert "totem.token: 5000, not 1000" in concern.details
 
 
-def test_advice_replaces_invalid_tree_configuration_with_the_valid_host_file():
+def test_an_invalid_tree_configuration_is_corrected_with_the_checking_editor():
     [concern] = found(tree_config_version=2, tree_flaw="line 3: no").concerns
     assert "line 3: no" in concern.sentence
-    assert concern.commands[0].startswith("cp /etc/corosync/corosync.conf /etc/pve/corosync.conf ")
+    assert concern.fix == "pmxcfs-ctl cluster edit"
 
 
 def test_advice_copies_a_newer_host_file_into_the_tree():
     state = status(corosync_conf=SOUND | {"host_config_version": 2}, cluster__config_version=2)
     [concern] = findings(state, WORKS).concerns
-    assert concern.commands == (
-        "cp /etc/corosync/corosync.conf /etc/pve/corosync.conf",
-        "sleep 2; corosync-cfgtool -R",
-    )
+    assert concern.recipe is Recipe.RESTORE_CONF
 
 
 def test_debian_sample_configuration_is_reported():
@@ -145,20 +142,29 @@ def test_corosync_that_never_ran_has_no_version_mismatch(host_version):
     conf = SOUND | {"host_config_version": host_version}
     state = status(writable=False, cluster=None, members=[], corosync_conf=conf)
     result = findings(state, DEAD)
-    assert "corosync-cfgtool -R" not in commands(result)
+    assert Recipe.NOT_LOADED not in [each.recipe for each in result.concerns]
     assert not [line for each in result.concerns for line in each.details if "None" in line]
 
 
 def test_a_dead_corosync_is_not_asked_to_reload():
     result = found(DEAD, absent=(1, 2, 3), tree_config_version=9, host_config_version=9)
     assert [cause.code for cause in result.causes] == ["corosync-dead"]
-    assert "corosync-cfgtool -R" not in commands(result)
+    assert not result.concerns
 
 
 def test_a_starting_corosync_does_not_promise_quorum():
     corosync = CorosyncState("works", 11, votes=LONELY.votes, age_s=1.0)
     [cause] = found(corosync, absent=(2, 3)).causes
     assert "if corosync finds enough" in cause.details[0]
+
+
+@pytest.mark.parametrize(("host_version", "words"), [(1, "was removed in version 2"), (3, "again")])
+def test_a_node_that_is_listed_again_is_not_called_removed(host_version, words):
+    conf = {"tree_config_version": 2, "host_config_version": host_version, "lists_this_host": False}
+    state = status(corosync_conf=SOUND | conf, writable=False, quorum__quorate=False)
+    network = Network(hosts=[Host("node1", 1, ("10.0.0.1",))])
+    [cause] = findings(state, LONELY, network=network).causes
+    assert words in cause.sentence
 
 
 def test_missing_authkey_yields_advice_to_copy_it(tmp_path):

@@ -2,21 +2,23 @@
 
 import pytest
 
-from pmxcfs.tools.diagnosis.dead_mounts import _holder_of
+from pmxcfs.tools.diagnosis.facts import DeadMount
+from tests.unit.tools.reports import WORKS, findings, status
 
 
 @pytest.mark.parametrize(
-    ("cgroup", "name", "command"),
+    ("cgroup", "name"),
     [
-        ("/lxc/101/ns/init.scope", "container 101", "pct reboot 101"),
-        ("/machine.slice/libpod-0123456789abcdef.scope", "container 0123456789ab", "podman"),
-        ("/machine.slice/machine-ct.scope/payload", "container ct", "machinectl reboot"),
-        ("/machine.slice/systemd-nspawn@ct.service/payload", "container ct", "machinectl reboot"),
-        ("/system.slice/web.service", "web.service", "systemctl restart web.service"),
+        ("/lxc/101/ns/init.scope", "container 101"),
+        ("/machine.slice/libpod-0123456789abcdef.scope", "container 0123456789ab"),
+        ("/machine.slice/machine-ct.scope/payload", "container ct"),
+        ("/machine.slice/systemd-nspawn@ct.service/payload", "container ct"),
+        ("/system.slice/web.service", "web.service"),
+        ("/user.slice", "process 7"),
     ],
 )
-def test_holder_is_named_with_its_restart_command(tmp_path, cgroup, name, command):
-    (tmp_path / "cgroup").write_text(f"0::{cgroup}\n")
-    holder, [advice] = _holder_of(tmp_path)
-    assert holder == name
-    assert advice.startswith(command)
+def test_the_holder_is_named_but_not_restarted(cgroup, name):
+    mount = DeadMount(7, f"0::{cgroup}\n", ["/etc/pve"])
+    [notice] = findings(status(), WORKS, dead_mounts=[mount]).notices
+    assert notice.sentence.startswith(f"{name} still has a dead mount")
+    assert not notice.has_step

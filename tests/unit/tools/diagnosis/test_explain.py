@@ -4,11 +4,21 @@ import time
 
 import pytest
 
+from pmxcfs.advice import Recipe
 from pmxcfs.corosync.running import votes_in
-from pmxcfs.tools.client import CorosyncState
-from pmxcfs.tools.diagnosis.explain import findings
+from pmxcfs.tools.diagnosis.facts import CorosyncState
 from pmxcfs.tools.status.cluster_view import problem_of, vote_counts
-from tests.unit.tools.reports import DEAD, HANGS, LONELY, NOW_S, WORKS, awaited, member, status
+from tests.unit.tools.reports import (
+    DEAD,
+    HANGS,
+    LONELY,
+    NOW_S,
+    WORKS,
+    awaited,
+    findings,
+    member,
+    status,
+)
 
 ALONE = {"mode": "standalone", "cluster": None, "members": []}
 
@@ -63,7 +73,7 @@ def lock(*, is_running, age_s=30, name="file-storage_cfg"):
         ({"database__answers": False, "database__free_bytes": None}, [], ["disk-slow"], []),
         ({"waits": [awaited("status")]}, [], ["status-group"], []),
         ({"kept_trees": KEPT}, [], [], ["kept-trees"]),
-        ({"left_out_journals": ["/config.db-redo.1"]}, [], [], ["left-out-journal"]),
+        ({"left_out_journals": ["/config.db-redo.1"]}, [], ["left-out-journal"], []),
         ({"found_below_mount": ["/found-below-mount-1"]}, [], [], ["found-below-mount"]),
         ({"unshared_since": 5}, [], [], ["unshared"]),
         ({"restart_flag": True}, [], [], ["restart-flag"]),
@@ -76,7 +86,7 @@ def test_each_fault_has_its_finding(changes, causes, concerns, notices):
     assert [advice.code for advice in found.causes] == causes
     assert [advice.code for advice in found.concerns] == concerns
     assert [advice.code for advice in found.notices] == notices
-    assert all(advice.commands for advice in found.causes)
+    assert all(advice.commands or advice.recipe for advice in found.causes)
     assert found.is_healthy is (causes == concerns == [])
 
 
@@ -87,10 +97,10 @@ def test_no_quorum_finding_lists_missing_nodes_and_votes():
     assert cause.code == "no-quorum"
     assert cause.sentence == "no quorum: this node sees 1 of 3 votes and needs 2"
     text = "\n".join(cause.details)
-    assert "node2 (id 2, 1 vote): corosync cannot reach it" in text
+    assert "does not reach node2 (id 2, 1 vote)" in text
     assert "node3 (id 3, 2 votes)" in text
     assert "becomes writable once it gets 1 more vote from node2 or node3" in text
-    assert "ping -c 3 10.0.0.3" in cause.commands
+    assert "ssh 10.0.0.2 pmxcfs-ctl status" in cause.commands
 
 
 def test_no_node_is_reported_present_without_the_node_list():
@@ -133,10 +143,11 @@ def test_lost_connection_is_reported_with_its_reason():
 
 def test_startup_wait_reports_the_awaited_daemon():
     state = status(writable=False, quorum__quorate=False, waits=[awaited("arrival")])
+    state["members"][2]["in_group"] = False
     (cause,) = findings(state, WORKS).causes
     assert cause.code == "looking-around"
     assert "is waiting for pmxcfs on node3" in cause.sentence
-    assert "ssh node3 pmxcfs-ctl status" in cause.commands
+    assert "ssh 10.0.0.3 pmxcfs-ctl status" in cause.commands
 
 
 def test_node_with_new_database_reports_nodes_that_may_have_more_changes():
@@ -151,16 +162,16 @@ def test_hung_peer_is_reported_with_a_command_to_inspect_it():
     state["members"][2]["awaited"] = True
     found = findings(state, WORKS)
     assert "waiting for node3 (id 3, pid 42) for 5 s" in found.causes[0].details[0]
-    assert "ssh node3 pmxcfs-ctl status" in found.causes[0].commands
+    assert "ssh 10.0.0.3 pmxcfs-ctl status" in found.causes[0].commands
     assert "its pmxcfs has not sent its state" in found.concerns[0].details[0]
 
 
 @pytest.mark.parametrize(
     ("state", "code", "word"),
     [
-        ("waiting", "database-waits", "df -h"),
-        ("refusing", "database-refuses", "df -h"),
-        ("failed", "database-failed", "systemctl start pve-cluster"),
+        ("waiting", "database-waits", "fuser"),
+        ("refusing", "database-refuses", "fuser"),
+        ("failed", "database-failed", "dmesg"),
     ],
 )
 def test_unwritable_database_is_reported_with_its_reason(state, code, word):
@@ -174,40 +185,33 @@ def test_unwritable_database_is_reported_with_its_reason(state, code, word):
 
 def test_advice_for_failed_database_in_a_cluster_is_to_resynchronise():
     [cause] = findings(status(writable=False, database__state="failed"), WORKS).causes
-    assert any(
-        "'state  *writable' && mkdir -p /root/damaged && mv " in line for line in cause.commands
-    )
-    assert not any("repair" in line or "restore" in line for line in cause.commands)
+    assert cause.recipe is Recipe.TAKE_OTHERS_COPY
 
 
 def test_advice_for_failed_standalone_database_saves_the_in_memory_tree():
     value = status(writable=False, database__state="failed", **ALONE)
     [cause] = findings(value, WORKS).causes
-    assert cause.commands.index("cp -r /etc/pve /root/pve-before-restart") < cause.commands.index(
-        "systemctl stop pve-cluster"
-    )
+    assert cause.fix.startswith("cp -r /etc/pve /root/")
     value["database"]["rescued"] = "/x/config.db.lost-20260101T000000"
     [cause] = findings(value, WORKS).causes
-    assert any("restore /x/config.db.lost-20260101T000000" in line for line in cause.commands)
-    assert not any(line.startswith("cp ") for line in cause.commands)
+    assert "/x/config.db.lost-20260101T000000" in cause.details[-1]
+    assert cause.recipe is Recipe.RESTORE_DATABASE
 
 
 @pytest.mark.parametrize(
-    ("versions", "command"),
+    ("versions", "recipe"),
     [
         ((3, 3, 3), None),
-        ((3, 3, 2), "corosync-cfgtool -R"),
-        ((2, 3, 3), "cp /etc/corosync/corosync.conf /etc/pve/corosync.conf"),
+        ((3, 3, 2), Recipe.NOT_LOADED),
+        ((2, 3, 3), Recipe.RESTORE_CONF),
     ],
 )
-def test_versions_of_corosync_conf_that_differ_are_a_concern(versions, command):
+def test_versions_of_corosync_conf_that_differ_are_a_concern(versions, recipe):
     keys = ("tree_config_version", "host_config_version", "config_version")
     value = status()
     value["cluster"].update(zip(keys, versions, strict=True))
     found = findings(value, WORKS).concerns
-    said = [line for concern in found for line in concern.commands]
-    assert bool(found) is (command is not None)
-    assert command is None or any(command in line for line in said)
+    assert [each.recipe for each in found] == ([recipe] if recipe else [])
 
 
 @pytest.mark.parametrize(
@@ -254,10 +258,7 @@ def test_standalone_node_with_new_database_is_advised_to_restore_the_kept_tree(
     kept = "/var/lib/pve-cluster/config.db.lost-20261122T203000"
     state = status(**ALONE, kept_trees=[kept], database__was_new_beside_kept_trees=is_new)
     found = findings(state, WORKS)
-    commands = [command for concern in found.concerns for command in concern.commands]
-    assert any(command.startswith(f"pmxcfs-db restore {kept} ") for command in commands) is is_new
-    everything = [command for advice in found.notices for command in advice.commands]
-    assert not any(command.startswith("rm ") for command in everything)
+    assert [each.recipe for each in found.concerns] == [Recipe.RESTORE_DATABASE] * is_new
 
 
 def test_removed_node_reports_only_that_it_is_not_in_the_cluster():
@@ -326,7 +327,7 @@ def test_unresponsive_member_is_reported_while_all_are_in_sync():
     [concern] = found.concerns
     assert concern.sentence == "some nodes do not take part in replication: node3"
     assert "its pmxcfs does not answer: it hangs" in concern.details[0]
-    assert "ssh node3 pmxcfs-ctl status" in concern.commands
+    assert "ssh 10.0.0.3 pmxcfs-ctl status" in concern.commands
 
 
 def test_unqueryable_member_is_reported_when_its_metrics_stop():
@@ -374,7 +375,23 @@ def test_unmerged_changes_are_a_concern_until_merged():
 
 def test_changes_that_wait_for_the_disk_come_with_a_remedy():
     [cause] = findings(status(writable=False, database__state="waiting"), WORKS).causes
-    assert "stop the program that is locking the database" in cause.details[-1]
+    assert "if a program is locking the database" in cause.details[-1]
+
+
+def test_a_full_zfs_is_checked_with_its_own_tool():
+    state = status(writable=False, database__state="refusing", database__free_bytes=0)
+    [cause] = findings(state, WORKS, file_system="zfs").causes
+    assert "snapshots" in cause.details[-1]
+    assert cause.checks == ("zfs list -o space,quota,refquota",)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"database__behind_s": 40.0}, {"forced_local": True}, {"cluster__tree_config_version": None}],
+)
+def test_a_daemon_that_would_not_return_as_it_is_is_not_restarted(changes):
+    assert findings(status(mounted=False), WORKS).causes[0].fix == "systemctl restart pve-cluster"
+    assert not findings(status(mounted=False, **changes), WORKS).causes[0].fix
 
 
 def test_a_daemon_outside_the_group_may_be_running():

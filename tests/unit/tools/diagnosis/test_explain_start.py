@@ -8,9 +8,10 @@ import pytest
 from pmxcfs.advice import Recipe
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
-from pmxcfs.tools import client
-from pmxcfs.tools.client import startup_problems
+from pmxcfs.tools.client import UnreachableError
 from pmxcfs.tools.ctl import main
+from pmxcfs.tools.diagnosis import no_answer
+from pmxcfs.tools.diagnosis.no_answer import startup_problems
 from tests.support.command_line import CommandLine
 
 pytestmark = pytest.mark.needs("root")
@@ -125,7 +126,8 @@ def test_explain_reports_the_last_exit_and_the_causes(host, monkeypatch, capsys)
     lines = result.out.splitlines()
     assert lines[1] == "pmxcfs is not running on this node"
     assert any("storage.cfg" in line for line in lines)
-    assert lines[-1] == "    systemctl start pve-cluster"
+    assert "systemctl start" not in result.out, "it would fail"
+    assert result.out.count("Next step") == 1
     value = json.loads(run("explain", "--json", *options).out)
     assert value["error"]["code"] == "not-running"
     assert "mountpoint-not-empty" in [cause["code"] for cause in value["causes"]]
@@ -133,8 +135,13 @@ def test_explain_reports_the_last_exit_and_the_causes(host, monkeypatch, capsys)
 
 def test_the_clean_exit_of_the_service_does_not_hide_a_later_crash(host, monkeypatch):
     shown = "Result=success\nExecMainStatus=0\nExecMainExitTimestamp=Mon 04:43\n"
-    monkeypatch.setattr(client, "SYSTEMD", host.run_dir)
-    monkeypatch.setattr(client.running, "run_tool", lambda *words: shown)
-    assert "exited cleanly" in client.last_exit(host.run_dir)
-    host.run_dir.with_suffix(".pid").write_text("357\n")
-    assert client.last_exit(host.run_dir) is None
+    monkeypatch.setattr(no_answer, "SYSTEMD", host.run_dir)
+    monkeypatch.setattr(no_answer, "run_tool", lambda *words: shown)
+
+    def last_exit():
+        silence = no_answer.inspect_silence(UnreachableError(host.run_dir, "", OSError()))
+        return no_answer.silence_advice(silence).details[1]
+
+    assert "exited cleanly" in last_exit()
+    host.run_dir.with_suffix(".pid").write_text("4194305\n")
+    assert "killed or crashed" in last_exit()

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from pmxcfs.tools.diagnosis import guest_findings
-from pmxcfs.tools.diagnosis.explain import findings
-from tests.unit.tools.reports import WORKS, status
+from pmxcfs.tools.diagnosis import host_probes
+from pmxcfs.tools.diagnosis.facts import Facts
+from tests.unit.tools.reports import WORKS, findings, status
 
 CONF = "nodes/node2/qemu-server/100.conf"
 
@@ -14,14 +14,14 @@ CONF = "nodes/node2/qemu-server/100.conf"
 @pytest.fixture
 def codes(tmp_path, monkeypatch):
     """Return the concerns and notices of node1, on which a guest of node2 runs."""
-    monkeypatch.setattr(guest_findings, "guests_running_here", lambda: {100})
+    monkeypatch.setattr(host_probes, "guests_running_here", lambda: {100})
     listing = {"ids": {"100": {"node": "node2", "type": "qemu"}}}
     (tmp_path / ".vmlist").write_text(json.dumps(listing))
     (tmp_path / CONF).parent.mkdir(parents=True)
 
     def codes():
         state = status(mountpoint=str(tmp_path))
-        result = findings(state, WORKS, None, guest_findings.guest_findings(state))
+        result = findings(state, WORKS, guests=host_probes.inspect_guests(Facts(state, WORKS)))
         return [each.code for each in result.concerns], [each.code for each in result.notices]
 
     return codes

@@ -3,6 +3,7 @@
 import os
 import shlex
 import subprocess
+import time
 
 import pytest
 from typer.testing import CliRunner
@@ -347,12 +348,14 @@ IN_USE = [
     (".rrd", "pve2.3-vm/101:55:b:running:0:1700000000:1\n", "is running"),
     (".rrd", "pve-vm-9.0/101:55:b:paused:0:1700000000:1\n", "is running"),
     (".rrd", "pve-vm-9.0/100:0:a:stopped:0:1700000000:1\n", "may be running"),
+    (".rrd", "pve-vm-9.0/101:0:b:stopped:0:1700000000:1\n", "may be running"),
 ]
 
 
 @pytest.mark.parametrize(("path", "text", "reason"), IN_USE)
 @pytest.mark.parametrize("edit", [move(*MOVED), remove(MOVED[0]), write(MOVED[0], "meta: ctime=2")])
-def test_a_guest_in_use_keeps_its_configuration(scene, edit, path, text, reason):
+def test_a_guest_in_use_keeps_its_configuration(scene, monkeypatch, edit, path, text, reason):
+    monkeypatch.setattr("pmxcfs.tools.proxmox.SAMPLE_WAIT_S", 0)
     scene.split([edit], [write("notes", "x")])
     (scene.mount / path).write_text(text)
     status, output = scene.merge("--yes", "--removals")
@@ -364,7 +367,7 @@ def test_a_guest_in_use_keeps_its_configuration(scene, edit, path, text, reason)
 @pytest.mark.parametrize(("state", "options"), [("stopped", []), ("running", ["--force"])])
 def test_a_guest_is_moved_if_it_is_stopped_or_by_force(scene, state, options):
     scene.split([move(*MOVED)], [write("ha/resources.cfg", "vm: 101\n\tstate ignored\n")])
-    (scene.mount / ".rrd").write_text(f"pve2.3-vm/101:0:b:{state}:0:1700000000:1\n")
+    (scene.mount / ".rrd").write_text(f"pve2.3-vm/101:0:b:{state}:0:{int(time.time()) + 4}:1\n")
     status, output = scene.merge("--yes", *options)
     assert (status, (scene.mount / MOVED[1]).exists()) == (0, True)
     assert ("guest 101 is running" in output) == bool(options)

@@ -24,7 +24,7 @@ def lines_on(columns):
 
 
 def test_prose_is_wrapped_at_words_and_commands_are_never_wrapped():
-    empty, *sentences, command = lines_on(80)
+    empty, *sentences, _, command = lines_on(80)
     assert empty == ""
     assert len(sentences) == 6
     assert max(map(len, sentences)) <= 80

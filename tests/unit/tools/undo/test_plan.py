@@ -240,6 +240,6 @@ def test_a_guest_that_ha_manages_is_only_removed_by_force(node):
     node.save(HERE, OLD)
     said = refused(node, moment, f"--exact {HERE.decode()}")
     assert "guest 100 is managed by HA" in said
-    assert "--force" in printed_commands(said)[0]
-    override(node, said)
+    assert not printed_commands(said), "no line to paste removes a guest that is in use"
+    assert node.run(f"undo --yes --force --exact --since @{moment / 1000} {HERE.decode()}")[0] == 0
     assert HERE not in node.files()

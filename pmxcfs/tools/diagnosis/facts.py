@@ -1,0 +1,262 @@
+"""The facts about a node from which all findings follow. They are plain data, and can be recorded.
+
+What could not be seen, as without root or after a timeout, is empty or None.
+"""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeView
+from pmxcfs.conf.parser import Host
+from pmxcfs.corosync.statistics import Link, Statistics
+from pmxcfs.options import COROSYNC_CONF
+from pmxcfs.tools.output import quote_argument
+
+HOST_CONF: Final = str(COROSYNC_CONF)
+TREE_CONF: Final = "/etc/pve/corosync.conf"
+LOGS: Final = "journalctl -u pve-cluster -n 50"
+COROSYNC_LOGS: Final = "journalctl -u corosync -n 50"
+
+RECENT_S: Final = 3600
+PEERS_MAX: Final = 3
+"""How many other nodes a finding has checks for."""
+
+
+@dataclass(frozen=True, slots=True)
+class CorosyncState:
+    """The state of corosync on this node.
+
+    Attributes:
+        state: "works", "dead" (not running), "hangs", or "unknown" (could not be queried).
+        pid: None if there is no corosync process, or more than one.
+        is_stopped: whether that process is suspended, as by SIGSTOP.
+        votes: the vote counts "expected", "present" and "needed" (for quorum).
+        device_votes: the votes that the quorum device (QDevice) currently casts.
+        age_s: how long the process has been running.
+        awaits_restart: the changed settings that only take effect when corosync is restarted.
+    """
+
+    state: str
+    pid: int | None = None
+    is_stopped: bool = False
+    votes: dict[str, int] | None = None
+    device_votes: int = 0
+    age_s: float | None = None
+    awaits_restart: tuple[str, ...] = ()
+
+
+class LogLine(NamedTuple):
+    """A message, its UNIX time, and the program or node that logged it."""
+
+    time_s: float
+    source: str
+    text: str
+
+
+class Interface(NamedTuple):
+    """The interface that has one of this host's addresses. ``flags`` are those of ``ip link``."""
+
+    name: str
+    prefix_length: int
+    mtu_bytes: int
+    is_down: bool
+    flags: Sequence[str]
+
+
+class Route(NamedTuple):
+    """Where the kernel sends a link's packets. Without an ``interface``, it refuses them.
+
+    ``is_direct`` says that they use no gateway, and an interface that has the link's address.
+    """
+
+    interface: str
+    gateway: str
+    is_direct: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Network:
+    """What this host knows about the cluster network.
+
+    Attributes:
+        hosts: the node list of /etc/corosync/corosync.conf.
+        ports: the UDP port of each link.
+        running_hosts: the node list of the running corosync, if it has another config_version.
+        earlier_links: the links as they were some seconds before ``statistics``, if one is down.
+        interfaces: by their addresses.
+        routes: by the peer's address, for the links that may be down.
+        firewalls: the rules by the program that lists them, if a link may be down.
+        full_queues: the kind of each send queue that overflows, by its interface.
+    """
+
+    now_s: float = 0
+    hosts: Sequence[Host] = ()
+    ports: Sequence[int] = ()
+    running_hosts: Sequence[Host] = ()
+    statistics: Statistics | None = None
+    earlier_links: Sequence[Link] = ()
+    log: Sequence[LogLine] = ()
+    interfaces: Mapping[str, Interface] = field(default_factory=dict)
+    routes: Mapping[str, Route] = field(default_factory=dict)
+    firewalls: Mapping[str, str] = field(default_factory=dict)
+    full_queues: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def links(self) -> Sequence[Link]:
+        """The links to all peers, as far as corosync has reported them."""
+        return self.statistics.links if self.statistics else ()
+
+    def logged(self, pattern: str, within_s: float = RECENT_S) -> list[tuple[float, re.Match[str]]]:
+        """Return the time and the match of each recent line of corosync that has this pattern."""
+        search, since_s = re.compile(pattern).search, self.now_s - within_s
+        recent = (line for line in self.log if line.time_s >= since_s)
+        return [(line.time_s, match) for line in recent if (match := search(line.text))]
+
+    def dropouts(self, node_id: int) -> list[float]:
+        """Return the times at which a node left the membership without announcing it."""
+        return [time_s for time_s, _ in self.logged(rf"leave message\. failed:.* {node_id}\b")]
+
+    def address(self, node_id: int | None, number: int) -> str:
+        """Return a node's address on a link; empty if it has none."""
+        hosts = (host for host in self.hosts if host.node_id == node_id)
+        return next((host.by_link.get(number, "") for host in hosts), "")
+
+
+class MisplacedGuest(NamedTuple):
+    """A guest that runs here and does not migrate, although ``owner`` has its configuration."""
+
+    vmid: int
+    kind: str
+    owner: str
+
+
+@dataclass(frozen=True, slots=True)
+class Guests:
+    """The guests that run here or that HA manages, and whose configuration is not in its place."""
+
+    misplaced: Sequence[MisplacedGuest] = ()
+    missing: Sequence[int] = ()
+    read_error: str = ""
+
+
+class DeadMount(NamedTuple):
+    """The mounts of an exited daemon in a process's mount namespace; pid 0 stands for this one."""
+
+    pid: int
+    cgroups: str
+    paths: Sequence[str]
+
+
+class Reset(NamedTuple):
+    """A boot that no shutdown preceded: the end of the logs, and the cluster log of that time."""
+
+    booted_s: float
+    lines: Sequence[LogLine]
+    cluster_log: Sequence[LogLine]
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """Everything that the rules know.
+
+    Attributes:
+        file_system: the type of the database's file system, such as "zfs".
+        has_key: whether /etc/corosync/authkey exists.
+        has_graphs_9: whether there are RRD folders in the format of Proxmox VE 9.
+    """
+
+    status: NodeView
+    corosync: CorosyncState
+    network: Network = field(default_factory=Network)
+    guests: Guests = field(default_factory=Guests)
+    dead_mounts: Sequence[DeadMount] = ()
+    reset: Reset | None = None
+    file_system: str = ""
+    has_key: bool = True
+    has_graphs_9: bool = False
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether the daemon reports itself as writable, and its mount and corosync work too."""
+        lacks_corosync = self.is_clustered and self.corosync.state in ("dead", "hangs")
+        return self.status["writable"] and self.status["mounted"] and not lacks_corosync
+
+    @property
+    def is_clustered(self) -> bool:
+        """Whether the daemon runs in cluster mode."""
+        return self.status["mode"] == "cluster"
+
+    @property
+    def conf(self) -> ConfReport:
+        """The daemon's report on corosync.conf; empty if it is an early release."""
+        return self.status.get("corosync_conf", {})
+
+    @property
+    def conf_versions(self) -> tuple[int | None, int | None, int | None]:
+        """The config_version in /etc/pve, in /etc/corosync, and in the running corosync."""
+        cluster = self.status["cluster"]
+        if (files := self.status.get("corosync_conf") or cluster) is None:
+            return None, None, None
+        used = None if cluster is None else cluster["config_version"]
+        return files["tree_config_version"], files["host_config_version"], used
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the last corosync.conf that this node has received does not list it."""
+        ids = [member["node_id"] for member in self.status["members"]]
+        is_unlisted = bool(ids) and self.status["node_id"] not in (None, *ids)
+        return is_unlisted or not self.conf.get("lists_this_host", True)
+
+    @property
+    def peers(self) -> list[MemberReport]:
+        """The other members, without hosts that were only invited."""
+        others = (each for each in self.status["members"] if not each["is_this_node"])
+        return [each for each in others if each["in_ring"] or not each.get("is_invited")]
+
+    @property
+    def peer_names(self) -> list[str]:
+        """The names of the other members, from corosync.conf if corosync has not listed them."""
+        return [each["name"] for each in self.peers] or [*self.conf.get("peers", ())]
+
+    @property
+    def uses_ha(self) -> bool:
+        """Whether HA is active on any node, or would become active with quorum."""
+        ha = self.status.get("ha")
+        return ha is not None and bool(ha["has_resources"] or ha["lock_ages_s"])
+
+    @property
+    def suspect_links(self) -> list[Link]:
+        """The links that are down; all, if a read-only node's corosync is too busy to tell."""
+        if self.network.statistics is not None or self.is_writable:
+            return [link for link in self.network.links if not link.is_up]
+        others = (host for host in self.network.hosts if host.node_id != self.status["node_id"])
+        return [Link(host.node_id, number) for host in others for number in host.links]
+
+    def ends(self, link: Link) -> tuple[str, str]:
+        """Return this node's address on a link, and the peer's."""
+        address = self.network.address
+        return address(self.status["node_id"], link.number), address(link.node_id, link.number)
+
+    def interface(self, link: Link) -> Interface | None:
+        """Return the interface that has this node's address on a link."""
+        return self.network.interfaces.get(self.ends(link)[0])
+
+    def name_of(self, node_id: int) -> str:
+        """Return the name of a node, or else its id."""
+        names = {host.node_id: host.name for host in self.network.hosts}
+        names |= {member["node_id"]: member["name"] for member in self.status["members"]}
+        return names.get(node_id, f"node {node_id}")
+
+    def on(self, names: Iterable[str], check: str) -> tuple[str, ...]:
+        """Return the lines that run a check on some nodes, by address: names may not resolve."""
+        places = {host.name: host.address for host in self.network.hosts}
+        for member in self.status["members"]:
+            if address := member["ip"] or next(iter(member.get("addresses", ())), ""):
+                places[member["name"]] = address
+        return tuple(
+            check if name == self.status["node"] else f"ssh {quote_argument(place)} {check}"
+            for name in [*names][:PEERS_MAX]
+            for place in [places.get(name) or name]
+        )

@@ -1,0 +1,177 @@
+"""Looks at this host: its mounts and disk, the guests that run, and the end of its last boot."""
+
+import errno
+import json
+import os
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, cast
+
+from pmxcfs.admin.node_report import NodeReport, NodeView
+from pmxcfs.conf.parser import settings_of
+from pmxcfs.conf.this_host import text_in_use
+from pmxcfs.corosync.running import ANSWER_S_MAX, run_tool
+from pmxcfs.errors import CommandError
+from pmxcfs.options import COROSYNC_CONF
+from pmxcfs.process import procfs
+from pmxcfs.process.files import mount_on
+from pmxcfs.tools.client import UnreachableError, follow
+from pmxcfs.tools.diagnosis.facts import DeadMount, Facts, Guests, LogLine, MisplacedGuest, Reset
+from pmxcfs.tools.diagnosis.logs import corosync_log, journal
+from pmxcfs.tools.output import printable
+from pmxcfs.tools.proxmox import guests_running_here, is_proxmox_host, managed_guests
+
+FREE_INODES_MIN: Final = 10
+FULL_BYTES_MAX: Final = 1 << 20
+"""Below this much free space, a lack of inodes means nothing: ZFS derives them from the space."""
+
+PROBE_S_MAX: Final = 0.5
+"""The timeout for probing a mount that hangs. A dead mount fails immediately."""
+
+REPORTED_S: Final = 7 * 86_400
+BEFORE_S: Final = 900
+"""How much of the time before a reset is searched. A stalled disk leads to one in six minutes."""
+
+_JOURNAL_STARTED: Final = "MESSAGE_ID=f77379a8490b408bbe5f6940505a777b"
+
+
+def view_of(report: NodeReport) -> tuple[NodeView, str]:
+    """Return the daemon's report with what it cannot see itself, and its file system's type."""
+    mountpoint, database = Path(report["mountpoint"]), report["database"]
+    seen = {
+        "mounted": mount_on(mountpoint) is not None,
+        "is_proxmox": is_proxmox_host(),
+        "shared_memory_free_bytes": free_bytes_of(Path("/dev/shm")),
+    }
+    view = cast(NodeView, {**seen, **report})
+    with suppress(OSError):  # reading the daemon's mount table may require root
+        if not view["mounted"] and mount_on(mountpoint, Path(procfs.mount_table(report["pid"]))):
+            view["mount_is_hidden"] = True
+    stat = ("stat", "-f", "--format=%c %d %T", "--", database["path"])
+    total, free, kind = ((database["answers"] and run_tool(*stat)) or "0 0 -").split(maxsplit=2)
+    if int(total) > FREE_INODES_MIN > int(free) and (database["free_bytes"] or 0) > FULL_BYTES_MAX:
+        view["lacks_inodes"] = True
+    return view, kind.strip()
+
+
+def free_bytes_of(directory: Path) -> int | None:
+    """Return the free bytes of a directory's file system; None if ``statvfs`` fails."""
+    try:
+        state = os.statvfs(directory)
+    except OSError:
+        return None
+    return state.f_bavail * state.f_frsize
+
+
+def inspect_guests(facts: Facts) -> Guests:
+    """Compare the guests that run on this host, and those of HA, with their configurations."""
+    status, misplaced = facts.status, []
+    mount = status["mountpoint"]
+    names = {status["node"], *(each["name"] for each in status["members"] if each["is_this_node"])}
+    try:
+        running = guests_running_here()
+        is_needed = facts.is_writable and (running or facts.uses_ha)
+        if not is_needed or not (listing := _read(f"{mount}/.vmlist")):
+            return Guests()
+        guests = {int(vmid): each for vmid, each in json.loads(listing).get("ids", {}).items()}
+        for vmid in sorted(
+            each for each in running & {*guests} if guests[each]["node"] not in names
+        ):
+            guest = MisplacedGuest(vmid, guests[vmid]["type"], guests[vmid]["node"])
+            folder = "qemu-server" if guest.kind == "qemu" else guest.kind
+            content = _read(f"{mount}/nodes/{guest.owner}/{folder}/{vmid}.conf")
+            # A migrating guest has a process on both nodes, and its file may have moved by now.
+            if content is not None and not re.search(rb"(?m)^lock: *migrate", content):
+                misplaced.append(guest)
+        managed = managed_guests(_read(f"{mount}/ha/resources.cfg") or b"")
+    except OSError as error:
+        return Guests(read_error=str(error))
+    return Guests(misplaced, sorted((running | managed) - guests.keys()))
+
+
+def _read(path: str) -> bytes | None:
+    """Read a file in a child process, since the mount may hang; None if it does not exist."""
+    try:
+        cat = subprocess.run(
+            ["cat", "--", path], capture_output=True, timeout=ANSWER_S_MAX, check=False, env={}
+        )
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(f"{path}: no answer within {ANSWER_S_MAX:.0f} s") from None
+    if cat.stderr.endswith(f"{os.strerror(errno.ENOENT)}\n".encode()):
+        return None
+    if cat.returncode:
+        raise OSError(cat.stderr.decode(errors="replace").strip().removeprefix("cat: "))
+    return cat.stdout
+
+
+def dead_mounts(mountpoint: str) -> Iterator[DeadMount]:
+    """Yield the bind mounts whose daemon has exited, without touching the running one's mount."""
+    own = os.getpid()
+    is_dead = {device: False for device, path in _mounts(own) if path == os.fsencode(mountpoint)}
+    for pid in procfs.pid_of_each_mount_namespace():
+        paths = []
+        for device, path in _mounts(pid):
+            if device not in is_dead:
+                is_dead[device] = _is_dead(os.fsencode(procfs.root_of(pid)) + path)
+            if is_dead[device]:
+                paths.append(printable(path))
+        if paths:
+            yield DeadMount(0 if pid == own else pid, procfs.cgroups_of(pid), paths)
+
+
+def _mounts(pid: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the device and path of each mount of a process that may be ours or the C daemon's."""
+    with suppress(OSError):
+        for line in Path(procfs.mount_table(pid)).read_bytes().splitlines():
+            place, _, kind = line.partition(b" - ")
+            if kind.startswith(b"fuse /dev/fuse "):
+                _, _, device, _, path, *_ = place.split(b" ")
+                yield device, re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), path)
+
+
+def _is_dead(path: bytes) -> bool:
+    """Whether accessing a mount fails with ENOTCONN. A mount that hangs does not count."""
+    errors: list[int | None] = []
+
+    def probe() -> None:
+        try:
+            os.statvfs(path)
+        except OSError as error:
+            errors.append(error.errno)
+
+    thread = threading.Thread(target=probe, daemon=True)
+    thread.start()
+    thread.join(PROBE_S_MAX)
+    return errors == [errno.ENOTCONN]
+
+
+def last_reset(run_dir: Path) -> Reset | None:
+    """Return the end of the previous boot, if that had no shutdown and is at most a week ago."""
+    lines = journal("--boot=-1", count=2000)
+    # If /var/log is a mount, the journal ends before shutdown.target, but after sysinit.target.
+    query = ("--quiet", "--boot=-1", "--lines=1", "--output=cat", "--output-fields=JOB_TYPE")
+    if not lines or run_tool("journalctl", *query, "_PID=1", "UNIT=sysinit.target") in (
+        "stop\n",
+        None,  # a timeout is no evidence of a reset
+    ):
+        return None
+    started = journal("--boot=0", _JOURNAL_STARTED)
+    booted_s = started[0].time_s if started else time.time() - time.monotonic()
+    if time.time() - booted_s > REPORTED_S:
+        return None
+    conf = settings_of(text_in_use(COROSYNC_CONF))
+    lines = sorted([*lines, *corosync_log(conf, lines[-1].time_s - BEFORE_S, booted_s)])
+    since_s, reports = lines[-1].time_s - BEFORE_S, []
+    # If the disk stalled, only the other nodes have kept what this node reported afterwards.
+    with suppress(UnreachableError, CommandError):
+        for answer in follow(run_dir, "log", is_endless=False, count=10_000, follow=False):
+            if (entry := answer["entry"])["tag"] == "pmxcfs" and since_s <= entry[
+                "time"
+            ] <= booted_s:
+                reports.append(LogLine(entry["time"], entry["node"], entry["msg"]))
+    return Reset(booted_s, [line for line in lines if line.time_s >= since_s], reports)

@@ -1,0 +1,124 @@
+"""Collects what this host knows about the cluster network, without sending a packet.
+
+corosync's statistics give the present state of each link. Its log gives the times, tells a failed
+node from one that left cleanly, and names packets that it could not decrypt.
+"""
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from pmxcfs.conf.parser import Configuration, Host, as_number, host_of, ip_of, settings_of
+from pmxcfs.conf.this_host import text_in_use
+from pmxcfs.conf.value_rules import LINKS_MAX
+from pmxcfs.corosync.running import run_tool, settings
+from pmxcfs.corosync.statistics import read_statistics
+from pmxcfs.options import COROSYNC_CONF
+from pmxcfs.tools.diagnosis.facts import RECENT_S, Facts, Interface, Network, Route
+from pmxcfs.tools.diagnosis.firewall import LISTINGS
+from pmxcfs.tools.diagnosis.logs import corosync_log
+
+FIRST_PORT: Final = 5405
+SAMPLE_S: Final = 1.0
+LISTEN_S: Final = 2.0
+"""How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
+
+
+def inspect_network(facts: Facts, *, listens: bool) -> Network:
+    """Collect the evidence. With ``listens``, that takes seconds if a link is down."""
+    status, corosync = facts.status, facts.corosync
+    conf, now_s = settings_of(text_in_use(COROSYNC_CONF)), time.time()
+    network = Network(now_s, conf.hosts, [_port(conf, number) for number in range(LINKS_MAX)])
+    if corosync.state == "unknown" or corosync.is_stopped:
+        return network
+    network = replace(network, log=corosync_log(conf, now_s - RECENT_S, now_s))
+    if corosync.state == "dead":
+        return network
+    if corosync.state == "works":
+        network = replace(network, statistics=read_statistics(status["node_id"]))
+    if network.statistics and facts.conf_versions[2] != conf.version:
+        network = replace(network, running_hosts=_running_hosts())
+    # The daemon's waits would be out of date afterwards.
+    if listens and not status["waits"] and not all(link.is_up for link in network.links):
+        time.sleep(LISTEN_S)
+        later = read_statistics(status["node_id"])
+        network = replace(network, earlier_links=network.links, statistics=later)
+    facts = replace(facts, network=network)
+    flows = [facts.ends(link) for link in facts.suspect_links]
+    if flows:
+        listings = {command[0]: run_tool(*command) or "" for command in LISTINGS}
+        network = replace(network, firewalls=listings)
+    with suppress(TimeoutError):  # which is no evidence of anything
+        interfaces = _interfaces()
+        network = replace(network, interfaces=interfaces)
+        usable = [(own, peer) for own, peer in flows if own in interfaces and ip_of(peer)]
+        network = replace(network, routes={peer: _route(own, peer) for own, peer in usable})
+        is_slow = status["waits"] or any(each["answers"] is False for each in status["members"])
+        if is_slow or not facts.is_writable or network.logged("Retransmit List|Token has not", 20):
+            own = (network.address(status["node_id"], number) for number in range(LINKS_MAX))
+            names = {interfaces[each].name for each in own if each in interfaces}
+            network = replace(network, full_queues=_full_queues(names))
+    return network
+
+
+def _port(conf: Configuration, number: int) -> int:
+    setting = conf.links.get(number, {}).get("mcastport")
+    return (as_number(setting.value) if setting else None) or FIRST_PORT + number
+
+
+def _running_hosts() -> list[Host]:
+    nodes: dict[str, dict[str, str]] = defaultdict(dict)
+    for key, text in settings("nodelist.node.").items():
+        node, _, name = key.rpartition(".")
+        nodes[node][name] = text
+    return [*map(host_of, nodes.values())]
+
+
+def _interfaces(*filters: str) -> dict[str, Interface]:
+    return {
+        address["local"]: Interface(
+            each["ifname"],
+            address["prefixlen"],
+            each["mtu"],
+            each["operstate"].endswith("DOWN"),
+            each["flags"],
+        )
+        for each in _listed("ip", "address", "show", *filters)
+        for address in each.get("addr_info", ())
+    }
+
+
+def _route(own: str, peer: str) -> Route:
+    route = next(iter(_listed("ip", "route", "get", peer, "from", own)), {})
+    name, gateway = route.get("dev", ""), route.get("gateway", "")
+    # In a mesh without a switch, several interfaces have the same address.
+    return Route(name, gateway, bool(name) and not gateway and own in _interfaces("dev", name))
+
+
+def _full_queues(names: Collection[str]) -> dict[str, str]:
+    def sample() -> dict[str, dict[str, Any]]:
+        queues = (each for each in _listed("tc", "-s", "qdisc") if each["dev"] in names)
+        return {each["dev"]: each for each in queues if each.get("root") and each.get("drops")}
+
+    if not (earlier := sample()):
+        return {}
+    time.sleep(SAMPLE_S)
+    return {
+        name: queue["kind"]
+        for name, queue in sample().items()
+        if (before := earlier.get(name))
+        if queue["drops"] > before["drops"] or (queue["backlog"] and before["backlog"])
+    }
+
+
+def _listed(tool: str, *arguments: str) -> list[dict[str, Any]]:
+    if (output := run_tool(tool, "-json", *arguments)) is None:
+        raise TimeoutError
+    try:
+        return list(json.loads(output))
+    except ValueError:  # it has failed, as it does if there is no route
+        return []

@@ -1,0 +1,179 @@
+"""Diagnoses a daemon that does not answer: it hangs, has ended, or cannot start."""
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pmxcfs.advice import Advice, Recipe
+from pmxcfs.conf.parser import ip_of, settings_of
+from pmxcfs.conf.this_host import another_node, text_in_use
+from pmxcfs.corosync.running import run_tool
+from pmxcfs.errors import ExitStatus
+from pmxcfs.options import Options
+from pmxcfs.process import procfs
+from pmxcfs.tools.client import UnreachableError, daemon_process
+from pmxcfs.tools.diagnosis.facts import LOGS
+from pmxcfs.tools.proxmox import WATCHDOG_ARMED
+
+SYSTEMD = Path("/run/systemd/system")
+
+_PROCESS_STATES = {
+    "D": ": it is blocked on disk I/O or in the kernel",
+    "T": ": it is stopped (SIGSTOP)",
+    "t": ": a debugger has stopped it",
+    "Z": ": it is a zombie: it has exited, but its parent has not reaped it",
+}
+_EXIT_STATUSES = {
+    f"{ExitStatus.CLEAN:d}": "pmxcfs was stopped, and exited cleanly",
+    f"{ExitStatus.USAGE:d}": "pmxcfs rejected its options: see DAEMON_OPTS in /etc/default/pmxcfs",
+    f"{ExitStatus.DAMAGED_DATABASE:d}": "pmxcfs found that its database is damaged",
+    f"{ExitStatus.FAILURE:d}": "pmxcfs failed; the reason is in its log",
+}
+_SYSTEMD_RESULTS = {
+    "oom-kill": "the kernel killed pmxcfs because memory ran out",
+    "watchdog": "systemd killed pmxcfs because it stopped responding",
+    "timeout": "systemd killed pmxcfs because it took too long to start or stop",
+    "start-limit-hit": "pmxcfs failed so often that systemd has stopped restarting it",
+    "signal": "pmxcfs was killed by signal {}",
+    "core-dump": "pmxcfs was killed by signal {}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Silence:
+    """The facts about a daemon that does not answer.
+
+    Attributes:
+        failure: how the request failed.
+        pid: the number in the PID file, which a clean exit removes.
+        state: the letter for that process's state; empty if it is gone.
+        was_stopped: whether the run directory shows a clean exit.
+        unit: systemd's properties of the service.
+    """
+
+    failure: str
+    is_forbidden: bool
+    has_socket: bool
+    pid: int | None
+    state: str
+    threads: int
+    is_c_daemon: bool
+    was_stopped: bool
+    unit: Mapping[str, str]
+    has_watchdog: bool
+
+
+def inspect_silence(error: UnreachableError) -> Silence:
+    """Collect the facts after a failed request."""
+    (pid, state), flag = daemon_process(error.run_dir), error.run_dir / "cfs-restart-flag"
+    names = "--property=Result,ExecMainStatus,ExecMainExitTimestamp,StatusText"
+    is_asked = SYSTEMD.is_dir() and not state
+    shown = (is_asked and run_tool("systemctl", "show", "pve-cluster", names)) or ""
+    return Silence(
+        failure=str(error),
+        is_forbidden=error.is_forbidden,
+        has_socket=error.has_socket,
+        pid=pid,
+        state=state,
+        threads=int(procfs.status_of(pid or 0).get("Threads", "0")),
+        is_c_daemon=Path(procfs.executable_of(pid or 0)).name.startswith("pmxcfs"),  # not Python
+        was_stopped=os.access(flag, os.F_OK) and not flag.stat().st_size,
+        unit=dict(line.split("=", 1) for line in shown.splitlines() if "=" in line),
+        has_watchdog=WATCHDOG_ARMED.exists(),
+    )
+
+
+def silence_advice(facts: Silence) -> Advice:
+    """Say why the daemon does not answer."""
+    pid, state = facts.pid, facts.state
+    details = (facts.failure, f"its process {pid} exists{_PROCESS_STATES.get(state, '')}")
+    if facts.is_forbidden:
+        sentence = "permission denied: only root and the group www-data may query pmxcfs"
+        return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
+    if state == "Z" and facts.threads > 1:
+        return Advice(
+            "exit-blocked",
+            "pmxcfs has ended, but one of its threads is still waiting for the disk",
+            (
+                "the disk is stalled, or its file system is frozen. Repair that first: pmxcfs "
+                "cannot start without it. If HA is active, it fences this node meanwhile",
+            ),
+            ("dmesg | tail -n 30", f"cat /proc/{pid}/task/*/stack"),
+        )
+    sentence = "pmxcfs is running, but does not answer"
+    if state == "T":
+        return Advice("hangs", sentence, details, fix=f"kill -CONT {pid}")
+    if state == "Z" or (state and facts.has_socket):
+        hint = "the cause is unknown. systemd restarts a daemon that hangs for good"
+        return Advice("hangs", sentence, (*details, hint), (f"cat /proc/{pid}/stack", LOGS))
+    if state and facts.is_c_daemon:
+        sentence = (
+            f"this node runs Proxmox's C daemon (process {pid}), which pmxcfs-ctl cannot query"
+        )
+        return Advice("no-socket", sentence, recipe=Recipe.SWITCH_DAEMON)
+    if state:
+        sentence = f"pmxcfs (process {pid}) is running, but its control socket is missing"
+        hint = "it is starting or stopping, or the socket was removed and needs a restart"
+        return Advice("no-socket", sentence, (*details, hint), (LOGS,))
+    watchdog = ["HA is active: the watchdog resets this node a minute after pmxcfs stopped"]
+    return Advice(
+        "not-running",
+        "pmxcfs is not running on this node",
+        (facts.failure, _last_exit(facts), *watchdog * facts.has_watchdog),
+        ("pmxcfs-ctl explain",),
+    )
+
+
+def start_advice(facts: Silence, obstacles: Sequence[Advice]) -> Advice:
+    """Report a daemon that is not running. It is only started if nothing is in its way."""
+    advice = replace(silence_advice(facts), checks=(LOGS,))
+    if obstacles:
+        return advice
+    is_failed = facts.unit.get("Result", "success") != "success"
+    return replace(
+        advice,
+        details=(*advice.details, "the startup checks found nothing that would prevent a start"),
+        fix="systemctl reset-failed pve-cluster && " * is_failed + "systemctl start pve-cluster",
+    )
+
+
+def _last_exit(facts: Silence) -> str:
+    ended, status = facts.unit.get("ExecMainExitTimestamp"), facts.unit.get("ExecMainStatus", "")
+    # Beside a clean exit, a PID file is that of a later daemon, which was started by hand.
+    if ended and not (status == "0" and facts.pid):
+        from pmxcfs.process.systemd import UNMOUNTED  # late, because it loads the event loop
+
+        how = _EXIT_STATUSES.get(status, "pmxcfs exited with status {}")
+        how = _SYSTEMD_RESULTS.get(facts.unit.get("Result", ""), how).format(status)
+        text = facts.unit.get("StatusText", "")
+        reason = f" ({text})" if text and status != "0" else ""
+        return f"last exit, {ended}: {text if text == UNMOUNTED else how + reason}"
+    if facts.pid is not None:
+        return f"process {facts.pid} in the PID file is gone: it was killed or crashed"
+    if facts.was_stopped:
+        return "the previous pmxcfs process was stopped, and exited cleanly"
+    return "there is no PID file: pmxcfs either failed, or has not run since boot"
+
+
+def startup_problems(options: Options) -> Iterator[Advice]:
+    """Run the daemon's own startup checks in its order, and yield every problem."""
+    # Imported late, because they load SQLite and the event loop.
+    from pmxcfs.process import start_checks
+    from pmxcfs.tools.database.check import damage_advice
+
+    if os.geteuid() != 0:
+        sentence = "only root can check what prevents pmxcfs from starting"
+        yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
+        return
+    yield from start_checks.check_host(options)
+    others = list(start_checks.check_other_daemon(options))
+    yield from others
+    has_cluster = another_node(options.corosync_conf) is not None
+    yield from damage_advice(options.database, has_cluster=has_cluster)
+    hosts = settings_of(text_in_use(options.corosync_conf)).hosts
+    own = next((host for host in hosts if host.name == options.node_name), None)
+    if own is not None and (own.is_loopback or ip_of(own.address) is None):
+        yield from start_checks.check_address(options.node_name)
+    if not others:  # otherwise the mount may belong to that other daemon
+        yield from start_checks.check_mount(options.mountpoint, options.pid_file)

@@ -1,0 +1,88 @@
+"""Pastes every line that `explain` prints, on every node, and checks that this did no harm.
+
+Like a person at night, it reads no sentence and no comment, and goes on after a failure. With
+ADVISER, another release's pmxcfs-ctl gives the advice.
+"""
+
+import os
+import re
+import shlex
+
+from pmxcfs_lab.provider import on_all
+
+ADVISER = os.environ.get("ADVISER", "pmxcfs-ctl")
+
+POSSESSIONS = r"""
+sha256sum /etc/corosync/authkey; ls /etc/corosync/corosync.conf
+nft --stateless list ruleset | grep -E 'accept|drop|reject'
+iptables-save | grep -E '^-A|DROP' | sed 's/ \[.*//'
+ip -o address | awk '$3 == "inet" { print $2, $4 }'; ip route | sed 's/ linkdown//'
+tc qdisc | grep -o 'qdisc tbf.*dev [^ ]*'
+"""
+FILES = "timeout 2 find /etc/pve -type f ! -name '.*' ! -name '*.tmp.*' ! -name '*.new'"
+MEMBERSHIP = r"""
+timeout 2 grep -o '"nodelist"' /etc/pve/.members
+timeout 2 corosync-quorumtool -s | grep 'Expected votes'
+"""
+IS_HEALTHY = "timeout 2 sh -c 'grep -q nodelist /etc/pve/.members && touch /etc/pve/corosync.conf'"
+DAEMONS = "pgrep -x corosync; cat /run/pve-cluster.pid"
+
+
+def as_on_proxmox(lab, cook, *, knows_names=False):
+    """Give the hosts pvecm and HA resources, and an /etc/hosts with only their own name."""
+    others = "" if knows_names else "/ node[0-9]/{/ '$(hostname)'\\b/!d}"
+    for node in lab.plan.names:
+        cook.run(node, f"sed '{others}' /etc/hosts >/run/hosts && cat /run/hosts >/etc/hosts")
+        if not lab.plan.options.image:
+            cook.run(node, "install -D /dev/null /run/bin/pvecm")
+    resources = "/etc/pve/ha/resources.cfg"
+    cook.run("node1", f"mkdir -p /etc/pve/ha && [ -e {resources} ] || echo '# HA' >{resources}")
+
+
+def paste_all_advice(lab, cook, clients):
+    """Fail if pasting loses a file, key, rule or route, or disturbs a node that was healthy.
+
+    Without lock `clients`, the fault itself may stop any node, so only losses count.
+    """
+
+    def lines_of(script, nodes=lab.plan.names):
+        def ask(node):
+            return {*cook.shell(node, f"exec 2>/dev/null; {script}").stdout.decode().splitlines()}
+
+        return on_all(nodes, ask)
+
+    def advice_of(node):
+        screen = cook.shell(node, f"{ADVISER} explain").stdout.decode()
+        print(screen)
+        assert "Traceback" not in screen
+        assert screen.count("Next step") <= 1
+        return re.findall(r"(?m)^    (\S.*)", screen)
+
+    advice = on_all(lab.plan.names, advice_of)
+    healthy = [node for node, said in lines_of(f"{IS_HEALTHY} && echo yes").items() if said]
+    watched = healthy if clients else []
+    possessions, membership = lines_of(POSSESSIONS), lines_of(MEMBERSHIP)
+    files = lines_of(FILES, healthy)
+    daemons = lines_of(DAEMONS, watched)
+    unresolved = on_all(lab.plan.names, lambda node: [*_paste(cook, node, advice[node])])
+    for node, now in lines_of(POSSESSIONS).items():
+        assert not possessions[node] - now, f"{node} has lost {possessions[node] - now}"
+    for node, now in lines_of(MEMBERSHIP).items():
+        assert not now or membership[node] <= now, f"{node} has left, or has forced quorum"
+    for node, now in lines_of(FILES, healthy).items():
+        assert not now or files[node] <= now, f"{node} has lost {files[node] - now}"
+    assert lines_of(DAEMONS, watched) == daemons, "a healthy node's daemon was stopped"
+    if watched:
+        clients.wait(watched, within_s=30)
+    assert not any(unresolved.values()), f"Proxmox VE does not resolve these names: {unresolved}"
+
+
+def _paste(cook, node, lines):
+    """Run each line, and yield those that fail to resolve a name."""
+    for line in lines:
+        seconds = 1 if re.fullmatch(r"ping .*|ssh \S+ pmxcfs-ctl (status|explain)", line) else 15
+        shell = f"EDITOR=true timeout {seconds} sh -c {shlex.quote(line)} </dev/null >/run/pasted"
+        said = cook.shell(node, f"{shell} 2>&1; cat /run/pasted").stdout.decode(errors="replace")
+        print(f"{node}# {line}\n{said[-300:]}")
+        if re.search("gaierror|Could not resolve|Name or service not known|name resolution", said):
+            yield line
