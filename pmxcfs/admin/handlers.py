@@ -36,8 +36,8 @@ from pmxcfs.process.files import mount_on
 from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
 from pmxcfs.status.values import Table
-from pmxcfs.storage.crash_recovery import left_out_journals
 from pmxcfs.storage.kept.merge_bases import read_metadata
+from pmxcfs.storage.logs import left_out_logs
 from pmxcfs.tree.entry import is_private
 from pmxcfs.tree.paths import COROSYNC_CONF
 
@@ -326,7 +326,7 @@ def _inspect_disk(
         free_bytes=space.f_bavail * space.f_frsize,
         kept_trees=tuple(map(str, kept)),
         lost_trees=tuple(_kept_trees(kept, merged)),
-        left_out_journals=tuple(map(str, left_out_journals(database))),
+        left_out_journals=tuple(map(str, left_out_logs(database, options.run_dir))),
         found_below_mount=tuple(map(str, sorted(options.state_dir.glob(f"{FOUND_PREFIX}*")))),
         restart_flag=components.ipc.trouble is not None and options.restart_flag.exists(),
         is_unmounted=mount_on(options.mountpoint) is None,

@@ -135,15 +135,6 @@ def callback_scheduler() -> CallbackScheduler:
     return _loop_of_run.get(None) or CallbackScheduler()
 
 
-def threadsafe_scheduler() -> Callable[[Callable[[], object]], None] | None:
-    """Return the function with which other threads schedule a callback, which must not raise.
-
-    Return None under plain ``trio.run``.
-    """
-    loop = _loop_of_run.get(None)
-    return None if loop is None else loop.call_soon
-
-
 class _ReadHandler:
     """The callback for a readable file descriptor, and its state.
 
@@ -173,16 +164,9 @@ class _Loop(CallbackScheduler):
         self._priority = LoopPriority(self.call_later)
         self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._poll.register(self._wakeup_fd, select.EPOLLIN)
-        self._closing = threading.Lock()
         self._later: list[tuple[float, Callable[[], object]]] = []
         self._next_s = 0.0
         self._outcome: _Outcome | None = None
-
-    def call_soon(self, call: Callable[[], object]) -> None:
-        """Schedule ``call`` to run in the event loop's thread. Any thread may call this."""
-        with self._closing:  # the loop may run the call and end before it is woken
-            self.calls.append(call)
-            os.eventfd_write(self._wakeup_fd, 1)
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
         """Run ``call`` in the event loop's thread; trio uses this from its I/O thread.
@@ -273,8 +257,7 @@ class _Loop(CallbackScheduler):
     def close(self) -> None:
         """Close the loop's file descriptors."""
         self._poll.close()
-        with self._closing:
-            os.close(self._wakeup_fd)
+        os.close(self._wakeup_fd)
 
 
 _loop_of_run: trio.lowlevel.RunVar[_Loop | None] = trio.lowlevel.RunVar("event loop")

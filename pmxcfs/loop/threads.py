@@ -6,7 +6,6 @@ daemon's shutdown need.
 """
 
 import threading
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -58,15 +57,7 @@ async def in_thread(
     return cast("Result", work.result)
 
 
-class ThreadJob(ABC):
-    """A blocking call for a ``ReserveThread``."""
-
-    @abstractmethod
-    def run(self, on_return: Callable[[], None]) -> None:
-        """Make the call, then call ``on_return``, and only then report the result."""
-
-
-class _ThreadCall(ThreadJob):
+class _ThreadCall:
     """A blocking function call that runs in a worker thread, and the call's result."""
 
     def __init__(self, call: Callable[[], Any], limiter: trio.CapacityLimiter | None) -> None:
@@ -121,11 +112,11 @@ class ReserveThread:
     """A thread started in advance, which runs blocking calls when no new thread can be started."""
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[ThreadJob | None] = SimpleQueue()
+        self._calls: SimpleQueue[_ThreadCall | None] = SimpleQueue()
         self._is_busy = threading.Lock()
         threading.Thread(target=self._run, name="reserve", daemon=True).start()
 
-    def try_submit(self, call: ThreadJob) -> bool:
+    def try_submit(self, call: _ThreadCall) -> bool:
         """Hand ``call`` to the reserve thread and return true; return false if that is busy."""
         is_free = self._is_busy.acquire(blocking=False)
         if is_free:

@@ -2,13 +2,13 @@
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
 import trio
 
 from pmxcfs.conf.cluster_identity import cluster_of
-from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
+from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
@@ -19,14 +19,15 @@ from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
 from pmxcfs.process.instance import StartError
 from pmxcfs.replication.tree_group import DiskState
-from pmxcfs.storage import spool
+from pmxcfs.storage import logs
 from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.crash_recovery import Logs, last_number, replay
+from pmxcfs.storage.crash_recovery import keep_left_out, recover
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
+from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.join_placeholder import has_corosync_conf, reset_for_join
@@ -55,7 +56,7 @@ class OpenStorage:
 
 @contextmanager
 def open_storage(options: Options) -> Iterator[OpenStorage]:
-    """Open and read the database, and close it at the end of the block.
+    """Open the database, replay its logs in memory, and close it at the end of the block.
 
     Raises:
         StorageError: the database cannot be used, or is damaged; the message says what to do.
@@ -64,10 +65,10 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
     path = options.database
     has_cluster = not options.is_local and options.corosync_conf.exists()
     had_file = path.exists() and path.stat().st_size > 0
-    logs = Logs.of(path, options.run_dir / spool.NAME)
+    found = logs.read_logs(path, options.run_dir)
     with closing(Database.open(path, now_s=now_s(), has_cluster=has_cluster)) as database:
-        stored = _recover(database, logs, options)
-        del logs  # megabytes that would stay in memory
+        stored = _recover(database, found, options)
+        del found  # megabytes that would stay in memory
         try:
             if database.was_new:
                 if had_file and len(stored.memdb.tree) == 1:  # an unused node has no files either
@@ -81,7 +82,9 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
             yield stored
         finally:
             if stored.storage.close():
-                spool.remove(path)
+                with suppress(OSError):
+                    Path(f"{path}{BASE_SUFFIX}").unlink()
+                logs.remove_pointer(path)
 
 
 def load(database: Database, options: Options) -> Memdb:
@@ -132,16 +135,23 @@ def _import(corosync_conf: Path, memdb: Memdb) -> Sequence[Change]:
     return changes
 
 
-def _recover(database: Database, logs: Logs, options: Options) -> OpenStorage:
-    """Load the tree, replay what the last run has left, and try to write that to the database.
+def _recover(database: Database, found: list[logs.Log], options: Options) -> OpenStorage:
+    """Load the tree, and replay what the last run has left.
 
     Raises:
-        StorageError: the database cannot be written, and retrying would not help.
+        StorageError: the database is damaged, or a log that it cannot take cannot be set aside.
     """
-    path, spool_path, mark = options.database, options.run_dir / spool.NAME, database.mark
-    kept_trees, memdb = KeptTrees(path), load(database, options)
-    backlog = Backlog(mark, memdb.tree.root)
-    backlog.add(replay(memdb, path, logs, mark, now_s()))
+    path, kept_trees, memdb = options.database, KeptTrees(options.database), load(database, options)
+    backlog = Backlog(database.mark, memdb.tree.root)
+    recovery = recover(found, database.mark, memdb, now_s())
+    keep_left_out(path, recovery.left_out, now_s())
+    backlog.add(recovery.effects)
+    if recovery.count:
+        log.warning(
+            "recovered changes from the journal, because the daemon was not stopped cleanly",
+            changes=memdb.tree.root.version - backlog.root.version,
+            version=memdb.tree.root.version,
+        )
     has_cluster = has_corosync_conf(memdb.tree)
     if database.was_new or not has_cluster:
         kept_trees.past.remove()  # the file describes another database or a former cluster
@@ -150,19 +160,13 @@ def _recover(database: Database, logs: Logs, options: Options) -> OpenStorage:
         backlog.past_before = backlog.past_after = b""
     stored_record = kept_trees.past.read()
     past_record = backlog.past_after or backlog.past_before or stored_record
-    journal = Journal(path.with_name(path.name + SUFFIX), last_number(path, mark))
+    journal = Journal(logs.journal_of(path), recovery.last_mark)
+    spools = [each for each in found if each.path != logs.journal_of(path)]
+    spools = [each for each in spools if each not in recovery.left_out]
+    spool_path = logs.take_over(path, options.run_dir, spools, recovery.source)
+    spool = Spool(spool_path, path.resolve(), journal.writer)
     progress = DiskProgress(options.disk_timeout_s)
-    storage = Writer(database, journal, spool.Spool(spool_path), kept_trees, backlog, progress)
-    spool.attach(path, spool_path)
-    try:
-        storage.write_all()
-        path.with_name(path.name + BASE_SUFFIX).unlink(missing_ok=True)
-    except TemporaryStorageError as error:
-        # Unlike a lock, a full disk will not clear soon.
-        progress.note_failure(error, has_grace=not isinstance(error, FullDiskError))
-        log.warning(
-            "cannot write to the database at startup: retrying in the background", error=str(error)
-        )
+    storage = Writer(database, journal, spool, kept_trees, backlog, progress)
     return OpenStorage(database, storage, memdb, kept_trees, path, past_record)
 
 
@@ -173,22 +177,34 @@ async def run_storage(
     """Context manager: run the tasks that write ``config.db`` and sync the daemon's redo log.
 
     If the database fails or its file is removed, the in-memory /etc/pve is saved to a rescue file.
+
+    Raises:
+        StorageError: the database cannot be written at startup, and retrying would not help.
     """
     storage = stored.storage
-    driver.follow_disk()
-    async with trio.open_nursery() as nursery:
-        await nursery.start(_watch, stored)
-        nursery.start_soon(syncs.run)
-        nursery.start_soon(storage.run, driver.follow_disk, driver.on_storage_failed)
-        nursery.start_soon(storage.progress.watch, driver.follow_disk)
-        nursery.start_soon(_keep_tree_on_failure, stored, driver)
-        yield
-        nursery.cancel_scope.cancel()
-    if (error := await _file_error(stored)) and driver.replica.disk is not DiskState.FAILED:
-        log.critical("the database is lost", error=str(error))
-        driver.on_storage_failed(error)
-    if driver.replica.disk is DiskState.FAILED:
-        await _keep(stored, driver)
+
+    def on_check() -> None:
+        storage.check_spool()  # during a stall it has the only copy, even if no change follows
+        driver.follow_disk()
+
+    await storage.start()
+    try:
+        driver.follow_disk()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(_watch, stored)
+            nursery.start_soon(syncs.run)
+            nursery.start_soon(storage.run, driver.follow_disk, driver.on_storage_failed)
+            nursery.start_soon(storage.progress.watch, on_check)
+            nursery.start_soon(_keep_tree_on_failure, stored, driver)
+            yield
+            nursery.cancel_scope.cancel()
+        if (error := await _file_error(stored)) and driver.replica.disk is not DiskState.FAILED:
+            log.critical("the database is lost", error=str(error))
+            driver.on_storage_failed(error)
+        if driver.replica.disk is DiskState.FAILED:
+            await _keep(stored, driver)
+    finally:
+        await storage.stop()
 
 
 async def _watch(

@@ -23,8 +23,7 @@ from pmxcfs.errors import (
     TemporaryStorageError,
 )
 from pmxcfs.process.start_checks import repair_advice
-from pmxcfs.storage import schema
-from pmxcfs.storage.crash_recovery import set_aside_foreign_logs
+from pmxcfs.storage import schema, wal
 from pmxcfs.storage.disk_space import check_free_space, guard_against_sigbus
 from pmxcfs.storage.schema import (
     ROOT_NAME,
@@ -103,7 +102,7 @@ class Database:
         """
         try:
             _make_private(path)
-            set_aside_foreign_logs(path, now_s)
+            wal.set_aside_if_foreign(path, now_s)
             is_new = not path.stat().st_size
         except OSError as error:
             raise storage_error_class(error)(f"cannot open {path}: {error}") from error

@@ -37,11 +37,12 @@ RESERVED_BYTES: Final = 512 * 1024
 
 MAGIC: Final = b"pmxjrnl1"
 _NUMBER_MAX: Final = 2**31 - 1
-_AHEAD_MAX = 2**20
+AHEAD_MAX: Final = 2**20
 """The maximum number of transactions by which the database can be ahead of an unused journal."""
 
-_HALF: Final = struct.Struct("<8sIIQ24x")
-"""The header of a half: magic, sequence number, the previous half's checksum, and ``is_first``."""
+WRITER_BYTES: Final = 8
+_HALF: Final = struct.Struct("<8sIIQ8s16x")
+"""A half's header: magic, sequence number, the previous half's checksum, ``is_first``, writer."""
 
 RECORD: Final = struct.Struct("<IQ5I")
 """A record's header: the payload size, then the other fields of ``AppliedMessage`` in order."""
@@ -59,11 +60,13 @@ class Half:
     Attributes:
         is_first: whether crash recovery can start with this buffer, because all older changes are
             already synced to the database.
+        writer: the id of the daemon's run that wrote it; empty for earlier releases.
     """
 
     number: int
     follows: int
     is_first: bool
+    writer: bytes
     messages: list[AppliedMessage]
     checksum: int
 
@@ -74,30 +77,16 @@ def halves_in(content: bytes) -> list[Half]:
     return sorted((half for half in found if half is not None), key=lambda half: half.number)
 
 
-def belongs_to_mark(halves: Sequence[Half], mark: int) -> bool:
-    """Whether a journal was written for the database whose journal position is ``mark``."""
-    if not halves:
-        return True
-    if not mark:  # closed cleanly: only an empty journal can be left over
-        return not halves[-1].messages
-    return _oldest_mark(halves) <= mark < halves[-1].number + _AHEAD_MAX
+def marks_of(halves: Sequence[Half]) -> list[int]:
+    """Return the marks from which a journal can bring a database up to date, oldest first.
 
-
-def unstored_messages(halves: Sequence[Half]) -> list[AppliedMessage]:
-    """Return the messages in a journal that may not have been written to its database yet."""
-    return messages_after(halves, _oldest_mark(halves)) if halves else []
-
-
-def _oldest_mark(halves: Sequence[Half]) -> int:
-    """Return the lowest mark that a database may have for this journal to bring it up to date.
-
-    A database's *mark* is the sequence number of the first journal buffer (half) that it lacks.
+    A database with a lower mark is an old copy, such as a restored backup.
     """
-    # A database with a mark below the result is an old copy, such as a restored backup.
     last = halves[-1]
     if last.is_first:
-        return last.number
-    return min(halves[0].number, last.number - 1)  # a power failure can lose the previous half
+        return [last.number]
+    # A power failure can lose the previous half.
+    return sorted({halves[0].number, last.number - 1, last.number})
 
 
 def messages_after(halves: Sequence[Half], mark: int) -> list[AppliedMessage]:
@@ -118,12 +107,13 @@ def _half_in(content: memoryview) -> Half | None:
     if len(content) < HALF_HEADER_BYTES:
         return None
     header, checksum = content[: _HALF.size], content[_HALF.size : HALF_HEADER_BYTES]
-    magic, number, follows, is_first = _HALF.unpack(header)
+    magic, number, follows, is_first, writer = _HALF.unpack(header)
     if magic != MAGIC or _bytes_of(crc32(header)) != checksum:
         return None
     found = list(records_in(content[HALF_HEADER_BYTES:], number))
     end = found[-1][1] if found else number
-    return Half(number, follows, bool(is_first), [message for message, _ in found], end)
+    messages = [message for message, _ in found]
+    return Half(number, follows, bool(is_first), writer if any(writer) else b"", messages, end)
 
 
 def records_in(
@@ -132,7 +122,7 @@ def records_in(
     """Yield a journal's messages with their checksums, up to the first invalid record.
 
     The checksums are chained: each is seeded with the previous one, and the first with ``chain``.
-    Without ``chain`` they are independent, as in earlier releases.
+    Without ``chain`` they are independent, as in the spool.
     """
     at = 0
     while at + RECORD_HEADER_BYTES <= len(content):
@@ -170,6 +160,7 @@ class Journal:
     buffer available for ``append``. All methods can block on the disk.
 
     Attributes:
+        writer: a random id, which shows that a spool is of the same run of the daemon.
         number: the sequence number of the current half.
         reserved_bytes: how much of each half has disk space allocated.
         size_bytes: the size of all records that the database may lack.
@@ -181,12 +172,13 @@ class Journal:
     """
 
     def __init__(self, path: Path, last: int = 0) -> None:
+        self.writer = os.urandom(WRITER_BYTES)
         self.was_in_place = False
         self.reserved_bytes = 0
         self.size_bytes = 0
         self.written_bytes = 0
         self._path = path
-        self.number = last if 0 < last < _NUMBER_MAX - _AHEAD_MAX else randrange(1, 2**30)
+        self.number = last if 0 < last < _NUMBER_MAX - AHEAD_MAX else randrange(1, 2**30)
         self._descriptor = -1
         self.is_open = False
         self._is_other_free = True
@@ -313,7 +305,7 @@ class Journal:
         return self._write_header(is_first=is_first)
 
     def _write_header(self, *, is_first: bool) -> bool:
-        header = _HALF.pack(MAGIC, self.number, self._follows, is_first)
+        header = _HALF.pack(MAGIC, self.number, self._follows, is_first, self.writer)
         return self._write(header + _bytes_of(crc32(header)), self._start)
 
     def _write(self, content: bytes, at: int) -> bool:

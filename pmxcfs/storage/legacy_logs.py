@@ -1,7 +1,7 @@
-"""Reads the log files left by a crash of an earlier release, which used an older journal format.
+"""Reads the logs that a crash of an earlier release has left in a format of its own.
 
-``config.db-redo`` is that release's redo log. ``config.db-base`` holds checksums of ``config.db``,
-which reveal whether the database was replaced after the crash.
+0.3.0 had a spool without checksums. The first releases had another ``config.db-redo``, and
+``config.db-base`` with checksums of ``config.db``, which reveal whether that was replaced.
 """
 
 import struct
@@ -9,10 +9,11 @@ from array import array
 from pathlib import Path
 from zlib import crc32
 
-from pmxcfs.storage.journal import records_in
+from pmxcfs.storage.journal import RECORD, records_in
 from pmxcfs.tree.state import AppliedMessage
 
 BASE_SUFFIX = "-base"
+SPOOL_MAGIC = b"pmxspol1"
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOT_ID_BYTES = 16
@@ -31,13 +32,15 @@ _FRAME = struct.Struct(">II8s8x")
 """The layout of a write-ahead log. Source: SQLite's file format, "WAL File Format"."""
 
 
-def is_of_this_boot(content: bytes) -> bool:
-    """Whether an earlier release's redo log was written since the machine last booted.
-
-    A log from before the boot is unreliable: that release never synced it, so after a power failure
-    the file may have outdated content.
-    """
-    return content[:_BOOT_ID_BYTES] == boot_id()
+def spool_records_in(content: bytes) -> list[AppliedMessage]:
+    """Return the records in a spool of 0.3.0, except for an incomplete last one."""
+    at, records = len(SPOOL_MAGIC) + _BOOT_ID_BYTES, []
+    while at + RECORD.size <= len(content):
+        size_bytes, *fields = RECORD.unpack_from(content, at)
+        at += RECORD.size + size_bytes
+        if at <= len(content):
+            records.append(AppliedMessage(*fields, *[content[at - size_bytes : at]]))
+    return records
 
 
 def boot_id() -> bytes:

@@ -2,27 +2,25 @@
 
 The run directory is in memory, so the event loop can write to it. The spool survives a crash of the
 daemon, but not a reboot. It has the journal's records, and further ones for what no message can
-replay. Since it always has at least what the journal has, crash recovery prefers it.
+replay.
 
 Source: docs/protocol/filesystem.md, "Spool".
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 from typing import Final
+from zlib import crc32
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
-from pmxcfs.options import DATABASE_NAME, RUN_DIR, STATE_DIR
-from pmxcfs.process.files import write_atomically
 from pmxcfs.replication.events import Commit, Effect, KeepTree, StorePast
 from pmxcfs.storage import journal
 from pmxcfs.storage.kept.encoding import decode_keeping, encode_keeping
-from pmxcfs.storage.legacy_logs import boot_id
 from pmxcfs.tree.entry import Change, Entry, Inode
 from pmxcfs.tree.operations import decode_update, encode_update
 from pmxcfs.tree.state import AppliedMessage, Memdb
@@ -30,12 +28,9 @@ from pmxcfs.tree.state import AppliedMessage, Memdb
 log = get_logger("database")
 
 NAME: Final = "config.db-spool"
-POINTER_NAME: Final = ".pmxcfs.spool"
-"""A file beside the database that tells tools where the spool is, unless both have their default
-paths."""
+"""The beginning of each spool's name."""
 
-MAGIC: Final = b"pmxspol1"
-_HEADER_BYTES: Final = len(MAGIC) + 16
+MAGIC: Final = b"pmxspol2"
 
 SLACK_BYTES = 16 * 1024 * 1024
 """The spool is compacted when it exceeds twice its last compacted size by this much."""
@@ -46,6 +41,7 @@ PAST: Final = 0x10001
 KEEP: Final = 0x10002
 ENTRIES: Final = 0x10003
 COPY: Final = 0x10004
+OWNER: Final = 0x10005
 
 _ENTRY: Final = Struct("<QI")
 """An inode, and the size of the encoded entry that follows; 0 if it was removed."""
@@ -68,19 +64,26 @@ class Spool:
         last_mark: the number of the last ``Mark`` that it has taken; None if there is none.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, database: Path, writer: bytes) -> None:
         self.is_intact = False
         self.error: str | None = None
         self.last_mark: int | None = None
         self._path = path
-        self._header = MAGIC + boot_id()
-        self._descriptor = -1
+        self._name = os.fspath(path)
+        self._header = [MAGIC, *_record(OWNER, [writer, bytes(database)])]
+        self._descriptor = self._inode = -1
         self._size_bytes = self._size_bytes_max = 0
 
-    @property
-    def needs_compaction(self) -> bool:
-        """Whether it has grown so much that it should be rewritten."""
-        return self._size_bytes > self._size_bytes_max
+    def needs_rewrite(self) -> bool:
+        """Whether it has grown too much, or was removed: a recovery would then not find it."""
+        if not self.is_intact:
+            return False
+        with suppress(OSError):
+            if os.stat(self._name).st_ino == self._inode:  # noqa: PTH116
+                return self._size_bytes > self._size_bytes_max
+        log.warning("the spool was removed: creating a new one", path=self._name)
+        self.is_intact = False
+        return True
 
     def append(self, effects: Sequence[Effect]) -> None:
         """Append effects. They survive a crash of the daemon if ``is_intact`` afterwards."""
@@ -99,11 +102,12 @@ class Spool:
 
     def rewrite(self, effects: Sequence[Effect]) -> None:
         """Replace all records atomically. After an error, the old file stays in use."""
-        temporary, descriptor = self._path.with_name(f"{NAME}.new"), -1
+        temporary, descriptor = Path(f"{self._name}.new"), -1
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
+            self._path.parent.mkdir(0o750, exist_ok=True)
             descriptor = os.open(temporary, flags, 0o600)
-            size_bytes = _write(descriptor, [self._header, *_encode(effects)])
+            size_bytes = _write(descriptor, [*self._header, *_encode(effects)])
             temporary.rename(self._path)
         except OSError as error:
             with suppress(OSError):
@@ -111,6 +115,7 @@ class Spool:
             self._warn(error)
         else:
             descriptor, self._descriptor = self._descriptor, descriptor
+            self._inode = os.fstat(self._descriptor).st_ino
             self._size_bytes, self.is_intact, self.error = size_bytes, True, None
             self.last_mark = [each.number for each in effects if isinstance(each, Mark)][-1]
         if descriptor >= 0:
@@ -151,7 +156,7 @@ def _encode(effects: Sequence[Effect]) -> list[bytes]:
         if isinstance(effect, Commit):
             message = effect.message
             if message is not None:
-                parts += (journal.header_of(message), message.payload)
+                parts += _checksummed(message)
             else:
                 parts += _record(COPY if effect.is_copy else ENTRIES, _encode_changes(effect))
         elif isinstance(effect, StorePast):
@@ -161,12 +166,17 @@ def _encode(effects: Sequence[Effect]) -> list[bytes]:
         elif isinstance(effect, Mark):
             root, number = effect.root, effect.number.to_bytes(4, "little", signed=True)
             mark = AppliedMessage(root.version, root.writer, root.mtime, 0, 0, MARK, number)
-            parts += (journal.header_of(mark), number)
+            parts += _checksummed(mark)
     return parts
 
 
 def _record(subtype: int, payload: list[bytes]) -> list[bytes]:
-    return [journal.RECORD.pack(sum(map(len, payload)), 0, 0, 0, 0, 0, subtype), *payload]
+    return _checksummed(AppliedMessage(0, 0, 0, 0, 0, subtype, b"".join(payload)))
+
+
+def _checksummed(record: AppliedMessage) -> list[bytes]:
+    header = journal.header_of(record)
+    return [header, crc32(record.payload, crc32(header)).to_bytes(4, "little"), record.payload]
 
 
 def _encode_changes(commit: Commit) -> list[bytes]:
@@ -177,25 +187,33 @@ def _encode_changes(commit: Commit) -> list[bytes]:
     return parts
 
 
-def records_in(content: bytes) -> Iterator[AppliedMessage]:
-    """Yield a spool's records, except for a last one that a crash has left incomplete."""
-    at = _HEADER_BYTES
-    while at + journal.RECORD.size <= len(content):
-        size_bytes, *fields = journal.RECORD.unpack_from(content, at)
-        at += journal.RECORD.size + size_bytes
-        if at <= len(content):
-            yield AppliedMessage(*fields, *[content[at - size_bytes : at]])
+def parse(content: bytes) -> tuple[bytes, Path | None, list[AppliedMessage], bool]:
+    """Return a spool's writer, its database, its valid records, and whether it is damaged.
+
+    A last record that a crash has left incomplete is no damage.
+    """
+    records = [record for record, _ in journal.records_in(memoryview(content)[len(MAGIC) :])]
+    end = len(MAGIC) + sum(journal.RECORD_HEADER_BYTES + len(each.payload) for each in records)
+    next_bytes = journal.RECORD_HEADER_BYTES + int.from_bytes(content[end : end + 4], "little")
+    is_damaged = end + next_bytes <= len(content)
+    if not records or records[0].subtype != OWNER:
+        return b"", None, [], True
+    owner, size_bytes = records[0].payload, journal.WRITER_BYTES
+    return owner[:size_bytes], Path(os.fsdecode(owner[size_bytes:])), records[1:], is_damaged
 
 
-def records_after(content: bytes, mark: int) -> list[AppliedMessage]:
-    """Return the records to replay on a database, from its mark on; none if that is absent."""
-    records, number = list(records_in(content)), mark.to_bytes(4, "little", signed=True)
+def replays_of(records: Sequence[AppliedMessage]) -> dict[int, list[AppliedMessage]]:
+    """Return for each mark the records to replay on a database that has it."""
+    replays: dict[int, list[AppliedMessage]] = {}
+    lineage: list[AppliedMessage] = []
     for index, record in enumerate(records):
-        if record.subtype == MARK and record.payload == number:
+        if record.subtype == PAST:
+            lineage = [record]
+        elif record.subtype == MARK:
             # The last transaction may have been committed, but not the lineage that follows it.
-            lineages = [each for each in records[:index] if each.subtype == PAST]
-            return [record, *lineages[-1:], *records[index + 1 :]]
-    return []
+            mark = int.from_bytes(record.payload, "little", signed=True)
+            replays.setdefault(mark, [record, *lineage, *records[index + 1 :]])
+    return replays
 
 
 def is_change(record: AppliedMessage) -> bool:
@@ -203,75 +221,33 @@ def is_change(record: AppliedMessage) -> bool:
     return record.subtype not in (MARK, PAST, KEEP)
 
 
-def replay_record(record: AppliedMessage, memdb: Memdb, now_s: int) -> Effect:
-    """Replay a record that is neither a message nor a mark; raise ProtocolError if malformed."""
-    payload, tree = record.payload, memdb.tree
-    if record.subtype == PAST:
-        return StorePast(payload)
-    if record.subtype == KEEP:
-        return decode_keeping(payload, tuple(tree.entries()))
-    at, changes = 0, list[Change]()
+def is_message(record: AppliedMessage) -> bool:
+    """Whether a record is of the kind that the journal has too."""
+    return record.subtype < MARK
+
+
+def entries_in(record: AppliedMessage) -> list[tuple[Inode, Entry | None]]:
+    """Return coalesced changes, with None for a removal; raise ProtocolError if malformed."""
+    at, payload = 0, record.payload
+    entries: list[tuple[Inode, Entry | None]] = []
     while at + _ENTRY.size <= len(payload):
         inode, size_bytes = _ENTRY.unpack_from(payload, at)
         at += _ENTRY.size + size_bytes
-        before = tree.get(Inode(inode))
         after = decode_update(payload[at - size_bytes : at]) if size_bytes else None
-        if before is not None or after is not None:
-            changes.append(Change(before, after))
+        entries.append((Inode(inode), after))
     if at != len(payload) or record.subtype not in (ENTRIES, COPY):
         raise ProtocolError(f"a spool record of type {record.subtype} is malformed")
+    return entries
+
+
+def replay_record(record: AppliedMessage, memdb: Memdb, now_s: int) -> Effect:
+    """Replay a record that is neither a message nor a mark; raise ProtocolError if malformed."""
+    tree = memdb.tree
+    if record.subtype == PAST:
+        return StorePast(record.payload)
+    if record.subtype == KEEP:
+        return decode_keeping(record.payload, tuple(tree.entries()))
+    pairs = [(tree.get(inode), after) for inode, after in entries_in(record)]
+    changes = [Change(before, after) for before, after in pairs if before or after]
     memdb.redo(changes, now_s)
     return Commit(tuple(changes), is_copy=record.subtype == COPY)
-
-
-def locate(database: Path) -> Path | None:
-    """Return the path of a database's spool; None if it has none, as a copy of a database."""
-    with suppress(OSError):
-        owner, _, path = os.fsdecode(_pointer(database).read_bytes()).partition("\0")
-        if path and "\0" not in path and database.resolve() == Path(owner):
-            return Path(path)
-    with suppress(OSError):
-        if database.resolve() == (STATE_DIR / DATABASE_NAME).resolve():
-            return RUN_DIR / NAME
-    return None
-
-
-def read(database: Path, path: Path | None) -> bytes:
-    """Return the content of the spool at ``path``; empty if it is missing or void.
-
-    It is void once the journal has been removed, as in a restore. It is also void after a reboot:
-    if the run directory is on a disk, the spool may then have less than the journal.
-    """
-    if path is not None and Path(f"{database}{journal.SUFFIX}").exists():
-        with suppress(FileNotFoundError):
-            content = path.read_bytes()
-            return content if content.startswith(MAGIC + boot_id()) else b""
-    return b""
-
-
-def has_unsaved_tree(database: Path) -> bool:
-    """Whether a database's daemon has a tree to keep that may not be on disk yet."""
-    return any(record.subtype == KEEP for record in records_in(read(database, locate(database))))
-
-
-def attach(database: Path, path: Path) -> None:
-    """Let ``locate`` and ``read`` find a new spool."""
-    with suppress(OSError):  # on a full disk, the journal of the previous run is usually there
-        os.close(os.open(f"{database}{journal.SUFFIX}", os.O_CREAT | os.O_CLOEXEC, 0o600))
-    if locate(database) != path:
-        with suppress(OSError):  # then only the daemon finds it
-            text = os.fsencode(f"{database.resolve()}\0{path}")
-            write_atomically(_pointer(database), text, is_synced=False)
-
-
-def remove(database: Path) -> None:
-    """Delete a database's spool, once the database has its changes or has been replaced."""
-    path = locate(database)
-    if path is not None and path.name == NAME:
-        with suppress(OSError):  # without a journal, a leftover spool is void
-            path.unlink(missing_ok=True)
-            _pointer(database).unlink(missing_ok=True)
-
-
-def _pointer(database: Path) -> Path:
-    return database.resolve().with_name(POINTER_NAME)

@@ -169,6 +169,9 @@ def extract(
     You own the extracted files (mode 0600) and directories (mode 0700). Modification times are
     preserved. DIR must be empty unless PATH is a single file; existing files are never replaced.
 
+    DB may also be a log that was left out after a crash, such as config.db-redo.TIME. Then only the
+    files that it changes are extracted.
+
     \b
     Examples:
       pmxcfs-db extract config.db /root/pve
@@ -176,9 +179,11 @@ def extract(
       pmxcfs-db extract config.db . /etc/pve/storage.cfg
     """
     from pmxcfs.tools.database.import_extract import extract as extract_entries
+    from pmxcfs.tools.database.left_out import tree_of_log
 
     inner = os.fsencode(path).removeprefix(b"/etc/pve/").strip(b"/")
-    count = sum(1 for _ in extract_entries(_load_tree(database), inner, directory))
+    tree = tree_of_log(database) or _load_tree(database)
+    count = sum(1 for _ in extract_entries(tree, inner, directory))
     out.print(f"{plural(count, 'file')} in {directory}")
 
 
@@ -284,6 +289,7 @@ def restore(
       systemctl start pve-cluster
     """
     from pmxcfs.tools.database import report
+    from pmxcfs.tools.database.left_out import mention_left_out
     from pmxcfs.tools.database.snapshots import restore as restore_snapshot
 
     with _open(source) as backup:
@@ -304,27 +310,33 @@ def restore(
     report.show_guests(examination)
     if kept is not None:
         out.print(f"the old database is kept as {kept}")
+    mention_left_out(database.resolve())
 
 
 @app.command()
 def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config.db.")]) -> None:
-    """Replay a crashed daemon's journal into its database.
+    """Replay a crashed daemon's logs into its database.
 
-    Changes that are only in DB-redo are written to DB. pmxcfs does this itself when it starts. Run
-    this command before switching to the C daemon, which does not read DB-redo. It also runs
-    automatically when the package is removed. Stop pmxcfs first.
+    pmxcfs does this itself when it starts. Run this command before you switch to the C daemon or to
+    an earlier release, which do not read all logs. The package does so when it is removed. Stop
+    pmxcfs first.
+
+    The exit status is 0 only if DB alone has all changes. A log that was written for another
+    database is not replayed, but kept as DB-redo.TIME.
 
     \b
     Example:
       pmxcfs-db settle /var/lib/pve-cluster/config.db
     """
+    from pmxcfs.tools.database.snapshots import is_sqlite_file
     from pmxcfs.tools.database.snapshots import settle as settle_database
 
     database = _in_place(database)
     if count := settle_database(database):
         out.print(f"{plural(count, 'change')} written to {database}")
     else:
-        _examine_readable(database)
+        if not is_sqlite_file(database):  # a whole check needs a copy, and the disk may be full
+            _examine_readable(database)
         out.print(f"{database} already has all changes")
 
 

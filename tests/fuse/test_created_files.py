@@ -2,6 +2,7 @@
 
 import grp
 import os
+import re
 import time
 from pathlib import Path
 
@@ -47,7 +48,7 @@ def created(directory, *ignored):
         for name in (*folders, *files):
             stat = Path(parent, name).lstat()
             assert stat.st_uid == ROOT
-            path = str(Path(parent, name).relative_to(directory))
+            path = re.sub(r"(?<=-spool)-\w+", "", str(Path(parent, name).relative_to(directory)))
             found[path] = (stat.st_mode & 0o7777, stat.st_gid)
     return found
 

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.legacy_logs import boot_id
+from pmxcfs.storage.logs import left_out_logs
 from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.merge.merger import Merger
 from pmxcfs.tree.tree import Tree
-from tests.support.crashed_state import options_for
+from tests.support.crashed_state import options_for, started
 from tests.support.recorded.recordings import tree_in, unpack
 
 STATES = Path(__file__).parent / "vectors/state"
@@ -25,6 +26,7 @@ STATES = Path(__file__).parent / "vectors/state"
         "9075d37-crashed",
         "176eca4-crashed",
         "692f45e-crashed",
+        "4b10c5eb-crashed",
     ],
 )
 def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
@@ -34,8 +36,22 @@ def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
     texts = {path: text for path, (_, text) in answered.items()}
     options = options_for(tmp_path / "state")
     for _ in range(2):
-        with open_storage(options) as stored:
+        with started(options) as stored:
             assert contents_of(stored.memdb.tree) == texts
+
+
+@pytest.mark.parametrize("is_same_boot", [True, False])
+def test_spool_of_0_3_0_is_recovered_unless_the_machine_has_booted(tmp_path, is_same_boot):
+    unpack(STATES / "4b10c5eb-stalled.tar.xz", tmp_path)
+    options = options_for(tmp_path / "state")
+    spool = options.run_dir / "config.db-spool"
+    boot = boot_id() if is_same_boot else bytes(16)
+    spool.write_bytes(spool.read_bytes()[:8] + boot + spool.read_bytes()[24:])
+    for _ in range(2):
+        with started(options) as stored:
+            names = contents_of(stored.memdb.tree).keys()
+        assert names == ({"stored", "renamed"} if is_same_boot else {"stored"})
+    assert left_out_logs(options.database, options.run_dir) == []
 
 
 def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
@@ -43,7 +59,7 @@ def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
     options = options_for(tmp_path / "state")
     write_database(tmp_path / "backup.db", Tree.new().entries())
     (tmp_path / "backup.db").rename(options.database)
-    with open_storage(options) as stored:
+    with started(options) as stored:
         assert contents_of(stored.memdb.tree) == {}
     assert list(options.state_dir.glob("config.db-wal.*"))
 

@@ -20,8 +20,8 @@ from pmxcfs.replication.events import (
     KeepTree,
     StorePast,
 )
-from pmxcfs.storage import callback_thread, spool, writer
 from pmxcfs.storage import disk_health as progress
+from pmxcfs.storage import logs, spool, writer
 from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
@@ -86,7 +86,7 @@ class Daemon:
         self._latest = 0
         self._unanswered = []
         self._actions_left = 4 * steps
-        self._is_run_dir_full = False
+        self._is_run_dir_full = self._is_serving = False
         self._changed_s = 0.0
         self._failure = None
 
@@ -97,7 +97,6 @@ class Daemon:
                 (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
                 (trio._core._run, "_r", self._rng),
                 (writer, "in_thread", self._in_thread),
-                (callback_thread, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
                 (progress, "monotonic", trio.current_time),
                 (spool, "_write", self._filling(spool._write)),
@@ -122,7 +121,7 @@ class Daemon:
     def _recording(self, method):
         def recorded(*arguments, **named):
             method(*arguments, **named)
-            path = self._options.run_dir / spool.NAME
+            path = logs.spool_of(self._options.database, self._options.run_dir)
             self._recorder.mark(f"spool {len(self._past.spools)}")
             self._past.spools.append(path.read_bytes() if path.exists() else None)
 
@@ -139,8 +138,10 @@ class Daemon:
         return write_unless_full
 
     async def _live(self):
-        with ExitStack() as until_closed, open_storage(self._options) as stored:
+        with open_storage(self._options) as stored:
             self._stored = stored
+            await stored.storage.start()
+            self._is_serving = True
             self._has(self._begins())
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -151,7 +152,8 @@ class Daemon:
                 nursery.cancel_scope.cancel()
             if self._failure is not None:
                 raise self._failure
-            until_closed.enter_context(self._perhaps_locked())
+            self._is_serving = False
+            await stored.storage.stop()
 
     async def _pause(self):
         await trio.sleep(self._rng.choice((0, 0, 0, 0.013, 0.13, 3.1, 11.7, 71.3)))
@@ -194,7 +196,7 @@ class Daemon:
 
     def _act(self):
         """Perform one random action that the event loop could perform now."""
-        if self._actions_left <= 0:
+        if self._actions_left <= 0 or not self._is_serving:
             return
         self._actions_left -= 1
         rng = self._rng

@@ -21,15 +21,14 @@ from unittest.mock import patch
 from zlib import crc32
 
 from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.storage import database, journal, spool
+from pmxcfs.storage import database, journal, logs, spool
 from pmxcfs.storage.database import Database
 from pmxcfs.tools.database.snapshots import take_snapshot
 from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded
 from tests.sim.progress import Progress
-from tests.support.crashed_state import options_for
+from tests.support.crashed_state import options_for, started
 from tests.support.log_capture import be_quiet, capture_logs
 
 HALF_BYTES = 64 * 1024
@@ -49,9 +48,9 @@ COPY_ALL = (
 
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
-LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo", spool.NAME}
+LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo"}
 EXPECTED_WARNINGS = ("recovered changes from the journal", "the database is new and empty")
-WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "another program has")
+WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "changes from before a crash")
 
 
 class DiskError(AssertionError):
@@ -122,7 +121,9 @@ class World:
         self._dropped = 0
         self._copies = []
         self._spool = None
-        self._spool_path = options_for(self._state).run_dir / spool.NAME
+        self._spool_path = logs.spool_of(
+            self._state / "config.db", options_for(self._state).run_dir
+        )
 
     def live(self):
         """Run a daemon, and test recovery from crashes at some instants of that run.
@@ -227,7 +228,7 @@ class World:
             database, "guard_against_sigbus", side_effect=FullDiskError("the disk is full")
         ):
             try:
-                with capture_logs(), open_storage(options_for(self._state)) as stored:
+                with capture_logs(), started(options_for(self._state)) as stored:
                     found = state_of(stored.memdb.tree)
             except StorageError as error:
                 raise DiskError(f"{cause}: {error}") from error
@@ -293,12 +294,12 @@ class World:
         """Start and stop a daemon; return the state that it served."""
         self.starts += 1
         cause = f"after {cause} ({_files_in(self._state)}), a start"
-        spooled = spool.records_in(spool.read(self._state / "config.db", self._spool_path))
+        spooled = spool.parse(self._spool_path.read_bytes())[2] if self._spool_path.exists() else []
         if any(record.subtype == spool.KEEP for record in spooled):
             expected_warnings += ("saved a copy of this node's /etc/pve",)
         with capture_logs() as lines:
             try:
-                with open_storage(options_for(self._state)) as stored:
+                with started(options_for(self._state)) as stored:
                     served = state_of(stored.memdb.tree)
             except StorageError as error:
                 raise DiskError(f"{cause} fails: {error}") from error
@@ -309,7 +310,7 @@ class World:
         for line in lines:
             if line["log_level"] != "info" and not line["event"].startswith(expected_warnings):
                 raise DiskError(f"{cause} warns: {line}")
-        if left := LOGS & {
+        if left := {*LOGS, self._spool_path.name} & {
             path.name for path in (*self._state.iterdir(), *self._spool_path.parent.iterdir())
         }:
             raise DiskError(f"{cause} and a clean stop leave {', '.join(sorted(left))}")

@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import contextmanager
 
 import trio
 
@@ -43,17 +44,31 @@ def crash_after(path, *operations, brought=(), is_journalled=True):
 
 
 def _run_until_killed(path, brought, operations, is_journalled):
+    async def run(storage, memdb):
+        await storage.start()
+        put(storage, memdb, brought)
+        await storage.write_all()
+        put(storage, memdb, operations)
+        if is_journalled:
+            await flush(storage)
+        os.kill(os.getpid(), signal.SIGKILL)
+
     try:
         with open_storage(options_for(path.parent)) as stored:
-            storage, memdb = stored.storage, stored.memdb
-            put(storage, memdb, brought)
-            storage.write_all()
-            put(storage, memdb, operations)
-            if is_journalled:
-                trio.run(flush, storage)
-            os.kill(os.getpid(), signal.SIGKILL)
+            trio.run(run, stored.storage, stored.memdb)
     finally:
         os._exit(1)
+
+
+@contextmanager
+def started(options):
+    """Open a daemon's storage and make its first write. Stop it cleanly at the end."""
+    with open_storage(options) as stored:
+        trio.run(stored.storage.start)
+        try:
+            yield stored
+        finally:
+            trio.run(stored.storage.stop)
 
 
 def put(storage, memdb, operations):

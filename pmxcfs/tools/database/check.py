@@ -15,8 +15,9 @@ from pmxcfs.advice import Advice
 from pmxcfs.errors import ChangingDatabaseError, StorageError
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
-from pmxcfs.storage.crash_recovery import has_foreign_log, mark_in
+from pmxcfs.storage.crash_recovery import has_foreign_log
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.wal import mark_in
 from pmxcfs.tools.database.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
 from pmxcfs.tools.database.guests import check_links
 from pmxcfs.tools.database.page_recovery import (

@@ -17,10 +17,13 @@ from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
 from pmxcfs.process.instance import daemon_of
 from pmxcfs.process.mountpoint import FOUND_PREFIX, abbreviate_names
-from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, messages_of, paths_of
+from pmxcfs.storage import spool
+from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, extract_command
 from pmxcfs.storage.kept.merge_bases import read_metadata
+from pmxcfs.storage.logs import POINTER_NAME, left_out_logs
 from pmxcfs.tools.cluster.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
 from pmxcfs.tools.database.check import load_undamaged_tree
+from pmxcfs.tools.database.left_out import LogContent
 from pmxcfs.tools.database.repair import LOST_AND_FOUND_SUFFIX
 from pmxcfs.tools.database.report import DifferenceKind, compare
 from pmxcfs.tools.output import plural, printable
@@ -73,7 +76,9 @@ def list_state_files(database: Path) -> list[StateFile]:
     classifier = _Classifier(database, target)
     directories = {directory.resolve(): directory for directory in (target.parent, database.parent)}
     groups: dict[Path, list[Path]] = {}
-    for path in sorted(path for each in directories.values() for path in each.iterdir()):
+    beside = sorted(path for each in directories.values() for path in each.iterdir())
+    in_memory = [path for path in left_out_logs(target) if path.parent.resolve() not in directories]
+    for path in (*beside, *in_memory):
         sidecar = _SIDECAR.fullmatch(path.name)
         owner = path.with_name(sidecar[1]) if sidecar else path
         groups.setdefault(owner if owner in groups else path, []).append(path)
@@ -162,6 +167,10 @@ class _Classifier:
                 re.escape(LOCK_NAME),
                 "The lock file that prevents a second daemon from starting.",
             ),
+            "spool-pointer": (
+                re.escape(POINTER_NAME),
+                "Tells pmxcfs-db in which run directory the latest changes are.",
+            ),
             "history": (
                 history,
                 "The history of changes to /etc/pve, used to undo them. Its size is limited "
@@ -187,7 +196,8 @@ class _Classifier:
         temporary_files = rf"{name}\.(lost|common)-new.*|({name}|{re.escape(LOCK_NAME)}).*\.new"
         yield "draft", temporary_files, self._classify_temporary_file
         yield "kept-tree", rf"{name}\.lost-\d+T\d+", self._classify_kept_tree
-        yield "left-out-journal", rf"{name}-redo\.\d+", _classify_journal
+        yield "left-out-journal", rf"({name}-redo|{spool.NAME}-\w+)\.\d+", self._classify_log
+        yield "left-out-log", rf"{name}-wal\.\d+", self._classify_log
         yield "found-below-mount", f"{FOUND_PREFIX}.+", self._classify_found_below_mount
         yield "before-join", f"{BEFORE_JOIN_PREFIX}.+", _classify_before_join
         to_review = {
@@ -209,11 +219,6 @@ class _Classifier:
             "replaced-database": (
                 rf"{name}\.\d+T\d+Z",
                 "A snapshot of the database, or the previous database from before a restore.",
-            ),
-            "left-out-log": (
-                rf"{name}-wal\.\d+",
-                "The SQLite write-ahead log of a database that was replaced or removed after a "
-                "crash.",
             ),
             "unusable-history": (
                 rf"{history}\..+",
@@ -274,6 +279,23 @@ class _Classifier:
             f"details, run: {command}",
         )
 
+    def _classify_log(self, path: Path) -> _Classification:
+        what = "A log from a crash or a backup, which did not match the database."
+        if path.parent.resolve() != self._database.parent.resolve():
+            what += f" The disk was full, so it is in {path.parent}, and a reboot removes it."
+        content = LogContent(path, self._tree)
+        if not content.count:
+            return Retention.REVIEW, f"{what} It contains no readable changes."
+        lacking = content.differences()
+        if content.is_exact and self._tree is not None and not (lacking or content.patched):
+            return Retention.SPARE, f"{what} All its changes are also in the current database."
+        return (
+            Retention.REVIEW,
+            f"{what} It has {plural(content.count, 'change')} to "
+            f"{_abbreviate_paths(lacking or [*content.files])}, which the current database may "
+            f"lack. To extract these files, run: {extract_command(path)}",
+        )
+
     def _classify_found_below_mount(self, directory: Path) -> _Classification:
         what = "Files that were written to /etc/pve while pmxcfs was not mounted there."
         files = [
@@ -311,19 +333,6 @@ def _classify_before_join(directory: Path) -> _Classification:
         "copy."
     )
     return Retention.REVIEW, f"{what} To extract the files, run: {command}"
-
-
-def _classify_journal(path: Path) -> _Classification:
-    what = "A journal from a crash or a backup, which did not match the database."
-    messages = messages_of(path.read_bytes())
-    if not messages:
-        return Retention.REVIEW, f"{what} The journal contains no readable changes."
-    changes = plural(len(messages), "change")
-    return (
-        Retention.REVIEW,
-        f"{what} The journal has {changes} to {_abbreviate_paths(paths_of(messages))}, which the "
-        "current database may lack.",
-    )
 
 
 def _load_tree_or_none(database: Path) -> Tree | None:

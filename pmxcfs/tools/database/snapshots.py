@@ -17,25 +17,31 @@ import shutil
 import struct
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
 import apsw
 
 from pmxcfs.advice import Recipe
-from pmxcfs.errors import ChangingDatabaseError, DamagedDatabaseError, StorageError
+from pmxcfs.errors import (
+    ChangingDatabaseError,
+    DamagedDatabaseError,
+    StorageError,
+    TemporaryStorageError,
+)
 from pmxcfs.options import resolve_link
 from pmxcfs.process.files import rename_durably, sync, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
-from pmxcfs.storage import schema, spool
+from pmxcfs.storage import logs, schema, wal
 from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.crash_recovery import Logs, apply_journal, has_foreign_log, mark_in
+from pmxcfs.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out, recover
 from pmxcfs.storage.database import Database, write_database
 from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
+from pmxcfs.tools.database.page_recovery import MAGIC
 from pmxcfs.tree.tree import Tree
 
 LOGS = ("-wal", "-journal")
@@ -83,22 +89,23 @@ def copy_database(original: Path, copy: Path) -> None:
     read first, so that no change is missed if the daemon moves it into the database
     meanwhile. The copy may have its own SQLite write-ahead log (``-wal``).
 
-    If the original's ``-wal`` file is left over from another database, both it and the journal are
-    ignored. The daemon does the same.
+    Logs that the daemon would leave out are ignored.
 
     Raises StorageError if the original cannot be read or keeps changing, or if the copy cannot be
     written.
     """
+    _copy_and_recover(original, copy)
+
+
+def _copy_and_recover(original: Path, copy: Path) -> Recovery | None:
+    """Copy a database, and return how it was recovered; None without logs, or if it is damaged."""
     for _ in range(TRIES):
         try:
-            logs = Logs.of(resolve_link(original))
-            if _copy_through_sqlite(original, copy):
-                _replay_journal(logs, copy)
-                return
-            is_foreign = has_foreign_log(original)
-            if _copy_bytes(original, copy, without_log=is_foreign):
-                _replay_journal(Logs(b"") if is_foreign else logs, copy)
-                return
+            found = logs.read_logs(resolve_link(original))
+            if _copy_through_sqlite(original, copy) or _copy_bytes(
+                original, copy, without_log=wal.is_foreign(original)
+            ):
+                return _recover_copy(found, copy)
         except OSError as error:
             raise StorageError(f"cannot copy {original}: {error.strerror or error}") from error
         time.sleep(PAUSE_S)
@@ -127,6 +134,8 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     Return the backup's path, or None if there was no old database. The backup includes the
     write-ahead log and the redo journal.
 
+    Logs that neither database can take are left out, as by the daemon.
+
     The log and the journal are deleted just before the database is replaced. A crash at that moment
     leaves the old database in place, but its latest changes may then exist only in the backup.
     """
@@ -135,55 +144,95 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     with exclude_daemon(link), temporary_file_for(database) as temporary:
         _copy_as_one_file(snapshot, temporary)
         try:
-            kept = _back_up(database)
+            found = logs.read_logs(database)
+            replayed, left_out = _recover_for_restore(database, found, temporary)
+            keep_left_out(database, left_out, int(time.time()))
+            kept = _back_up(database, replayed)
             # Remove the old logs first. The old database then briefly lacks them, but the other
             # order is worse: SQLite would replay an old log into the new database.
             for ending in (*LOGS_AND_INDEX, *_SIDECARS):
                 _sidecar(database, ending).unlink(missing_ok=True)
-            spool.remove(database)
+            _discard(database, [log for log in found if log not in left_out])
             rename_durably(temporary, database)
         except OSError as error:
             raise StorageError(f"cannot replace {database}: {error}") from error
     return kept
 
 
+def _recover_for_restore(
+    database: Path, found: Sequence[logs.Log], new: Path
+) -> tuple[logs.Log | None, dict[logs.Log, Records]]:
+    """Return the log that completes a database, and those whose changes it and ``new`` lack."""
+    if not any(log.changes or log.is_damaged for log in found):
+        return None, {}
+    with closing(Database.open(new, now_s=0)) as opened:
+        no_mark = -1
+        lacking = recover(found, no_mark, opened.load_memdb(now_s=0), now_s=0).left_out
+    with suppress(StorageError):
+        if old := _copy_and_recover(database, new.with_name("old.db")):
+            paths = {log.path for log in old.left_out}
+            return old.source, {log: lacking[log] for log in lacking if log.path in paths}
+    return None, lacking  # the old database is missing or damaged
+
+
 def settle(database: Path) -> int:
-    """Replay a crashed daemon's journal into its database; return the number of changes.
+    """Make a database complete without any log; return the number of changes that it lacked.
 
     Raises:
-        StorageError: the daemon is running, or the database cannot be written or has changed since
-            the crash. The journal is then left in place.
+        StorageError: the daemon is running, or the database cannot be written. The logs then stay
+            in place. Or the database is complete now, but a log had to be left out.
     """
     if not resolve_link(database).exists():
         raise StorageError(f"there is no {database}")
     with exclude_daemon(database):
-        database = resolve_link(database)
-        left, logs = _sidecar(database, SUFFIX), Logs.of(database)
-        if not left.exists():
+        database, now_s = resolve_link(database), int(time.time())
+        found, kept_before = logs.read_logs(database), logs.left_out_logs(database)
+        if not (found or _has_wal(database)):
             return 0
-        with closing(Database.open(database, now_s=int(time.time()))) as opened:
-            memdb = opened.load_memdb(now_s=0)
+        with closing(Database.open(database, now_s)) as opened:
+            memdb = opened.load_memdb(now_s)
             backlog = Backlog(opened.mark, memdb.tree.root)
-            replayed = apply_journal(logs.for_mark(opened.mark), memdb, opened.mark, now_s=0)
-            if replayed.left_out:
-                raise StorageError(
-                    f"{database} was changed by another program after the daemon crashed. The "
-                    f"journal {left} has {len(replayed.left_out)} changes that the database may "
-                    "lack. pmxcfs will move the journal aside at its next start. To list the "
-                    "affected paths after that, run pmxcfs-db files"
-                )
-            backlog.add(replayed.effects)
-            kept_trees = KeptTrees(database)
-            kept_trees.past.read()
-            for tree in backlog.kept:
-                if not kept_trees.is_saved(tree):
-                    kept_trees.keep(tree)
-            backlog.write(opened, kept_trees.past, mark=0)
-            opened.checkpoint()
-        left.unlink(missing_ok=True)
-        spool.remove(database)
-        _sidecar(database, BASE_SUFFIX).unlink(missing_ok=True)
-    return replayed.count
+            recovery = recover(found, opened.mark, memdb, now_s)
+            kept = keep_left_out(database, recovery.left_out, now_s)
+            if any(path.parent != database.parent for path in kept):
+                raise StorageError(f"cannot save {kept[-1]} beside {database}: free some space")
+            backlog.add(recovery.effects)
+            _store(backlog, opened, KeptTrees(database), recovery.last_mark + 1)
+            if _has_wal(database):
+                opened.checkpoint()
+            _discard(database, [log for log in found if log not in recovery.left_out])
+            sync(database.parent)
+            with suppress(TemporaryStorageError):  # no reader needs the mark 0
+                opened.commit((), mark=0)
+        if kept := sorted({*logs.left_out_logs(database)} - {*kept_before}):
+            raise StorageError(
+                f"{database} was replaced or changed by another program after a crash, so it lacks "
+                "the last changes from before. It is otherwise complete now. To get those files, "
+                f"run: {' && '.join(map(extract_command, kept))}"
+            )
+    return recovery.count
+
+
+def _store(backlog: Backlog, database: Database, kept_trees: KeptTrees, mark: int) -> None:
+    kept_trees.past.read()
+    for tree in backlog.kept:
+        if not kept_trees.is_saved(tree):
+            kept_trees.keep(tree)
+    if backlog.has_changes:
+        backlog.write(database, kept_trees.past, mark)
+    else:  # a full disk may refuse even an empty transaction
+        kept_trees.past.store(backlog.past_after or backlog.past_before)
+
+
+def _discard(database: Path, found: Sequence[logs.Log]) -> None:
+    for log in found:
+        logs.discard(log)
+    logs.remove_pointer(database)
+    _sidecar(database, BASE_SUFFIX).unlink(missing_ok=True)
+
+
+def _has_wal(database: Path) -> bool:
+    return any(path != database and path.stat().st_size for path in files_of(database))
 
 
 def build(tree: Tree, target: Path) -> None:
@@ -242,6 +291,12 @@ def exclude_daemon(database: Path) -> Iterator[None]:
             yield
     except StartError as error:
         raise StorageError(f"{error}. Under HA, begin with {Recipe.STOP_HA}") from error
+
+
+def is_sqlite_file(path: Path) -> bool:
+    """Whether a file begins as a database does."""
+    with path.open("rb") as file:
+        return file.read(len(MAGIC)) == MAGIC
 
 
 def files_of(database: Path) -> list[Path]:
@@ -324,18 +379,15 @@ def _copy_as_one_file(original: Path, copy: Path) -> None:
     copy.chmod(_MODE)
 
 
-def _replay_journal(logs: Logs, copy: Path) -> None:
-    """Replay the redo journal into a copy of the database, unless the copy is damaged."""
-    if not ((logs.journal or logs.spool) and copy.stat().st_size):
-        return
-    with ExitStack() as stack:
-        try:
-            database = stack.enter_context(closing(Database.open(copy, now_s=0)))
-            memdb = database.load_memdb(now_s=0)
-        except DamagedDatabaseError:
-            return
-        journal = logs.for_mark(database.mark)
-        database.commit(apply_journal(journal, memdb, database.mark, now_s=0).changes, mark=0)
+def _recover_copy(found: Sequence[logs.Log], copy: Path) -> Recovery | None:
+    if not (found and copy.stat().st_size):
+        return None
+    with suppress(DamagedDatabaseError), closing(Database.open(copy, now_s=0)) as database:
+        recovery = recover(found, database.mark, database.load_memdb(now_s=0), now_s=0)
+        if recovery.source or recovery.last_mark:  # otherwise its own journal is missing
+            database.commit(recovery.changes, mark=0)
+        return recovery
+    return None
 
 
 def _rename_no_replace(finished: Path, target: Path) -> None:
@@ -351,7 +403,7 @@ def _rename_no_replace(finished: Path, target: Path) -> None:
         finished.unlink()
 
 
-def _back_up(database: Path) -> Path | None:
+def _back_up(database: Path, replayed: logs.Log | None) -> Path | None:
     """Back up a database and its sidecar files (``-wal``, ``-redo`` and others) as hard links.
 
     Returns the backup's path, DATABASE.TIME; None if none of these files exists.
@@ -361,9 +413,8 @@ def _back_up(database: Path) -> Path | None:
     present = [ending for ending in endings if _sidecar(database, ending).exists()]
     for ending in present:
         os.link(_sidecar(database, ending), _sidecar(kept, ending))
-    logs = Logs.of(database)
-    if logs.spool and database.exists() and logs.for_mark(mark_in(database)) is logs.spool:
-        write_atomically(_sidecar(kept, SUFFIX), logs.spool)  # it has more than the journal
+    if replayed is not None and replayed.is_spool:
+        write_atomically(_sidecar(kept, SUFFIX), replayed.content)  # it has more than the journal
     return kept if present else None
 
 

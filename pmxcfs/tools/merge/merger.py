@@ -16,7 +16,7 @@ from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
 from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.spool import has_unsaved_tree
+from pmxcfs.storage.logs import has_unsaved_tree
 from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.merge import apply, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path

@@ -206,6 +206,9 @@ class _Idle:
 
 async def _call_disk(call, *arguments, **options):
     host = _current.get()
+    if sys.exception() is not None:  # the last write of a failing daemon must not hide the failure
+        with running_as(None):
+            return call(*arguments)
     if not host.awake.is_set():
         await host.awake.wait()
     return await host.disk.perform(call, *arguments)

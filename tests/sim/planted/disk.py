@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from pmxcfs.replication.events import KeepTree
-from pmxcfs.storage import crash_recovery, spool
+from pmxcfs.storage import journal, logs, spool, wal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.writer import Writer
@@ -37,7 +37,8 @@ def sync_no_journal(patch):
 
 
 def apply_logs_of_another_database(patch):
-    patch.setattr(crash_recovery, "has_foreign_log", lambda database: False)
+    patch.setattr(wal, "is_foreign", lambda database: False)
+    patch.setattr(journal, "marks_of", lambda halves: [half.number for half in halves])
 
 
 def drop_a_half_before_the_checkpoint(patch):
@@ -67,7 +68,7 @@ def write_the_mark_later(patch):
 
 
 def ignore_the_spool(patch):
-    patch.setattr(spool, "read", lambda database, path: b"")
+    patch.setattr(logs, "_spools_near", lambda database, run_dir: ())
 
 
 def sync_before_the_journal_is_written(patch):

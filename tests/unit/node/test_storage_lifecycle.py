@@ -17,6 +17,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.storage import writer
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.logs import spool_of
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import options_for
@@ -86,7 +87,8 @@ async def test_changes_are_written_to_the_database_in_batches(scene):
 
 
 async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scene):
-    (options_for(scene.path.parent).run_dir / "config.db-spool.new").mkdir()
+    spool = spool_of(scene.path, options_for(scene.path.parent).run_dir)
+    spool.with_name(f"{spool.name}.new").mkdir()
     async with scene.running() as driver:
         for name in ("a", "b"):
             await driver.submit(Create(name.encode()))

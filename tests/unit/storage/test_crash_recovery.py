@@ -9,13 +9,12 @@ from contextlib import closing
 import apsw
 import pytest
 
-from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import Database
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import take_snapshot
 from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
-from tests.support.crashed_state import crash_after, options_for, put
+from tests.support.crashed_state import crash_after, options_for, put, started
 from tests.support.log_capture import capture_logs
 
 SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall()"
@@ -23,7 +22,7 @@ SQL = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fe
 
 def files_in(path):
     """Return the files that a daemon would serve after starting."""
-    with open_storage(options_for(path.parent)) as stored:
+    with started(options_for(path.parent)) as stored:
         return {entry.name.decode() for entry in stored.memdb.tree.entries() if entry.inode}
 
 
@@ -61,7 +60,7 @@ def test_wal_held_open_by_a_reader_is_not_applied_to_a_restored_backup(path, tmp
     crash_after(path, Create(b"a"))
     night = take_snapshot(path, tmp_path / "night.db")
     with closing(apsw.Connection(str(path))) as reader:
-        with open_storage(options_for(path.parent)) as stored:
+        with started(options_for(path.parent)) as stored:
             reader.execute("BEGIN; SELECT count(*) FROM tree").fetchall()
             put(stored.storage, stored.memdb, [Delete(b"a"), Create(b"b")])
         elsewhere = shutil.copytree(path.parent, tmp_path / "after the power failure")
@@ -124,9 +123,24 @@ def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
     with capture_logs() as logs:
         assert files_in(path) == {"a", "other"}
     [warning] = logs
-    assert warning["event"].startswith("another program has changed the database")
+    assert warning["event"].startswith("changes from before a crash are left out")
     assert (warning["changes_left_out"], warning["paths"]) == (2, "lost, gone")
-    assert list(path.parent.glob("config.db-redo.*")), "the changes are kept"
+    assert warning["command"].startswith(f"pmxcfs-db extract {warning['kept']} /root/")
+
+
+def test_changes_of_the_c_daemon_on_a_backup_survive_beside_an_old_journal(path, tmp_path):
+    crash_after(path, Create(b"a"))
+    night = take_snapshot(path, tmp_path / "night.db")
+    crash_after(path, Create(b"b"))
+    shutil.copy(night, path)
+    program = (
+        "import os, sqlite3, sys; connection = sqlite3.connect(sys.argv[1], isolation_level=None); "
+        "connection.execute(sys.argv[2]); os._exit(0)"
+    )
+    rename = "UPDATE tree SET name = 'renamed' WHERE name = 'a'"
+    subprocess.run([sys.executable, "-c", program, path, rename], check=True)
+    assert path.with_name("config.db-wal").stat().st_size
+    assert files_in(path) == {"renamed"}
 
 
 def test_external_connection_keeps_working_after_the_next_start(path):

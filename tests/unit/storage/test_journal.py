@@ -5,7 +5,8 @@ import os
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.storage.journal import HALF_BYTES, Journal, belongs_to_mark, halves_in, messages_after
+from pmxcfs.storage.journal import HALF_BYTES, Journal, halves_in, messages_after
+from pmxcfs.storage.logs import parse_log
 from pmxcfs.tree.state import AppliedMessage
 
 
@@ -35,6 +36,10 @@ class Scene:
     def lacking(self):
         """Return the versions of the messages that the next start would apply."""
         return [each.version for each in messages_after(self.halves, self.mark)]
+
+    @property
+    def log(self):
+        return parse_log(self.path, self.path.read_bytes())
 
     @property
     def halves(self):
@@ -74,7 +79,7 @@ def test_journal_refuses_appends_and_loses_nothing_if_the_database_lags(scene):
     assert not scene.journal.append([message(3)])
     assert scene.lacking == [1, 2]
     scene.mark = mark
-    assert belongs_to_mark(scene.halves, mark)
+    assert scene.log.covers(mark)
     assert scene.lacking == []
     scene.release()
     assert scene.journal.append([message(4)])
@@ -122,9 +127,9 @@ def test_records_of_an_earlier_use_are_never_returned(scene):
 def test_journal_mark_of_another_database_is_rejected(scene):
     scene.take_all()
     scene.journal.append([message(1)])
-    assert belongs_to_mark(scene.halves, scene.mark)
-    assert not belongs_to_mark(scene.halves, scene.mark - 2)
-    assert not belongs_to_mark(scene.halves, 0)
+    assert scene.log.covers(scene.mark)
+    assert not scene.log.covers(scene.mark - 2)
+    assert not scene.log.covers(0)
 
 
 def test_a_removed_file_is_noticed_and_created_again(scene):

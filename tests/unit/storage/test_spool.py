@@ -1,25 +1,25 @@
 """What only the spool has survives a crash, and is applied to no other database."""
 
 import shutil
+from errno import ENOSPC
 
 import pytest
 
+from pmxcfs.errors import StorageError
 from pmxcfs.merge.comparison import Fork, Undo
-from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.replication.events import Commit, KeepTree, Loss, StorePast
-from pmxcfs.storage import spool
-from pmxcfs.storage.crash_recovery import (
-    apply_journal,
-    left_out_journals,
-    mark_in,
-    messages_of,
-    paths_of,
-)
+from pmxcfs.storage import logs, spool
+from pmxcfs.storage.crash_recovery import recover
 from pmxcfs.storage.database import read_database
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.logs import left_out_logs, parse_log, spool_of
+from pmxcfs.storage.wal import mark_in
+from pmxcfs.tools.database.left_out import tree_of_log
 from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
 from pmxcfs.tree.operations import Create
-from tests.support.crashed_state import crash_after, options_for
+from pmxcfs.tree.state import Memdb
+from pmxcfs.tree.tree import Tree
+from tests.support.crashed_state import crash_after, options_for, started
 from tests.support.scenes.tree import a_memdb, do
 
 
@@ -39,7 +39,7 @@ def names(entries):
 
 
 def served(database):
-    with open_storage(options_for(database.parent)) as stored:
+    with started(options_for(database.parent)) as stored:
         return names(stored.memdb.tree.entries())
 
 
@@ -65,20 +65,86 @@ def test_tools_on_a_copy_of_the_state_directory_leave_it_alone(database, tmp_pat
 
 def test_restore_moves_it_into_the_backup_of_the_old_database(database, tmp_path):
     old = restore(tmp_path / "backup.db", database)
-    assert (served(database), left_out_journals(database)) == ({"stored"}, [])
+    assert (served(database), left_out_logs(database)) == ({"stored"}, [])
     assert "spooled" in names(read_database(take_snapshot(old, tmp_path / "old.db")))
 
 
 def test_backup_copied_over_the_database_is_served_and_the_loss_is_reported(database, tmp_path):
     shutil.copy(tmp_path / "backup.db", database)
     assert served(database) == {"stored"}
-    (left_out,) = left_out_journals(database)
-    assert paths_of(messages_of(left_out.read_bytes())) == [b"spooled"]
+    (left_out,) = left_out_logs(database)
+    assert names(tree_of_log(left_out).entries()) == {"spooled"}
 
 
-def test_spool_of_an_earlier_boot_is_ignored(database, monkeypatch):
-    monkeypatch.setattr(spool, "boot_id", lambda: bytes(16))
-    assert served(database) == {"stored"}
+def test_settle_leaves_a_backup_as_it_is_and_says_so_once(database, tmp_path):
+    shutil.copy(tmp_path / "backup.db", database)
+    with pytest.raises(StorageError, match=r"pmxcfs-db extract \S+config.db-redo.\d+ /root/"):
+        settle(database)
+    assert settle(database) == 0
+    assert names(read_database(database)) == {"stored"}
+
+
+def test_restore_keeps_it_if_the_database_is_gone(database, tmp_path):
+    database.unlink()
+    restore(tmp_path / "backup.db", database)
+    (left_out,) = left_out_logs(database)
+    assert names(tree_of_log(left_out).entries()) == {"spooled"}
+
+
+@pytest.mark.parametrize("start", [served, settle])
+def test_it_is_replayed_without_the_journal(database, start):
+    database.with_name("config.db-redo").unlink()
+    start(database)
+    assert "spooled" in names(read_database(database))
+
+
+def test_daemon_on_a_copy_leaves_it_alone(database, tmp_path):
+    copy = shutil.copytree(database.parent, tmp_path / "copy")
+    (tmp_path / "copy.run").symlink_to(options_for(database.parent).run_dir)
+    assert served(copy / "config.db") == {"stored"}
+    assert "spooled" in served(database)
+
+
+def test_it_is_not_lost_to_a_database_that_a_daemon_has_changed_elsewhere(database, tmp_path):
+    copy = shutil.copytree(database.parent, tmp_path / "copy") / "config.db"
+    crash_after(copy, brought=[Create(b"x"), Create(b"y")])
+    shutil.copy(copy, database)
+    assert served(database) == {"stored", "x", "y"}
+    assert len(left_out_logs(database)) == 1
+
+
+def test_on_a_full_disk_it_is_kept_in_the_run_directory_until_there_is_space(
+    database, tmp_path, monkeypatch
+):
+    def fail(*arguments, **options):
+        raise OSError(ENOSPC, "No space left on device")
+
+    shutil.copy(tmp_path / "backup.db", database)
+    with monkeypatch.context() as full:
+        full.setattr(logs, "write_atomically", fail)
+        for _ in range(2):
+            served(database)
+        assert [path.parent.name for path in left_out_logs(database)] == ["state.run"]
+    served(database)
+    (left_out,) = left_out_logs(database)
+    assert left_out.parent == database.parent
+    assert names(tree_of_log(left_out).entries()) == {"spooled"}
+
+
+def test_the_journal_of_a_later_writer_wins_even_if_the_spool_has_its_mark(database):
+    path = spool_of(database, options_for(database.parent).run_dir)
+    path.unlink()
+    crash_after(database, Create(b"later"))
+    root = read_database(database)[0]
+    memdb = Memdb(Tree.from_entries(read_database(database)), 0)
+    changes = [change for name in (b"x", b"y") for change in do(memdb, Create(name)).changes]
+    mark = mark_in(database)
+    earlier = spool.Spool(path, database, b"an older")
+    earlier.rewrite([spool.Mark(mark - 1, root), spool.Mark(mark, root), Commit(tuple(changes))])
+    earlier.close(is_needed=True)
+    assert served(database) == {"stored", "later"}
+    (left_out,) = left_out_logs(database)
+    assert names(tree_of_log(left_out).entries()) == {"x", "y"}
 
 
 def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_it(tmp_path):
@@ -88,24 +154,26 @@ def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_i
     loss = Loss(frozenset([2]), 9, Fork(1, 2), undos, eras, (b"\xffours",), b"12345678")
     copy = Commit(do(memdb, Create(b"theirs")).changes, is_copy=True)
     effects = [StorePast(b"ours"), KeepTree(entries, 5, loss), copy, StorePast(b"theirs")]
-    written = spool.Spool(path)
+    written = spool.Spool(path, tmp_path, bytes(8))
     written.rewrite([spool.Mark(7, root), *effects])
     written.close(is_needed=True)
     content = path.read_bytes()
     for size_bytes in range(len(content) + 1):
-        replayed = apply_journal(content[:size_bytes], a_memdb("ours"), 7, 0).effects
+        replayed = recover([parse_log(path, content[:size_bytes])], 7, a_memdb("ours"), 0).effects
         assert replayed == effects[: len(replayed)]
     assert replayed == effects
 
 
 @pytest.mark.parametrize("was_saved", [False, True])
-@pytest.mark.parametrize("recover", [served, settle])
-def test_recovery_keeps_a_replaced_tree_exactly_once(database, recover, was_saved):
+@pytest.mark.parametrize("start", [served, settle])
+def test_recovery_keeps_a_replaced_tree_exactly_once(database, start, was_saved):
     entries, kept_trees = read_database(database), KeptTrees(database)
-    written = spool.Spool(spool.locate(database))
+    written = spool.Spool(
+        spool_of(database, options_for(database.parent).run_dir), database, bytes(8)
+    )
     written.rewrite([spool.Mark(mark_in(database), entries[0]), KeepTree(entries, 5)])
     written.close(is_needed=True)
     if was_saved:
         kept_trees.keep(KeepTree(entries, 5))
-    recover(database)
+    start(database)
     assert [read_database(path) for path in kept_trees.kept()] == [entries]

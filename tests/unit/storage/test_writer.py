@@ -10,11 +10,12 @@ import trio
 
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.storage import callback_thread, writer
 from pmxcfs.storage import disk_health as progress
-from pmxcfs.storage.crash_recovery import read_log
+from pmxcfs.storage import writer
+from pmxcfs.storage.logs import journal_of, spool_of
+from pmxcfs.tools.database.check import examine
 from pmxcfs.tree.operations import Create, Delete, Write
-from tests.support.crashed_state import options_for, put
+from tests.support.crashed_state import options_for, put, started
 
 MIB = 2**20
 
@@ -31,6 +32,7 @@ def fail(*arguments):
 async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, monkeypatch):
     failures = []
     with open_storage(options) as stored:
+        await stored.storage.start()
         put(stored.storage, stored.memdb, [Create(b"a")])
         with monkeypatch.context() as broken, trio.fail_after(20):
             broken.setattr(os, "pwrite", fail)
@@ -41,7 +43,7 @@ async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, m
 
 
 def test_backlog_of_a_stalled_disk_does_not_grow_with_the_number_of_changes(options):
-    with open_storage(options) as stored:
+    with started(options) as stored:
         tracemalloc.start()
         for number in range(100):
             name = b"%d" % number
@@ -60,14 +62,14 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
 
     async def in_thread(call, thread):
         await thawed.wait()
-        call()
+        return call()
 
-    for module in (writer, callback_thread):
-        monkeypatch.setattr(module, "in_thread", in_thread)
     for module in (writer, progress):
         monkeypatch.setattr(module, "monotonic", trio.current_time)
     with open_storage(options) as stored:
         storage = stored.storage
+        await storage.start()
+        monkeypatch.setattr(writer, "in_thread", in_thread)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(storage.run, lambda: None, pytest.fail)
             nursery.start_soon(storage.progress.watch, lambda: None)
@@ -88,6 +90,7 @@ async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, mo
     began, may_end = threading.Event(), threading.Event()
     with open_storage(options) as stored:
         storage, commit = stored.storage, stored.database.commit
+        await storage.start()
 
         def commit_slowly(changes, mark):
             began.set()
@@ -101,6 +104,18 @@ async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, mo
             await trio.to_thread.run_sync(began.wait)
             put(storage, stored.memdb, [Create(b"synced")])
             await storage.flush()
-            assert b"synced" in read_log(options.database)
+            assert b"synced" in journal_of(options.database).read_bytes()
             may_end.set()
             nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("what", ["spool", "directory"])
+def test_a_removed_spool_is_made_anew_with_all_unstored_changes(options, what):
+    with started(options) as stored:
+        put(stored.storage, stored.memdb, [Create(b"early")])
+        spool_of(options.database, options.run_dir).unlink()
+        if what == "directory":
+            options.run_dir.rmdir()
+        put(stored.storage, stored.memdb, [Create(b"late")])
+        tree = examine(options.database).tree
+    assert {entry.name for entry in tree.entries()} == {b"", b"early", b"late"}

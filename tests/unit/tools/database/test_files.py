@@ -1,6 +1,7 @@
 """The files beside a database are explained, and only unneeded ones are removed."""
 
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 
@@ -11,8 +12,9 @@ from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tools.database.snapshots import build, restore
-from pmxcfs.tree.operations import Create
+from pmxcfs.storage.logs import left_out_logs
+from pmxcfs.tools.database.snapshots import build, restore, take_snapshot
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from tests.support.crashed_state import crash_after
 
 
@@ -83,11 +85,44 @@ def test_nothing_is_removed_if_any_named_file_is_not_removable(run, database, na
     assert set(database.parent.iterdir()) == before
 
 
-def test_unapplied_journal_is_listed_with_its_changes(run, database, tree):
-    crash_after(database, Create(b"a"), Create(b"b"), brought=[Create(b"stored")])
-    database.unlink()
-    Database.open(database, 5).close()
-    assert "has 2 changes to a, b, which" in listed(run, database)["config.db-redo.5"]["purpose"]
+def leave_out(database, *operations):
+    """Crash after operations, and start on a backup from before them; return the kept log."""
+    crash_after(database, brought=[Mkdir(b"d"), Create(b"d/old"), Write(b"d/old", 0, b"old text")])
+    backup = take_snapshot(database, database.with_name("backup.db"))
+    crash_after(database, *operations)
+    backup.rename(database)
+    crash_after(database)
+    return left_out_logs(database)[0]
+
+
+def test_left_out_log_is_listed_with_a_command_that_gets_its_files(run, database, tmp_path):
+    saving = [Create(b"d/a.tmp"), Write(b"d/a.tmp", 0, b"new"), Rename(b"d/a.tmp", b"d/a")]
+    kept = leave_out(database, *saving, Write(b"d/old", 0, b"OLD"), Delete(b"empty"))
+    purpose = listed(run, database)[kept.name]["purpose"]
+    assert "5 changes to d/a, d/old, empty, which" in purpose
+    assert purpose.endswith(f"pmxcfs-db extract {kept} /root/{kept.name}")
+    result = run("extract", kept, tmp_path / "out")
+    files = {path.name: path.read_text() for path in (tmp_path / "out/d").iterdir()}
+    assert files == {"a": "new", "old": "OLD text"}
+    assert "removed by the log: empty" in result.err
+    assert "only partly in the log" in result.err
+
+
+def test_left_out_log_is_spare_once_the_database_has_its_files(run, database):
+    kept = leave_out(database, Create(b"a"))
+    assert listed(run, database)[kept.name]["need"] == "review"
+    crash_after(database, Create(b"a"))
+    assert listed(run, database)[kept.name]["need"] == "spare"
+
+
+def test_files_are_extracted_from_a_left_out_write_ahead_log(run, database, tmp_path):
+    with closing(Database.open(database, 0)) as opened:
+        memdb = opened.load_memdb(0)
+        for operation in (Create(b"a"), Write(b"a", 0, b"text" * 1000)):
+            opened.commit(memdb.apply(operation, 1, 1, 1).changes, mark=7)
+        kept = shutil.copy(f"{database}-wal", f"{database}-wal.5")
+    assert run("extract", kept, tmp_path / "out").status == 0
+    assert (tmp_path / "out/a").read_text() == "text" * 1000
 
 
 @pytest.mark.parametrize("how", ["backup", "dump"])

@@ -1,0 +1,79 @@
+"""Recognises a write-ahead log of SQLite (``-wal``) that was written for another database.
+
+SQLite applies any such log that it finds, also to a backup that was copied over a crashed
+``config.db``. Each of our transactions stores the old and the new mark in the database's header, so
+its log names its database. The C daemon's log usually does not.
+
+No SQLite connection of this process may have the database open.
+"""
+
+from pathlib import Path
+
+from pmxcfs.log import get_logger
+from pmxcfs.storage import legacy_logs
+
+log = get_logger("database")
+
+_MARK_AT = 60
+_MARK_BEFORE_AT = 68
+"""Source: SQLite's file format, "User Version" and "Application ID"."""
+
+_LOG_HEADER_BYTES = 32
+_FRAME_HEADER_BYTES = 24
+"""Source: SQLite's file format, "WAL File Format"."""
+
+
+def mark_in(database: Path) -> int:
+    """Return the mark in a database file, without regard to its write-ahead log."""
+    with database.open("rb") as file:
+        return _number_at(_MARK_AT, file.read(_MARK_AT + 4))
+
+
+def is_foreign(database: Path) -> bool:
+    """Whether the write-ahead log beside a database has rows for another database."""
+    frames = _frames_of(database)
+    headers = [frame[_FRAME_HEADER_BYTES:] for frame in frames if _number_at(0, frame) == 1]
+    marked = [header for header in headers if _number_at(_MARK_AT, header)]
+    if not marked or len(headers) == len(frames):
+        return legacy_logs.has_foreign_log(database)
+    marks = {_number_at(_MARK_AT, header) for header in headers}
+    return mark_in(database) not in {_number_at(_MARK_BEFORE_AT, marked[0]), *marks}
+
+
+def set_aside_if_foreign(database: Path, now_s: int) -> None:
+    """Keep SQLite from applying or deleting the write-ahead log of another database."""
+    path = Path(f"{database}-wal")
+    frames = _frames_of(database)
+    with database.open("rb") as file:
+        first_page = file.read(len(frames[-1]) - _FRAME_HEADER_BYTES if frames else 1)
+    if {_number_at(0, frame) for frame in frames} == {1}:
+        # It only sets a mark. The first page of another database would damage this one.
+        if _without_counters(first_page) != _without_counters(frames[-1][_FRAME_HEADER_BYTES:]):
+            path.unlink()
+    elif path.exists() and path.stat().st_size and (not first_page or is_foreign(database)):
+        while Path(f"{path}.{now_s}").exists():
+            now_s += 1
+        log.warning(
+            "the database was replaced after a crash: kept the write-ahead log of the previous one",
+            kept=str(path.rename(f"{path}.{now_s}")),
+        )
+
+
+def _without_counters(page: bytes) -> bytes:
+    """Return a first page without the marks, SQLite's change counters, and SQLite's version."""
+    return page[:24] + page[28:_MARK_AT] + page[64:_MARK_BEFORE_AT] + page[72:92] + page[100:]
+
+
+def _frames_of(database: Path) -> list[bytes]:
+    """Return the frames of a write-ahead log: each is a header, and a page of the database."""
+    try:
+        content = Path(f"{database}-wal").read_bytes()
+    except FileNotFoundError:
+        return []
+    size_bytes = _FRAME_HEADER_BYTES + _number_at(8, content)
+    starts = range(_LOG_HEADER_BYTES, len(content) - size_bytes + 1, size_bytes)
+    return [content[at : at + size_bytes] for at in starts]
+
+
+def _number_at(at: int, content: bytes) -> int:
+    return int.from_bytes(content[at : at + 4])
