@@ -275,6 +275,9 @@ soak: compile ## inject random faults into a lab of five nodes for a long time: 
 soak-mount: setup ## run random operations on a mount, and compare it with an in-memory model: SEED=1 OPERATIONS=100000
 	@$(BIN)/python -m tests.fuse.soak_alone $(if $(SEED),--seed $(SEED)) $(if $(OPERATIONS),--ops $(OPERATIONS))
 
+operator-model: setup ## crash real daemons of several releases, restore, delete and downgrade at random, and check that nothing is lost: SEED=1 ROUNDS=200
+	@$(BIN)/python -m tests.fuse.operator_model $(if $(SEED),--seed $(SEED)) --rounds $(or $(ROUNDS),200) $(ARGS)
+
 undo-model: setup ## make random edits with real tools on three nodes, then check undo --since: ARGS='--seed 1 --rounds 250'
 	@$(BIN)/python -m tests.e2e.undo_model $(ARGS)
 
