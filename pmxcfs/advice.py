@@ -34,6 +34,7 @@ _FIXES: Final = (
     r"chown root \S+|chmod go-w \S+|mkdir -p /root/\S+|mv --backup=numbered -t /root/\S+ \S+",
     r"find \S+ -xdev -mindepth 1 -maxdepth 1 -exec mv --backup=numbered -t /root/\S+ \{\} \+",
     r"pmxcfs-ctl (debug off|merge|undo( [^-\s]\S*)+|cluster edit)|cp -r \S+ /root/\S+",
+    r"pmxcfs-db extract \S+ /root/\S+",
 )
 _QUOTED: Final = r"""'[^']*'|"'\""""
 _ELSEWHERE: Final = r"^(sudo|ssh -- \S+|ssh [^-\s]\S*) "

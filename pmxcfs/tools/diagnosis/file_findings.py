@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 from pmxcfs.admin.node_report import LockReport
 from pmxcfs.advice import Advice, Recipe
@@ -87,7 +88,11 @@ def left_out_journals(facts: Facts) -> Iterator[Advice]:
             "the database: that was replaced, or changed by another program"
         )
         hint = "copy back what you need. This is reported until the files are removed"
-        yield Advice("left-out-journal", sentence, (*journals, hint), ("pmxcfs-db files",))
+        fix = " && ".join(
+            shlex.join(["pmxcfs-db", "extract", path, f"/root/{Path(path).name}"])
+            for path in reversed(journals)
+        )
+        yield Advice("left-out-journal", sentence, (*journals, hint), ("pmxcfs-db files",), fix)
 
 
 def set_aside(facts: Facts) -> Iterator[Advice]:
