@@ -433,6 +433,9 @@ def _walk_to(paths: Collection[bytes], directory: bytes | None = None) -> Walk:
 
 def _copy_out(backup: Backup, source: Path, wanted: dict[bytes, bytes]) -> dict[bytes, str]:
     """Copy members to the backup's location, with a suffix each; return the damage on the way."""
+    for member in _walk_to(wanted).members(source) if backup.form is Form.DUMP else ():
+        if member.content is not None and member.path in wanted:
+            sql_dump.refuse_oversized(member.content.chunks())
     walk = _walk_to(wanted)
     for member in walk.members(source):
         if member.content is None or member.path not in wanted:

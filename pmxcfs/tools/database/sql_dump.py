@@ -67,6 +67,15 @@ def has_tree_table(head: bytes) -> bool:
     return bool(_MENTIONS_TREE.search(b"".join(_as_utf8([head]))))
 
 
+def refuse_oversized(chunks: Iterable[bytes]) -> None:
+    """Raise LimitError if a dump plainly exceeds a limit. ``load`` takes far longer to notice."""
+    rows = 0
+    for chunk in _as_utf8(chunks):
+        rows += chunk.count(b";\nINSERT ") + chunk.count(b";\r\nINSERT ")
+        if rows > ROWS_MAX:
+            raise LimitError(f"has more than {ROWS_MAX} rows, which is the limit")
+
+
 def load(chunks: Iterable[bytes], database: Path) -> list[str]:
     """Write the rows of a dump to a new database; return why rows may be missing from it.
 
