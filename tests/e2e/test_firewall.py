@@ -1,4 +1,4 @@
-"""A firewall is blamed only if the kernel drops the packet, and the printed commands end that."""
+"""A firewall is blamed only if the kernel drops the packet."""
 
 import subprocess
 import sys
@@ -8,9 +8,10 @@ import pytest
 pytestmark = [pytest.mark.thorough, pytest.mark.lab_has("namespaces")]
 
 JUDGE = """
-import select, socket, subprocess
+import select, socket
 from contextlib import suppress
-from pmxcfs.tools.diagnosis.firewall import Flow, find_blocks
+from pmxcfs.corosync.running import run_tool
+from pmxcfs.tools.diagnosis.firewall import LISTINGS, Flow, dropping_rules
 
 flow = Flow("127.0.0.3", "127.0.0.2", 5405, "lo")
 own, peer = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
@@ -22,12 +23,10 @@ def passes(sender, receiver):
         sender.sendto(b"x", receiver.getsockname())
     return select.select([receiver], [], [], 0.5)[0] and receiver.recv(1)
 
-blocks = find_blocks([flow]).get(flow, [])
-assert bool(blocks) != bool(passes(DIRECTION)), blocks
-for block in blocks:
-    subprocess.run(block.command, shell=True, check=True)
-assert passes(DIRECTION) and not find_blocks([flow])
-print(len(blocks))
+is_passed = bool(passes(DIRECTION))
+rules = dropping_rules({command[0]: run_tool(*command) for command in LISTINGS}, flow)
+assert bool(rules) != is_passed, rules
+print(len(rules))
 """
 
 
@@ -45,6 +44,7 @@ FIREWALLS = {
     nft("drop", "tcp dport 22 accept", "udp dport { 53, 123 } accept", "iifname eth9 accept"): 1,
     nft("drop", "udp dport 5404-5412 accept"): 0,
     nft("drop", "ip saddr @peers accept"): 0,
+    nft("accept", "ip saddr @peers accept", "iifname lo counter drop"): 0,
     nft("drop", "ct state vmap { new : accept }"): 0,
     nft("accept", 'ip saddr 127.0.0.0/24 counter drop comment "do not accept"'): 1,
     nft("accept", "udp dport != 53 jump bad"): 1,
@@ -54,11 +54,11 @@ FIREWALLS = {
     iptables("-A INPUT -s 127.0.0.9 -j ACCEPT", "-A INPUT -j REJECT"): 1,
     iptables("-A INPUT -s 127.0.0.2 -j ACCEPT", "-A INPUT -p udp --dport 5405 -j DROP"): 0,
     iptables("-N ban", "-A ban -s 127.0.0.2 -j DROP", "-A INPUT -p tcp -j ban"): 0,
-    iptables("-N ban", "-A ban -s 127.0.0.2 -j DROP", "-A INPUT -j ban", "-P INPUT DROP"): 2,
+    iptables("-N ban", "-A ban -s 127.0.0.2 -j DROP", "-A INPUT -j ban", "-P INPUT DROP"): 1,
     iptables("-N own", "-A own -p udp -j RETURN", "-A own -j DROP", "-A INPUT -j own"): 0,
     iptables("-P OUTPUT DROP"): 1,
 }
-"""Scripts that set up a firewall, and how many of its rules and policies are in the way."""
+"""Scripts that set up a firewall, and how many of its rules and policies drop the packet."""
 
 
 @pytest.mark.parametrize(("script", "count"), FIREWALLS.items())

@@ -153,12 +153,7 @@ def _is_dead(path: bytes) -> bool:
 def last_reset(run_dir: Path) -> Reset | None:
     """Return the end of the previous boot, if that had no shutdown and is at most a week ago."""
     lines = journal("--boot=-1", count=2000)
-    # If /var/log is a mount, the journal ends before shutdown.target, but after sysinit.target.
-    query = ("--quiet", "--boot=-1", "--lines=1", "--output=cat", "--output-fields=JOB_TYPE")
-    if not lines or run_tool("journalctl", *query, "_PID=1", "UNIT=sysinit.target") in (
-        "stop\n",
-        None,  # a timeout is no evidence of a reset
-    ):
+    if not lines or _may_have_shut_down():
         return None
     started = journal("--boot=0", _JOURNAL_STARTED)
     booted_s = started[0].time_s if started else time.time() - time.monotonic()
@@ -175,3 +170,11 @@ def last_reset(run_dir: Path) -> Reset | None:
             ] <= booted_s:
                 reports.append(LogLine(entry["time"], entry["node"], entry["msg"]))
     return Reset(booted_s, [line for line in lines if line.time_s >= since_s], reports)
+
+
+def _may_have_shut_down() -> bool:
+    """Whether the previous boot ended with a shutdown. A timeout is no evidence against that."""
+    query = ("journalctl", "--quiet", "--boot=-1", "--lines=1", "--output=cat", "_PID=1")
+    # If /var/log is a mount, the journal ends before shutdown.target, but after sysinit.target.
+    last_job = run_tool(*query, "UNIT=sysinit.target", "--output-fields=JOB_TYPE")
+    return last_job in ("stop\n", None) or run_tool(*query, "UNIT=shutdown.target") != ""
