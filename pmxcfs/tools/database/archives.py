@@ -37,14 +37,21 @@ UNPACKED_RATIO_MAX = 50
 """A walk may unpack UNPACKED_BYTES_BASE, plus this multiple of the size of its input. So the time
 that it takes depends on that size, and not on how well the content compresses."""
 
+MEMBERS_BASE = 30_000
+INPUT_BYTES_PER_MEMBER = 1024
+"""Archives may have MEMBERS_BASE members, plus one for each INPUT_BYTES_PER_MEMBER of the input.
+Headers are slow to parse, and compress to almost nothing. The files of a host take several KiB
+each on average, even compressed."""
+
 LAYERS_MAX = 8
 
-# Members and decompressors take time even if they are empty, so they count as this much content.
-_MEMBER_COST_BYTES = 2048
+# Files and decompressors take time even if they are empty, so they count as this much content.
+_FILE_COST_BYTES = 2048
 _LAYER_COST_BYTES = MIB // 4
 
 _CHUNK_BYTES = MIB
 _PATH_BYTES_MAX = 4096
+_TAR_HEADERS_BYTES_USUAL = 3 * tarfile.BLOCKSIZE  # with a long name or extended attributes
 _TAR_HEADERS_BYTES_MAX = MIB
 _TAR_PADDING_BYTES_MAX = 16 * MIB
 _ZIP_DIRECTORY_BYTES_MAX = 64 * MIB
@@ -72,6 +79,9 @@ _FORMAT_ERRORS = (
 )
 
 _PLACES_ON_A_HOST = (b"etc/pve", b"var/lib/pve-cluster")
+_UNPACK_BY_HAND = (
+    "If you trust it, unpack only var/lib/pve-cluster or etc/pve, and pass that directory"
+)
 
 
 class LimitError(StorageError):
@@ -225,6 +235,7 @@ class Walk:
         self.damage: dict[bytes, str] = {}
         self._unpacks, self._visits = unpacks, visits
         self._left_bytes = UNPACKED_BYTES_BASE
+        self._left_members = MEMBERS_BASE
 
     def members(self, source: Path) -> Iterator[Member]:
         """Yield all that a file or directory contains. Links below it are not followed."""
@@ -243,8 +254,7 @@ class Walk:
         if size_bytes > self._left_bytes:
             raise LimitError(
                 f"unpacks to more than {UNPACKED_BYTES_BASE // MIB} MiB plus {UNPACKED_RATIO_MAX} "
-                "times its size, or has too many files. If you trust it, unpack only "
-                "var/lib/pve-cluster or etc/pve, and pass that directory"
+                f"times its size, or has too many files. {_UNPACK_BY_HAND}"
             )
 
     def spend(self, size_bytes: int) -> None:
@@ -252,12 +262,20 @@ class Walk:
         self.require(size_bytes)
         self._left_bytes -= size_bytes
 
+    def _count_members(self, count: int) -> None:
+        self._left_members -= count
+        if self._left_members < 0:
+            raise LimitError(
+                f"has too many files: more than {MEMBERS_BASE} plus one for each "
+                f"{INPUT_BYTES_PER_MEMBER} bytes of its size. {_UNPACK_BY_HAND}"
+            )
+
     def _directory(self, top: Path) -> Iterator[Member]:
         waiting = [b""]
         while waiting:
             path = waiting.pop()
             place = top / os.fsdecode(path)
-            self.spend(_MEMBER_COST_BYTES)
+            self.spend(_FILE_COST_BYTES)
             try:
                 mode = place.stat(follow_symlinks=not path).st_mode
                 if stat.S_ISDIR(mode):
@@ -275,7 +293,9 @@ class Walk:
                 self.note_damage(path, error)
 
     def _file(self, file: io.BufferedReader, path: bytes) -> Iterator[Member]:
-        self._left_bytes += UNPACKED_RATIO_MAX * os.fstat(file.fileno()).st_size
+        size_bytes = os.fstat(file.fileno()).st_size
+        self._left_bytes += UNPACKED_RATIO_MAX * size_bytes
+        self._left_members += size_bytes // INPUT_BYTES_PER_MEMBER
         yield from self._content(Stream(self, path, file.read1, file), path, layers=0)
 
     def _content(self, stream: Stream, path: bytes, layers: int) -> Iterator[Member]:
@@ -304,7 +324,7 @@ class Walk:
             while header := archive.next():
                 # tarfile would keep all headers in memory.
                 vars(archive).update(members=[], pax_headers={})
-                self.spend(_MEMBER_COST_BYTES)
+                self._count_members(max(1, (file.header_bytes or 0) // _TAR_HEADERS_BYTES_USUAL))
                 file.header_bytes = None
                 name = join(path, _checked(_tar_name(header, file.last_read)))
                 target = _checked(os.fsencode(header.linkname))
@@ -334,8 +354,8 @@ class Walk:
                 stream.save(file)
             reader = stack.enter_context(_ZipInput(file.fileno(), closefd=False))
             archive = stack.enter_context(zipfile.ZipFile(reader))
+            self._count_members(len(archive.infolist()))
             for header in archive.infolist():
-                self.spend(_MEMBER_COST_BYTES)
                 stored = header.filename.encode(
                     "utf-8" if header.flag_bits & _ZIP_IS_UTF8 else "cp437"
                 )

@@ -275,6 +275,18 @@ def test_huge_input_is_refused_within_little_memory(shell, script, command, said
     assert said in result.stderr
 
 
+@pytest.mark.parametrize("pack", ["tar czf b host", "zip -qry b.zip host; mv b.zip b"])
+def test_the_limit_on_members_grows_with_the_size_of_an_archive(run, shell, monkeypatch, pack):
+    monkeypatch.setattr(archives, "MEMBERS_BASE", 50)
+    shell(f"touch $(seq -f host/usr/%g 200); {pack}")
+    refused = run("check", "b")
+    assert refused.status == 2
+    assert "has too many files" in refused.err
+
+    shell(f"rm b; head -c 1M /dev/urandom >host/usr/program; {pack}")
+    assert run("check", "b").status == 0
+
+
 @pytest.mark.parametrize(
     ("module", "limit", "form"),
     [(archives, "FILE_BYTES_MAX", "xz"), (sql_dump, "ROWS_MAX", "dump by Proxmox VE")],
