@@ -53,7 +53,7 @@ class MembershipGuard:
                 reason = str(error)
             log.warning(
                 "the membership guard process is not running: restarting it. If this repeats, run "
-                "systemctl restart pve-cluster",
+                "pmxcfs-ctl explain",
                 reason=reason,
             )
             await trio.sleep(RESTART_PAUSE_S)
