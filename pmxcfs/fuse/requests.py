@@ -183,7 +183,7 @@ class RequestRunner:
     def _schedule_check(self) -> None:
         """Schedule a check of the pending requests for timeouts and killed callers.
 
-        Also raise this thread to real-time priority for a short time.
+        Also raise the priority of this thread for a short time.
         """
         self._loop.raise_priority()
         if not self._is_check_scheduled:

@@ -197,7 +197,7 @@ class _Loop(CallbackScheduler):
         self._later.append((due_s, call))
 
     def raise_priority(self) -> None:
-        """Temporarily raise the loop's thread to real-time priority."""
+        """Temporarily raise the scheduling priority of the loop's thread."""
         self._priority.raise_temporarily()
 
     def end(self, outcome: _Outcome) -> None:

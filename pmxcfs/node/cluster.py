@@ -27,6 +27,7 @@ from pmxcfs.node.identity_check import Admission
 from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
+from pmxcfs.process import boost
 from pmxcfs.replication.events import GroupEvent
 from pmxcfs.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.replication.replica import QuorumChanged
@@ -139,7 +140,7 @@ class ClusterConnection:
             for part in (self._quorum, self._nodes, self._admission, self._fsyncs, self.timer):
                 if part is not None:
                     nursery.start_soon(part.run)
-            # Join last: each join costs CPU time on all members, at real-time priority.
+            # Join last: each join costs CPU time on all members.
             for group in self._all_groups:
                 nursery.start_soon(_join_after, is_served, group.run)
             nursery.start_soon(verify_periodically, self._driver.feed)
@@ -181,6 +182,7 @@ class ClusterConnection:
 async def _join_after(is_served: trio.Event, join: Callable[[], Awaitable[None]]) -> None:
     with trio.move_on_after(SERVED_S_MAX):
         await is_served.wait()
+    boost.end_start()
     await join()
 
 

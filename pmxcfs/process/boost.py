@@ -1,31 +1,26 @@
-"""Gives the daemon real-time priority while it starts, stops, or replicates a change of /etc/pve.
+"""Raises the daemon's priority while it starts, stops, or replicates a change of /etc/pve.
 
 The node has no ``/etc/pve`` during startup and shutdown. This daemon needs ten times as much CPU
 time to start as the C daemon, mostly for imports. On a busy host, startup could exceed the 10 s for
 which Proxmox's IPC clients keep retrying. New threads and child processes inherit that priority.
+It is the lowest real-time one, since a nice value only counts within the service's cgroup.
 
-During a change the event loop, and no other thread, gets that priority too: on a busy host each of
-its wakeups would otherwise wait behind the guests.
-
-corosync must always come first, or it loses its token. So the priority is the lowest real-time one,
-and is not taken beside a corosync that has no higher one.
+While it is in corosync's groups, the daemon must not be a real-time task. At corosync's priority it
+makes corosync lose its token. Below that it can starve for good: corosync polls a client's full
+queue without a pause, and the kernel reserves time only for ordinary tasks. So during a change the
+event loop, and no other thread, merely gets a negative nice value.
 """
 
-# A nice value would not help: it only applies within the service's own scheduling group.
-#
 # This module is imported before all others, so it imports very little.
 
 import os
 from collections.abc import Callable
-from time import monotonic, thread_time
+from time import monotonic
 
 PRIORITY_S = 0.6
 """How long the raised priority lasts. The mount renews it in time while a caller waits."""
 
-CPU_SHARE_MAX = 0.5
-"""A loop that is busier loses the priority for a while. Otherwise it could starve the kernel's
-network threads, or use up the time that the kernel allows all real-time tasks, corosync included.
-"""
+LOOP_NICE = -10
 
 COROSYNC_PID_FILE = "/run/corosync.pid"
 
@@ -34,7 +29,7 @@ _BOOSTED = os.SCHED_RR, 1
 
 _ORDINARY = os.SCHED_OTHER, 0
 
-_is_permitted = _is_stopping = False
+_is_permitted = False
 
 
 def begin_start() -> None:
@@ -44,12 +39,12 @@ def begin_start() -> None:
     a nice value.
     """
     global _is_permitted
-    if _is_ordinary() and _is_corosync_above() is not False:
+    if _is_ordinary() and _may_boost():
         _is_permitted = _schedule(0, *_BOOSTED)
 
 
 def end_start() -> None:
-    """Return all threads to normal scheduling priority, because startup is complete."""
+    """Return all threads to normal scheduling priority, at the latest when startup is complete."""
     # A thread that is still boosted may start another one meanwhile.
     while _is_permitted and [thread for thread in _threads() if drop(thread)]:
         pass
@@ -60,9 +55,7 @@ def begin_stop() -> None:
 
     Nothing is done unless ``begin_start`` was able to raise the priority at startup.
     """
-    global _is_stopping
-    if _is_permitted and _is_corosync_above() is not False:
-        _is_stopping = True
+    if _is_permitted and _may_boost():
         for thread in _threads():
             _schedule(thread, *_BOOSTED)
 
@@ -84,9 +77,8 @@ class LoopPriority:
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], None]) -> None:
         self._call_later = call_later
-        self._renewed_s = -PRIORITY_S
-        self._until_s = self._cpu_s = 0.0
-        self._is_raised = self._is_below_corosync = False
+        self._next_s = self._until_s = 0.0
+        self._is_below_corosync = False
 
     def raise_temporarily(self) -> None:
         """Raise this thread's scheduling priority for ``PRIORITY_S`` seconds.
@@ -95,27 +87,25 @@ class LoopPriority:
         for the daemon.
         """
         now_s = monotonic()
-        passed_s = now_s - self._renewed_s
-        if passed_s < PRIORITY_S / 2:
+        if now_s < self._next_s:
             return
-        cpu_s = thread_time()
-        is_too_busy = self._is_raised and cpu_s - self._cpu_s > CPU_SHARE_MAX * passed_s
-        self._renewed_s, self._cpu_s = now_s, cpu_s
-        if is_too_busy:
-            self._lower()
-            return
-        self._is_raised = self._is_raised or self._take_priority()
-        if self._is_raised:
-            if not self._until_s:
-                self._call_later(PRIORITY_S, self._expire)
-            self._until_s = now_s + PRIORITY_S
+        self._next_s = now_s + PRIORITY_S / 2
+        if not self._until_s:
+            if not self._take_priority():
+                return
+            self._call_later(PRIORITY_S, self._expire)
+        self._until_s = now_s + PRIORITY_S
 
     def _take_priority(self) -> bool:
-        if not _is_ordinary():
-            return False
         self._is_below_corosync = self._is_below_corosync or bool(_is_corosync_above())
-        policy, priority = _BOOSTED
-        return self._is_below_corosync and _schedule(0, policy | os.SCHED_RESET_ON_FORK, priority)
+        if not (self._is_below_corosync and _is_ordinary()):
+            return False
+        try:
+            os.setpriority(os.PRIO_PROCESS, 0, LOOP_NICE)
+        except OSError:
+            return False
+        _schedule(0, os.SCHED_OTHER | os.SCHED_RESET_ON_FORK, 0)  # new threads do not inherit it
+        return True
 
     def _expire(self) -> None:
         left_s = self._until_s - monotonic()
@@ -123,13 +113,15 @@ class LoopPriority:
             self._call_later(left_s, self._expire)
             return
         self._until_s = 0.0
-        self._lower()
+        if os.getpriority(os.PRIO_PROCESS, 0) == LOOP_NICE:  # unless the operator has changed it
+            os.setpriority(os.PRIO_PROCESS, 0, 0)
         self._is_below_corosync = bool(_is_corosync_above())
 
-    def _lower(self) -> None:
-        if self._is_raised and not _is_stopping:
-            drop()
-        self._is_raised = False
+
+def _may_boost() -> bool:
+    """Whether a real-time thread could neither delay corosync, nor be starved by it."""
+    is_above = _is_corosync_above()
+    return is_above is None or (is_above and len(os.sched_getaffinity(0)) > 1)
 
 
 def _is_corosync_above() -> bool | None:

@@ -253,11 +253,11 @@ def test_hung_corosync_times_out_writers_and_does_not_block_shutdown(lab, nodes)
     lab.trees_are_equal()
 
 
-def test_daemon_has_real_time_priority_while_a_change_is_pending(lab, nodes):
+def test_daemon_has_a_higher_priority_while_a_change_is_pending(lab, nodes):
     def is_urgent(*, expected):
-        command = "cat /etc/pve/.version && chrt --pid $(cat /run/pve-cluster.pid)"
+        command = "cat /etc/pve/.version && cut -d ' ' -f 19 /proc/$(cat /run/pve-cluster.pid)/stat"
         told = nodes["node1"].run(command).stdout
-        assert ("SCHED_RR" in told) is expected, told
+        assert told.endswith("-10\n") is expected, told
 
     eventually(partial(is_urgent, expected=False), within_s=SLACK_S)
     with stopped(lab, "node1", service=Service.COROSYNC):
@@ -274,7 +274,7 @@ ordinary = 0
 while ordinary < 20:
     assert daemon.ask(SET_STATUS, b"kv/traffic".ljust(256, bytes(1)))[0] == 0
     time.sleep(0.03)
-    is_ordinary = os.sched_getscheduler(pid) & ~os.SCHED_RESET_ON_FORK == os.SCHED_OTHER
+    is_ordinary = os.getpriority(os.PRIO_PROCESS, pid) >= 0
     ordinary = ordinary + 1 if is_ordinary else 0
 print("ordinary")
 """

@@ -11,9 +11,11 @@ from pmxcfs.loop import event_loop
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.process import boost
 
+NORMAL = os.SCHED_OTHER, os.getpriority(os.PRIO_PROCESS, 0)
+
 
 def policy():
-    return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
+    return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK, os.getpriority(os.PRIO_PROCESS, 0)
 
 
 @pytest.fixture
@@ -61,37 +63,29 @@ def policies(monkeypatch, prepare=lambda: None):
     return seen
 
 
-ORDINARY = [os.SCHED_OTHER] * 3
+ORDINARY = [NORMAL] * 3
 
 
 @pytest.mark.needs("root")
-def test_loop_gets_real_time_priority_temporarily(corosync, monkeypatch):
+def test_loop_gets_a_higher_priority_temporarily_but_no_real_time(corosync, monkeypatch):
     corosync()
-    expected = [os.SCHED_RR, os.SCHED_OTHER, os.SCHED_OTHER]
+    expected = [(os.SCHED_OTHER, -10), NORMAL, NORMAL]
     assert policies(monkeypatch) == expected
 
 
 @pytest.mark.needs("root")
-def test_corosync_preempts_the_loop(corosync):
-    corosync()
-
-    def raised_priority():
-        boost.LoopPriority(lambda *timer: None).raise_temporarily()
-        return os.sched_getparam(0).sched_priority
-
+@pytest.mark.parametrize(("corosyncs", "processors"), [(os.SCHED_OTHER, 2), (os.SCHED_RR, 1)])
+def test_the_start_neither_delays_corosync_nor_starves_below_it(
+    corosync, monkeypatch, corosyncs, processors
+):
+    corosync(corosyncs)
+    monkeypatch.setattr(boost.os, "sched_getaffinity", lambda pid: set(range(processors)))
     with ThreadPoolExecutor(1) as thread:
-        assert 0 < thread.submit(raised_priority).result() < 42
+        assert thread.submit(lambda: boost.begin_start() or policy()).result() == NORMAL
 
 
 @pytest.mark.needs("root")
-def test_the_start_has_no_priority_over_an_ordinary_corosync(corosync):
-    corosync(os.SCHED_OTHER)
-    with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(lambda: boost.begin_start() or policy()).result() == os.SCHED_OTHER
-
-
-@pytest.mark.needs("root")
-def test_loop_has_no_real_time_priority_unless_corosync_does(corosync, monkeypatch):
+def test_loop_has_no_higher_priority_unless_corosync_has_real_time(corosync, monkeypatch):
     assert policies(monkeypatch) == ORDINARY  # corosync is not running
     corosync(os.SCHED_OTHER)
     assert policies(monkeypatch) == ORDINARY
@@ -108,8 +102,8 @@ def test_scheduling_settings_of_the_operator_are_kept(corosync, monkeypatch):
     def choose_niceness():
         os.setpriority(os.PRIO_PROCESS, 0, -5)
 
-    assert policies(monkeypatch, prepare=choose_policy) == [batch] * 3
-    assert policies(monkeypatch, prepare=choose_niceness) == ORDINARY
+    assert policies(monkeypatch, prepare=choose_policy) == [(batch, NORMAL[1])] * 3
+    assert policies(monkeypatch, prepare=choose_niceness) == [(os.SCHED_OTHER, -5)] * 3
 
 
 @pytest.mark.needs("root")
@@ -118,24 +112,5 @@ def test_nothing_changes_where_the_system_forbids_priority(corosync, monkeypatch
         raise PermissionError
 
     corosync()
-    monkeypatch.setattr(boost.os, "sched_setscheduler", refuse)
+    monkeypatch.setattr(boost.os, "setpriority", refuse)
     assert policies(monkeypatch) == ORDINARY
-
-
-@pytest.mark.needs("root")
-@pytest.mark.parametrize(("cpu_share", "raised_periods"), [(0.3, 10), (1.0, 5)])
-def test_a_busy_loop_has_the_priority_only_half_of_the_time(
-    corosync, monkeypatch, cpu_share, raised_periods
-):
-    corosync()
-    priority = boost.LoopPriority(lambda *timer: None)
-
-    def policy_at(now_s):
-        monkeypatch.setattr(boost, "monotonic", lambda: now_s)
-        monkeypatch.setattr(boost, "thread_time", lambda: cpu_share * now_s)
-        priority.raise_temporarily()
-        return policy()
-
-    with ThreadPoolExecutor(1) as thread:
-        seen = list(thread.map(policy_at, [0.4 * period for period in range(10)]))
-    assert seen.count(os.SCHED_RR) == raised_periods
