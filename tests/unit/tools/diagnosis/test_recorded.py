@@ -13,8 +13,8 @@ from types import UnionType
 
 import pytest
 
-from pmxcfs.tools.diagnosis.explain import findings
-from pmxcfs.tools.diagnosis.facts import Facts
+from pmxcfs.tools.diagnosis.explain import RULES, findings
+from pmxcfs.tools.diagnosis.facts import Facts, Guests, LogLine, Reset
 from pmxcfs.tools.diagnosis.no_answer import Silence, silence_advice
 
 FILES = sorted(Path(__file__).with_name("recorded").glob("*.json"))
@@ -76,3 +76,67 @@ def test_a_firewall_is_not_blamed_for_a_stopped_peer():
     facts = FACTS["peer-stopped-behind-a-set-node3"]
     assert "drop" in facts.network.firewalls["nft"]
     assert "firewall" not in [each.code for each in advice_for(facts)]
+
+
+def logging(*texts, every_s=1):
+    """Return the facts of a healthy node whose corosync has just logged these lines."""
+    facts = FACTS["healthy-cluster-node1"]
+    times = (facts.network.now_s - every_s * age for age in reversed(range(len(texts))))
+    log = [LogLine(time_s, "corosync", text) for time_s, text in zip(times, texts, strict=True)]
+    statistics = replace(facts.network.statistics, token_age_s=0)
+    return replace(facts, network=replace(facts.network, log=log, statistics=statistics))
+
+
+def reporting(conf=(), name="healthy-cluster-node1", **status):
+    """Return recorded facts with other values in the daemon's report."""
+    facts = FACTS[name]
+    status = facts.status | status | {"corosync_conf": facts.conf | dict(conf)}
+    return replace(facts, status=status)
+
+
+STOPPED = "peer-stopped-behind-a-set-node2"
+SAME_RING = ["[QUORUM] Sync members[2]: 1 2", "A new membership (1.9) was formed. Members"]
+REPORT = FACTS["healthy-cluster-node1"].status["compatibility"]
+ALTERED = [
+    ("mtu", logging(*["Retransmit List: 2a"] * 5)),
+    ("mtu", logging("Kernel is reporting MTU: 9000 bytes for host 2 link 0 but the other")),
+    ("partial-connectivity", logging(*SAME_RING * 2)),
+    ("retransmissions", logging(*(f"Retransmit List: {n}" for n in range(25)))),
+    ("unstable", logging(*["host: 2 link: 0 is down", "was not scheduled"] * 4)),
+    ("reset", replace(logging(), reset=Reset(9, [LogLine(1, "", "node lost quorum")], []))),
+    ("guest-without-conf", replace(logging(), guests=Guests(missing=[100, 101]))),
+    ("hosts-address", reporting(foreign_address="10.97.0.33")),
+    ("other-address", reporting({"absent_addresses": ["10.98.0.1"]})),
+    ("other-cluster", reporting({"other_cluster": "debian", "lists_this_host": False})),
+    ("corosync-conf-lack", reporting({"lack": "this host has no user x"})),
+    ("corosync-conf-replaced", reporting({"replaced": ["/etc/corosync/x-20260101-120000"]})),
+    ("corosync-conf-timeouts", reporting({"timeouts": ["token is only 10 ms"]})),
+    ("corosync-dead", reporting({"host_config_version": None}, STOPPED)),
+    ("corosync-dead", reporting({"lists_this_host": False}, STOPPED)),
+    ("newcomer", reporting(name="interface-down-node3", newcomer={"waits_for": ["node1"]})),
+    ("disk-behind", reporting(database=logging().status["database"] | {"behind_s": 40})),
+    ("disk-slow", reporting(database=logging().status["database"] | {"answers": False})),
+    ("unmerged", reporting(lost_trees=[{"path": "x", "began_s": 1, "ended_s": 9, "is_merged": 0}])),
+    ("disk-inodes", reporting(lacks_inodes=True)),
+    ("unmerged-elsewhere", reporting(unmerged_elsewhere=["node2"])),
+    ("unsaved-elsewhere", reporting(disk_troubles_elsewhere={"node2": ["unsaved"]})),
+    ("spool", reporting(database=logging().status["database"] | {"spool_error": "full"})),
+    ("larger-files", reporting(compatibility=REPORT | {"has_larger_files": True})),
+    ("metrics-size", reporting(compatibility=REPORT | {"metrics_bytes": 2**20})),
+    ("unapplied-changes", reporting(compatibility=REPORT | {"unapplied_changes": {"node2": "x"}})),
+    (
+        "unused-graphs",
+        replace(reporting(compatibility=REPORT | {"pve_cluster": "8.1.3"}), has_graphs_9=True),
+    ),
+]
+"""Cases that are slow to stage: a recording with one fact changed."""
+
+
+@pytest.mark.parametrize(("code", "facts"), ALTERED, ids=[code for code, _ in ALTERED])
+def test_one_changed_fact_leads_to_its_finding(code, facts):
+    assert code in [each.code for each in advice_for(facts)]
+
+
+@pytest.mark.parametrize("rule", [rule for _, rule in RULES], ids=lambda rule: rule.__name__)
+def test_each_rule_is_triggered_by_a_recording_or_an_altered_one(rule):
+    assert any(list(rule(facts)) for facts in (*FACTS.values(), *(each for _, each in ALTERED)))
