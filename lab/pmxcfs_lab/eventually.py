@@ -7,6 +7,8 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
+from numbers import Real
 from types import CodeType, ModuleType
 from typing import TypeVar
 
@@ -22,6 +24,9 @@ SETTLED_WITHIN_S = 60.0 * PATIENCE
 
 POLL_S = 0.1 * PATIENCE
 QUICK_POLL_S = 0.02 * PATIENCE
+LOOKUPS = frozenset({"search", "match", "fullmatch", "get", "next"})
+"""Functions whose result None means that nothing was found."""
+
 LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
 
 
@@ -31,7 +36,7 @@ def eventually(
     """Call `check` until it neither raises AssertionError nor returns False; return its result.
 
     If `check` has no assertion of its own, it is a condition: then 0, an empty collection and a
-    failed command also mean "not yet".
+    failed command also mean "not yet". So does None, if the function has a `return True`.
 
     Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
     """
@@ -39,7 +44,7 @@ def eventually(
     if not callable(check):
         advice = "Write `eventually(lambda: CONDITION)`."
         raise LabError(f"`eventually` needs a function to call, not the value {check!r}.", advice)
-    deadline_s = time.monotonic() + within_s
+    deadline_s = _deadline_s(within_s)
     while True:
         try:
             result = check()
@@ -52,18 +57,28 @@ def eventually(
         time.sleep(every_s)
 
 
+def _deadline_s(within_s: object) -> float:
+    if not isinstance(within_s, Real):
+        raise LabError(f"within_s must be a number of seconds, not {within_s!r}.")
+    return time.monotonic() + float(within_s)
+
+
 def _require_success(check: Callable[[], object], result: object) -> None:
     if inspect.isroutine(result) or inspect.isgenerator(result) or inspect.iscoroutine(result):
         advice = "Call the function, use all() on a generator, and don't pass an async function."
         raise LabError(f"The check returned {result!r}, which has not run.", advice)
     code = _code_of(check)
-    if result is not False and (_can_raise(code) or result):
+    if result is not False and _can_raise(code):
+        return
+    if result:
+        if type(result).__module__.startswith("testinfra.modules."):
+            warn(f"The check returned {result!r}, which is always true. Add .exists, or the like.")
         return
     # These are also what a function returns that has asserted something, or has run a command.
     is_text, is_none = isinstance(result, str | bytes), result is None
-    if not is_text and not is_none:
+    if not is_text and (not is_none or _can_return_true(code)):
         raise AssertionError(f"the check returned {result!r}")
-    if is_text or (code and {"search", "match", "fullmatch"} & set(code.co_names)):
+    if is_text or (code and LOOKUPS.intersection(code.co_names)):
         warn(f"`eventually` takes the result {result!r} as success. Return True or False instead.")
 
 
@@ -78,6 +93,14 @@ def _can_raise(code: CodeType | None) -> bool:
     return code is not None and "RAISE_VARARGS" in (op.opname for op in dis.get_instructions(code))
 
 
+def _can_return_true(code: CodeType | None) -> bool:
+    """Whether a function's own code has a `return True`."""
+    return code is not None and any(
+        op.argval is True and (op.opname == "RETURN_CONST" or after.opname == "RETURN_VALUE")
+        for op, after in pairwise(dis.get_instructions(code))
+    )
+
+
 def wait_while(
     reason: Callable[[], str | None],
     within_s: float,
@@ -90,7 +113,7 @@ def wait_while(
     Until then, `reason` returns a text such as "node2 is down". A timeout raises a LabError with
     `complaint`, the last such text, and `hint`, which tells the user what to do next.
     """
-    deadline_s = time.monotonic() + within_s
+    deadline_s = _deadline_s(within_s)
     while (why := reason()) is not None:
         if time.monotonic() > deadline_s:
             raise LabError(f"{complaint} within {within_s:g} s: {why}.", hint)

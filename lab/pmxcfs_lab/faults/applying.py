@@ -7,15 +7,16 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from pmxcfs_lab.cluster.daemons import add_simulated_disk, strictness_lapses
-from pmxcfs_lab.cluster.status import EXITED
+from pmxcfs_lab.cluster.status import EXITED, NodeStatus
 from pmxcfs_lab.errors import LabError, warn
 from pmxcfs_lab.faults import catalogue, own_kinds
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
 from pmxcfs_lab.faults.fault import Fault, Origin
+from pmxcfs_lab.faults.services import Hang
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.provider import Capability
 
@@ -79,6 +80,8 @@ class Active:
         """
         active = self._read()
         reason = _flaw_of(fault) or fault.available(self._lab)
+        if not isinstance(reason, str | None):
+            raise LabError(f"`available` of {fault.name} must return a reason or None: {reason!r}.")
         if reason is not None:
             raise LabError(f"The fault {fault.name} is not possible in this lab: {reason}")
         from_json(to_json(fault), type(fault))  # an invalid field would make the file unreadable
@@ -191,7 +194,7 @@ class InjectedFault:
         with suppress(LabError):
             lapse = self.fault.lapse(self._lab)
         self._active.heal(self.fault, waits=False)
-        _settle(self._lab)
+        settle(self._lab)
         if lapse:
             warn(f"The fault {to_words(self.fault)} had ended before it was healed: {lapse}.")
 
@@ -206,7 +209,7 @@ def inject(
             raise LabError(f"The provider {lab.provider} has no disks for the fault {fault.name}.")
         for node in lab.plan.select(fault.touched(lab.plan) or None):
             add_simulated_disk(lab.provider, node)
-    _settle(lab)
+    settle(lab)
     if Active(lab).has(fault):
         raise LabError(f"The fault {to_words(fault)} is active already.")
     injected = InjectedFault(lab, fault)
@@ -231,7 +234,7 @@ def _fault_from(kind: object, settings: Mapping[str, object]) -> Fault:
     raise LabError(f"{kind!r} is not a fault.", "Pass a name, or a subclass of Fault or NodeFault.")
 
 
-def _settle(lab: Lab) -> None:
+def settle(lab: Lab) -> None:
     """Wait until all nodes are in sync, unless a fault, a partition or a stop prevents that."""
     plan = lab.plan
     if Active(lab).faults() or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
@@ -239,7 +242,17 @@ def _settle(lab: Lab) -> None:
     for row in lab.quick_statuses():
         if row.pmxcfs in ENDED_ON_PURPOSE or (row.corosync in ENDED_ON_PURPOSE and not plan.local):
             return
+        if any(_is_frozen(lab, row, service) for service in ("corosync", "pmxcfs")):
+            return
     lab.wait()
+
+
+def _is_frozen(lab: Lab, row: NodeStatus, service: Literal["corosync", "pmxcfs"]) -> bool:
+    is_silent = row.services[service] in ("no answer", "no mount")
+    with suppress(LabError):  # the wait reports a node that does not answer
+        if is_silent and lab.services(row.name)[service]["pid"]:
+            return Hang(row.name, service).lapse(lab) is None
+    return False
 
 
 def _flaw_of(fault: Fault) -> str | None:

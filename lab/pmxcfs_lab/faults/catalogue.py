@@ -105,6 +105,7 @@ def from_line(line: str, settings: Mapping[str, object] | None = None) -> Fault:
 
 def from_settings(kind: type[Fault], settings: Mapping[str, object]) -> Fault:
     """Make a fault from values of its fields, each either as Python or as on the command line."""
+    _require_fields(kind, settings)
     hints = get_type_hints(kind)
     given = {
         key: _parse_value(hints.get(key), key, value)
@@ -128,9 +129,14 @@ def _settings_in(kind: type[Fault], words: Sequence[str]) -> dict[str, str]:
     return settings
 
 
-def _construct(kind: type[Fault], given: Mapping[str, Any], *, strict: bool = False) -> Fault:
+def _require_fields(kind: type[Fault], given: Mapping[str, object]) -> None:
     if unknown := given.keys() - {field.name for field in fields(kind)}:
-        raise LabError(f'The fault {kind.name} has no field "{min(unknown)}".', usage(kind))
+        why = "" if "__dataclass_fields__" in vars(kind) else " Its class lacks @dataclass."
+        raise LabError(f'The fault {kind.name} has no field "{min(unknown)}".{why}', usage(kind))
+
+
+def _construct(kind: type[Fault], given: Mapping[str, Any], *, strict: bool = False) -> Fault:
+    _require_fields(kind, given)
     try:
         plain = msgspec.to_builtins(given, enc_hook=str)
         return msgspec.convert(plain, kind, strict=strict, dec_hook=lambda make, text: make(text))

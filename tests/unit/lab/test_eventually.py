@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 from pmxcfs_lab import Completed, LabError, LabWarning, eventually
+from testinfra.modules.file import File
 
 
 def test_the_last_failure_is_in_the_message():
@@ -43,7 +44,24 @@ def test_a_check_with_assertions_may_return_anything_but_false(result):
         assert eventually(check, within_s=0) == result
 
 
-@pytest.mark.parametrize("check", [lambda: "", lambda: b"", lambda: re.search("a", "b")])
+def test_a_condition_that_misses_its_return_true_is_false():
+    def is_ready():
+        if not is_ready:
+            return True
+        return None
+
+    with pytest.raises(AssertionError, match="returned None"):
+        eventually(is_ready, within_s=0)
+
+
+def test_a_file_without_a_question_warns():
+    with pytest.warns(LabWarning, match="always true"):
+        eventually(partial(File, "/nonexistent"))
+
+
+@pytest.mark.parametrize(
+    "check", [lambda: "", lambda: b"", lambda: re.search("a", "b"), lambda: {}.get("a")]
+)
 def test_a_result_that_may_mean_either_warns(check):
     with pytest.warns(LabWarning, match="as success"):
         eventually(check)

@@ -322,6 +322,37 @@ def test_a_block_does_not_wait_for_a_node_that_the_test_has_stopped(lab):
     assert ("node1", "pmxcfs") not in lab.provider.serving
 
 
+def test_a_block_does_not_wait_for_a_daemon_that_the_test_has_frozen(lab, monkeypatch):
+    probe = lab.provider.probe
+    monkeypatch.setattr(lab.provider, "probe", lambda node: {**probe(node), "corosync": False})
+    monkeypatch.setattr(lab, "run", lambda *_: b"Name:\tcorosync\nState:\tT (stopped)\n")
+    monkeypatch.setattr(lab, "wait", lambda: pytest.fail("it waits"))
+    with lab.fault("isolate", node=2):
+        pass
+
+
+def test_healing_a_fault_together_with_a_partition_waits(lab, monkeypatch):
+    lab.partition(1)
+    lab.fault("kill", node=2)
+    waits = []
+    monkeypatch.setattr(lab, "wait", lambda: waits.append(len(lab.groups())))
+    lab.heal()
+    assert waits == [1]
+
+
+def test_slips_in_a_class_of_another_project_are_named(lab):
+    class Slips(Kill):
+        times: int = 1
+
+        def available(self, lab):
+            return True
+
+    with pytest.raises(LabError, match="lacks @dataclass"):
+        lab.fault(Slips, node=1, times=2)
+    with pytest.raises(LabError, match="must return a reason or None"):
+        lab.fault(Slips, node=1)
+
+
 def test_a_fault_that_ended_early_warns_at_the_end_of_its_block(lab):
     with pytest.warns(LabWarning, match="had ended before"), lab.fault("isolate", node=2):
         lab.up(PLAN)
