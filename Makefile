@@ -328,8 +328,8 @@ bench-growth: compile ## latencies with 100 to 100 000 files and with 3 to 9 nod
 bench-history: compile ## overhead of the history during a burst of writes: ARGS='--turns 5 --writes 2000 --nodes 3'
 	@$(COMPILED)/python -m bench.history $(ARGS)
 
-bench-check: compile ## fail if a ratio to the C daemon (PMXCFS_REFERENCE) is worse than the recorded one
-	@mkdir -p build && $(COMPILED)/python -m bench.fs --out build/figures.json $(ARGS) && \
+bench-check: compile ## fail if a ratio to the C daemon (PMXCFS_REFERENCE) is worse than the recorded one, with the lowlevel binding
+	@mkdir -p build && $(COMPILED)/python -m bench.fs --option=--fuse-binding=lowlevel --out build/figures.json $(ARGS) && \
 	    $(COMPILED)/python -m bench.check build/figures.json
 
 long-run: compile ## three nodes under typical load, at higher speed, to detect resource leaks: MINUTES=60 SPEED=20 (ARGS='--svg FILE')

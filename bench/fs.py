@@ -37,7 +37,7 @@ Rows = dict[str, dict[str, float]]
 
 
 AFTER_A_PAUSE = tuple(fs_load.AFTER_A_PAUSE)
-SINGLE_CHANGES = ("lock: refresh", "lock: mkdir + rmdir", "tmp file + rename 1 KiB", *AFTER_A_PAUSE)
+OWN_PROCESSORS = "a processor for each of two nodes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Setting:
 SETTINGS = (
     Setting("standalone", 1),
     Setting("three nodes", 3),
-    Setting("a processor for each of two nodes", 2, True, workloads=SINGLE_CHANGES),
+    Setting(OWN_PROCESSORS, 2, True, workloads=tuple(GOALS[OWN_PROCESSORS])),
     Setting("the same, syncs of 20 ms", 2, True, 20, AFTER_A_PAUSE),
     Setting("standalone, after a pause", 1, workloads=AFTER_A_PAUSE),
     Setting("standalone, after a pause, syncs of 20 ms", 1, sync_ms=20, workloads=AFTER_A_PAUSE),

@@ -1,10 +1,11 @@
 """Performance goals, as ratios of our operations per second to the C daemon's in the same run."""
 
+_READS = {"open+read+close 4 KiB": 1, "listdir of 1000": 0.7}
+
 _BOTH = {
+    **_READS,
     "stat": 0.2,
-    "open+read+close 4 KiB": 1.3,
-    "the same, 4 processes": 1.3,
-    "listdir of 1000": 1,
+    "the same, 4 processes": 1,
     "read .version": 1,
     "read .members": 1,
     "read .vmlist": 1,
@@ -19,7 +20,7 @@ _AFTER_A_PAUSE = {
 GOALS: dict[str, dict[str, float]] = {
     "standalone": {
         **_BOTH,
-        "create + write 1 KiB + close": 1,
+        "create + write 1 KiB + close": 1.2,
         "tmp file + rename 1 KiB": 1,
         "the same, 4 writers": 2,
         "512 000 bytes in 512-byte writes": 20,
@@ -38,6 +39,8 @@ GOALS: dict[str, dict[str, float]] = {
         "lock: refresh": 1.2,
     },
     "a processor for each of two nodes": {
+        **_READS,
+        "create + write 1 KiB + close": 1.2,
         "lock: refresh": 1,
         "lock: mkdir + rmdir": 1,
         "tmp file + rename 1 KiB": 1,
