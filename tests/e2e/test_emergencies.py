@@ -30,7 +30,7 @@ from .recipes import Cook
 pytestmark = pytest.mark.lab_has("namespaces")
 
 WITHIN_S = 60 * PATIENCE
-IN_CI = ("one-link-dead", "wrong-key", "peer-stopped-behind-a-set")
+IN_CI = ("one-link-dead", "wrong-key", "corosync-conf-deleted", "peer-stopped-behind-a-set")
 ASIDE = "mkdir -p /root/forced && mv /var/lib/pve-cluster/config.db* /root/forced/"
 
 SECOND_FAULTS = {
