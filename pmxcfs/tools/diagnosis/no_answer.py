@@ -152,7 +152,7 @@ def _last_exit(facts: Silence) -> str:
     if facts.pid is not None:
         return f"process {facts.pid} in the PID file is gone: it was killed or crashed"
     if facts.was_stopped:
-        return "the previous pmxcfs process was stopped, and exited cleanly"
+        return "the previous pmxcfs process exited cleanly: it was stopped or unmounted"
     return "there is no PID file: pmxcfs either failed, or has not run since boot"
 
 

@@ -145,3 +145,11 @@ def test_the_clean_exit_of_the_service_does_not_hide_a_later_crash(host, monkeyp
     assert "exited cleanly" in last_exit()
     host.run_dir.with_suffix(".pid").write_text("4194305\n")
     assert "killed or crashed" in last_exit()
+
+
+def test_without_systemd_a_clean_exit_is_not_taken_for_a_stop(host, monkeypatch):
+    """The daemon leaves the same traces when another program unmounts its file system."""
+    monkeypatch.setattr(no_answer, "SYSTEMD", host.run_dir / "absent")
+    (host.run_dir / "cfs-restart-flag").touch()
+    silence = no_answer.inspect_silence(UnreachableError(host.run_dir, "", OSError()))
+    assert "stopped or unmounted" in no_answer.silence_advice(silence).details[1]
