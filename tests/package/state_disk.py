@@ -5,7 +5,10 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.disks import set_failures
+from pmxcfs_lab.node.disk_layer import SOCKET
+from pmxcfs_lab.node.paths import AGENT_FOLDER
 
 DATA = "/var/lib/pve-cluster"
 
@@ -33,7 +36,10 @@ class StallingDisk:
     def __init__(self, machine):
         self._machine = machine
         machine.run("systemctl stop pve-cluster")
-        self.resume()
+        try:
+            self.resume()  # this mounts it
+        except LabError:  # its socket appears a moment later
+            machine.until(f"ls {DATA} && test -S {AGENT_FOLDER}/{SOCKET}")
         machine.run("systemctl start pve-cluster")
 
     def stall(self):
