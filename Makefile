@@ -236,6 +236,10 @@ BARE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring slirp4netn
 bare-test: setup ## run the manual's commands on fresh minimal Debian systems, about two hours: RELEASE=bookworm, ARGS='-k make_install'
 	@$(BARE_TOOLS) && ci/docker.sh run $(BIN)/pytest -v --require=root,fuse tests/bare $(ARGS)
 
+test-zfs: setup ## reset a machine in qemu while its daemon writes to ZFS; the first run compiles ZFS, in ten minutes
+	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab tests/zfs
+	@$(BIN)/pytest -v --require=root tests/zfs/test_reset.py $(ARGS)
+
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
 	@ci/libvirt.sh $(BIN)/pytest -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant $(ARGS)
 	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --require=root,fuse,corosync --timeout=0 tests/e2e/test_provider_contract.py)

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest COMMAND...
+# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest|zfs COMMAND...
 #
 # qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
 # So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
 # This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
+# `zfs` is 6.1 with OpenZFS and its tools. Debian has no binary of that module, so the first run compiles it, on Debian 12.
+# KERNEL_DISK names a file that the machine gets as a disk, and can change: /dev/vda, after `modprobe virtio_blk`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-1800}
@@ -12,13 +14,13 @@ readonly BOOT_MODULES='virtio_pci 9pnet_virtio 9p overlay'
 say() { printf 'kernels: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 2; }
 
-[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest COMMAND..."
+[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest|zfs COMMAND..."
 shift
 case $KERNEL in
-6.1) suites=bookworm ;;
+6.1 | zfs) suites=bookworm ;;
 6.12) suites=trixie ;;
 newest) suites='trixie-backports unstable experimental' ;;
-*) fail "unknown kernel $KERNEL: choose 6.1, 6.12 or newest" ;;
+*) fail "unknown kernel $KERNEL: choose 6.1, 6.12, newest or zfs" ;;
 esac
 
 architecture=$(dpkg --print-architecture)
@@ -37,21 +39,59 @@ own_apt() {
 # The parts of the kernel that a package depends on. New kernels come in several.
 parts_of() { own_apt apt-cache show "$1" | sed -n '/^$/q; s/^Depends: //p' | grep -oE 'linux-(image|base|binary|modules)-[0-9][^ ,]*' || true; }
 
-download() {
-    local mirror suite version image
+# use_sources COMPONENT SUITE...
+use_sources() {
+    local mirror suite
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-    rm -rf "$FOLDER"
     mkdir -p "$FOLDER/apt/lists/partial"
-    for suite in $suites; do
-        echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-http://deb.debian.org/debian} $suite main"
+    for suite in "${@:2}"; do
+        echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror:-http://deb.debian.org/debian} $suite $1"
     done >"$FOLDER/apt/sources.list"
     own_apt apt-get -q update || true  # a mirror may lack one of the suites
-    version=$(own_apt apt-cache madison "linux-image-$architecture" | awk 'NR == 1 { print $3 }')
+}
+
+newest_version() { own_apt apt-cache madison "$1" | awk 'NR == 1 { print $3 }'; }
+
+# unpack DIRECTORY PACKAGE...
+unpack() {
+    local file
+    (cd "$FOLDER/apt" && own_apt apt-get -q download "${@:2}")
+    for file in "$FOLDER"/apt/*.deb; do dpkg-deb -x "$file" "$1" && rm "$file"; done
+}
+
+download() {
+    local version image
+    rm -rf "$FOLDER"
+    # shellcheck disable=SC2086  # one argument per suite is meant
+    use_sources main $suites
+    version=$(newest_version "linux-image-$architecture")
     image=$(parts_of "linux-image-$architecture=${version:?the mirror has no kernel in $suites}")
     # shellcheck disable=SC2046  # one argument per package is meant
-    (cd "$FOLDER/apt" && own_apt apt-get -q download "$image" $(parts_of "$image"))
-    for file in "$FOLDER"/apt/*.deb; do dpkg-deb -x "$file" "$FOLDER/root"; done
+    unpack "$FOLDER/root" "$image" $(parts_of "$image")
+    [ "$KERNEL" != zfs ] || add_zfs "${image#linux-image-}"
     rm -rf "$FOLDER/apt"
+}
+
+# Compiles the module against the headers of exactly this kernel, and unpacks the tools into $FOLDER/tools.
+# The backport is the series that Proxmox VE 9 has.
+add_zfs() {
+    local release=$1 work=$FOLDER/apt/work headers version
+    headers=$work/usr/src/linux-headers-${release%-*}
+    unpack "$work" "linux-headers-$release" "linux-headers-${release%-*}-common" linux-kbuild-6.1
+    use_sources contrib bookworm bookworm-backports
+    version=$(newest_version zfs-dkms)
+    unpack "$work" "zfs-dkms=${version:?the mirror has no zfs-dkms in contrib}"
+    # shellcheck disable=SC2046  # one argument per package is meant
+    unpack "$FOLDER/tools" "zfsutils-linux=$version" \
+        $(own_apt apt-cache show "zfsutils-linux=$version" | grep -oE 'lib[a-z0-9]+linux ' | sed "s/ /=$version/" | sort -u)
+    sed -i "s| /usr/src/| $work/usr/src/|" "$headers-$architecture/Makefile"
+    sed -i '/^CONFIG_DEBUG_INFO/d' "$headers-$architecture/include/config/auto.conf"  # compiles faster
+    (
+        cd "$work"/usr/src/zfs-*
+        ./configure --with-config=kernel --with-linux="$headers-common" --with-linux-obj="$headers-$architecture"
+        make -j "$(nproc)"
+        find module -name '*.ko' -exec install -D -t "$FOLDER/root/lib/modules/$release/extra" {} +
+    )
 }
 
 # An initramfs that mounts the root, and starts the script that a run has put into the shared folder.
@@ -104,6 +144,11 @@ mkdir -p /lib/modules && mount --bind ${FOLDER@Q}/modules /lib/modules
 mkdir -p /var/lib/pmxcfs-lab && mount -t tmpfs tmpfs /var/lib/pmxcfs-lab  # hides the labs of the host
 modprobe -a fuse veth bridge && chmod 666 /dev/fuse
 ip link set lo up
+if [ -d ${FOLDER@Q}/tools ]; then
+    PATH+=:${FOLDER@Q}/tools/sbin
+    ldconfig ${FOLDER@Q}/tools/lib/*-linux-gnu
+    modprobe zfs zfs_arc_max=268435456
+fi
 cd ${PWD@Q}
 echo "kernels: Linux \$(uname -r) has booted"
 setpriv --bounding-set -sys_nice ${*@Q} </dev/null 2>&1 | cat
@@ -118,6 +163,7 @@ exec 9>build/kernels/lock  # two runs may begin at once
 flock 9
 ci/want.sh "${qemu[0]}" "$package" && ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod &&
     ci/want.sh xz xz-utils || exit
+[ "$KERNEL" != zfs ] || ci/want.sh --packages dmsetup file gcc-12 libelf1 make || exit
 if [ ! -e "$FOLDER/initrd" ]; then
     say "getting Linux $KERNEL; details go to $FOLDER.log"
     trap 'tail -n 5 "$FOLDER.log" >&3; say "Linux $KERNEL could not be prepared" 2>&3' EXIT
@@ -132,6 +178,7 @@ write_script "$@" >"$job/script"
 timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,tb-size=512 -m 2048 -nic none -display none -monitor none \
     -serial stdio -no-reboot -kernel "$FOLDER/vmlinuz" -initrd "$FOLDER/initrd" \
     -append "console=$console quiet loglevel=1 panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable" \
+    ${KERNEL_DISK:+-drive "file=$KERNEL_DISK,format=raw,if=virtio"} \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
     -virtfs "local,path=$job,mount_tag=job,security_model=none" </dev/null | sed -u 's/\r$//' || true
 [ -s "$job/status" ] || fail "the command did not finish under Linux $KERNEL: the virtual machine crashed, or exceeded KERNEL_LIMIT_S=$LIMIT_S"
