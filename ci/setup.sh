@@ -208,13 +208,14 @@ pip_install() {
 # Install only pinned packages with hashes, also as build dependencies. The lists are complete, so pip's resolver is not
 # used: for a dependency on another package's extra, it would consider releases newer than the pinned one.
 
-# A lab's packages come as wheels. Bytecode is compiled on import, because most modules are never imported.
-install_wheels() {
+install_build_tools() {
     ensure_venv
     touch "$HALF_MADE"
-    pip_install "Python packages of the lab, and build tools" --no-compile --no-deps --require-hashes \
-        -r ci/locked/lab.txt -r ci/locked/build.txt
+    pip_install "build tools" --no-compile --no-deps --require-hashes -r ci/locked/build.txt
 }
+
+# A lab's packages come as wheels. Bytecode is compiled on import, because most modules are never imported.
+install_wheels() { pip_install "Python packages of the lab" --no-compile --no-deps --require-hashes -r ci/locked/lab.txt; }
 
 # Optimizing pyfuse3 takes longer than all the rest of a lab's setup, and its code is a small part of a request. So it is built
 # without optimization, and kept out of pip's cache. The full setup replaces it.
@@ -239,7 +240,9 @@ build_the_rest() {
     if [ "$FOR" = lab ]; then
         export PMXCFS_WITHOUT_RRD=1
         in_background install_unoptimized_pyfuse3
+        install_wheels
     else
+        install_wheels
         [ ! -e "$UNOPTIMIZED" ] || { "$VENV/bin/python" -m pip uninstall -y pyfuse3 >>"$LOG" 2>&1 && rm "$UNOPTIMIZED"; }
         pip_install "Python packages" --no-deps --no-build-isolation --require-hashes -r ci/locked/development.txt
         modules=", rrdtool"
@@ -306,11 +309,11 @@ main() {
     install_packages $pip_needs
     choose_python
     check_python
-    step 3 "Python packages (ci/locked), and Debian's (ci/apt-packages.txt) at the same time"
-    in_background install_wheels
+    step 3 "Build tools (ci/locked), and Debian's packages (ci/apt-packages.txt) at the same time"
+    in_background install_build_tools
     ensure_packages
     wait_for_background
-    step 4 "What is compiled"
+    step 4 "Python packages, and what is compiled"
     build_the_rest
     fingerprint >"$stamp.new" && mv "$stamp.new" "$stamp"
     say "setup: done in $SECONDS s"
