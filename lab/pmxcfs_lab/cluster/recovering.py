@@ -93,9 +93,10 @@ def mounted(provider: Provider, nodes: Sequence[str]) -> list[str]:
 
 def stop_daemon(provider: Provider, node: str) -> None:
     """Stop pmxcfs, even if it is frozen, or systemd is about to restart it."""
+    if provider.ask(node, "states")[Service.PMXCFS]["pid"] is None:
+        provider.exec(node, "systemctl", "stop", "pve-cluster")
     daemons.signal(provider, node, DAEMON, "SIGCONT")
     daemons.stop(provider, node, DAEMON)
-    provider.exec(node, "systemctl", "stop", "pve-cluster")
 
 
 def replace_databases(provider: Provider, nodes: Sequence[str], content: bytes | None) -> None:

@@ -193,7 +193,11 @@ class InjectedFault:
         lapse = None
         with suppress(LabError):
             lapse = self.fault.lapse(self._lab)
-        self._active.heal(self.fault, waits=False)
+        try:
+            self._active.heal(self.fault, waits=False)
+        except BaseException:
+            self._lab.injected.append(self)  # so that healing can be tried again
+            raise
         settle(self._lab)
         if lapse:
             warn(f"The fault {to_words(self.fault)} had ended before it was healed: {lapse}.")

@@ -1,5 +1,6 @@
 """The fault that damages or loses a node's database."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -7,6 +8,8 @@ from typing import Literal, Self, get_args
 
 from pmxcfs_lab.cluster import observing, recovering
 from pmxcfs_lab.cluster.recovering import DAEMON
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.faults.disks import EMPTY_RUN_DIRECTORY
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.lab import Lab
@@ -17,6 +20,8 @@ Damage = Literal["truncated", "bad_page", "deleted", "stale_copy", "lost_log"]
 
 LAST_CHANGE = "date +%s.%N >/etc/pve/last-change"
 """A change that a stale copy lacks, and that is in a lost log."""
+
+WRITABLE_WITHIN_S = 10.0 * PATIENCE
 
 REMOVE_LOGS = f"rm -f {DATABASE}-*"
 
@@ -58,21 +63,27 @@ class DamagedDatabase(NodeFault):
 
     def inject(self, lab: Lab) -> None:
         provider, node = lab.provider, self.node
-        intact = recovering.snapshot(provider, node)
+        was_running = bool(recovering.mounted(provider, [node]))
+        recovering.stop_daemon(provider, node)
+        # After a clean stop the file has everything. That is much quicker than a snapshot.
+        intact = (
+            lab.run(node, "cat", DATABASE) if was_running else recovering.snapshot(provider, node)
+        )
         self._copy(lab).touch(mode=0o600)
         self._copy(lab).write_bytes(intact)
-        if self.how not in SCRIPTS:
-            lab.exec(node, "sh", "-c", LAST_CHANGE)  # a node without quorum has no newer change
-        if self.how == "lost_log":
-            lab.kill(node, DAEMON)
-            lab.run(node, "sh", "-c", f"{REMOVE_LOGS} && {{ {EMPTY_RUN_DIRECTORY}; }}")
-        elif self.how == "stale_copy":
-            recovering.stop_daemon(provider, node)
-            lab.run(node, "sh", "-c", REMOVE_LOGS)
-            lab.write(node, DATABASE, intact)
-        else:
-            recovering.stop_daemon(provider, node)
+        if self.how in SCRIPTS:
             lab.run(node, "sh", "-c", f"{REMOVE_LOGS} && {SCRIPTS[self.how]}")
+        else:
+            lab.start(node, DAEMON)
+            observing.wait_for_start(provider, node)
+            with suppress(AssertionError):  # a node without quorum has no newer change
+                eventually(
+                    lambda: lab.exec(node, "sh", "-c", LAST_CHANGE), within_s=WRITABLE_WITHIN_S
+                )
+            (lab.kill if self.how == "lost_log" else lab.stop)(node, DAEMON)
+            lab.run(node, "sh", "-c", f"{REMOVE_LOGS} && {{ {EMPTY_RUN_DIRECTORY}; }}")
+            if self.how == "stale_copy":
+                lab.write(node, DATABASE, intact)
         lab.start(node, DAEMON)
         observing.wait_for_start(provider, node)
 
@@ -81,10 +92,13 @@ class DamagedDatabase(NodeFault):
         if not copy.exists():  # nothing was damaged
             lab.start(self.node)
             return
-        has_source = recovering.intact(lab.provider, lab.peers(self.node))
-        content = None if has_source else copy.read_bytes()
+        peers = lab.peers(self.node)
+        content = None if recovering.intact(lab.provider, peers) else copy.read_bytes()
         recovering.replace_databases(lab.provider, [self.node], content)
         observing.wait_for_start(lab.provider, self.node)
+        if content is None:  # until it has the peers' tree, it must not count as intact
+            with suppress(LabError):  # other faults may prevent that
+                lab.wait([self.node, *recovering.mounted(lab.provider, peers)], busy=True)
         copy.unlink()
 
     def _copy(self, lab: Lab) -> Path:

@@ -21,6 +21,7 @@ from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.runs.traffic import (
     EVERYDAY,
     Claims,
+    Guests,
     Locks,
     Reads,
     Renewals,
@@ -373,6 +374,7 @@ SCENARIOS: tuple[Scenario, ...] = (
         "database-recovery",
         "One database after the other is damaged or lost, and its node recovers from its peers. "
         "No change may be lost.",
+        traffic=(Updates(), deposits(), Reads(), Locks(), Guests(), Renewals()),
         faults=tuple(
             During(4 + 14 * turn, 4, f"damaged_database node={1 + turn % 3} how={how}")
             for turn, how in enumerate(get_args(Damage))
