@@ -120,7 +120,8 @@ def test_the_troubles_of_a_cluster(make_lab):
 def test_a_power_failure_is_a_reset_but_a_reboot_with_a_separate_var_log_is_not(make_lab):
     binaries = {"node1": PYTHON.removesuffix("python") + "pmxcfs"}
     lab = make_lab(1, binaries=binaries, options=Options(image=image()))
-    mount = "mkdir -p /srv/log/journal; echo '/srv/log /var/log none bind' >>/etc/fstab"
+    mount = "mkdir -p /srv/log/journal; cp -a /var/log /srv; "
+    mount += "echo '/srv/log /var/log none bind' >>/etc/fstab"
     lab.run("node1", "sh", "-ec", mount)
     for _ in range(2):  # the first boot mounts it
         lab.reboot("node1")
