@@ -218,11 +218,12 @@ class Host:
         return None if self.tool("db", "extract", path, target).returncode else files_in(target)
 
     def status(self):
-        """Return the exit status of ``pmxcfs-ctl status``, and the logs that it names."""
+        """Return the logs that ``pmxcfs-ctl status`` names, and whether they make it fail."""
         ended = self.tool("ctl", "status", "--json")
-        return ended.returncode, [
-            *map(Path, json.loads(ended.stdout)["status"]["left_out_journals"])
-        ]
+        answer = json.loads(ended.stdout)
+        concerns = [each["code"] for each in answer["findings"]["concerns"]]
+        is_failing = ended.returncode == 1 and "left-out-journal" in concerns
+        return [*map(Path, answer["status"]["left_out_journals"])], is_failing
 
     # Disks.
 

@@ -139,8 +139,9 @@ class Operator:
         changes += [Change(each, set()) for each in (*meanwhile, content)]
         with suppress(OSError):
             call(content)
-            places = {"C": "database", "0.2.0": "journal"}
-            changes[-1].places.add(places.get(host.release, host.release))
+            place = {"C": "database", "0.2.0": "journal"}.get(host.release, host.release)
+            if not (place == "journal" and self._has_lost_journal):
+                changes[-1].places.add(place)
 
     # Faults.
 
@@ -321,11 +322,11 @@ class Operator:
 
     def _check(self, served, extracted):
         host = self._host
-        exit_status, logs = host.status()
+        logs, is_failing = host.status()
         if logs and not self._may_leave_out:
             raise ViolationError("false alarm", f"status names {logs}")
-        if logs and exit_status != 1:
-            raise ViolationError("unreported", f"status exits with {exit_status} despite {logs}")
+        if logs and not is_failing:
+            raise ViolationError("unreported", f"status does not fail because of {logs}")
         if self._put_back is not None:
             _compare("backup", "the backup", self._put_back, served)
         if extracted is not None:

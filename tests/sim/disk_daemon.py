@@ -59,6 +59,8 @@ class Past:
     dropped: dict[int, State] = field(default_factory=dict)
     """Trees that had to be kept before a state was stored, by its number."""
     spools: list[bytes | None] = field(default_factory=list)
+    full_spools: set[bytes | None] = field(default_factory=set)
+    """Those that lack records, because the run directory was full."""
 
     def add(self, state):
         """Add a state, and return its number."""
@@ -124,6 +126,8 @@ class Daemon:
             path = logs.spool_of(self._options.database, self._options.run_dir)
             self._recorder.mark(f"spool {len(self._past.spools)}")
             self._past.spools.append(path.read_bytes() if path.exists() else None)
+            if not arguments[0].is_intact:
+                self._past.full_spools.add(self._past.spools[-1])
 
         return recorded
 

@@ -294,8 +294,10 @@ class World:
         """Start and stop a daemon; return the state that it served."""
         self.starts += 1
         cause = f"after {cause} ({_files_in(self._state)}), a start"
-        spooled = spool.parse(self._spool_path.read_bytes())[2] if self._spool_path.exists() else []
-        if any(record.subtype == spool.KEEP for record in spooled):
+        spooled = self._spool_path.read_bytes() if self._spool_path.exists() else b""
+        if spooled in self._past.full_spools:  # it cannot show that the database has its changes
+            expected_warnings += ("changes from before a crash",)
+        if any(record.subtype == spool.KEEP for record in spool.parse(spooled)[2]):
             expected_warnings += ("saved a copy of this node's /etc/pve",)
         with capture_logs() as lines:
             try:
