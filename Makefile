@@ -1,4 +1,4 @@
-# `make` lists all targets. Each target installs its own dependencies.
+# `make help-all` lists all targets. Each target installs its own dependencies.
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -56,10 +56,19 @@ unexport PYTHONDONTWRITEBYTECODE
 # The script that starts a container engine, if the provider needs one.
 ENGINE := $(if $(filter docker,$(PROVIDER)),ci/docker.sh)
 
+# The parts of Proxmox VE that the long suites need, see docs/testing.md. A variable that is set takes precedence.
+outside = $(if $(and $(OUTSIDE),$(wildcard $(OUTSIDE)/$(2))),$(eval export $(1) ?= $(realpath $(wildcard $(OUTSIDE)/$(2)))))
+$(call outside,PMXCFS_REFERENCE,pmxcfs)
+$(call outside,PVE_PERL_LIB,perl)
+$(call outside,PVE_PACKAGES,packages)
+$(call outside,PVE_COLLECTION,collection)
+$(call outside,PVE_IMAGE,image)
+$(call outside,PVE_HA_IMAGE,ha-image)
+
 # A local lab needs fewer dependencies, so its setup is faster.
 LAB_SETUP := $(if $(PROVIDER)$(filter 1 on,$(QDEVICE)),setup,lab-setup)
 
-# All targets that `make help` lists are phony.
+# All targets that `make help-all` lists are phony.
 .PHONY: lab-setup lab-provider $(shell sed -n 's/^\([a-z0-9-]*\):.*\#\#.*/\1/p' $(firstword $(MAKEFILE_LIST)))
 
 ### Everyday
@@ -92,14 +101,23 @@ format: setup ## format the code
 deb: ## build a Debian package of the last commit in build/deb, in five minutes: RELEASE=bookworm or trixie (default: this machine's)
 	@packaging/build-deb.sh $(RELEASE)
 
-help: ## show this text
-	@echo 'pmxcfs: the cluster file system of Proxmox VE in Python, with a lab to try it.'
-	@awk -F ':.*## ' '/^### / { print ""; print substr($$0, 5) } /^[a-z0-9-]+:.*## / { \
-	    count = split($$2, words, " "); line = sprintf("  %-16s", $$1); \
-	    for (i = 1; i <= count; i++) { \
-	        if (length(line) + length(words[i]) >= 80) { print line; line = sprintf("%18s", "") } \
-	        line = line " " words[i] } \
-	    print line }' $(MAKEFILE_LIST)
+release-check: ## run all suites that a release must pass, for many hours; it can be stopped and resumed: OUTSIDE=folder, ARGS='--dry-run' or names of suites
+	@exec python3 ci/release_check.py $(ARGS)
+
+# Prints the targets of the first $(1) sections.
+LIST_TARGETS = echo 'pmxcfs: the cluster file system of Proxmox VE in Python, with a lab to try it.'; \
+    awk -F ':.*\#\# ' '/^\#\#\# / { if (++sections > $(1)) exit; print ""; print substr($$0, 5) } /^[a-z0-9-]+:.*\#\# / { \
+        count = split($$2, words, " "); line = sprintf("  %-16s", $$1); \
+        for (i = 1; i <= count; i++) { \
+            if (length(line) + length(words[i]) >= 80) { print line; line = sprintf("%18s", "") } \
+            line = line " " words[i] } \
+        print line }' $(MAKEFILE_LIST)
+
+help: ## show the everyday targets
+	@$(call LIST_TARGETS,1)
+
+help-all: ## show all targets: more of the lab, installing, long test suites, benchmarks
+	@$(call LIST_TARGETS,99)
 
 ### The lab
 

@@ -1,0 +1,161 @@
+"""``make release-check`` with the real Makefile and git. A script stands in for the suites."""
+
+import os
+import re
+import runpy
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.polling import until
+
+REPOSITORY = Path(__file__).parents[2]
+SUITES = list(runpy.run_path(str(REPOSITORY / "ci/release_check.py"))["SUITES"])
+PARTS = (
+    "pmxcfs perl/auto/PVE/IPCC/IPCC.so packages/bookworm collection/galaxy.yml image/etc "
+    "ha-image/etc"
+)
+SUITE = """#!/bin/sh
+echo "${1:-ci}" >>build/ran
+[ "${1:-ci}" != "$TARGET" ] || eval "$ACTION"
+"""
+
+pytestmark = [pytest.mark.needs("root"), pytest.mark.slow]
+
+
+class Checkout:
+    def __init__(self, folder):
+        self.folder, self.outside = folder / "checkout", folder / "outside"
+        files = {"bin/make": SUITE, "bin/micromamba": "", ".ci/run": SUITE, ".gitignore": "build"}
+        files |= {
+            name: (REPOSITORY / name).read_text() for name in ("Makefile", "ci/release_check.py")
+        }
+        files |= {f"../outside/{name}": "" for name in PARTS.split()} | {"build/ran": ""}
+        self.folder.mkdir()
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(text)
+            (self.folder / name).chmod(0o755)
+        (self.folder / "bin/python3").symlink_to(os.path.realpath(sys.executable))
+        self.commit()
+
+    def commit(self):
+        line = "git init -q && git add -A && git -c user.name=a -c user.email=a@a commit -qm a"
+        subprocess.run(line, shell=True, cwd=self.folder, check=True)
+
+    def start(self, *words, target="", action=""):
+        (self.folder / "build/ran").write_text("")
+        return subprocess.Popen(
+            [shutil.which("make"), "release-check", f"OUTSIDE={self.outside}", *words],
+            cwd=self.folder,
+            env={"PATH": f"{self.folder}/bin:{os.defpath}", "TARGET": target, "ACTION": action},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+
+    def check(self, *words, **script):
+        """Return whether the check has passed, and keep its output."""
+        with self.start(*words, **script) as process:
+            self.output = process.communicate()[0]
+        return process.returncode == 0
+
+    @property
+    def ran(self):
+        return (self.folder / "build/ran").read_text().split()
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    return Checkout(tmp_path)
+
+
+def test_every_suite_is_a_make_target():
+    targets = re.findall(r"^([a-z0-9-]+):", (REPOSITORY / "Makefile").read_text(), re.M)
+    assert set(SUITES) - set(targets) == {"ci"}
+
+
+def test_all_suites_run_once_for_each_content(checkout):
+    assert checkout.check()
+    assert checkout.ran == SUITES
+    assert checkout.check()
+    assert checkout.ran == []
+    (checkout.folder / "new").touch()
+    assert not checkout.check()
+    assert "git status" in checkout.output
+    checkout.commit()
+    assert checkout.check()
+    assert checkout.ran == SUITES
+
+
+def test_a_failed_suite_does_not_stop_the_others_and_runs_again(checkout):
+    assert not checkout.check(target="sim", action="false")
+    assert checkout.ran == SUITES
+    assert re.search(r"^sim +failed .*sim\.log$", checkout.output, re.M)
+    assert checkout.check()
+    assert checkout.ran == ["sim"]
+
+
+def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
+    shutil.rmtree(checkout.outside / "packages")
+    assert not checkout.check()
+    assert checkout.output.splitlines()[1] == "  OUTSIDE/packages, or PVE_PACKAGES: for deb-test"
+    assert re.search(r"^deb-test +skipped", checkout.output, re.M)
+    assert set(SUITES) - set(checkout.ran) == {"deb-test"}
+
+
+def test_a_variable_takes_precedence_over_the_folder(checkout):
+    action = '[ "$PMXCFS_REFERENCE" = /bin/true ] && [ -f "$PVE_COLLECTION/galaxy.yml" ]'
+    assert checkout.check("PMXCFS_REFERENCE=/bin/true", target="mixed", action=action)
+
+
+@pytest.mark.parametrize("option", ["-q", "-v"])
+def test_a_suite_with_a_skipped_test_does_not_pass(checkout, tmp_path, option):
+    (tmp_path / "test_it.py").write_text(
+        "import pytest\ndef test_one(): pass\ndef test_two(): pytest.skip()\n"
+    )
+    pytest_line = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest {option}"
+    assert not checkout.check(target="e2e", action=f"{pytest_line} {tmp_path}/test_it.py")
+    assert re.search(r"^e2e +skipped .* 1 of its tests did not run", checkout.output, re.M)
+
+
+def test_some_suites_are_not_a_whole_check_and_get_no_filter(checkout):
+    action = '[ -z "$ARGS$KERNELS$MAKEFLAGS" ]'
+    assert not checkout.check("ARGS=sim", "KERNELS=6.1", target="sim", action=action)
+    assert checkout.ran == ["sim"]
+    assert re.search(r"^sim +passed", checkout.output, re.M)
+
+
+def test_a_suite_during_which_the_code_changed_does_not_count(checkout):
+    assert not checkout.check(target="sim", action="touch new")
+    (checkout.folder / "new").unlink()
+    assert checkout.check()
+    assert checkout.ran == SUITES[SUITES.index("sim") :]
+
+
+def test_an_interrupted_check_ends_its_suite_and_resumes_there(checkout):
+    pid_file = checkout.folder / "build/pid"
+    action = "echo $$ >build/new; mv build/new build/pid; exec sleep 600"
+    with checkout.start(target="e2e", action=action) as process:
+        until(pid_file.exists)
+        os.killpg(process.pid, signal.SIGTERM)
+        assert "resumes" in process.communicate()[0]
+    assert not Path("/proc", pid_file.read_text().strip()).exists()
+    assert checkout.check()
+    assert checkout.ran == SUITES[SUITES.index("e2e") :]
+
+
+def test_help_is_short_and_help_all_lists_every_target():
+    def listed(target):
+        output = subprocess.check_output(["make", target], cwd=REPOSITORY, text=True)
+        return set(re.findall(r"^  ([a-z0-9-]+) ", output, re.M))
+
+    documented = re.findall(r"^([a-z0-9-]+):.*## ", (REPOSITORY / "Makefile").read_text(), re.M)
+    assert {"lab-up", "test", "help-all"} <= listed("help")
+    assert len(listed("help")) <= 13
+    assert listed("help-all") == set(documented)
