@@ -43,7 +43,7 @@ def main() -> None:
     wanted = parser.parse_args()
     for name in ("PMXCFS_REFERENCE", "PVE_PERL_LIB"):
         if not os.environ.get(name):
-            parser.error(f"set {name}, see CONTRIBUTING.md")
+            parser.error(f"set {name}, see docs/testing.md")
     binaries = {"ours": None, "reference": os.environ["PMXCFS_REFERENCE"]}
     with ExitStack() as stack:
         labs = [

@@ -61,7 +61,9 @@ SUITES = {
     "test-versions": (ROOT, MICROMAMBA),
     "e2e": (ROOT, C_DAEMON),
     "mixed": (ROOT, C_DAEMON),
+    "operator-model": (ROOT, C_DAEMON),
     "test-kernels": (ROOT,),
+    "test-zfs": (ROOT,),
     "deb-test": (ROOT, C_DAEMON, PACKAGES),
     "test-pve": (ROOT, C_DAEMON, PERL, IMAGE, COLLECTION, HA_IMAGE),
     "vagrant-test": (ROOT,),
@@ -70,7 +72,7 @@ SUITES = {
 
 FILTERS = """
     MAKEFLAGS MFLAGS ARGS PYTEST_ADDOPTS KERNELS RELEASE PROVIDER VERSIONS SEED STEPS TURNS NODES
-    PMXCFS_MYPYC PVE_HA_PACKAGE
+    ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE
 """
 """Variables that would make a suite run in part, or on other code. The suites do not get them."""
 

@@ -1,4 +1,4 @@
-# Runs CI and `make dist` for a tag. See CONTRIBUTING.md, "Making a release".
+# Runs CI and `make dist` for a tag. See docs/release.md.
 name: release
 on:
   push:
