@@ -23,8 +23,9 @@ from pmxcfs.storage import spool, wal
 from pmxcfs.storage.logs import Log, read_logs, set_aside
 from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Change, Entry
-from pmxcfs.tree.operations import Rename, SetMtime, decode_operation
+from pmxcfs.tree.operations import Create, Mkdir, Rename, SetMtime, Write, decode_operation
 from pmxcfs.tree.state import AppliedMessage, Memdb
+from pmxcfs.tree.tree import Tree
 
 log = get_logger("database")
 
@@ -73,7 +74,9 @@ def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recover
     for each in logs:
         # A writer's journal and spool have the same changes, up to the end of the shorter one.
         is_twin = source is not None and each in own and each.is_spool != source.is_spool
-        lacking = [] if is_twin and done == len(records) else _lacking(each, mark, root)
+        is_stored = mark not in each.replays and _has_last_entry(memdb.tree, each.changes)
+        is_covered = is_stored or (is_twin and done == len(records))
+        lacking = [] if is_covered else _lacking(each, mark, root)
         lacking = [change for change in lacking if change not in accounted_for]
         if each.is_damaged or (lacking and not (count and _has_led_to(lacking, memdb.tree.root))):
             left_out[each] = lacking
@@ -123,6 +126,18 @@ def _lacking(each: Log, mark: int, root: Entry) -> Records:
 
 def _has_led_to(changes: Records, root: Entry) -> bool:
     return _root_after(changes[-1]) == (root.version, root.writer, root.mtime)
+
+
+def _has_last_entry(tree: Tree, changes: Records) -> bool:
+    """Whether a tree still has the entry that the last change left, and so descends from it."""
+    if not (changes and all(map(spool.is_message, changes))):
+        return False  # a copied tree may have replaced the earlier changes
+    with suppress(ProtocolError):
+        match decode_operation(changes[-1].subtype, changes[-1].payload):
+            case Create(path=path) | Mkdir(path=path) | Write(path=path) | Rename(target=path):
+                if (entry := tree.find(path)) is not None:
+                    return _root_after(changes[-1]) == (entry.version, entry.writer, entry.mtime)
+    return False
 
 
 def _root_after(change: AppliedMessage) -> tuple[int, int, int]:

@@ -289,9 +289,20 @@ class Journal:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor, self.is_open = -1, False
+            is_needed = is_needed or self._is_of_another_writer()
         if not is_needed:
             with suppress(OSError):  # on a read-only disk; the leftover journal is harmless
                 self._path.unlink()
+
+    def _is_of_another_writer(self) -> bool:
+        """Whether the file was replaced or overwritten, as when a backup is put back."""
+        with suppress(OSError), self._path.open("rb") as file:
+            for at in (0, HALF_BYTES):
+                file.seek(at)
+                header = file.read(_HALF.size)
+                if any(header) and self.writer not in header:
+                    return True
+        return False
 
     def _begin(self, *, is_first: bool) -> bool:
         """Switch to the other of the journal's two buffers. Return false if the disk is full.

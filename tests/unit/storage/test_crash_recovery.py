@@ -10,9 +10,10 @@ import apsw
 import pytest
 
 from pmxcfs.storage.database import Database
+from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import take_snapshot
-from pmxcfs.tree.operations import Create, Delete, Rename, Write
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.support.crashed_state import crash_after, options_for, put, started
 from tests.support.log_capture import capture_logs
@@ -161,3 +162,37 @@ def test_journal_without_its_database_is_kept(path):
     path.unlink()
     assert files_in(path) == set()
     assert list(path.parent.glob("config.db-redo.*"))
+
+
+@pytest.mark.parametrize("recipe", ["cp", "mv"])
+def test_journal_that_replaces_a_running_daemons_survives_its_stop(path, tmp_path, recipe):
+    crashed = tmp_path / "crashed" / path.name
+    crashed.parent.mkdir()
+    crash_after(crashed, Create(b"a"))
+    with started(options_for(path.parent)) as stored:
+        subprocess.run([recipe, *crashed.parent.glob("config.db*"), path.parent], check=True)
+        stored.storage.abandon_file()
+    assert files_in(path) == {"a"}
+
+
+@pytest.mark.parametrize("is_journalled", [True, False])
+@pytest.mark.parametrize("last", [Write(b"a", 0, b"x"), Rename(b"a", b"b"), Mkdir(b"d")])
+def test_spool_is_only_reported_if_a_daemon_without_it_has_missed_changes(
+    path, tmp_path, last, *, is_journalled
+):
+    """An earlier release, or a daemon on a copy, replays the journal and goes on from there."""
+    crash_after(path, Create(b"a"), last, is_journalled=is_journalled)
+    copy = shutil.copytree(path.parent, tmp_path / "copy")
+    with started(options_for(copy)) as stored:
+        put(stored.storage, stored.memdb, [Create(b"x"), Create(b"y"), Create(b"z")])
+    shutil.copy(copy / path.name, path)
+    assert files_in(path) >= {"x", "y", "z"}
+    assert bool(list(path.parent.glob("config.db-redo.*"))) != is_journalled
+
+
+def test_settle_finds_the_spool_of_a_moved_directory(path, tmp_path, monkeypatch):
+    crash_after(path, Create(b"a"), is_journalled=False)
+    monkeypatch.setattr(snapshots, "RUN_DIR", options_for(path.parent).run_dir)
+    moved = path.parent.rename(tmp_path / "moved") / path.name
+    assert snapshots.settle(moved) == 1
+    assert files_in(moved) == {"a"}
