@@ -137,8 +137,8 @@ def _health(state: NodeReport) -> Families:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",
-            "Backups of /etc/pve on this node that have not been merged back yet. A backup is "
-            "saved when a synchronisation discards local changes.",
+            "Kept trees on this node that have not been merged back yet. A tree is kept "
+            "when a synchronisation discards local changes.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
 
