@@ -41,20 +41,20 @@ def apply_logs_of_another_database(patch):
     patch.setattr(journal, "marks_of", lambda halves: [half.number for half in halves])
 
 
-def drop_a_half_before_the_checkpoint(patch):
-    checkpoint, init = Database.checkpoint, Writer.__init__
+def drop_a_half_before_the_commit(patch):
+    commit, init = Database.commit, Writer.__init__
 
     def init_and_know(self, database, journal, *rest):
         init(self, database, journal, *rest)
         database.journal = journal
 
-    def drop_first(self):
-        if hasattr(self, "journal"):
+    def drop_first(self, changes, mark=None):
+        if mark and hasattr(self, "journal"):
             self.journal.release()
-        return checkpoint(self)
+        return commit(self, changes, mark)
 
     patch.setattr(Writer, "__init__", init_and_know)
-    patch.setattr(Database, "checkpoint", drop_first)
+    patch.setattr(Database, "commit", drop_first)
 
 
 def write_the_mark_later(patch):
@@ -96,7 +96,7 @@ BUGS = {
     for plant in (
         sync_no_journal,
         apply_logs_of_another_database,
-        drop_a_half_before_the_checkpoint,
+        drop_a_half_before_the_commit,
         write_the_mark_later,
         ignore_the_spool,
         sync_before_the_journal_is_written,

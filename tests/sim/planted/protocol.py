@@ -116,7 +116,7 @@ def ignore_a_member(patch):
 
     def compare_the_others(self, states):
         comparison = compare_states(self, states)
-        return replace(comparison, synced=comparison.synced | {max(states.keys() | self._members)})
+        return replace(comparison, synced=comparison.synced | {max(states.keys() | self.members)})
 
     def awaiting(self):
         missing = self.all.difference(self.states)
