@@ -10,13 +10,14 @@ duplicate of each group's socket. When the daemon dies, the guard shuts them dow
 
 # ruff: noqa: PTH123 - pathlib would add to the memory of this process
 
+import os
 import select
 import signal
 import socket
 import sys
 from contextlib import suppress
 
-from pmxcfs.process import boost
+from pmxcfs.process import boost, procfs
 from pmxcfs.process.memory import lock_memory
 
 CHECK_PERIOD_MS = 1000
@@ -50,22 +51,18 @@ def guard(channel: socket.socket, pid: int) -> None:
 
 def is_dying(pid: int) -> bool:
     """Whether a process will never run again: it has exited, was killed, or is dumping core."""
-    try:
-        with open(f"/proc/{pid}/status", "rb") as status:
-            fields = dict(line.partition(b":\t")[::2] for line in status)
-    except OSError:  # if the process is gone, the channel is closed too
-        return False
-    is_killed = int(fields[b"ShdPnd"], 16) >> (signal.SIGKILL - 1) & 1
-    return bool(is_killed) or fields[b"State"][:1] == b"Z" or fields.get(b"CoreDumping") == b"1\n"
+    if not (fields := procfs.status_of(pid)):
+        return False  # if the process is gone, the channel is closed too
+    is_killed = int(fields["ShdPnd"], 16) >> (signal.SIGKILL - 1) & 1
+    return bool(is_killed) or fields["State"][:1] == "Z" or fields.get("CoreDumping") == "1"
 
 
 def _leave_service() -> None:
     """Leave the cgroup of the daemon's service, since systemd may kill all of it at once."""
     for cgroup in _OTHER_CGROUPS:
-        with suppress(OSError), open("/proc/self/cgroup", "rb") as own:
-            if own.read().endswith(b"/pve-cluster.service\n"):
-                with open(f"{cgroup}/cgroup.procs", "r+b") as members:
-                    members.write(b"0")
+        if procfs.cgroups_of(os.getpid()).endswith("/pve-cluster.service\n"):
+            with suppress(OSError), open(f"{cgroup}/cgroup.procs", "r+b") as members:
+                members.write(b"0")
 
 
 def main(descriptor: str, pid: str) -> None:

@@ -5,15 +5,12 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from pmxcfs.process.procfs import Identity, identity_of, read_proc
+from pmxcfs.process.procfs import Identity, audit_id_of, command_line_of, identity_of, owner_of
 
 UNDO_NAME = "pmxcfs-undo"
 """The process name that ``pmxcfs-ctl undo`` sets, so that its changes form a separate action."""
 
 _UNDO_PROGRAM = "pmxcfs-ctl undo"
-
-NO_LOGIN = 2**32 - 1
-"""The value of ``loginuid`` and ``sessionid`` in /proc for a process without a login session."""
 
 ANCESTORS_MAX = 16
 
@@ -93,7 +90,7 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
         return
     name, session, start = identity
     login = _login_of(processes, number)
-    session = f"{login} {_read_audit_id(f'{processes}/{number}/sessionid') or session}"
+    session = f"{login} {audit_id_of(processes, number, 'sessionid') or session}"
 
     def author_of(line: bytes) -> Author:
         program, user = program_of(line or name.encode(), name)
@@ -107,7 +104,7 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
         )
 
     yield author_of(b"")
-    line = read_proc(f"{processes}/{number}/cmdline")
+    line = command_line_of(number, processes)
     author = author_of(line if identity_of(processes, number) in (identity, ()) else b"")
     yield author
     if author.login is not None:
@@ -128,29 +125,16 @@ def _login_of(processes: str, number: int) -> int | None:
     ``processes`` is the path of /proc. If the kernel's audit login uid is not set, the uid is taken
     from the process or its ancestors.
     """
-    login = _read_audit_id(f"{processes}/{number}/loginuid")
+    login = audit_id_of(processes, number, "loginuid")
     for _ in range(ANCESTORS_MAX if login is None else 0):
-        found = _STATUS.match(read_proc(f"{processes}/{number}/status"))  # stat can block in exec
-        if found is None:
+        if (found := owner_of(processes, number)) is None:
             break
-        if int(found["owner"]) or found["name"].startswith(b"sshd"):
-            return int(found["owner"])
-        number = int(found["parent"])
+        name, owner, number = found
+        if owner or name.startswith("sshd"):
+            return owner
     return login
 
 
-def _read_audit_id(path: str) -> int | None:
-    """Read a process's ``loginuid`` or ``sessionid`` file in /proc; None if the value is not set.
-
-    These values identify a login, and sudo and su do not change them.
-    """
-    number = int(read_proc(path) or NO_LOGIN)
-    return None if number == NO_LOGIN else number
-
-
-_STATUS = re.compile(
-    rb"Name:\t(?P<name>.*?)\nPPid:\t(?P<parent>\d+).*?\nUid:\t(?P<owner>\d+)", re.S
-)
 _TASK = re.compile(r"task UPID:[^:]*:[^:]*:[^:]*:[^:]*:([^:\s]*):([^:\s]*):([^:\s]*):")
 _ANSIBLE = re.compile(r"AnsiballZ_(\w+)\.py")
 _WORKER = re.compile(r"(\w+) worker?\b")  # the kernel truncates process names to 15 bytes

@@ -3,11 +3,15 @@
 This runs while files are written, so mypyc compiles the module for speed.
 """
 
+# The membership guard imports this module, so it imports very little.
+
 import os
 import time
-from typing import Final
 
-PROC: Final = "/proc"
+PROC = "/proc"
+
+NO_LOGIN = 2**32 - 1
+"""The value of ``loginuid`` and ``sessionid`` for a process without a login session."""
 
 Identity = tuple[str, ...]
 """A process's name, session id and start time; empty if the process is gone or not visible."""
@@ -38,9 +42,25 @@ def process_of(processes: str, thread: int) -> tuple[str, int, int]:
 
     ``processes`` is the path of /proc. If the thread is gone, the result is ``("", 0, 0)``.
     """
-    lines = read_proc(f"{processes}/{thread}/status").decode(errors="replace").split("\n")[:8]
-    values = {line.partition(":\t")[0]: line.partition(":\t")[2] for line in lines}
+    values = _status_head(processes, thread)
     return values.get("Name", ""), int(values.get("Tgid", "0")), int(values.get("PPid", "0"))
+
+
+def owner_of(processes: str, pid: int) -> tuple[str, int, int] | None:
+    """Return a process's name, its real uid and its parent's PID; None if it is gone."""
+    values = _status_head(processes, pid)  # stat can block during exec
+    if "Uid" not in values:
+        return None
+    return values["Name"], int(values["Uid"].partition("\t")[0]), int(values["PPid"])
+
+
+def audit_id_of(processes: str, pid: int, name: str) -> int | None:
+    """Return a process's ``loginuid`` or ``sessionid``; None if the value is not set.
+
+    These values identify a login, and sudo and su do not change them.
+    """
+    text = read_proc(f"{processes}/{pid}/{name}")
+    return int(text) if text and int(text) != NO_LOGIN else None
 
 
 def read_proc(path: str) -> bytes:
@@ -77,9 +97,9 @@ def status_of(pid: int) -> dict[str, str]:
     return {line.partition(":")[0]: line.partition(":")[2].strip() for line in lines}
 
 
-def command_line_of(pid: int) -> bytes:
+def command_line_of(pid: int, processes: str = PROC) -> bytes:
     """Return the beginning of a process's arguments, each ended by a zero byte."""
-    return read_proc(f"{PROC}/{pid}/cmdline")
+    return read_proc(f"{processes}/{pid}/cmdline")
 
 
 def cgroups_of(pid: int) -> str:
@@ -124,6 +144,11 @@ def _link(pid: int, name: str) -> str:
         return os.readlink(f"{PROC}/{pid}/{name}")  # noqa: PTH115
     except OSError:
         return ""
+
+
+def _status_head(processes: str, pid: int) -> dict[str, str]:
+    lines = read_proc(f"{processes}/{pid}/status").decode(errors="replace").split("\n", 10)[:10]
+    return {line.partition(":\t")[0]: line.partition(":\t")[2] for line in lines}
 
 
 def _stat_fields(processes: str, pid: int) -> list[str]:
