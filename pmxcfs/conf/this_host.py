@@ -144,10 +144,7 @@ def _find_missing(
         key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
         key = key / path_of(keyfile) if keyfile else directory / "authkey"
         if _size_of(key) < KEY_BYTES_MIN and not (has_key and key == directory / "authkey"):
-            remedy = (
-                "copy the key file from another node; if no node has one, create it with "
-                "corosync-keygen and copy it to all nodes"
-            )
+            remedy = "put the cluster's key there. All nodes need the same one"
             yield ConfProblem(None, f"this host has no key in {excerpt(str(key))}", remedy)
 
 

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 import trio
 
+from pmxcfs.advice import Recipe
 from pmxcfs.ipc.channel import PING
 from pmxcfs.ipc.daemon_channel import DaemonChannel, Responder
 from pmxcfs.ipc.response_cache import SharedPage
@@ -166,11 +167,11 @@ class IpcService:
             self._has_logged_error = True
             return
         if await in_thread(installation_id, abandon_on_cancel=True) != self._installation:
-            self.trouble = "pmxcfs was upgraded, but the old version is still running: restart it"
+            self.trouble = "pmxcfs was upgraded, but the old version is still running"
             if not self._has_logged_error:
                 log.error(
                     "cannot start the IPC proxy, because an upgrade replaced this daemon's program "
-                    "files: run systemctl restart pve-cluster"
+                    f"files, and the daemon has not been restarted: see {Recipe.UPGRADE}"
                 )
             self._has_logged_error = True
             return

@@ -115,10 +115,11 @@ def set_aside(facts: Facts) -> Iterator[Advice]:
         yield Advice("kept-trees", sentence, tuple(kept), (diff, *checks))
     if status["unshared_since"] is not None and (facts.is_clustered or status["forced_local"]):
         sentence = (
-            f"changes to /etc/pve since version {status['unshared_since']} may not have been "
-            "replicated to any other node"
+            "no other node has confirmed the changes to /etc/pve since version "
+            f"{status['unshared_since']}"
         )
-        yield Advice("unshared", sentence)
+        hint = "that is normal for those of the last seconds before a node loses contact"
+        yield Advice("unshared", sentence, (hint,))
 
 
 def stray_guests(facts: Facts) -> Iterator[Advice]:

@@ -170,4 +170,5 @@ def test_a_node_that_is_listed_again_is_not_called_removed(host_version, words):
 def test_missing_authkey_yields_advice_to_copy_it(tmp_path):
     [lack] = map(str, missing_on_host(b"totem {\n  secauth: on\n}\n", tmp_path))
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
-    assert "copy the key file from another node; if no node has one, create it" in cause.details[0]
+    assert "put the cluster's key there" in cause.details[0]
+    assert "keygen" not in cause.details[0]
