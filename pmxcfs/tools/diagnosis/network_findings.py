@@ -48,14 +48,18 @@ def link_evidence(facts: Facts) -> list[str]:
     lines = [
         f"{each.name} (link {n}) has MTU {each.mtu_bytes} here" for n, each in interfaces.items()
     ]
-    lines += [
+    lines += _gateways(facts)
+    if silent:
+        lines.append(f"nothing has arrived on {_describe(facts, silent)} since corosync started")
+    return lines
+
+
+def _gateways(facts: Facts) -> list[str]:
+    return [
         f"packets to {peer} take the gateway {route.gateway} on {route.interface}"
         for peer, route in facts.network.routes.items()
         if route.gateway
     ][:PEERS_MAX]
-    if silent:
-        lines.append(f"nothing has arrived on {_describe(facts, silent)} since corosync started")
-    return lines
 
 
 def link_checks(facts: Facts, links: Sequence[Link]) -> tuple[str, ...]:
@@ -190,7 +194,10 @@ def one_way(facts: Facts) -> Iterator[Advice]:
             "one-way",
             f"{_describe(facts, links)} works in one direction only: heartbeats arrive here, but "
             "this node's get no answer",
-            (f"corosync runs there, but packets to its UDP port {_ports(facts, links)} are lost",),
+            (
+                f"corosync runs there, but packets to its UDP port {_ports(facts, links)} are lost",
+                *_gateways(facts),
+            ),
             facts.on(_peers(facts, links), "pmxcfs-ctl explain"),
         )
 
