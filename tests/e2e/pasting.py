@@ -24,7 +24,7 @@ MEMBERSHIP = r"""
 timeout 2 grep -o '"nodelist"' /etc/pve/.members
 timeout 2 corosync-quorumtool -s | grep 'Expected votes'
 """
-IS_HEALTHY = "timeout 2 sh -c 'grep -q nodelist /etc/pve/.members && touch /etc/pve/corosync.conf'"
+IS_HEALTHY = "timeout 2 sh -c 'cd /etc/pve && grep -q nodelist .members && touch ha/resources.cfg'"
 DAEMONS = "pgrep -x corosync; cat /run/pve-cluster.pid"
 
 

@@ -41,7 +41,7 @@ def ask(host, command, stdin=b""):
 def copy(source, target):
     host, _, path = source.rpartition(":")
     status, content = ask(host, f"cat {path}") if host else (0, Path(path).read_bytes())
-    host, _, path = target.rpartition(":")
+    host, _, path = (target + Path(path).name * target.endswith("/")).rpartition(":")
     if status == 0 and host:
         return ask(host, f"cat >{path}", content)[0]
     if status == 0:

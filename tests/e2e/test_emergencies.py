@@ -267,6 +267,22 @@ def test_an_edit_that_restarts_corosync_is_refused_until_ha_is_stopped(start):
 
 
 @pytest.mark.thorough
+def test_the_line_that_an_edit_prints_reaches_a_moved_host_or_restarts_nothing(start):
+    lab, cook = start()
+    cook.run("node3", "ip address flush dev eth0")
+    lab.wait(["node1", "node2"])
+    edit = "EDITOR='sed -i s/10.97.0.3$/10.97.0.13/' pmxcfs-ctl cluster edit --yes"
+    (line,) = re.findall(".*systemctl restart.*", cook.run("node1", edit).decode())
+    before = [cook.run(node, "pgrep -x corosync") for node in lab.plan.names]
+    assert cook.shell("node1", line).exit_status != 0
+    assert [cook.run(node, "pgrep -x corosync") for node in lab.plan.names] == before
+    cook.run("node3", "ip address add 10.97.0.13/24 dev eth0")
+    cook.run("node1", line)
+    cook.until("node3", "grep 10.97.0.13 /etc/pve/corosync.conf")
+    wait_for_health(lab, cook, is_remembered=True)
+
+
+@pytest.mark.thorough
 def test_undo_restores_a_deleted_corosync_conf_on_a_node_that_has_restarted(start):
     lab, cook = start()
     cook.run("node3", *EMERGENCIES["corosync-conf-deleted"].scripts)
