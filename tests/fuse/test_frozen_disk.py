@@ -30,7 +30,7 @@ def test_threads_wait_in_system_calls_and_not_in_page_faults(disk, new_daemon):
     daemon.start("-l")
     ask(daemon.run_dir, "history")
 
-    def blocked_calls():
+    def waits_in_calls_only():
         threads = Path(f"/proc/{daemon.pid}/task").iterdir()
         calls = []
         for thread in threads:
@@ -38,13 +38,13 @@ def test_threads_wait_in_system_calls_and_not_in_page_faults(disk, new_daemon):
                 if "State:\tD" in (thread / "status").read_text():
                     calls.append((thread / "syscall").read_text().split()[0])
         assert calls
-        return calls
+        assert "-1" not in calls  # a fault on another disk ends, but one on the frozen disk stays
 
     subprocess.run(["fsfreeze", "--freeze", disk], check=True)
     try:
         with suppress(UnreachableError):  # on a busy host, the request times out
             ask(daemon.run_dir, "history")
-        assert "-1" not in eventually(blocked_calls, within_s=WITHIN_S)
+        eventually(waits_in_calls_only, within_s=WITHIN_S)
         assert ask(daemon.run_dir, "status")["status"]["pid"] == daemon.pid
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)
