@@ -312,6 +312,6 @@ EMERGENCIES = {
             "-pidfile /run/qemu-server/101.pid",
         ],
         {"node3": "guest 101 runs on this node, but its configuration is on node1"},
-        repair="cd /etc/pve/nodes; mkdir -p node3; mv node1/qemu-server node3",
+        repair="cd /etc/pve/nodes; mkdir -p node3/qemu-server; mv node1/*/101.conf node3/qemu*",
     ),
 }

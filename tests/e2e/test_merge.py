@@ -1,7 +1,5 @@
 """After a partition in which both sides were changed, one command recovers what was lost."""
 
-import re
-
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
@@ -9,6 +7,7 @@ from pmxcfs_lab.faults.split_brain import ForcedQuorum
 from tests.support.recipes import recipes_in
 from tests.support.scenes.history import printed_commands
 
+from .nodes import PYTHON, REPOSITORY
 from .recipes import Cook
 
 GUESTS = "/etc/pve/nodes/node1/qemu-server"
@@ -98,11 +97,56 @@ def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
     for ended in (undo, merge):
         assert ended.exit_status == 1
         assert b"guest 101 is running" in ended.stdout
-    assert not printed_commands(undo.stdout.decode())
+    for line in printed_commands(undo.stdout.decode()):
+        cook.shell("node1", line)
     cook.run("node1", f"ls {conf}")
 
     # A qemu that was killed leaves its PID file behind.
     cook.run("node1", f"kill -9 $(cat {pid_file})")
-    revision = re.search(r"just before revision (\d+)", undo.stdout.decode())[1]
-    cook.run("node1", f"pmxcfs-ctl undo --yes --exact --before {revision} {conf}")
+    cook.run("node1", printed_commands(undo.stdout.decode())[-1])
     cook.run("node1", f"test ! -e {conf}")
+
+
+def report(state, age_s=0):
+    """Return a command that publishes a sample of guest 101, as pvestatd does.
+
+    It waits for the cache of ``.rrd`` to expire.
+    """
+    sample = f"0:a:{state}:0:$(($(date +%s) - {age_s})){':U' * 10}"
+    tool = f"{PYTHON} {REPOSITORY}/tests/support/ipc_tool.py"
+    return f"{tool} set rrd/pve2.3-vm/101 {sample} && sleep 2"
+
+
+def started_at_the_prompt(command):
+    """Return a script that confirms a command's question, but only after the guest has started."""
+    waiting = f"for _ in $(seq 10); do grep -qF [y/N] screen && break; {report('stopped')}; done"
+    return f": >screen; ({waiting}; {report('running')}; echo y) | script -qefc '{command}' screen"
+
+
+@pytest.mark.thorough
+@pytest.mark.lab_has("namespaces")
+def test_only_a_new_sample_proves_that_a_guest_is_stopped(make_lab):
+    cook = Cook(lab := make_lab(2))
+    cook.run("node1", BEFORE)
+    conf = f"{GUESTS}/101.conf"
+
+    def assert_spares_the_guest(command, prepare):
+        prepare()
+        ended = cook.shell("node1", f"{report('stopped', age_s=60)}; {command} --yes")
+        assert ended.exit_status == 1
+        assert b"guest 101 may be running" in ended.stdout
+        prepare()
+        ended = cook.shell("node1", started_at_the_prompt(command))
+        assert ended.exit_status == 1
+        assert b"guest 101 is running" in ended.stdout.partition(b"[y/N]")[2]
+        cook.run("node1", f"ls {conf}")
+
+    def move_it_on_the_losing_side():
+        fault = ForcedQuorum((("node1",),))
+        fault.split(lab)
+        cook.run("node1", f"mv {conf} /etc/pve/nodes/node2/qemu-server")
+        cook.run("node2", "for turn in $(seq 20); do echo $turn >/etc/pve/notes; done")
+        fault.reconnect(lab)
+
+    assert_spares_the_guest(f"pmxcfs-ctl undo --exact {conf}", lab.trees_are_equal)
+    assert_spares_the_guest("pmxcfs-ctl merge", move_it_on_the_losing_side)
