@@ -82,7 +82,7 @@ class CpgGroup(ServiceClient):
     ) -> None:
         super().__init__(log_domain)
         self._name = name
-        self._sink = sink
+        self.sink = sink
         self._rank = rank
         self._is_void_after_change = is_void_after_change
         self._is_change_next = False
@@ -153,7 +153,7 @@ class CpgGroup(ServiceClient):
         further join on that connection.
         """
         self._leave_requested = trio.Event()
-        self._sink([Connected(handle.me)])
+        self.sink([Connected(handle.me)])
         self._on_change()
         self._guard.add(handle.fd)
         self._handle = handle
@@ -168,7 +168,7 @@ class CpgGroup(ServiceClient):
             self._guard.remove(handle.fd)
             self._handle, self._is_member, self.members = None, False, {}
             self._on_change()
-            self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
+            self.sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Pass corosync's events to the ``sink`` callback until this process has left the group.
@@ -204,17 +204,17 @@ class CpgGroup(ServiceClient):
             else:
                 # Corosync continues to deliver messages after it has confirmed the leave. Those
                 # messages must not be applied.
-                self._sink(events[: index + 1])
+                self.sink(events[: index + 1])
                 membership.cancel()  # at once, so that no other task requests a second leave
                 return False
         if last_change >= 0:
             self._sender.discard(self._is_void_after_change)
         if last_change > 0:
             self._is_change_next = True
-            self._sink(events[:last_change])
+            self.sink(events[:last_change])
             self._is_change_next, events = False, events[last_change:]
         if events:
-            self._sink(events)
+            self.sink(events)
         return True
 
     def _handle_membership_change(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
@@ -273,4 +273,4 @@ class CpgGroup(ServiceClient):
             await trio.sleep(RETRY_S_MAX)
 
     def _report_failures(self, messages: Sequence[bytes]) -> None:
-        self._sink([SendFailed(data) for data in messages])
+        self.sink([SendFailed(data) for data in messages])

@@ -3,7 +3,7 @@
 A standalone node needs neither this module nor corosync's libraries.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -28,7 +28,6 @@ from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
 from pmxcfs.process import boost
-from pmxcfs.replication.events import GroupEvent
 from pmxcfs.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.replication.wire import is_synchronisation
@@ -83,7 +82,7 @@ class ClusterConnection:
         replicated = partial(new_group, is_void_after_change=is_synchronisation)
         self.groups = {
             "tree": replicated(
-                DCDB_GROUP, self._feed_tree, quorum=self._quorum, admission=self._admission.wait
+                DCDB_GROUP, driver.feed, quorum=self._quorum, admission=self._admission.wait
             ),
             "status": replicated(
                 KVSTORE_GROUP, status.feed, log_domain="status", rank=Rank.BACKGROUND
@@ -94,7 +93,8 @@ class ClusterConnection:
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
             fsyncs.on_ping = status.send_time
-        self._lag = LagWatch(driver, status, self.groups["tree"], self.groups["status"])
+        lag_watch = LagWatch(driver, status, self.groups["tree"], self.groups["status"])
+        self.groups["tree"].sink = lag_watch.feed
         durable = self.groups.get("durable")
         self.flow_control = FlowControl(
             driver.replica, lambda: () if durable is None else durable.members, state_dir
@@ -148,10 +148,6 @@ class ClusterConnection:
             yield
             self._driver.replica.on_stopping()
             nursery.cancel_scope.cancel()
-
-    def _feed_tree(self, events: Sequence[GroupEvent]) -> None:
-        self._driver.feed(events)
-        self._lag.note(events)
 
     async def _wait_for_disk(self) -> None:
         await self._driver.committer.accepting.wait()

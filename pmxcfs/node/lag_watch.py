@@ -65,8 +65,9 @@ class LagWatch:
         self._lagging_peers: set[str] = set()
         driver.replica.monitor.is_behind = lambda: self._lag_s > 0 and tree_group.has_unread
 
-    def note(self, events: Sequence[GroupEvent]) -> None:
-        """Check the lag. Call this after each batch of the tree group's events."""
+    def feed(self, events: Sequence[GroupEvent]) -> None:
+        """Pass a batch of the tree group's events to the driver, and check the lag."""
+        self._driver.feed(events)
         if self._peers is not None:
             for event in events:
                 if isinstance(event, Disconnected) or (

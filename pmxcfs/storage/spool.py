@@ -78,9 +78,12 @@ class Spool:
         """Whether it has grown too much, or was removed: a recovery would then not find it."""
         if not self.is_intact:
             return False
-        with suppress(OSError):
-            if os.stat(self._name).st_ino == self._inode:  # noqa: PTH116
-                return self._size_bytes > self._size_bytes_max
+        try:  # this runs for each change, and ``suppress`` is not compiled
+            is_in_place = os.stat(self._name).st_ino == self._inode  # noqa: PTH116
+        except OSError:
+            is_in_place = False
+        if is_in_place:
+            return self._size_bytes > self._size_bytes_max
         log.warning("the spool was removed: creating a new one", path=self._name)
         self.is_intact = False
         return True
