@@ -107,12 +107,12 @@ print("answered")
 """
 
 
-def look(node):
+def look(node, within_s=LOOK_S_MAX):
     """Read everything that is readable; return the sync state. Fail if that is slow."""
     result = node.run("timeout 20 %s -c %s", PYTHON, LOOK)
     assert result.rc == 0, result.stderr
     took_s, text, shortest, word = json.loads(result.stdout)
-    assert took_s < LOOK_S_MAX, f"reading took {took_s} s"
+    assert took_s < within_s, f"reading took {took_s} s"
     assert (text, shortest > 0) == ("known to all", True)
     return str(word)
 
@@ -222,8 +222,8 @@ def test_hung_corosync_times_out_writers_and_does_not_block_shutdown(lab, nodes)
         started_s = time.monotonic()
         start(lab, "node1", CROWD, str(files), str(new), "ask", output="/tmp/crowd")
         victim = start(lab, "node1", ASK, "crowd/victim", output="/tmp/victim")
-        for _ in range(3):
-            look(nodes["node1"])
+        for _ in range(3):  # a read queues behind the arriving crowd, but must not wait with it
+            look(nodes["node1"], within_s=OWN_MESSAGE_S_MAX / 2)
         lab.exec("node1", "kill", "-KILL", str(victim))
 
         def crowd_is_answered():

@@ -19,7 +19,7 @@ def test_clock_skew_shifts_the_timestamps_of_the_daemon(lab, nodes):
     active = Active(lab)
     active.inject(ClockSkew("node2", HOUR_S))
     lab.wait()
-    assert nodes["node2"].run("touch /etc/pve/later").rc == 0
+    assert nodes["node2"].run("echo text >/etc/pve/later").rc == 0
     seen_s = int(nodes["node1"].run("stat -c %Y /etc/pve/later").stdout)
     assert abs(seen_s - HOUR_S - time.time()) < 60
     assert abs(int(nodes["node2"].run("date +%s").stdout) - time.time()) < 60
