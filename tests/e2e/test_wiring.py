@@ -148,8 +148,9 @@ def test_a_clean_stop_stores_which_nodes_were_in_sync_and_which_were_absent(
 def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_path):
     """The daemon's clock is advanced, and its log then shows the timeout that it had set."""
     lab, leaping = pmxcfs_cluster, ClockJumpDaemon(tmp_path)
-    restart(lab, "node1", program=str(leaping.program))
-    lab.wait()
+
+    def knows_the_nodes():
+        return b'"nodelist"' in lab.exec("node1", "cat", "/etc/pve/.members").stdout
 
     def limit_s():
         leaping.leap()
@@ -160,10 +161,10 @@ def test_change_timeout_follows_the_corosync_token_timeout(pmxcfs_cluster, tmp_p
         assert found
         return int(found[1])
 
-    with (
-        ThreadPoolExecutor() as pool,
-        token_timeout(lab, 60_000),
-        stopped(lab, "node2", service=Service.COROSYNC),
-    ):
-        pool.submit(lab.exec, "node1", "mkdir", "/etc/pve/late")
-        assert eventually(limit_s, within_s=WITHIN_S) > 60
+    with ThreadPoolExecutor() as pool, token_timeout(lab, 60_000):
+        restart(lab, "node1", program=str(leaping.program))
+        lab.wait()
+        eventually(knows_the_nodes, within_s=WITHIN_S)  # they are read together with the timeouts
+        with stopped(lab, "node2", service=Service.COROSYNC):
+            pool.submit(lab.exec, "node1", "mkdir", "/etc/pve/late")
+            assert eventually(limit_s, within_s=WITHIN_S) > 60
