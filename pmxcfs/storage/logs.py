@@ -76,8 +76,8 @@ def parse_log(path: Path, content: bytes) -> Log:
 
 def read_logs(database: Path, run_dir: Path | None = None) -> list[Log]:
     """Return a database's logs, the journal first. A daemon names its run directory."""
-    logs = []
-    for path, is_own in [(journal_of(database), True), *_spools_near(database, run_dir)]:
+    logs, spools = [], _spools_near(database, run_dir or RUN_DIR)
+    for path, is_own in [(journal_of(database), True), *spools]:
         with suppress(FileNotFoundError):
             log = parse_log(path, path.read_bytes())
             if is_own or log.replays.keys() & {wal.mark_in(database)} - {0}:

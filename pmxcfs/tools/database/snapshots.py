@@ -31,7 +31,7 @@ from pmxcfs.errors import (
     StorageError,
     TemporaryStorageError,
 )
-from pmxcfs.options import RUN_DIR, resolve_link
+from pmxcfs.options import resolve_link
 from pmxcfs.process.files import rename_durably, sync, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
 from pmxcfs.storage import logs, schema, wal
@@ -186,8 +186,7 @@ def settle(database: Path) -> int:
         raise StorageError(f"there is no {database}")
     with exclude_daemon(database):
         database, now_s = resolve_link(database), int(time.time())
-        # With a run directory, as the daemon: its spool counts even if the database has moved.
-        found, kept_before = logs.read_logs(database, RUN_DIR), logs.left_out_logs(database)
+        found, kept_before = logs.read_logs(database), logs.left_out_logs(database)
         if not (found or _has_wal(database)):
             return 0
         with closing(Database.open(database, now_s)) as opened:

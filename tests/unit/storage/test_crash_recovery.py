@@ -190,9 +190,11 @@ def test_spool_is_only_reported_if_a_daemon_without_it_has_missed_changes(
     assert bool(list(path.parent.glob("config.db-redo.*"))) != is_journalled
 
 
-def test_settle_finds_the_spool_of_a_moved_directory(path, tmp_path, monkeypatch):
+def test_all_tools_find_the_spool_of_a_moved_directory(path, tmp_path, monkeypatch):
     crash_after(path, Create(b"a"), is_journalled=False)
-    monkeypatch.setattr(snapshots, "RUN_DIR", options_for(path.parent).run_dir)
+    monkeypatch.setattr("pmxcfs.storage.logs.RUN_DIR", options_for(path.parent).run_dir)
     moved = path.parent.rename(tmp_path / "moved") / path.name
+    (tmp_path / "copy").mkdir()
+    assert files_in(snapshots.take_snapshot(moved, tmp_path / "copy" / path.name)) == {"a"}
     assert snapshots.settle(moved) == 1
     assert files_in(moved) == {"a"}
