@@ -32,14 +32,14 @@ COMPILED = """
     corosync/cmap corosync/cpg corosync/group_member corosync/handle corosync/quorum
     corosync/reconnecting corosync/sender
     fuse/attributes fuse/inodes fuse/lowlevel fuse/operations fuse/pyfuse3_binding
-    fuse/pyfuse3_workers fuse/requests fuse/vmid_conflicts
+    fuse/pyfuse3_workers fuse/requests
     history/author_messages history/author_tracker history/coalescing history/db_rows history/feed
     ipc/channel ipc/daemon_channel ipc/handlers ipc/libqb ipc/properties ipc/protocol
     ipc/response_cache
     loop/coroutines loop/event_loop loop/threads
     merge/comparison
     node/announcements node/callers node/committer node/disk_troubles node/driver node/fsync
-    node/flow_control node/lag_watch
+    node/flow_control node/lag_watch node/vmid_conflicts
     node/identity_check node/kept_trees node/status_driver node/timer node/virtual_files
     process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica

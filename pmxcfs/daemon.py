@@ -29,7 +29,7 @@ from pmxcfs.errors import (
     StorageError,
     is_thread_limit_error,
 )
-from pmxcfs.fuse.mount import Mount, MountError, open_mount
+from pmxcfs.fuse.mount import Mount, open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import record_history
@@ -50,6 +50,7 @@ from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
+from pmxcfs.process.mountpoint import MountError
 from pmxcfs.process.resident import become_resident
 from pmxcfs.process.systemd import UNMOUNTED, ServiceManager
 from pmxcfs.replication.core import Mode

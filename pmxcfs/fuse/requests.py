@@ -4,12 +4,11 @@ A request that waits for corosync to deliver its change is suspended, and resume
 arrives. Only a request that waits for the disk gets a trio task.
 
 Waiting callers can be interrupted. The kernel does not name the signal, and pyfuse3 does not report
-interrupts at all. So this module reads the caller's pending signals from /proc, and only aborts
-the request for a fatal signal or SIGINT. A handled signal such as SIGALRM must not abort it, or a
-program that takes a lock would not know whether it got the lock.
+interrupts at all. So the caller's pending signals are checked, and only a fatal one or SIGINT
+aborts the request. A handled signal such as SIGALRM must not, or a program that takes a lock would
+not know whether it got the lock.
 """
 
-import signal
 from collections.abc import Callable, Coroutine
 from errno import EINTR, EIO
 from time import perf_counter_ns
@@ -22,7 +21,7 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import CoroutineRunner
 from pmxcfs.loop.event_loop import callback_scheduler, serve_readable
-from pmxcfs.process import procfs
+from pmxcfs.process.pending_signals import is_being_killed
 
 log = get_logger("main")
 
@@ -229,34 +228,3 @@ def errno_of(error: Exception) -> int:
         return error.errno
     log.error("a FUSE request failed unexpectedly", exc_info=error)
     return EIO
-
-
-_HARMLESS = {
-    signal.SIGCHLD,
-    signal.SIGCONT,
-    signal.SIGSTOP,
-    signal.SIGTSTP,
-    signal.SIGTTIN,
-    signal.SIGTTOU,
-    signal.SIGURG,
-    signal.SIGWINCH,
-}
-"""Signals that do not terminate a program that has no handler for them; see signal(7)."""
-_HARMLESS_BITS = sum(1 << (number - 1) for number in _HARMLESS)
-_SIGINT_BITS = 1 << (signal.SIGINT - 1)
-
-
-def is_being_killed(thread: int, *, unseen: bool = True) -> bool:
-    """Whether a thread has a pending signal that will kill it. Ctrl-C (SIGINT) counts too.
-
-    SIGINT counts even if the program handles it. Return ``unseen`` if the thread is not in /proc,
-    because it has exited or is in another pid namespace.
-    """
-    status = procfs.status_of(thread)
-    if not status:
-        return unseen
-    names = ("SigPnd", "ShdPnd", "SigBlk", "SigIgn", "SigCgt")
-    bits = {name: int(status[name], 16) for name in names}
-    pending = (bits["SigPnd"] | bits["ShdPnd"]) & ~bits["SigBlk"] & ~bits["SigIgn"]
-    handled = bits["SigCgt"] & ~_SIGINT_BITS
-    return bool(pending & ~handled & ~_HARMLESS_BITS)

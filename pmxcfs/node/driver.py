@@ -12,7 +12,7 @@ Each event or request is processed at once, without yielding to the event loop.
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from errno import EBUSY, EIO
+from errno import EBUSY, EEXIST, EIO
 from functools import partial
 from time import monotonic
 from typing import Protocol
@@ -28,6 +28,7 @@ from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OrphanedLocks
 from pmxcfs.node.committer import Committer
 from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.fsync import Fsyncs
+from pmxcfs.node.vmid_conflicts import VmidConflictLog
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Answer,
@@ -181,6 +182,7 @@ class Driver:
         self._callers_bytes = 0
         self._callers: dict[Ticket, Callable[[int], None]] = {}
         self._orphaned = OrphanedLocks(replica, self.begin)
+        self._vmid_conflicts = VmidConflictLog()
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
         self._inbox: list[Event | _Request] = []
         self._overload_logged_s = -OVERLOAD_LOG_PERIOD_S
@@ -289,6 +291,8 @@ class Driver:
         if result < 0:
             if result == -EBUSY:
                 self._orphaned.on_refused(operation)
+            elif result == -EEXIST:
+                self._vmid_conflicts.explain(self.replica.memdb.guests, operation)
             raise OperationError(-result)
         self._has_acknowledged = True
         publisher = self.wiring.publisher

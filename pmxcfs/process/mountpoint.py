@@ -1,10 +1,11 @@
-"""Detects a mount whose FUSE daemon has exited, and moves aside files that a mount would hide.
+"""Prepares the mount point: removes a dead mount, and moves aside files that a mount would hide.
 
 While no daemon runs, ``/etc/pve`` is an ordinary writable directory, which administrators' repair
 scripts rely on. Files written there end up on the host's disk, where the next mount would hide
 them. So the daemon moves such files aside at startup.
 """
 
+import ctypes
 import fcntl
 import os
 import shutil
@@ -19,6 +20,7 @@ from errno import EBUSY, ECONNABORTED, ENOTCONN, EPERM, EXDEV
 from pathlib import Path
 
 from pmxcfs.log import get_logger
+from pmxcfs.process.files import mount_on
 
 log = get_logger("main")
 
@@ -27,6 +29,56 @@ FOUND_PREFIX = "found-below-mount-"
 
 _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
 """FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_IMMUTABLE_FL; see ioctl_iflags(2)."""
+
+_MNT_DETACH = 2
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.umount2.argtypes = (ctypes.c_char_p, ctypes.c_int)
+
+
+class MountError(Exception):
+    """The file system cannot be mounted; the message gives the directory and the reason."""
+
+
+def prepare(directory: Path, *, may_have_files: bool = False) -> Path:
+    """Prepare a directory for use as a mount point; return its real path.
+
+    A dead mount left by a crashed daemon is detached, and a missing directory is created. This
+    blocks if a hanging mount is in the way.
+
+    Raises:
+        MountError: the directory is in use or cannot be created, or it is not empty and
+            ``may_have_files`` is false.
+    """
+    mountpoint = directory.resolve()
+    while mount_on(mountpoint) is not None and is_dead(mountpoint):
+        log.info(
+            "removing the dead mount left behind by a previous pmxcfs process",
+            mountpoint=str(mountpoint),
+        )
+        detach(mountpoint)
+    try:
+        mountpoint.mkdir(0o750, exist_ok=True)
+        with os.scandir(mountpoint) as names:
+            is_empty = next(names, None) is None
+    except OSError as error:
+        raise MountError(f"cannot mount on {mountpoint}: {error.strerror}") from error
+    if not is_empty and mount_on(mountpoint) is not None:
+        raise MountError(f"another file system is already mounted on {mountpoint}")
+    if not is_empty and not may_have_files:
+        raise MountError(f"mountpoint is not empty: {mountpoint}")
+    return mountpoint
+
+
+def detach(mountpoint: Path) -> None:
+    """Unmount lazily (MNT_DETACH); programs that use the mount keep their open files.
+
+    Raises:
+        MountError: the kernel refused.
+    """
+    if _libc.umount2(os.fsencode(mountpoint), _MNT_DETACH):
+        reason = os.strerror(ctypes.get_errno())
+        raise MountError(f"cannot unmount {mountpoint}: {reason}")
 
 
 def is_dead(mountpoint: Path) -> bool:

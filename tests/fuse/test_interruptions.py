@@ -16,9 +16,9 @@ import pytest
 import trio
 
 from pmxcfs.fuse import requests
-from pmxcfs.fuse.requests import is_being_killed
 from pmxcfs.loop.event_loop import CallbackScheduler
 from pmxcfs.node.driver import Group
+from pmxcfs.process.pending_signals import is_being_killed
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
 from pmxcfs.tree.operations import Create, Write

@@ -8,6 +8,7 @@ from time import monotonic
 
 from pmxcfs.log import get_logger
 from pmxcfs.tree.guests import DIRECTORY_OF_KIND, GuestList, parse_guest_path
+from pmxcfs.tree.operations import Operation, Rename
 
 log = get_logger("main")
 
@@ -23,8 +24,9 @@ class VmidConflictLog:
     def __init__(self) -> None:
         self._logged_at_s: dict[int, float] = {}
 
-    def explain(self, guests: GuestList, path: bytes) -> None:
-        """If this path uses the VMID of an existing guest, log where that guest is."""
+    def explain(self, guests: GuestList, refused: Operation) -> None:
+        """If an operation would have reused the VMID of a guest, log where that guest is."""
+        path = refused.target if isinstance(refused, Rename) else refused.path
         wanted = parse_guest_path(path)
         if wanted is None or not guests.conflicts_with(wanted):
             return
