@@ -144,7 +144,7 @@ def undo(
         _check_recorded(timeline, scopes, target, mount, revisions)
         activity = GuestActivity(lambda path: mount.read_state(path)[1])
         planner = Planner(timeline, cache(mount.read_state), activity.objection)
-        report = Report(planner, state_dir, mountpoint, assume_yes=assume_yes and not is_dry_run)
+        report = Report(planner, state_dir, mountpoint)
         request = Request(target or BeforeRevision(0), scopes, is_exact, is_forced)
         if target is None:
             request = _last_action(timeline, request, report, is_current=is_current)

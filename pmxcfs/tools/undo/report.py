@@ -43,14 +43,13 @@ _INDENT = " " * 9
 class Report:
     """Prints the output of one ``pmxcfs-ctl undo`` run, including suggested follow-up commands.
 
-    The suggested commands repeat this run's ``--yes``, ``--state-dir`` and ``--mountpoint``.
+    The suggested commands repeat this run's ``--state-dir`` and ``--mountpoint``, but not its
+    ``--yes``: several of them may be pasted at once, so each must ask.
     """
 
-    def __init__(
-        self, planner: Planner, state_dir: Path, mountpoint: Path, *, assume_yes: bool
-    ) -> None:
+    def __init__(self, planner: Planner, state_dir: Path, mountpoint: Path) -> None:
         self._planner, self._timeline = planner, planner.timeline
-        self._mountpoint, self._assume_yes = mountpoint.absolute(), assume_yes
+        self._mountpoint = mountpoint.absolute()
         places = {"--state-dir": (state_dir, STATE_DIR), "--mountpoint": (mountpoint, MOUNTPOINT)}
         self._directory_options = [
             f"{option} {shell_quote(os.fsencode(given.absolute()))}"
@@ -71,7 +70,7 @@ class Report:
             case ToRevision(number):
                 options = [f"--to {number}"]
         options += ["--exact"] * request.is_exact + ["--force"] * request.is_forced
-        options += ["--yes"] * (assume_yes or self._assume_yes)
+        options += ["--yes"] * assume_yes
         return self._command_line("undo", options, request.paths)
 
     def full_path(self, path: bytes) -> str:

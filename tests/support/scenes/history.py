@@ -39,8 +39,11 @@ for _command in (undo.undo, revisions.history, revisions.show, revisions.diff):
 
 
 def printed_commands(said):
-    """Return the commands that the output of an undo offers, in order."""
-    return re.findall(r"(?:: |^    )(pmxcfs-ctl (?:undo|show|history)\b.*)$", said, re.MULTILINE)
+    """Return the commands that an undo offers, in order, and each as if it had been confirmed."""
+    offers = re.sub("To run this without confirmation.*", "", said)
+    commands = re.findall(r"(?m)(?:: |^    )(pmxcfs-ctl (?:undo|show|history)\b.*)$", offers)
+    assert not any("--yes" in each for each in commands), "pasting these would change files"
+    return [each.replace("pmxcfs-ctl undo", "pmxcfs-ctl undo --yes", 1) for each in commands]
 
 
 class Clock:

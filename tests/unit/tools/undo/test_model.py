@@ -199,7 +199,7 @@ class Model:
         if offers := [(p.encode(), c) for p, text in refusals for c in undo_commands(text)]:
             path, command = self.chance.choice(offers)
             self.tally["overrides"] += 1
-            if f"to undo that too: {command}\n" in said:  # it reverts an earlier action
+            if f"to undo that too: {as_printed(command)}\n" in said:  # an earlier action
                 self.judge_earlier_action(command, path)
                 return
             self.require(self.run(command)[0] == 0, "the override is refused too")
@@ -232,7 +232,8 @@ class Model:
             )
             for tree in trees
         )
-        is_step = re.search(r"last step.*\n +" + re.escape(command) + "$", self.story[-3], re.M)
+        line = re.escape(as_printed(command))
+        is_step = re.search(rf"last step.*\n +{line}$", self.story[-3], re.M)
         self.require(fits or is_step, "the choice gives a state that never existed")
         self.tally["choices that changed files"] += after != before
 
@@ -255,6 +256,10 @@ def left_paths(said):
 
 def undo_commands(said):
     return [each for each in printed_commands(said) if each.startswith("pmxcfs-ctl undo")]
+
+
+def as_printed(command):
+    return command.replace(" --yes", "", 1)
 
 
 def is_moved_guest(path, wanted, tree):
