@@ -36,7 +36,7 @@ def eventually(
     """Call `check` until it neither raises AssertionError nor returns False; return its result.
 
     If `check` has no assertion of its own, it is a condition: then 0, an empty collection and a
-    failed command also mean "not yet". So does None, if the function has a `return True`.
+    failed command also mean "not yet". So does None, if the function returns values of its own.
 
     Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
     """
@@ -76,9 +76,9 @@ def _require_success(check: Callable[[], object], result: object) -> None:
         return
     # These are also what a function returns that has asserted something, or has run a command.
     is_text, is_none = isinstance(result, str | bytes), result is None
-    if not is_text and (not is_none or _can_return_true(code)):
+    if not is_text and (not is_none or _returns_values(code)):
         raise AssertionError(f"the check returned {result!r}")
-    if is_text or (code and LOOKUPS.intersection(code.co_names)):
+    if is_text or (code and LOOKUPS.intersection(code.co_names)) or _calls_a_condition(check):
         warn(f"`eventually` takes the result {result!r} as success. Return True or False instead.")
 
 
@@ -93,12 +93,28 @@ def _can_raise(code: CodeType | None) -> bool:
     return code is not None and "RAISE_VARARGS" in (op.opname for op in dis.get_instructions(code))
 
 
-def _can_return_true(code: CodeType | None) -> bool:
-    """Whether a function's own code has a `return True`."""
+def _returns_values(code: CodeType | None) -> bool:
+    """Whether a function's own code returns a variable, an attribute, an item or a constant."""
     return code is not None and any(
-        op.argval is True and (op.opname == "RETURN_CONST" or after.opname == "RETURN_VALUE")
-        for op, after in pairwise(dis.get_instructions(code))
+        _is_value(op if op.opname == "RETURN_CONST" else before)
+        for before, op in pairwise(dis.get_instructions(code))
+        if op.opname in ("RETURN_VALUE", "RETURN_CONST")
     )
+
+
+def _is_value(op: dis.Instruction) -> bool:
+    is_none = op.opname.endswith("_CONST") and op.argval is None
+    return op.opname.startswith(("LOAD_", "BINARY_", "RETURN_")) and not is_none
+
+
+def _calls_a_condition(check: Callable[[], object]) -> bool:
+    """Whether all functions that a check names return values, and none of them asserts."""
+    if not inspect.isfunction(check):
+        return False
+    names = inspect.getclosurevars(check)
+    named = (*names.nonlocals.values(), *names.globals.values())
+    codes = [each.__code__ for each in named if inspect.isfunction(each)]
+    return bool(codes) and all(_returns_values(each) and not _can_raise(each) for each in codes)
 
 
 def wait_while(

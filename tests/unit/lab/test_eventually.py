@@ -54,6 +54,25 @@ def test_a_condition_that_misses_its_return_true_is_false():
         eventually(is_ready, within_s=0)
 
 
+def test_a_value_that_is_still_none_is_false():
+    states = {"pid": None}
+    with pytest.raises(AssertionError, match="returned None"):
+        eventually(lambda: states["pid"], within_s=0)
+
+
+@pytest.mark.filterwarnings("error")
+def test_none_from_a_helper_only_warns_if_that_has_no_assertion():
+    def pid_of(states):
+        return states["pid"]
+
+    def assert_stopped(states):
+        assert states["pid"] is None
+
+    eventually(lambda: assert_stopped({"pid": None}))
+    with pytest.warns(LabWarning, match="as success"):
+        eventually(lambda: pid_of({"pid": None}))
+
+
 def test_a_file_without_a_question_warns():
     with pytest.warns(LabWarning, match="always true"):
         eventually(partial(File, "/nonexistent"))
