@@ -10,6 +10,7 @@ users may be able to lock a directory, so a directory lock held by such a user i
 Source: docs/protocol/interfaces.md, "Process".
 """
 
+import errno
 import fcntl
 import os
 import stat
@@ -285,12 +286,10 @@ def prepare_directories(options: Options, gid: int) -> None:
     try:
         for path, group in ((options.state_dir, 0), (options.run_dir, gid)):
             path.mkdir(mode=_DIRECTORY_MODE, parents=True, exist_ok=True)
-            if (path.stat().st_uid, path.stat().st_gid) != (
-                0,
-                group,
-            ):  # chown can fail on a full disk
-                os.chown(path, 0, group)
-            _restrict(path, _DIRECTORY_MODE)
+            with _unless_full(path):
+                if (path.stat().st_uid, path.stat().st_gid) != (0, group):
+                    os.chown(path, 0, group)
+                _restrict(path, _DIRECTORY_MODE)
     except OSError as error:
         raise StartError(f"cannot prepare {error.filename}: {error.strerror}") from error
 
@@ -307,13 +306,25 @@ def make_files_private(state_dir: Path) -> None:
     try:
         for path in state_dir.iterdir():
             if path.is_file() and not path.is_symlink():
-                if path.stat().st_uid != os.geteuid():
-                    os.chown(path, os.geteuid(), -1)
-                is_corrected = _restrict(path, _FILE_MODE)
-                if is_corrected and path.name.endswith(_SHARED_MEMORY_SUFFIX):
-                    path.unlink()  # SQLite creates a new one, which no other user has open
+                with _unless_full(path):
+                    if path.stat().st_uid != os.geteuid():
+                        os.chown(path, os.geteuid(), -1)
+                    is_corrected = _restrict(path, _FILE_MODE)
+                    if is_corrected and path.name.endswith(_SHARED_MEMORY_SUFFIX):
+                        path.unlink()  # SQLite creates a new one, which no other user has open
     except OSError as error:
         raise StartError(f"cannot prepare {error.filename}: {error.strerror}") from error
+
+
+@contextmanager
+def _unless_full(path: Path) -> Iterator[None]:
+    """Let the daemon start if a full disk refuses to change an owner or a mode, as ZFS does."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        log.warning("cannot restrict the permissions of a path on a full disk", path=path)
 
 
 def _restrict(path: Path, mode: int) -> bool:

@@ -205,7 +205,7 @@ class Database:
 
         Raises:
             TemporaryStorageError: another process is reading, or the disk is full.
-            StorageError: the disk has failed.
+            StorageError: the disk has failed, or the file was removed or replaced.
         """
         self._prepare_write(_wal_bytes(self._path))
         try:
@@ -213,7 +213,7 @@ class Database:
         except apsw.Error as error:
             raise self._error_of(error) from error
         if self._last_stat is not None:
-            self._last_stat = self._path.stat()
+            self._last_stat = self._stat_in_place(self._last_stat)
 
     def check(self) -> None:
         """Check that the database file is still in place, and was not overwritten.
@@ -225,6 +225,12 @@ class Database:
         """
         if (before := self._last_stat) is None:
             return
+        now = self._stat_in_place(before)
+        if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+            self._check_content()
+            self._last_stat = now
+
+    def _stat_in_place(self, before: os.stat_result) -> os.stat_result:
         try:
             now = self._path.stat()
         except OSError as error:
@@ -232,9 +238,7 @@ class Database:
             raise StorageError(sentence) from error
         if not os.path.samestat(now, before):
             raise ReplacedDatabaseError(f"{self._path} was replaced while in use")
-        if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
-            self._check_content()
-            self._last_stat = now
+        return now
 
     def _check_content(self) -> None:
         """Raise ReplacedDatabaseError if another program has overwritten the database file.
@@ -325,8 +329,12 @@ def _make_private(path: Path) -> None:
     try:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
     except FileExistsError:
-        if stat.S_IMODE(path.stat().st_mode) != 0o600:  # a full disk may refuse even this
-            path.chmod(0o600)
+        try:
+            if stat.S_IMODE(path.stat().st_mode) != 0o600:
+                path.chmod(0o600)
+        except OSError as error:
+            if storage_error_class(error) is not FullDiskError:  # a full ZFS refuses even this
+                raise
 
 
 def _connect(path: Path) -> apsw.Connection:

@@ -339,14 +339,15 @@ def test_locked_database_accepts_changes_after_unlock(path, database):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_removed_or_replaced_file_is_detected(path, *, is_replaced):
+@pytest.mark.parametrize("call", [Database.check, Database.checkpoint])
+def test_removed_or_replaced_file_is_detected(path, call, *, is_replaced):
     database = Database.open(path, NOW_S)
     database.check()
     aside = path.rename(path.with_name("aside"))
     if is_replaced:
         path.write_bytes(aside.read_bytes())
     with pytest.raises(StorageError, match=r"config\.db .*while in use") as refusal:
-        database.check()
+        call(database)
     assert not isinstance(refusal.value, TemporaryStorageError)
     aside.rename(path)
     database.check()
