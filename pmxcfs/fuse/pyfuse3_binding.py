@@ -25,6 +25,7 @@ from pmxcfs.fuse.operations import AttributeChanges, PmxcfsOperations
 from pmxcfs.fuse.pyfuse3_workers import Workers
 from pmxcfs.fuse.requests import Handler, RequestRunner, errno_of
 from pmxcfs.loop.coroutines import Future
+from pmxcfs.process.procfs import PROC, process_of
 from pmxcfs.tree.entry import EntryType
 
 _REQUESTS: Final = """
@@ -85,7 +86,7 @@ class Pyfuse3Connection:
 
 
 class _OpenFile:
-    """An open file handle. All its writes are attributed to the thread that opened it."""
+    """An open file handle. All its writes are attributed to the process that opened it."""
 
     __slots__ = ("appends", "number", "opener")
 
@@ -104,7 +105,7 @@ class _Handlers:
         self._fs = requests.operations
         self._files: dict[int, _OpenFile] = {}
         self._directory_openers: dict[int, int] = {}
-        self._last_handle = 0
+        self._last_handle = self._last_thread = self._last_process = 0
         self._missing = EntryAttributes()  # the id 0 means ENOENT, without an exception
         self._missing.entry_timeout = 0
 
@@ -259,7 +260,10 @@ class _Handlers:
         files = (inodes.file(opened.number) for opened in self._files.values())
         return any(file.is_orphan and file.path.startswith(prefix) for file in files)
 
-    def _new_handle(self, number: InodeId, flags: int, opener: int) -> FileInfo:
+    def _new_handle(self, number: InodeId, flags: int, thread: int) -> FileInfo:
+        if flags & os.O_ACCMODE and thread != self._last_thread:  # it may end before the write
+            self._last_thread, self._last_process = thread, process_of(PROC, thread)[1]
+        opener = self._last_process if thread == self._last_thread else thread
         self._last_handle += 1
         self._files[self._last_handle] = _OpenFile(number, flags, opener)
         return FileInfo(self._last_handle)  # with keep_cache

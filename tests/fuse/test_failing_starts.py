@@ -39,6 +39,16 @@ def test_a_start_that_fails_after_mounting_leaves_no_mount(new_daemon, tmp_path,
     assert list(daemon.mountpoint.iterdir()) == []
 
 
+def test_without_pyfuse3_the_message_names_the_other_binding(new_daemon, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['pyfuse3'] = None")
+    daemon = new_daemon()
+    daemon.environment["PYTHONPATH"] = str(tmp_path)
+    with pytest.raises(AssertionError, match=r"pyfuse3.*--fuse-binding=lowlevel"):
+        daemon.start("-l")
+    assert daemon.wait() == 255
+    assert "Traceback" not in str(daemon.log)
+
+
 @pytest.mark.parametrize(
     "path", ["run/status.sock", "run/control.sock", "run.pid", "run/cfs-restart-flag"]
 )

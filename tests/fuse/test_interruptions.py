@@ -32,6 +32,11 @@ CALLS = {
     "mkdir": "os.mkdir('d')",
     "write": "os.write(os.open('f', os.O_WRONLY), b'text')",
     "synchronous write": "os.write(os.open('f', os.O_WRONLY | os.O_DSYNC), b'text')",
+    "write after the opening thread has ended": (
+        "from concurrent.futures import ThreadPoolExecutor as Pool\n"
+        "with Pool() as pool: opening = pool.submit(os.open, 'f', os.O_WRONLY)\n"
+        "os.write(opening.result(), b'text')"
+    ),
     "truncate": "os.truncate('f', 2)",
     "fsync": "os.fsync(os.open('f', os.O_RDWR))",
     "fsync of a directory": "os.fsync(os.open('.', os.O_RDONLY))",
