@@ -89,11 +89,11 @@ def _promtool():
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
-def assert_findings(lab, node, name, *codes):
+def assert_findings(lab, node, name, *codes, probe="facts_probe.py"):
     """Wait until a node has these findings, or none. RECORD=1 saves its facts for unit tests."""
 
     def check():
-        recording = json.loads(lab.run(node, PYTHON, f"{REPOSITORY}/tests/e2e/facts_probe.py"))
+        recording = json.loads(lab.run(node, PYTHON, f"{REPOSITORY}/tests/e2e/{probe}"))
         seen = recording["codes"]
         assert {*seen} >= {*codes} if codes else not seen, seen
         if os.environ.get("RECORD"):

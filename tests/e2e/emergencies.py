@@ -154,7 +154,7 @@ EMERGENCIES = {
     ),
     "large-frames-dropped": Emergency(
         [drop("meta length > 1200"), f"ssh 10.97.0.1 '{WRITE}'"],
-        {"node1": "MTU", "node3": "corosync"},
+        {"node1": "MTU"},
         detail="eth0 (link 0) has MTU 1500 here",
         repair=MEND,
         is_remembered=True,

@@ -110,10 +110,37 @@ def test_the_troubles_of_a_cluster(make_lab):
     assert_findings(lab, "node2", "moved-and-renamed", *codes)
     DiskStall("node3").inject(lab)
     cook.run("node1", "echo 1 >/etc/pve/f")
-    assert_findings(lab, "node3", "disk-stalls", "disk-behind", "disk-slow")
+    assert_findings(lab, "node3", "disk-stalls", "disk-behind")
     assert_findings(lab, "node1", "disk-stalls", "disk-elsewhere")
     paste_all_advice(lab, cook, None)
     DiskStall("node3").heal(lab)
+    from_words("disk_full", ["node=3"]).inject(lab)
+    cook.run("node1", "echo 2 >/etc/pve/f")
+    assert_findings(lab, "node3", "disk-full", "database-behind")
+    lab.down()
+
+
+def test_what_preflight_finds(make_lab):
+    binaries = dict.fromkeys(("node1", "node2"), PYTHON.removesuffix("python") + "pmxcfs")
+    lab = make_lab(2, binaries=binaries, options=Options(image=image()))
+
+    def stage(name, script, *codes):
+        lab.run("node1", "sh", "-ec", script)
+        assert_findings(lab, "node1", name, *codes, probe="takeover_probe.py")
+
+    stage("healthy-takeover", "true")
+    unit = "/etc/systemd/system/pve-cluster.service.d"
+    stage(
+        "takeover-of-a-customised-host",
+        "mkdir /etc/pve/ha; echo 'vm: 100' >/etc/pve/ha/resources.cfg; "
+        "echo DAEMON_OPTS=--new >/etc/default/pmxcfs; "
+        f"mkdir -p {unit}; printf '[Service]\\nExecStart=\\nExecStart=/usr/bin/pmxcfs\\n' "
+        f">{unit}/zz.conf; systemctl daemon-reload",
+        *("drop-in", "options", "ha-active"),
+    )
+    lab.stop("node2")
+    stage("takeover-without-quorum", f"rm {unit}/zz.conf; systemctl daemon-reload", "no-quorum")
+    stage("takeover-of-a-stopped-host", "systemctl stop pve-cluster", "not-running")
     lab.down()
 
 

@@ -16,6 +16,7 @@ import pytest
 from pmxcfs.tools.diagnosis.explain import RULES, findings
 from pmxcfs.tools.diagnosis.facts import Facts, Guests, LogLine, Reset
 from pmxcfs.tools.diagnosis.no_answer import Silence, silence_advice
+from pmxcfs.tools.diagnosis.takeover_findings import Takeover, takeover_advice
 
 FILES = sorted(Path(__file__).with_name("recorded").glob("*.json"))
 RECORDINGS = {path.stem: json.loads(path.read_text()) for path in FILES}
@@ -53,6 +54,9 @@ def test_an_emergency_gets_its_findings_and_a_healthy_node_none(name):
     recording = RECORDINGS[name]
     if name in FACTS:
         codes = [each.code for each in advice_for(FACTS[name])]
+    elif "takeover" in recording:
+        ranks = takeover_advice(load(Takeover, recording["takeover"]))
+        codes = [each.code for rank in ranks for each in rank]
     else:
         codes = [silence_advice(load(Silence, recording["silence"])).code]
     assert bool(codes) != name.startswith("healthy")
@@ -138,5 +142,5 @@ def test_one_changed_fact_leads_to_its_finding(code, facts):
 
 
 @pytest.mark.parametrize("rule", [rule for _, rule in RULES], ids=lambda rule: rule.__name__)
-def test_each_rule_is_triggered_by_a_recording_or_an_altered_one(rule):
-    assert any(list(rule(facts)) for facts in (*FACTS.values(), *(each for _, each in ALTERED)))
+def test_each_rule_is_triggered_by_a_recording(rule):
+    assert any(list(rule(facts)) for facts in FACTS.values())
