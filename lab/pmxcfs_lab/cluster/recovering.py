@@ -36,7 +36,7 @@ def snapshot(provider: Provider, node: str) -> bytes:
     if provider.exec(node, "sh", "-c", "command -v pmxcfs-db"):
         return provider.run(node, "sh", "-c", SNAPSHOT)
     was_running = provider.ask(node, "states")[Service.PMXCFS]["pid"] is not None
-    daemons.stop(provider, node, DAEMON)
+    stop_daemon(provider, node)
     try:
         with TemporaryDirectory() as folder:
             copy = Path(folder, "config.db")
@@ -96,7 +96,10 @@ def stop_daemon(provider: Provider, node: str) -> None:
     if provider.ask(node, "states")[Service.PMXCFS]["pid"] is None:
         provider.exec(node, "systemctl", "stop", "pve-cluster")
     daemons.signal(provider, node, DAEMON, "SIGCONT")
-    daemons.stop(provider, node, DAEMON)
+    try:
+        daemons.stop(provider, node, DAEMON)
+    except LabError:  # the C daemon can hang in its shutdown, and systemd then kills it too
+        daemons.kill(provider, node, DAEMON)
 
 
 def replace_databases(provider: Provider, nodes: Sequence[str], content: bytes | None) -> None:

@@ -65,10 +65,9 @@ class DamagedDatabase(NodeFault):
         provider, node = lab.provider, self.node
         was_running = bool(recovering.mounted(provider, [node]))
         recovering.stop_daemon(provider, node)
-        # After a clean stop the file has everything. That is much quicker than a snapshot.
-        intact = (
-            lab.run(node, "cat", DATABASE) if was_running else recovering.snapshot(provider, node)
-        )
+        # Without a log, the file has everything. Reading it is much quicker than a snapshot.
+        is_whole = was_running and not lab.exec(node, "test", "-s", f"{DATABASE}-wal")
+        intact = lab.run(node, "cat", DATABASE) if is_whole else recovering.snapshot(provider, node)
         self._copy(lab).touch(mode=0o600)
         self._copy(lab).write_bytes(intact)
         if self.how in SCRIPTS:
@@ -80,7 +79,10 @@ class DamagedDatabase(NodeFault):
                 eventually(
                     lambda: lab.exec(node, "sh", "-c", LAST_CHANGE), within_s=WRITABLE_WITHIN_S
                 )
-            (lab.kill if self.how == "lost_log" else lab.stop)(node, DAEMON)
+            if self.how == "lost_log":
+                lab.kill(node, DAEMON)
+            else:
+                recovering.stop_daemon(provider, node)
             lab.run(node, "sh", "-c", f"{REMOVE_LOGS} && {{ {EMPTY_RUN_DIRECTORY}; }}")
             if self.how == "stale_copy":
                 lab.write(node, DATABASE, intact)

@@ -141,6 +141,9 @@ def monotony(recording: Recording, finding: Finding) -> None:
 
     A read must not return partial content either. The exception is an unacknowledged write whose
     node is being partitioned, since only a part of it may have reached the other nodes.
+
+    The C daemon first hides a file that is replaced while it is open, and caches sizes. So a
+    missing or partial file is excused if the reader's or the writer's node runs it.
     """
     durability = LossRules(recording)
     updates = recording.calls_named("update")
@@ -172,6 +175,10 @@ def monotony(recording: Recording, finding: Finding) -> None:
             and not durability.has_majority(last)
         )
 
+    def is_due_to_c(read: Call) -> bool:
+        nodes = {read.node, *(call.node for call in updates if call.path == read.path)}
+        return (_is_torn(read) or read.value == text.ABSENT) and bool(nodes & durability.c_daemons)
+
     def violation_of(read: Call) -> str | None:
         write = writes.get((read.path, read.value))
         if _is_torn(read):
@@ -193,7 +200,9 @@ def monotony(recording: Recording, finding: Finding) -> None:
         if read.is_ok:
             finding.examined += 1
             words = violation_of(read)
-            if words is not None:
+            if words is not None and is_due_to_c(read):
+                finding.excused += 1
+            elif words is not None:
                 finding.violated_by(read, f"{read.client} read {read.value} in {read.path}{words}")
             if not _is_torn(read):
                 shown[read.client, read.path] = read

@@ -25,6 +25,15 @@ def test_file_that_disappears_is_a_violation(story):
     assert len(story.violations("monotony")) == 1
 
 
+@pytest.mark.parametrize(("c_node", "count"), [("node1", 1), ("node2", 1), ("node3", 2)])
+def test_the_c_daemon_excuses_a_missing_file_but_no_older_content(story, c_node, count):
+    story.look(0.1, c_node, sync=None)
+    first, second = story.update(1, 1.0), story.update(2, 2.0)
+    for number, found in enumerate((second, first, ABSENT)):
+        story.read(found, 3.0 + number, node="node2")
+    assert len(story.violations("monotony")) == count
+
+
 def test_another_client_on_another_node_may_be_behind(story):
     first, second = story.update(1, 1.0), story.update(2, 2.0)
     story.read(second, 3.0)
