@@ -89,7 +89,7 @@ class ThreeTrees:
 
     Args:
         bases: the exact merge base alone, or the later and the earlier snapshot, or nothing.
-        kept: the saved tree of the side that lost the synchronisation.
+        kept: the kept tree of the side that lost the synchronisation.
         current: the cluster's tree.
 
     Attributes:

@@ -233,7 +233,7 @@ def plan_merge(
     Args:
         bases: the merge base candidates: the latest, then the earliest. There is only one if the
             base is known exactly, and none if it is unknown.
-        kept: the saved tree of the side that lost the synchronisation.
+        kept: the kept tree of the side that lost the synchronisation.
         current: the cluster's tree.
         removals: what to do about files that the kept tree has removed.
         objection: returns why the guest at a path must stay there, for example because it runs.

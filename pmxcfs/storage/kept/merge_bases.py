@@ -8,7 +8,7 @@ have caught up.
 
 If both sides have made changes and the other side's tree wins, this node's tree is saved as
 ``config.db.lost-DATE``. The *merge base* is the last tree that both sides had in common. It is
-built by rolling back the saved tree or a snapshot, and stored as ``config.db.lost-DATE-base``.
+built by rolling back the kept tree or a snapshot, and stored as ``config.db.lost-DATE-base``.
 Without a merge base, nothing is merged automatically.
 
 See ``__init__.py`` for the overview.
@@ -58,7 +58,7 @@ PER_NODE_MAX: Final = 3
 
 @value(frozen=True, slots=True)
 class KeptTreeMetadata:
-    """The metadata of a saved tree (``config.db.lost-DATE``), stored in its ``-note`` file.
+    """The metadata of a kept tree (``config.db.lost-DATE``), stored in its ``-note`` file.
 
     It says why the tree was saved, and whether it has been merged.
 
@@ -83,7 +83,7 @@ class KeptTreeMetadata:
 
     @property
     def is_unmerged(self) -> bool:
-        """Whether the saved tree may have changes that the cluster lacks."""
+        """Whether the kept tree may have changes that the cluster lacks."""
         return not (self.is_merged or self.is_rescued)
 
 
@@ -101,7 +101,7 @@ def read_metadata(kept: Path) -> KeptTreeMetadata | None:
 
 
 def mark_lost(kept: Path, entries: Iterable[Entry], loss: Loss) -> None:
-    """Write the metadata that marks a saved tree (``config.db.lost-DATE``) as needing a merge.
+    """Write the metadata that marks a kept tree (``config.db.lost-DATE``) as needing a merge.
 
     ``entries`` is the content of that tree. ``loss`` describes the tree that replaced it: its
     version, and the nodes that had it.
@@ -122,7 +122,7 @@ def mark_rescued(kept: Path, ended_s: int) -> None:
 
 
 def bases_of(kept: Path) -> list[Path]:
-    """Return the merge base files of a saved tree (``config.db.lost-DATE``), the newer first.
+    """Return the merge base files of a kept tree (``config.db.lost-DATE``), the newer first.
 
     Usually there is one, ``config.db.lost-DATE-base``. There are two if it is not known exactly
     when the trees diverged: the latest and the earliest possible base. The list is empty if no base
@@ -134,7 +134,7 @@ def bases_of(kept: Path) -> list[Path]:
 
 
 def branch_of(kept: Path) -> str | None:
-    """Return an id for the side of the network partition on which a saved tree was changed.
+    """Return an id for the side of the network partition on which a kept tree was changed.
 
     All ``config.db.lost-DATE`` files from the same side have the same id. None if it is unknown.
     """
@@ -153,7 +153,7 @@ def has_older_base(kept: Path) -> bool:
 
 
 def mark_merged(kept: Path, note: KeptTreeMetadata | None) -> None:
-    """Record that a saved tree (``config.db.lost-DATE``) was merged, or is no longer needed.
+    """Record that a kept tree (``config.db.lost-DATE``) was merged, or is no longer needed.
 
     ``note`` is the tree's current metadata, whose other fields are kept; None if it has none.
     """
@@ -352,7 +352,7 @@ def _can_rewind_to(fork: Fork, version: int, undos: Sequence[Undo]) -> bool:
 def _are_unchanged(paths: Sequence[bytes], base: Iterable[Entry], kept: Iterable[Entry]) -> bool:
     """Whether the files at ``paths`` have the same content in the trees ``base`` and ``kept``.
 
-    ``base`` is the merge base, and ``kept`` is this node's saved tree. Formatting is ignored in
+    ``base`` is the merge base, and ``kept`` is this node's kept tree. Formatting is ignored in
     known file formats. Return false if there are no paths to compare.
     """
     before, after = Tree.from_entries(base), Tree.from_entries(kept)

@@ -88,7 +88,7 @@ class KeptTrees:
         return False
 
     def unmerged(self) -> list[str]:
-        """Return the checksums of the saved trees (``config.db.lost-DATE``) that need a merge."""
+        """Return the checksums of the kept trees (``config.db.lost-DATE``) that need a merge."""
         return [
             note.checksum for note in map(read_metadata, self.kept()) if note and note.is_unmerged
         ]
@@ -165,7 +165,7 @@ class KeptTrees:
         return self._path_at(now_s)
 
     def _drop_old(self, newest: Path) -> None:
-        """Delete the oldest saved trees (``config.db.lost-DATE``), so that ``KEPT_MAX`` remain.
+        """Delete the oldest kept trees (``config.db.lost-DATE``), so that ``KEPT_MAX`` remain.
 
         Trees that still need a merge are kept in addition. ``newest`` is the file that was just
         saved, and is always kept.

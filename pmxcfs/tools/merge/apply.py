@@ -135,7 +135,7 @@ def guest_activity(mountpoint: Path) -> GuestActivity:
 
 
 def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
-    """Read which saved databases have already been merged, from /etc/pve/priv/merged-trees.
+    """Read which kept trees have already been merged, from /etc/pve/priv/merged-trees.
 
     A node saves its database when its changes are overwritten after a split brain. The result maps
     the checksum of each merged database to a list such as ``["branch=ID", "105"]``. The optional
@@ -160,7 +160,7 @@ def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
 def record_merged(
     checksum: str, branch: str | None, numbers: Iterable[int], mountpoint: Path
 ) -> None:
-    """Record in /etc/pve, for all nodes to see, that a saved database copy was merged.
+    """Record in /etc/pve, for all nodes to see, that a kept tree was merged.
 
     Args:
         checksum: the checksum that identifies the copy.

@@ -84,8 +84,7 @@ def merge(
     again = merger.command(*(option for option, is_given in given.items() if is_given))
     if os.geteuid() != 0:
         raise CommandError(
-            "only root may read the saved databases that hold the unmerged changes; run: sudo "
-            f"{again}"
+            f"only root may read the kept trees that hold the unmerged changes; run: sudo {again}"
         )
     if mount_on(mountpoint) is None:
         raise CommandError(

@@ -43,7 +43,7 @@ def instructions(
     """Return the shell commands that resolve the conflicts of a merge, grouped under headings.
 
     Args:
-        conflicts: the conflicts from merging one saved copy of this node's database.
+        conflicts: the conflicts from merging one kept tree.
         directory: the directory in which the versions of the conflicting files were saved.
         mountpoint: where pmxcfs is mounted.
         vmids: new VMIDs for this node's guests whose VMID clashes with another guest's. Each key
@@ -56,9 +56,7 @@ def instructions(
     ]
     handled = set()
     for versions, vmid in vmids.items():
-        assert versions.kept is not None, (
-            "a guest that needs a new VMID must be in the saved database"
-        )
+        assert versions.kept is not None, "a guest that needs a new VMID must be in the kept tree"
         heading = f"To keep this node's guest {versions.kept.key!r} under the free VMID {vmid}:"
         for old, new in _renumbered(versions, vmid, ours):
             commands[heading].append(

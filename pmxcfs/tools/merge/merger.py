@@ -1,4 +1,4 @@
-"""Finds this node's saved database copies, and merges them into the cluster or dismisses them.
+"""Finds this node's kept trees, and merges them into the cluster or dismisses them.
 
 Such a copy (a *kept tree*) is saved before a synchronisation replaces the node's database.
 """
@@ -56,7 +56,7 @@ class Merger:
     def merge(self, *, with_removals: bool) -> bool:
         """Merge the changes that this node lost in a split brain back into the cluster.
 
-        They are read from the node's saved databases, oldest first. With ``with_removals``, files
+        They are read from the node's kept trees, oldest first. With ``with_removals``, files
         that this node deleted during the split are deleted in the cluster too. Returns whether
         everything was merged.
 
@@ -87,7 +87,7 @@ class Merger:
     def dismiss(self) -> bool:
         """Stop warning about the changes that this node lost in a split brain; do not merge them.
 
-        The saved databases that hold these changes stay on disk. Returns false if the warning
+        The kept trees that hold these changes stay on disk. Returns false if the warning
         remains, because this is a dry run or the operator declined.
         """
         paths = list(self._unmerged())
@@ -105,13 +105,13 @@ class Merger:
         for path in paths:
             mark_merged(path, read_metadata(path))
         out.print(
-            f"Dismissed the changes in {plural(len(paths), 'saved database')}. Saved databases "
+            f"Dismissed the changes in {plural(len(paths), 'kept tree')}. Kept trees "
             "stay on disk; to list them, run pmxcfs-db files"
         )
         return True
 
     def _unmerged(self) -> Iterator[Path]:
-        """Yield the saved database copies (kept trees) that no node has merged yet."""
+        """Yield the kept trees that no node has merged yet."""
         merged = apply.merged_trees(self.mountpoint)
         for path in KeptTrees(self.database).kept():
             metadata = read_metadata(path)
@@ -131,7 +131,7 @@ class Merger:
     def _merge(self, path: Path, removals: Removals) -> bool:
         """Show the changes that this node lost in a split brain, and apply them once confirmed.
 
-        ``path`` is the saved database that holds these changes. ``removals`` says whether files
+        ``path`` is the kept tree that holds these changes. ``removals`` says whether files
         that this node deleted during the split are deleted in the cluster too. Return True if no
         conflicts or unapplied changes remain, or if the operator has dismissed them.
         """
@@ -139,7 +139,7 @@ class Merger:
         try:
             kept = load_undamaged_tree(path)
         except StorageError as error:
-            notes.print(f"{error}. To dismiss this saved database, run {self.command('--dismiss')}")
+            notes.print(f"{error}. To dismiss this kept tree, run {self.command('--dismiss')}")
             self._totals.left += 1
             return False
         bases = self._bases(path, removals)
@@ -209,7 +209,7 @@ class Merger:
             # stored base is out of date. Removals.ONLY is exempt: the earlier merge was of this
             # very backup, and only its deletions are left to apply.
             out.print(
-                "Another saved database from this node's side of the partition has already been "
+                "Another kept tree from this node's side of the partition has already been "
                 "merged, so the merge base (the last state that both sides shared) is out of "
                 "date."
             )
@@ -223,7 +223,7 @@ class Merger:
             return []
 
     def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
-        """Finish the merge of the saved database ``path``: save its conflicts, and mark it merged.
+        """Finish the merge of the kept tree ``path``: save its conflicts, and mark it merged.
 
         The warning about its unmerged changes then disappears on all nodes.
 
@@ -305,5 +305,5 @@ class Merger:
 
 
 def _conflict_directory(kept: Path) -> Path:
-    """Return the directory for the conflicting files from the merge of a saved database copy."""
+    """Return the directory for the conflicting files from the merge of a kept tree."""
     return kept.with_name(".merge-".join(kept.name.rsplit(".lost-", 1)))

@@ -24,13 +24,13 @@ _PUBLIC_KEYS = (b"priv/authorized_keys", b"priv/known_hosts")
 
 @dataclass(slots=True)
 class Totals:
-    """The totals of one ``pmxcfs-ctl merge`` run, over all saved databases that it handles.
+    """The totals of one ``pmxcfs-ctl merge`` run, over all kept trees that it handles.
 
     Attributes:
         merged: the number of changes that were applied, or would be in a dry run.
         left: the number of conflicts and other changes that were not applied.
         directories: the shell-quoted directories in which conflicting files were saved.
-        has_finished_any: whether the merge of at least one saved database was finished.
+        has_finished_any: whether the merge of at least one kept tree was finished.
     """
 
     merged: int = 0
@@ -59,7 +59,7 @@ def show_totals(totals: Totals, *, is_dry_run: bool) -> None:
 
 
 def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
-    """Print a line that names a saved database and the period of this node's lost changes.
+    """Print a line that names a kept tree and the period of this node's lost changes.
 
     The database at ``path`` was saved before the cluster's data overwrote these changes. The period
     is left out if ``metadata`` is None.
@@ -68,7 +68,7 @@ def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
 
 
 def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) -> None:
-    """Print what merging a saved database copy (kept tree) would do, with a diff of each change."""
+    """Print what merging a kept tree would do, with a diff of each change."""
     if not (plan.changes or plan.directories or plan.conflicts):
         which = "all relevant changes" if plan.superseded else "all changes"
         out.print(f"The cluster already has {which} that this node made{_period_text(metadata)}.")
