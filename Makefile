@@ -254,9 +254,15 @@ BARE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring slirp4netn
 bare-test: setup ## run the manual's commands on fresh minimal Debian systems, about two hours: RELEASE=bookworm, ARGS='-k make_install'
 	@$(BARE_TOOLS) && ci/docker.sh run $(BIN)/pytest -v --require=root,fuse tests/bare $(ARGS)
 
-test-zfs: setup ## reset a machine in qemu while its daemon writes to ZFS; the first run compiles ZFS, in ten minutes
-	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab tests/zfs
-	@$(BIN)/pytest -v --require=root tests/zfs/test_reset.py $(ARGS)
+ON_ZFS := ci/kernels.sh zfs $(BIN)/python -m
+test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in half an hour; the first run also compiles ZFS
+	@$(BIN)/python -m tests.fuse.operator_model --rounds 0  # builds the earlier releases
+	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab tests/zfs tests/support build/releases/*/pmxcfs
+	@$(BIN)/pytest -v --require=root tests/zfs/test_reset.py
+	@$(ON_ZFS) pytest -v --require=root,fuse tests/zfs/test_pools.py
+	@$(ON_ZFS) tests.zfs.pool 640 env TMPDIR={directory} $(BIN)/pytest -q tests/unit/storage
+	@$(ON_ZFS) tests.zfs.pool 160 $(BIN)/python -m tests.fuse.operator_model --stories --seed $(or $(SEED),1) --rounds $(or $(ROUNDS),4) \
+	    --keep-going --directory {directory} --stall 'dmsetup --noudevsync --nolockfs suspend {device}' --thaw 'dmsetup --noudevsync resume {device}'
 
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
 	@ci/libvirt.sh $(BIN)/pytest -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant $(ARGS)

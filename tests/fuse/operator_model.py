@@ -46,6 +46,18 @@ WAL = Path(f"{DATABASE}-wal")
 SPOOLING = ("this", "0.3.0")
 """The releases that have a spool, and so go on working while the disk is stalled or full."""
 
+STORIES = {
+    "settle on a backup": "start this, write a, copy backup, delete a, write b, burst, write c, "
+    "kill, put-back cp, settle",
+    "journal deleted on a full disk": "start this, fill, write a, fsync, remove config.db-redo, "
+    "stop, free",
+    "an earlier release in between": "start 0.3.0, write c, fsync, burst, stall, write a, kill, "
+    "start 0.2.0, write b, fsync, kill",
+    "a look at a copy": "start this, stall, write a, kill, look-at-copy stop",
+    "run directory removed": "start this, remove-run, stall, write a, kill",
+    "upgrade after a stall": "start 0.3.0, stall, write a, kill",
+}
+
 
 class ViolationError(AssertionError):
     """A promise is broken. The first argument names it."""
@@ -445,6 +457,7 @@ def _options(arguments):
     add("--seed", type=int, default=random.randrange(10**6), help="of the first round")
     add("--rounds", type=int, default=50)
     add("--steps", action="append", help="run these steps, separated by commas; can be repeated")
+    add("--stories", action="store_true", help="begin with the known emergencies")
     add("--subject", choices=("this", "0.3.0"), default="this", help="the release under test")
     add("--alone", action="store_true", help="start no other release")
     add("--keep-going", action="store_true", help="list all failing rounds, and shrink none")
@@ -467,6 +480,8 @@ def main(arguments):
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a frozen disk must be thawed
     seeds = range(options.seed, options.seed + options.rounds)
     rounds = {f"seed {seed}": random_steps(random.Random(seed), releases) for seed in seeds}
+    if options.stories:
+        rounds = {name: text.split(", ") for name, text in STORIES.items()} | rounds
     if options.steps:
         rounds = {f"steps {at}": text.split(", ") for at, text in enumerate(options.steps, 1)}
     status = 0

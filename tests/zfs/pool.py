@@ -1,6 +1,7 @@
 """Real ZFS pools with the settings of Proxmox's installer, in the machine of `ci/kernels.sh zfs`.
 
-As a program, it runs a command with ``TMPDIR`` on a new pool.
+As a program, it runs a command beside a new pool: ``pool.py SIZE_MIB COMMAND...``. In the command,
+``{directory}`` stands for an empty dataset, and ``{device}`` for the device mapper's name.
 """
 
 import errno
@@ -109,12 +110,14 @@ def new_pool(size_mib=160):
             run("losetup", "--detach", device)
 
 
-def main():
+def main(size_mib, *words):
     directory = Path(tempfile.mkdtemp())
-    with new_pool(640) as pool:
+    with new_pool(int(size_mib)) as pool:
         pool.add_dataset("tmp", directory)
-        return subprocess.call(sys.argv[1:], env=os.environ | {"TMPDIR": str(directory)})
+        return subprocess.call(
+            [each.format(directory=directory, device=pool.name) for each in words]
+        )
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(*sys.argv[1:]))
