@@ -87,6 +87,7 @@ class Operator:
         self._old_databases = []
         self._crash_marks = set()
         self._may_leave_out = self._was_c_killed = self._has_lost_journal = False
+        self._writes_to_no_spool = False
 
     def run(self, steps):
         self._host.reset()
@@ -152,7 +153,7 @@ class Operator:
         with suppress(OSError):
             call(content)
             place = {"C": "database", "0.2.0": "journal"}.get(host.release, host.release)
-            if not (place == "journal" and self._has_lost_journal):
+            if not (self._has_lost_journal if place == "journal" else self._writes_to_no_spool):
                 changes[-1].places.add(place)
 
     # Faults.
@@ -175,12 +176,14 @@ class Operator:
 
     def remove_run(self):
         shutil.rmtree(RUN_DIR, ignore_errors=True)
-        self._destroy(*SPOOLING)
+        self.remove_spool()
 
     def remove_spool(self):
         for path in RUN_DIR.glob("config.db-spool*"):
             path.unlink(missing_ok=True)
         self._destroy(*SPOOLING)
+        # 0.3.0 does not notice that, which only counts if it is the release under test.
+        self._writes_to_no_spool = self._host.release == "0.3.0" != self._host.subject
 
     def remove(self, name):
         """Delete a file beside the database, as someone does who needs space."""
@@ -225,7 +228,7 @@ class Operator:
 
     def _note_end(self):
         self._host.free_run()
-        self._has_lost_journal = False
+        self._has_lost_journal = self._writes_to_no_spool = False
         self._crash_marks |= {read_with_sqlite(DATABASE, with_wal=wal)[1] for wal in (False, True)}
 
     def start(self, release):
