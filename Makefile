@@ -328,6 +328,9 @@ mutants: setup ## run mutation tests: each small change of the code must fail a 
 
 ### Benchmarks
 
+figures: compile ## measure both bindings beside the C daemon (PMXCFS_REFERENCE), and update the table and plot of docs/performance.md
+	@$(COMPILED)/python -m bench.figures $(ARGS)
+
 bench: compile ## operations and IPC requests per second, compared with the C daemon (PMXCFS_REFERENCE)
 	@$(COMPILED)/python -m bench.fs $(ARGS)
 	@[ -z "$$PMXCFS_REFERENCE" ] || $(COMPILED)/python -m bench.ipc

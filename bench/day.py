@@ -136,7 +136,7 @@ def main() -> None:
         for speed in sorted(wanted.speed or (1.0, 20.0)):  # metric timestamps must increase
             name = f"an ordinary day at {speed:g} times its speed"
             print(name, file=sys.stderr, flush=True)
-            figures[name] = _measure(labs, wanted.guests, speed, wanted.minutes * 60)
+            figures[name] = measure(labs, wanted.guests, speed, wanted.minutes * 60)
             _print(name, figures[name])
     if wanted.out is not None:
         wanted.out.write_text(json.dumps(figures, indent=1) + "\n")
@@ -153,7 +153,8 @@ def _arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _measure(labs: Mapping[str, Lab], guests: int, speed: float, seconds: float) -> dict[str, Row]:
+def measure(labs: Mapping[str, Lab], guests: int, speed: float, seconds: float) -> dict[str, Row]:
+    """Put the load on all labs at the same time, and return what it costs in each."""
     with ExitStack() as stack:
         loads = {who: stack.enter_context(load_on(lab, guests, speed)) for who, lab in labs.items()}
         os.sync()  # new RRD files are large

@@ -13,13 +13,14 @@ syncs. On that disk only single changes are measured, each after a pause.
 import argparse
 import json
 import os
+import secrets
 import shlex
 import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,7 +35,8 @@ LOAD = Path(__file__).with_name("fs_load.py")
 RUN_S_MAX = 600.0
 
 Rows = dict[str, dict[str, float]]
-
+Measure = Callable[[float, Sequence[str]], Rows]
+"""Takes the scale and the workloads, as ``fs_load.py`` does."""
 
 AFTER_A_PAUSE = tuple(fs_load.AFTER_A_PAUSE)
 OWN_PROCESSORS = "a processor for each of two nodes"
@@ -88,9 +90,14 @@ def main() -> None:
 @contextmanager
 def awake_processors() -> Iterator[None]:
     """Keep each CPU out of idle states with a busy loop at the lowest priority."""
-    argv = ["chrt", "--idle", "0", sys.executable, "-c", "while True: pass"]
-    idlers = [subprocess.Popen(argv) for _ in os.sched_getaffinity(0)]
+    spin = f"import os\nwhile os.getppid() == {os.getpid()}: sum(range(10**6))"
+    argv = ["chrt", "--idle", "0", sys.executable, "-c", spin]
+    idlers = [subprocess.Popen(argv, start_new_session=True) for _ in os.sched_getaffinity(0)]
     try:
+        # With autogroups, a priority only counts within a session: the loops would get half a CPU.
+        for idler in idlers:
+            with suppress(FileNotFoundError):
+                Path(f"/proc/{idler.pid}/autogroup").write_text("19")
         yield
     finally:
         for idler in idlers:
@@ -163,22 +170,29 @@ def _say(line: str) -> None:
 
 
 def _measure(setting: Setting, binary: str | None, wanted: argparse.Namespace) -> Rows:
-    lab = open_lab(f"bench-{os.getpid()}", lambda text: None)
+    with running(setting, binary) as measure:
+        return measure(wanted.scale, wanted.only or setting.workloads)
+
+
+@contextmanager
+def running(setting: Setting, binary: str | None) -> Iterator[Measure]:
+    """Start a lab, and yield a function that runs workloads on its first node."""
     names = [f"node{number}" for number in range(1, setting.nodes + 1)]
     binaries = {} if binary is None else dict.fromkeys(names, binary)
-    try:
-        lab.up(make_plan(lab.name, setting.nodes, binaries, local=setting.nodes == 1))
-        program = [sys.executable, "-c", LOAD.read_text(), str(wanted.scale)]
-        program += wanted.only or setting.workloads
+    with open_lab(f"bench-{secrets.token_hex(4)}") as lab:
+        lab.up(
+            make_plan(lab.name, setting.nodes, binaries, local=setting.nodes == 1), is_owned=True
+        )
+        program = [sys.executable, "-c", LOAD.read_text()]
         if setting.has_own_processors:
             program = ["taskset", "--cpu-list", str(give_processors(lab)["node1"]), *program]
-        ended = lab.exec("node1", *program, timeout_s=RUN_S_MAX)
-    finally:
-        lab.down()
-    if ended.exit_status:
-        raise RuntimeError(ended.stderr.decode())
-    rows: Rows = json.loads(ended.stdout)
-    return rows
+
+        def measure(scale: float, workloads: Sequence[str]) -> Rows:
+            output = lab.run("node1", *program, str(scale), *workloads, timeout_s=RUN_S_MAX)
+            rows: Rows = json.loads(output)
+            return rows
+
+        yield measure
 
 
 def give_processors(lab: Lab) -> dict[str, int]:

@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from pmxcfs_lab.cluster.recovering import stop_daemon
 from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
@@ -103,7 +104,7 @@ def _take_turns(
             for who, binary in (("ours", None), ("reference", reference)):
                 if who == "reference" and binary is None:
                     continue
-                row = _measure_alone(database, binary)
+                row = measure_alone(database, binary)
                 if content is EMPTY:
                     row[f"{CROWD} nodes start at once, s"] = _start_crowd(database, binary)
                 elif content in SHARED:
@@ -115,7 +116,8 @@ def _take_turns(
     }
 
 
-def _measure_alone(database: Path, binary: str | None) -> Row:
+def measure_alone(database: Path, binary: str | None) -> Row:
+    """Return the startup time and the memory usage of a standalone node."""
     with _lab(database, binary, nodes=1) as lab:
         row = {"start to usable mount, s": _start(lab, SOURCE)}
         row["memory alone, MiB"] = probe(lab, SOURCE, "memory")["resident_mib"]
@@ -175,13 +177,13 @@ def _lab(database: Path, binary: str | None, nodes: int) -> Iterator[Lab]:
 
 def _empty(lab: Lab, node: str) -> None:
     """Stop a node's daemon, and delete its database."""
-    lab.stop(node, [Service.PMXCFS])
+    stop_daemon(lab.provider, node)
     lab.exec(node, "sh", "-c", "rm -f /var/lib/pve-cluster/config.db*")
 
 
 def _start(lab: Lab, node: str) -> float:
     """Start a node's daemon; return the seconds until the whole content is in its mount."""
-    lab.stop(node, [Service.PMXCFS])
+    stop_daemon(lab.provider, node)
     began_s = time.monotonic()
     lab.start(node, [Service.PMXCFS])
     return probe(lab, node, "content")["monotonic_s"] - began_s

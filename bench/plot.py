@@ -26,6 +26,20 @@ def ratios_as_svg(figures: Figures) -> str:
     return text
 
 
+def rates_as_svg(ratios: dict[str, dict[str, float]]) -> str:
+    """Return an SVG with the ratios to the C daemon's rates, given by workload and binding."""
+    chart = pygal.HorizontalBar(
+        js=[], width=800, height=520, legend_at_bottom=True, print_values=True, truncate_label=-1
+    )
+    chart.title = "Operations per second, relative to the C daemon"
+    chart.value_formatter = lambda ratio: f"{ratio:.1f}"
+    chart.x_labels = workloads = [*reversed(ratios)]
+    for binding in ratios[workloads[0]]:
+        chart.add(binding, [ratios[workload][binding] for workload in workloads])
+    text: str = chart.render(is_unicode=True)
+    return text
+
+
 def growth_as_svg(figures: dict[str, dict[str, dict[str, float]]]) -> str:
     """Return an SVG of latencies by tree and cluster size, with a line per workload and daemon.
 
