@@ -41,9 +41,9 @@ for _command in (undo.undo, revisions.history, revisions.show, revisions.diff):
 def printed_commands(said):
     """Return the commands that an undo offers, in order, and each as if it had been confirmed."""
     offers = re.sub("To run this without confirmation.*", "", said)
-    commands = re.findall(r"(?m)(?:: |^    )(pmxcfs-ctl (?:undo|show|history)\b.*)$", offers)
-    assert not any("--yes" in each for each in commands), "pasting these would change files"
-    return [each.replace("pmxcfs-ctl undo", "pmxcfs-ctl undo --yes", 1) for each in commands]
+    assert not re.search("pmxcfs-ctl undo.* --yes", offers), "pasting these would change files"
+    commands = re.findall(r"(?m)(?:: |^    )(pmxcfs-ctl (?:undo|show|history)\b.*)$", said)
+    return [re.sub("^pmxcfs-ctl undo(?!.* --yes)", r"\g<0> --yes", each) for each in commands]
 
 
 class Clock:
