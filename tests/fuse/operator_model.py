@@ -51,7 +51,7 @@ STORIES = {
     "kill, put-back cp, settle",
     "journal deleted on a full disk": "start this, fill, write a, fsync, remove config.db-redo, "
     "stop, free",
-    "an earlier release in between": "start 0.3.0, write c, fsync, burst, stall, write a, kill, "
+    "an earlier release in between": "start 0.3.0, write c, fsync, stall, idle, write a, kill, "
     "start 0.2.0, write b, fsync, kill",
     "a look at a copy": "start this, stall, write a, kill, look-at-copy stop",
     "run directory removed": "start this, remove-run, stall, write a, kill",
