@@ -129,8 +129,8 @@ class AdminHandlers:
     async def _unmerged(self, request: Request) -> Reply:
         """Handle the ``unmerged`` request: report which nodes have unmerged changes.
 
-        When a synchronisation replaces a node's files, the node saves its old files as a backup.
-        The reply says which nodes have such a backup that has not been merged back yet. It is built
+        When a synchronisation replaces a node's files, the node keeps its old tree.
+        The reply says which nodes have a kept tree that has not been merged back yet. It is built
         without querying the other nodes.
         """
         replica = self._components.driver.replica
@@ -312,7 +312,7 @@ def _inspect_disk(
     Args:
         components: the parts of the running daemon.
         tree_conf: the content of /etc/pve/corosync.conf; None if there is none.
-        merged: the checksums of the database backups that were already merged into /etc/pve.
+        merged: the checksums of the kept trees that were already merged into /etc/pve.
     """
     options, database = components.options, components.options.database
     space = os.statvfs(database.parent)

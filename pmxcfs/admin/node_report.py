@@ -202,7 +202,7 @@ class DatabaseReport(TypedDict):
         rescued: the path of the file to which the in-memory copy of /etc/pve was saved when the
             database failed; None if there is no such file.
         was_new_beside_kept_trees: whether the daemon had to create a new database at startup,
-            although "kept trees" (backups of /etc/pve) were in the same directory.
+            although kept trees were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
         behind_because: why the database lags behind /etc/pve: the error with which writes to it
             keep failing. Meanwhile, the changes wait in a log file, ``config.db-redo``.
@@ -328,7 +328,7 @@ class FlowControlReport(TypedDict):
 
 
 class KeptTreeReport(TypedDict):
-    """Describes a backup of this node's files, saved when a synchronisation replaced them."""
+    """Describes a tree that this node kept when a synchronisation replaced it."""
 
     path: str
     began_s: int | None

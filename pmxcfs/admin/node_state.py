@@ -67,9 +67,9 @@ class DiskSnapshot:
     ``node_report.DatabaseReport`` describes the fields about the database itself.
 
     Attributes:
-        kept_trees: the paths of all backups of /etc/pve in the database's directory. The daemon
+        kept_trees: the paths of all kept trees in the database's directory. The daemon
             saves one, for example, when its database fails.
-        lost_trees: details of those backups that hold local changes which were lost when this node
+        lost_trees: details of those that hold local changes which were lost when this node
             synchronised with the cluster.
         left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
             were not replayed because they did not match the database.

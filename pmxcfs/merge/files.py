@@ -1,10 +1,10 @@
 """Matches up the files of three copies of /etc/pve, for a merge after a split brain.
 
-The copies are the merge base, the backup of the side whose changes were discarded (``kept``), and
+The copies are the merge base, the tree of the side whose changes were discarded (``kept``), and
 the cluster's present files (``current``).
 
 Guest configurations are matched by VMID, and all other files by path. A file that has a new name in
-the backup is recognised by its inode number.
+the kept tree is recognised by its inode number.
 """
 
 from collections.abc import Iterator, Sequence
@@ -44,7 +44,7 @@ class Versions:
 
     Attributes:
         base: the file in the merge base.
-        kept: the file in the backup of the side whose changes were discarded.
+        kept: the file in the tree of the side whose changes were discarded.
         current: the file in the cluster.
         is_base_known: false if ``base`` may be out of date, because the file may have changed again
             before the cluster split.
@@ -57,7 +57,7 @@ class Versions:
 
     @property
     def path(self) -> bytes:
-        """The file's path in the cluster; if absent there, in the backup, then the merge base."""
+        """The file's path in the cluster; if absent there, the kept tree, then the merge base."""
         file = self.current or self.kept or self.base
         assert file is not None, "a file must be in one of the three trees"
         return file.path
@@ -119,7 +119,7 @@ class ThreeTrees:
     def differences(self) -> Iterator[Versions]:
         """Yield the versions of each file that differs between the two sides of a split brain.
 
-        One side is the cluster's /etc/pve. The other is the backup of the side whose changes were
+        One side is the cluster's /etc/pve. The other is the tree of the side whose changes were
         discarded.
         """
         kept, current = self.kept.files, self.current.files

@@ -45,7 +45,7 @@ class Format:
         split: yields the parts of a file, given its path and content; raises ValueError.
         join: returns the content of a file with these parts.
         combine: merges two edits of one part; returns None if they conflict. It takes the path and
-            three versions of the part: from the merge base, this node's backup and the cluster.
+            three versions of the part: from the merge base, the kept tree and the cluster.
     """
 
     split: Callable[[bytes, bytes], Iterable[Part]]
@@ -134,7 +134,7 @@ def _section(path: bytes, text: bytes, lines: list[bytes]) -> Part:
 def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
     """Do a three-way merge of one section, setting by setting; return None on a conflict.
 
-    ``base`` is the common ancestor, ``kept`` the version from this node's backup, and ``current``
+    ``base`` is the common ancestor, ``kept`` the version from the kept tree, and ``current``
     the cluster's. The result has the layout of ``current``.
     """
     has_one_type = base.meaning[:1] == kept.meaning[:1] == current.meaning[:1] != ()

@@ -19,7 +19,7 @@ def is_merged(path: bytes) -> bool:
     """Whether a merge may change this path.
 
     It never changes corosync.conf, locks, temporary files, HA's state and command files, or the
-    list of merged backups.
+    list of merged trees.
     """
     return not (_NEVER.fullmatch(path) or is_ha_state(path) or is_temporary_file(path))
 

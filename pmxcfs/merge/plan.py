@@ -125,16 +125,16 @@ class Conflict:
 class MergePlan:
     """The changes that a merge would make, and its conflicts, sorted by path.
 
-    After a split brain, the losing side's /etc/pve is saved as a backup. A merge applies the
-    changes in that backup to the cluster.
+    After a split brain, the losing side's tree is kept. A merge applies the
+    changes in that tree to the cluster.
 
     Attributes:
         has_base: whether the merge base is known. If not, nothing is done.
         changes: the files to create, change, move or remove.
-        directories: the empty directories to create, which only the backup has.
+        directories: the empty directories to create, which only the kept tree has.
         emptied: directories to remove if they are empty afterwards, the deepest first.
-        conflicts: the backup's changes that are not applied, each with the reason.
-        ignored: HA state and temporary files that were changed in the backup, but are never merged.
+        conflicts: the kept tree's changes that are not applied, each with the reason.
+        ignored: HA state and temporary files that the kept tree changed, but are never merged.
         superseded: the files of the authentication ticket key that are not merged, because both
             sides have rotated that key.
     """
@@ -152,7 +152,7 @@ class MergePlan:
 class _Difference:
     """A section, entry or whole file that differs between the two sides of a split brain.
 
-    ``base`` is its version in the merge base, ``kept`` in the losing side's backup, and ``current``
+    ``base`` is its version in the merge base, ``kept`` in the kept tree, and ``current``
     in the cluster.
 
     Attributes:

@@ -22,7 +22,7 @@ _Line = tuple[bytes, bytes]
 def merged_text(base: bytes, kept: bytes, current: bytes) -> bytes | None:
     """Do a line-based three-way merge; return None for overlapping changes or non-text content.
 
-    ``kept`` is the file in this node's backup, ``current`` is the cluster's, and ``base`` is their
+    ``kept`` is the file in the kept tree, ``current`` is the cluster's, and ``base`` is their
     common ancestor. The result is also None if a version has more than ``LINES_MAX`` lines.
     """
     if not all(map(is_text, (base, kept, current))):

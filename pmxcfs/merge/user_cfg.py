@@ -133,7 +133,7 @@ def _join(parts: Iterable[Part]) -> bytes:
 def _combine(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:
     """Do a three-way merge of one user's line, field by field; return None on a conflict.
 
-    ``base`` is the common ancestor, ``kept`` the line from this node's backup, and ``current`` the
+    ``base`` is the common ancestor, ``kept`` the line from the kept tree, and ``current`` the
     cluster's line.
     """
     users = [part.meaning for part in (base, kept, current)]

@@ -50,9 +50,9 @@ async def announce_kept_trees(
 
 
 def merged_checksums(replica: Replica) -> frozenset[str]:
-    """Return the checksums of the split-brain backups that have been merged back into /etc/pve.
+    """Return the checksums of the kept trees that have been merged back into /etc/pve.
 
-    A node makes such a backup (``config.db.lost-DATE``) before the cluster's files replace its own.
+    A node keeps its tree (``config.db.lost-DATE``) before the cluster's files replace its own.
     The checksums are read from the replicated file ``priv/merged-trees``, so they cover all nodes.
     """
     entry = replica.memdb.tree.find(MERGED_TREES)

@@ -83,7 +83,7 @@ def restore(lab: Lab, initial_state: Snapshot) -> None:
     if _node_states(lab) != initial_state.hosts:
         raise LabError(
             "A node's configuration has changed during the test, or pmxcfs has replaced a node's "
-            "database and left a backup (config.db.lost-DATE)."
+            "database and left a kept tree (config.db.lost-DATE)."
         )
     for node, files in initial_state.files.items():
         if added := lab.trees([node])[node].keys() - files.keys():

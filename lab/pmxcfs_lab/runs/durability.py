@@ -3,7 +3,7 @@
 Each change falls into one of three classes:
 
 - It must survive. This is the normal case for a change that has reached a majority of the nodes.
-- It may vanish from /etc/pve, but must remain in a backup. A node makes such a backup when a
+- It may vanish from /etc/pve, but must remain in a kept tree. A node keeps its tree when a
   synchronisation replaces its files, and `pmxcfs-ctl status` must report it on every node. This
   applies if the change's node was partitioned, or if a node that missed the change won the
   synchronisation.
@@ -116,7 +116,7 @@ class LossRules:
         )
 
     def may_vanish(self, call: Call, *, is_synced: bool) -> bool:
-        """Whether a change may be lost completely, without even a copy in a backup.
+        """Whether a change may be lost completely, without even a copy in a kept tree.
 
         This applies to changes made through the C daemon. It also applies to changes that were not
         fsynced before a power failure or the loss of a disk.

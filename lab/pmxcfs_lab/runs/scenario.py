@@ -220,7 +220,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "stale-node-with-edits",
         "Node 3 leaves, its files are edited with `pmxcfs -l`, and it rejoins. The other nodes' "
-        "files replace node 3's, and the edits must be saved in a backup.",
+        "files replace node 3's, and the edits must be in a kept tree.",
         faults=(During(6, 14, "edit_alone node=3 files=5"),),
         seconds=40,
     ),
@@ -268,7 +268,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "all-restart",
         "pmxcfs is restarted on all nodes at once, four times, while each node creates files. "
-        "No file may be lost, and no node may need a backup of discarded changes.",
+        "No file may be lost, and no node may keep a tree.",
         traffic=(deposits(every_s=0.1),),
         faults=_four_times("restart_all seed={turn}"),
         seconds=42,
@@ -298,7 +298,7 @@ SCENARIOS: tuple[Scenario, ...] = (
     Scenario(
         "mute-node-in-a-burst",
         "Node 1's outgoing packets are dropped while eight programs write on that node. The other "
-        "nodes make few changes. The discarded changes must be in a backup that all nodes report.",
+        "nodes make few changes. The discarded changes must be kept, and reported by all nodes.",
         traffic=(
             *(Updates(name=f"burst{n}", every_s=0.001, lines=1, on=("node1",)) for n in range(8)),
             Updates(name="rare", every_s=4.0, files=0, sync_one_in=1, on=("node2",)),
@@ -310,7 +310,7 @@ SCENARIOS: tuple[Scenario, ...] = (
         Scenario(
             f"stale-{way.replace('_', '-')}",
             f"{story} Node 2's outdated files then replace those of the other nodes. The replaced "
-            "files must be in backups that all nodes report.",
+            "files must be in kept trees that all nodes report.",
             traffic=(Updates(name="deposits", every_s=0.3, files=0, lines=5, sync_one_in=syncs),),
             faults=(During(3, 1, f"stale_winner node=2 way={way}"),),
             nodes=2 if way == "quorum_device" else 3,

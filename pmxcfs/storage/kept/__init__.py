@@ -8,7 +8,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 **Terms.**
 
-- *Kept tree*: a backup of a node's tree, as a complete database named ``config.db.lost-DATE``. A
+- *Kept tree*: a node's replaced tree, as a complete database named ``config.db.lost-DATE``. A
   tree is also kept if it belongs to another cluster, or if its database has failed; those are not
   merged.
 - *Fork*: the version at which two trees diverged. Sometimes only a range is known.

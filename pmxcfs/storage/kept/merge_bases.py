@@ -218,16 +218,16 @@ class CommonTreeFiles:
             self._temporary_path(_COMMON_TEMPORARY)
 
     def complete(self, kept: Path, entries: Sequence[Entry], loss: Loss) -> None:
-        """Complete a backup of /etc/pve by adding a file with its merge base, if possible.
+        """Complete a kept tree by adding a file with its merge base, if possible.
 
-        The merge base is the common ancestor of the backup and the cluster's /etc/pve. If the
-        backup has nothing to merge, it is marked as merged.
+        The merge base is the common ancestor of the kept tree and the cluster's. If the
+        kept tree has nothing to merge, it is marked as merged.
 
         Args:
-            kept: the path of the backup, ``config.db.lost-DATE``.
-            entries: the content of the backup.
-            loss: the version at which the backup diverged from the cluster, and the records to undo
-                the backup's last changes.
+            kept: the path of the kept tree, ``config.db.lost-DATE``.
+            entries: the content of the kept tree.
+            loss: the version at which it diverged from the cluster, and the records to undo
+                its last changes.
         """
         fork, note = loss.fork, read_metadata(kept)
         if fork is None or note is None:
@@ -252,8 +252,8 @@ class CommonTreeFiles:
             )
         except (OSError, StorageError) as error:
             log.warning(
-                "cannot store the merge base for the saved copy of this node's /etc/pve: the "
-                "changes in that copy may have to be merged by hand",
+                "cannot store the merge base of a kept tree: its changes may have to be merged "
+                "by hand",
                 path=str(kept),
                 error=str(error),
             )

@@ -129,7 +129,7 @@ class PastFile:
         if not self._has_failed:
             log.warning(
                 "cannot write the version history of /etc/pve. If pmxcfs restarts without it, a "
-                "synchronisation may discard this node's changes without saving a backup",
+                "synchronisation may discard this node's changes without keeping its tree",
                 path=str(self._path),
                 error=str(error),
             )

@@ -37,14 +37,14 @@ _ANY_DATE = "[0-9]" * 8 + "T" + "[0-9]" * 6
 
 
 class KeptTrees:
-    """Manages the *kept trees*: backups of this node's /etc/pve, named ``config.db.lost-DATE``.
+    """Manages the *kept trees*: this node's replaced trees, named ``config.db.lost-DATE``.
 
     One is saved before the cluster's /etc/pve overwrites local changes, before the node discards
     its files to join a different cluster, or when the database fails.
 
     Attributes:
-        rescued: the path of the backup that was saved after the database failed.
-        was_new_beside_kept: whether the database was new at startup, but had backups beside it.
+        rescued: the path of the tree that was kept after the database failed.
+        was_new_beside_kept: whether the database was new at startup, but had kept trees beside it.
             This suggests that the previous database was lost.
         common: snapshots of the state that this node last had in common with nodes that left. Merge
             bases are built from them.

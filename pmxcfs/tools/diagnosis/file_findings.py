@@ -45,9 +45,9 @@ def new_database(facts: Facts) -> Iterator[Advice]:
     if kept and facts.status["database"]["was_new_beside_kept_trees"] and not facts.is_clustered:
         yield Advice(
             "new-database",
-            "pmxcfs started with a new database, but a saved copy of the earlier /etc/pve exists "
+            "pmxcfs started with a new database, but the earlier /etc/pve exists as a kept tree "
             "in the database's directory",
-            (f"the copy to restore is {kept[-1]}",),
+            (f"the tree to restore is {kept[-1]}",),
             recipe=Recipe.RESTORE_DATABASE,
         )
 

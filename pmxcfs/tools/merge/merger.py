@@ -196,18 +196,18 @@ class Merger:
         return plan_merge(bases, kept, current, removals, activity.objection)
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
-        """Load the possible common ancestors for a three-way merge of the database backup ``path``.
+        """Load the possible common ancestors for a three-way merge of the kept tree ``path``.
 
-        The daemon has saved them as files next to the backup. If they cannot be used, print the
+        The daemon has saved them as files next to that tree. If they cannot be used, print the
         reason and return an empty list.
 
-        ``removals`` is the merge's mode for deleted files: whether to apply the backup's deletions.
+        ``removals`` is the merge's mode for deleted files: whether to apply the tree's deletions.
         """
         merged = apply.merged_trees(self.mountpoint).values()
         if removals is not Removals.ONLY and any(branch_of(path) in words for words in merged):
             # An earlier merge has given the cluster changes from this side of the partition, so the
             # stored base is out of date. Removals.ONLY is exempt: the earlier merge was of this
-            # very backup, and only its deletions are left to apply.
+            # very tree, and only its deletions are left to apply.
             out.print(
                 "Another kept tree from this node's side of the partition has already been "
                 "merged, so the merge base (the last state that both sides shared) is out of "
@@ -250,17 +250,17 @@ class Merger:
         self._totals.has_finished_any = True
 
     def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
-        """Save the files that differ between a database backup and the cluster, to merge by hand.
+        """Save the files that differ between a kept tree and the cluster, to merge by hand.
 
         This is the fallback when there is no common ancestor for a three-way merge. ``path`` is the
-        backup. Return True if the operator confirms that it is no longer needed.
+        kept tree. Return True if the operator confirms that it is no longer needed.
         """
         directory = _conflict_directory(path)
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
             self._save_conflicts(plan, directory, {})
-            # By default the backup stays marked as unmerged: another node may have the merge base.
+            # By default the tree stays marked as unmerged: another node may have the merge base.
             question = (
                 "Have you copied everything you need from the saved files? If so, these changes "
                 "will not be offered for merging again."

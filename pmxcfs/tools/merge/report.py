@@ -39,7 +39,7 @@ class Totals:
     has_finished_any: bool = False
 
     def add(self, merged: int, left: int, directory: Path | None = None) -> None:
-        """Add the result of merging one database backup: ``merged`` changes applied, ``left`` not.
+        """Add the result of merging one kept tree: ``merged`` changes applied, ``left`` not.
 
         ``directory`` is where the conflicting files were saved, for the operator to merge by hand.
         """

@@ -16,10 +16,10 @@ from pmxcfs_lab.runs.run_data import Call, Finding, Recording, digests, grouped
 
 
 def survival(recording: Recording, finding: Finding) -> None:
-    """An acknowledged change is never lost, unless it is in a backup that all nodes report.
+    """An acknowledged change is never lost, unless it is in a kept tree that all nodes report.
 
-    A node makes such a backup when a synchronisation replaces its files. `LossRules` decides for
-    each write whether it must stay in the cluster, must at least be in a backup, or may be lost.
+    A node keeps its tree when a synchronisation replaces its files. `LossRules` decides for
+    each write whether it must stay in the cluster, must at least be kept, or may be lost.
     For each file, the newest write with each of the two guarantees is checked. Finding the content
     of a later write also counts as success.
     """
@@ -120,16 +120,16 @@ def _digest(call: Call) -> str:
 def _kept_copies(recording: Recording, call: Call) -> Iterator[str]:
     """Describe where a write that is missing from /etc/pve can still be found.
 
-    A node backs up its database when a synchronisation replaces its files. Yield one message for
-    each such backup that contains the write `call`.
+    A node keeps its tree when a synchronisation replaces its files. Yield one message for
+    each kept tree that contains the write `call`.
     """
     for name, node in recording.final.nodes.items():
         for tree, files in node.kept.items():
             if files.get(call.path) == _digest(call):
                 ends = recording.final.nodes.items()
                 silent = [other for other, end in ends if name not in (end.unmerged or ())]
-                but = f", but {', '.join(silent)} does not report that backup" if silent else ""
-                yield f"{name} has that write in the backup {tree}{but}"
+                but = f", but {', '.join(silent)} does not report that tree" if silent else ""
+                yield f"{name} has that write in the kept tree {tree}{but}"
 
 
 def monotony(recording: Recording, finding: Finding) -> None:

@@ -1,4 +1,4 @@
-"""Validators for nodes: convergence, response times, backups of discarded changes, and crashes."""
+"""Validators for nodes: convergence, response times, kept trees, and crashes."""
 
 import hashlib
 import re
@@ -96,12 +96,12 @@ def _publishes_values(recording: Recording, node: str) -> bool:
 
 def keeping(recording: Recording, finding: Finding) -> None:
     """Changes that a synchronisation discards are backed up, and plain restarts discard nothing."""
-    # If the run's only faults were daemon restarts, no node may have a backup of discarded changes.
+    # If the run's only faults were daemon restarts, no node may have a kept tree.
     if recording.spans and all(map(_is_restart, recording.spans)):
         for name, seen in recording.final.nodes.items():
             finding.examined += 1
             for tree in seen.kept:
-                words = f"restarts alone caused changes to be discarded; their backup is {tree}"
+                words = f"restarts alone caused changes to be discarded; they are kept in {tree}"
                 finding.violated(recording.final.t, words, name)
     for span in (span for span in recording.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])

@@ -126,7 +126,7 @@ def test_violation_names_the_kept_tree_that_has_the_lost_write(story):
     token = story.update(1, 1.0)
     digest = hashlib.sha256(text.content(token)).hexdigest()
     story.kept["node2"] = {"config.db.lost-1": {"f": digest}}
-    assert "node2 has that write in the backup config.db.lost-1" in story.complaint("survival")
+    assert "node2 has that write in the kept tree config.db.lost-1" in story.complaint("survival")
 
 
 def test_excusable_loss_must_be_in_a_kept_tree_and_reported_by_all_nodes(story):
@@ -137,7 +137,7 @@ def test_excusable_loss_must_be_in_a_kept_tree_and_reported_by_all_nodes(story):
     story.keeps(token)
     assert story.violations("survival") == []
     story.unmerged["node3"] = ()
-    assert "but node3 does not report that backup" in story.complaint("survival")
+    assert "but node3 does not report that tree" in story.complaint("survival")
 
 
 def test_c_daemon_may_lose_a_change_silently(story):
