@@ -38,6 +38,22 @@ while time.monotonic() < until_s:
 print(count)
 """
 
+SAVERS = """
+import os, sys, time
+from concurrent.futures import ThreadPoolExecutor
+content, until_s = os.urandom(2**20), time.monotonic() + float(sys.argv[1])
+def keep_saving(number):
+    path, count = f"/etc/pve/priv/saved-{number}", 0
+    while time.monotonic() < until_s:
+        with open(f"{path}.new", "wb") as file:
+            file.write(content)
+        os.rename(f"{path}.new", path)
+        count += 1
+    return count
+print(sum(ThreadPoolExecutor(16).map(keep_saving, range(16))))
+"""
+"""Parallel saves in `priv`, whose lock in the kernel each renewal needs too."""
+
 MIGRATION = """
 import os, time
 def save(path, text):
@@ -107,6 +123,11 @@ def _writer(size_bytes: int, lab: Lab, clients: LockClients, seconds: float) -> 
     return f"{write(lab, 'node1', size_bytes, seconds) / seconds:.1f} files a second"
 
 
+def _parallel_saves(lab: Lab, clients: LockClients, seconds: float) -> str:
+    words = (lab.interpreter, "-c", SAVERS, str(seconds))
+    return f"{int(lab.run('node1', *words, timeout_s=seconds + 5 * RECOVERED_S_MAX))} files"
+
+
 def _starved_peer(lab: Lab, clients: LockClients, seconds: float) -> str:
     with throttled(lab, "node3", 0.1):
         text = _writer(2048, lab, clients, seconds)
@@ -138,6 +159,7 @@ def _helpers(signal: str, lab: Lab, clients: LockClients, seconds: float) -> str
 CASES: dict[str, Callable[[Lab, LockClients, float], str]] = {
     "small-files": partial(_writer, 2048),
     "large-files": partial(_writer, 2**20),
+    "parallel-saves": _parallel_saves,
     "starved-peer": _starved_peer,
     "migration": _migration,
     "far-behind": _far_behind,

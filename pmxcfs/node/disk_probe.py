@@ -9,12 +9,12 @@ PAGE_BYTES = 4096
 
 _WRITES = 6
 
-_CALLS_PER_PAGE = 8
-"""SQLite writes a header and the page to its log. A checkpoint reads the page, and writes it. The
-factor of two is a margin."""
+_CALLS_PER_PAGE = 5
+"""SQLite writes a header and the page to its log. A checkpoint reads the page, and writes it.
+strace counts 2 to 3.5 calls for each page; the rest is a margin."""
 
-_SYNCS_PER_PAGE = 9 / 1000
-"""A checkpoint follows each 1000 pages, and syncs three times. A small change logs up to three."""
+_SYNCS_PER_PAGE = 4.5 / 1000
+"""A checkpoint follows each 1000 pages, and syncs three times. The rest is a margin."""
 
 
 def seconds_per_page(directory: Path) -> float:

@@ -32,7 +32,10 @@ def status_of(lab, node):
 
 @pytest.mark.thorough
 @pytest.mark.needs("reference")
-@pytest.mark.parametrize(("case", "disk_ms"), [("large-files", 0), ("small-files", 0.5)])
+@pytest.mark.parametrize(
+    ("case", "disk_ms"),
+    [("large-files", 0), ("parallel-saves", 0), ("small-files", 0.5), ("small-files", 5)],
+)
 def test_c_daemons_renew_beside_a_busy_writer(make_lab, case, disk_ms):
     c_nodes = ["node2", "node3"]
     binaries = dict.fromkeys(c_nodes, os.environ["PMXCFS_REFERENCE"])

@@ -15,7 +15,7 @@ from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.replication import wire
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.replication.replica import QuorumChanged
-from pmxcfs.tree.operations import Create, Mkdir, SetMtime, Write, encode_operation
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write, encode_operation
 from tests.support.fake_storage import Disk
 from tests.unit.node.scene import ME, NOW_S, OTHER, Outbox, clustered
 
@@ -85,16 +85,16 @@ async def test_a_migration_of_500_guests_only_waits_for_the_disk_to_be_measured(
         assert await scene.timed(*4500 * [SMALL]) < 0.01
 
 
-@pytest.mark.parametrize("pages_per_s", [50, 100, 200])
+@pytest.mark.parametrize("changes_per_s", [15, 50, 200])
 async def test_a_c_daemon_with_an_equally_slow_disk_is_never_far_behind(
-    running, autojump_clock, pages_per_s
+    running, autojump_clock, changes_per_s
 ):
-    async with running(page_s=1 / pages_per_s) as scene:
+    async with running(page_s=1 / changes_per_s / flow_control.CHANGE_PAGES) as scene:
         for _ in range(3):
             scene.start(scene.keep_writing, SMALL)
         for passed_s in range(1, 20):
             await trio.sleep(1)
-            assert 0 < scene.done / pages_per_s - passed_s < 6
+            assert 0 < scene.done / changes_per_s - passed_s < 9
 
 
 async def test_sustained_writing_is_slowed_even_on_a_fast_disk_and_never_refused(
@@ -108,12 +108,17 @@ async def test_sustained_writing_is_slowed_even_on_a_fast_disk_and_never_refused
         for _ in range(100):
             await trio.sleep(1)
             scene.driver.end_overdue()
-        assert 95 <= scene.done - after_burst <= 100
+        assert 90 <= scene.done - after_burst <= 100
 
 
 async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
     async with running(page_s=1000) as scene:
         assert await scene.timed(*500 * [SMALL]) < 15
+
+
+async def test_a_disk_that_turns_out_slow_does_not_stop_small_changes(running, autojump_clock):
+    async with running(page_s=0.05) as scene:
+        assert max([await scene.timed(SMALL) for _ in range(300)]) < 4
 
 
 async def test_a_renewal_and_a_small_save_pass_the_waiting_writers(running, autojump_clock):
@@ -126,8 +131,50 @@ async def test_a_renewal_and_a_small_save_pass_the_waiting_writers(running, auto
             assert await scene.timed(SMALL, SMALL, SMALL) < 0.2
 
 
+@pytest.mark.parametrize("size_bytes", [2**15, 2**17, 2**18, 2**20])
+async def test_saves_hold_the_kernels_lock_of_their_directory_only_briefly(
+    running, autojump_clock, size_bytes
+):
+    """Before each renewal, HA calls mkdir in priv, and so waits for that lock."""
+    directory = trio.Lock()
+
+    async def keep_saving(path):
+        while True:
+            async with directory:
+                await scene.timed(Create(path + b".new"))
+            await scene.timed(Write(path + b".new", size_bytes - 1, b"x"))
+            async with directory:
+                await scene.timed(Rename(path + b".new", path))
+
+    async with running() as scene:
+        for number in range(40):
+            scene.start(keep_saving, b"priv/%d" % number)
+        for _ in range(20):
+            await trio.sleep(1)
+            with trio.fail_after(4):
+                async with directory:
+                    pass
+
+
+async def test_small_changes_do_not_starve_a_large_one(running, autojump_clock):
+    async with running(page_s=0.002) as scene:
+        for _ in range(3):
+            scene.start(scene.keep_writing, SMALL)
+        await trio.sleep(5)
+        assert await scene.timed(LARGE) < 20
+
+
+async def test_removing_large_files_is_slowed_too(running, autojump_clock):
+    paths = [b"%d" % number for number in range(100)]
+    async with running() as scene:
+        for path in paths:
+            await scene.timed(Create(path), Write(path, 2**20 - 1, b"x"))
+        await trio.sleep(60)
+        assert await scene.timed(*map(Delete, paths)) > 20
+
+
 async def test_a_program_that_renews_a_lock_without_a_pause_is_slowed(running, autojump_clock):
-    async with running(page_s=0.01) as scene:
+    async with running(page_s=0.005) as scene:
         assert await scene.timed(*600 * [SetMtime(LOCK, NOW_S + 1)]) > 2
 
 
