@@ -328,11 +328,9 @@ def _waits(status: NodeReport) -> list[Text]:
         for wait in status["waits"]
     ]
     if queue["callers"]:
-        lines.append(
-            Text(f"{plural(queue['callers'], 'caller')} waiting for their writes", WARNING)
-        )
+        lines.append(Text(f"{plural(queue['callers'], 'caller')} waiting for a write", WARNING))
     if (flow := status.get("flow_control")) and flow["waiting"]:
-        text = f"writes are slowed, so that the C daemon on {', '.join(flow['c_nodes'])} keeps up"
+        text = f"writes are slowed to the pace of the C daemon on {', '.join(flow['c_nodes'])}"
         lines.append(Text(_escaped(text)))
     if queue["behind_database"]:
         lines.append(Text(f"{plural(queue['behind_database'], 'change')} for the database"))
