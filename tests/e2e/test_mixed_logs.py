@@ -43,17 +43,21 @@ def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
         retries = counts(RETRY)  # with random loss, the C daemon sometimes logs none
         assert retries[OURS] >= max(3, retries[THEIRS] / 2), retries
 
+    def is_logged_during_loss():
+        Active(lab).heal_all(waits=False)  # the others may have formed a stable ring without node3
+        Active(lab).inject(LinkQuality(to="node3", loss=0.45))
+        eventually(is_logged, within_s=WITHIN_S / 3)
+
     def has_lost_quorum():
         assert all(counts(LOST_QUORUM).values()), counts(LOST_QUORUM)
 
     with ThreadPoolExecutor() as threads:
         publishers = [
-            threads.submit(lab.run, node, PYTHON, "-c", PUBLISH, timeout_s=3 * WITHIN_S)
+            threads.submit(lab.run, node, PYTHON, "-c", PUBLISH, timeout_s=4 * WITHIN_S)
             for node in (OURS, THEIRS)
         ]
         try:
-            Active(lab).inject(LinkQuality(to="node3", loss=0.45))
-            eventually(is_logged, within_s=WITHIN_S)
+            eventually(is_logged_during_loss, within_s=1.5 * WITHIN_S)
             Active(lab).inject(LinkQuality(loss=0.9))
             eventually(has_lost_quorum, within_s=WITHIN_S)
         finally:
