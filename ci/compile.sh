@@ -3,6 +3,7 @@
 #
 # Benchmarks and the lab's tests run it, and packages are built the same way. The checkout keeps running from source,
 # so that a stale compiled module is never imported. If nothing has changed, this takes a second.
+# If `make deb` has built this commit for this Python, the package's wheel is installed instead of compiling again.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly INTO=$PWD/build/compiled BIN=$PWD/.venv/bin LOG=$PWD/build/compile.log
@@ -11,9 +12,27 @@ readonly DONE=$INTO/sources.sha256
 packages_of() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 sources() { { cat ci/compile.sh setup.py pyproject.toml; find pmxcfs lab/pmxcfs_lab -name '*.py' -o -name '*.c' | sort | xargs cat; } | sha256sum; }
 
+packaged_wheel() {
+    local wheel tag
+    [ -z "$(git status --porcelain 2>&1)" ] || return
+    tag=$("$BIN/python" -c 'import sysconfig; print(sysconfig.get_config_var("py_version_nodot"))')
+    for wheel in build/deb/*.wheel/*-cp"$tag"-*.whl; do
+        [[ $wheel != *pure* ]] && "$BIN/python" -c '
+import sys, zipfile
+recorded = {}
+exec(zipfile.ZipFile(sys.argv[1]).read("pmxcfs/_revision.py"), recorded)
+sys.exit(not sys.argv[2].startswith(recorded["REVISION"]))' "$wheel" "$(git rev-parse HEAD)" 2>/dev/null && echo "$wheel" && return
+    done
+}
+
 wanted=$(sources)
 [ "$(cat "$DONE" 2>/dev/null)" != "$wanted" ] || exit 0
-echo "compile: mypyc and the C compiler take some three minutes; details go to $LOG"
+if source=$(packaged_wheel); then
+    echo "compile: installing $source"
+else
+    source=.
+    echo "compile: mypyc and the C compiler take some three minutes; details go to $LOG"
+fi
 rm -f "$DONE"
 [ -x "$INTO/bin/python" ] || "$BIN/python" -m venv --without-pip "$INTO"
 site=$(packages_of "$INTO")
@@ -21,7 +40,7 @@ site=$(packages_of "$INTO")
 printf '%s\n' "$(packages_of "$PWD/.venv")" "$PWD" "$PWD/packaging" >"$site/packages.pth"
 rm -rf "$site"/pmxcfs* build/lib.*  # so that deleted modules are not installed again
 PMXCFS_MYPYC=1 "$BIN/python" -m pip --python "$INTO/bin/python" --disable-pip-version-check install \
-    --no-index --no-deps --no-build-isolation --ignore-installed -v . >"$LOG" 2>&1 || {
+    --no-index --no-deps --no-build-isolation --ignore-installed -v "$source" >"$LOG" 2>&1 || {
     grep -E ': error:|Error' "$LOG" | tail -n 20 >&2 || true
     echo "compile: failed; the full output is in $LOG" >&2
     exit 1

@@ -22,10 +22,12 @@ def assert_stores_a_file(machine, restart):
 
 
 def keep_package(machine):
-    """Put the package where `make deb` finds it on the host, so that it is not built again."""
+    """Put the package and its wheel where `make deb` and `make compile` find them on the host."""
     package = machine.path(f"{CLONE}/build/deb/pmxcfs-{machine.release}.deb").resolve()
     kept = REPOSITORY / "build" / "deb"
     kept.mkdir(exist_ok=True)
+    wheel = package.with_suffix(".wheel")
+    shutil.copytree(wheel, kept / wheel.name, dirs_exist_ok=True)
     shutil.copy(package, kept / "partial").rename(kept / package.name)
 
 

@@ -17,14 +17,20 @@ STEP = """#!/bin/sh
 echo "$1" >>steps
 [ "$1" != "$TARGET" ] || eval "$ACTION"
 """
+PROGRAMS = {
+    "bin/make": STEP,
+    "bin/unshare": '#!/bin/sh\nshift; exec "$@"',
+    "lab/ci-job.sh": STEP,
+    "ci/tidy.sh": "#!/bin/sh",
+}
 
 
 @pytest.fixture
 def start(tmp_path):
     """Return a function that starts a run, in which one target runs a shell command."""
     shutil.copytree(REPOSITORY / ".ci", tmp_path / ".ci")
-    for name, text in {"bin/make": STEP, "lab/ci-job.sh": STEP, "ci/tidy.sh": "#!/bin/sh"}.items():
-        (tmp_path / name).parent.mkdir()
+    for name, text in PROGRAMS.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
 
@@ -43,7 +49,7 @@ def steps_in(folder):
 
 
 def test_the_jobs_of_the_workflow_add_up_to_a_whole_run(start, tmp_path):
-    of_jobs = {"compile"}  # a prerequisite, which a whole run makes in advance
+    of_jobs = set()
     for stage in STAGES:
         assert start(stage).wait() == 0
         of_jobs |= steps_in(tmp_path)
@@ -58,7 +64,7 @@ def test_the_workflow_keeps_labs_off_the_overlay_of_its_container():
 @pytest.mark.parametrize("stage", [(), ("tests",)])
 def test_a_failed_step_fails_the_run_and_later_steps_still_run(start, tmp_path, capfd, stage):
     assert start(*stage, target="test", action="echo the cause >&2; false").wait() == 1
-    assert re.search(r"the cause.*FAILED: make test ", capfd.readouterr().out, re.S)
+    assert re.search(r"the cause.*FAILED: .*make test ", capfd.readouterr().out, re.S)
     assert "test-slow" in steps_in(tmp_path)
 
 
