@@ -18,6 +18,7 @@ readonly SERVICES_TO_DISABLE=$ROOT/build/disable-services
 readonly WANTED_PYTHON=${PYTHON:-}
 pip_needs='ca-certificates python3 python3-venv'
 readonly STEPS=4
+readonly PYFUSE3_LINES='/^pyfuse3==/,/# via/'  # in ci/locked. It is compiled while pip installs the other packages.
 LOG=/dev/null
 child=
 beside=  # the background jobs
@@ -220,9 +221,13 @@ install_wheels() { pip_install "Python packages of the lab" --no-compile --no-de
 # Optimizing pyfuse3 takes longer than all the rest of a lab's setup, and its code is a small part of a request. So it is built
 # without optimization, and kept out of pip's cache. The full setup replaces it.
 install_unoptimized_pyfuse3() {
-    sed -n '/^pyfuse3==/,/# via/p' ci/locked/daemon.txt >build/pyfuse3.txt
     touch "$UNOPTIMIZED"
-    CFLAGS='-O0 -g0' pip_install pyfuse3 --no-cache-dir --no-deps --no-build-isolation --require-hashes -r build/pyfuse3.txt
+    CFLAGS='-O0 -g0' install_pyfuse3 --no-cache-dir
+}
+
+install_pyfuse3() {
+    sed -n "${PYFUSE3_LINES}p" ci/locked/daemon.txt >build/pyfuse3.txt
+    pip_install pyfuse3 "$@" --no-deps --no-build-isolation --require-hashes -r build/pyfuse3.txt
 }
 
 # in_background FUNCTION: run it with a separate log. wait_for_background ends this script if it has failed.
@@ -242,9 +247,11 @@ build_the_rest() {
         in_background install_unoptimized_pyfuse3
         install_wheels
     else
-        install_wheels
         [ ! -e "$UNOPTIMIZED" ] || { "$VENV/bin/python" -m pip uninstall -y pyfuse3 >>"$LOG" 2>&1 && rm "$UNOPTIMIZED"; }
-        pip_install "Python packages" --no-deps --no-build-isolation --require-hashes -r ci/locked/development.txt
+        in_background install_pyfuse3
+        install_wheels
+        sed "${PYFUSE3_LINES}d" ci/locked/development.txt >build/development.txt
+        pip_install "Python packages" --no-deps --no-build-isolation --require-hashes -r build/development.txt
         modules=", rrdtool"
     fi
     pip_install "pmxcfs and its extensions" --no-build-isolation --no-deps -e .
