@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from tests.support.machines import booted
 
 INSTALL = "apt-get -q -y --no-install-recommends"
-DEPENDENCIES = "$(dpkg-deb -W --showformat='${Pre-Depends},${Depends}' /root/pmxcfs.deb)"
 NAMES = ("node1", "node2", "node3")
 ADDRESSES = ("10.97.0.1", "10.97.0.2", "10.97.0.3")
 CONF = """\
