@@ -58,7 +58,7 @@ def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
         ]
         try:
             eventually(is_logged_during_loss, within_s=1.5 * WITHIN_S)
-            Active(lab).inject(LinkQuality(loss=0.9))
+            Active(lab).inject(LinkQuality(loss=1.0))  # else corosync may never form a new ring
             eventually(has_lost_quorum, within_s=WITHIN_S)
         finally:
             print(f"{RETRY}: {counts(RETRY)}, {LOST_QUORUM}: {counts(LOST_QUORUM)}")
