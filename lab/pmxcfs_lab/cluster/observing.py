@@ -2,7 +2,8 @@
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pmxcfs_lab.cluster.status import (
@@ -26,6 +27,9 @@ TREE_PROBE_WITHIN_S = 60.0 * PATIENCE
 TREES_POLL_S = 0.5 * PATIENCE
 RESTARTED_WITHIN_S = 10.0 * PATIENCE
 
+COROSYNC_POLL_S = 2.0 * PATIENCE
+"""How often a wait asks corosync. Each request costs it some 30 ms, at real-time priority."""
+
 MAY_FAIL = "PMXCFS_LAB_MAY_FAIL"
 """The environment variable that lists the services of an image whose failure `up` accepts."""
 
@@ -37,32 +41,33 @@ ProbeResult = Mapping[str, Any] | None
 """The result of `probe.inspect_node` plus the key "services"; None if the node did not respond."""
 
 
-def statuses(provider: Provider, nodes: Nodes | None = None) -> list[NodeStatus]:
+def statuses(provider: Provider, nodes: Nodes | None = None, **probing: bool) -> list[NodeStatus]:
     """Return the status of each node, and whether its /etc/pve matches that of most nodes.
 
     The comparison uses the checksums that the daemons report. The C daemon reports none. So if
     checksums are missing, and only on nodes that may run another daemon, the files in
     /etc/pve are read and hashed instead.
     """
-    rows = quick_statuses(provider, nodes)
+    rows = quick_statuses(provider, nodes, **probing)
     # Other daemons report no checksum, so all their files must be read, which is slow.
     # This project's daemon reports a checksum shortly after its start.
     without_checksum = [row.name for row in rows if row.pmxcfs == "up" and row.fingerprint is None]
     if without_checksum and all(_may_run_other_daemon(provider, name) for name in without_checksum):
-        rows = quick_statuses(provider, nodes, with_tree=True)
+        rows = quick_statuses(provider, nodes, with_tree=True, **probing)
     return compare_trees(rows)
 
 
 def quick_statuses(
-    provider: Provider, nodes: Nodes | None = None, *, with_tree: bool = False
+    provider: Provider, nodes: Nodes | None = None, *, with_tree: bool = False, **probing: bool
 ) -> list[NodeStatus]:
     """Return a `NodeStatus` for each node.
 
     `NodeStatus.fingerprint` is a checksum of /etc/pve. By default, the daemon is asked for it,
     which is quick. The C daemon has no such checksum, so the field is None there. With
-    `with_tree`, the checksum is computed by reading all files instead.
+    `with_tree`, the checksum is computed by reading all files instead. `probing` has further
+    arguments of `probe.inspect_node`.
     """
-    probes = _probes(provider, nodes, with_tree=with_tree)
+    probes = _probes(provider, nodes, with_tree=with_tree, **probing)
     return [read_probe(name, seen) for name, seen in probes.items()]
 
 
@@ -78,13 +83,13 @@ def wait(
     """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve."""
     plan = provider.plan
 
-    def reason() -> str | None:
-        rows = statuses(provider, nodes)
+    def reason(**probing: bool) -> str | None:
+        rows = statuses(provider, nodes, **probing)
         if give_up_on_exit:
             _require_all_running(provider, rows)
         return why_not_settled(rows, local=alone or plan.local or plan.options.sample, busy=busy)
 
-    wait_while(reason, within_s, "The nodes did not synchronise")
+    wait_while(_sparing_corosync(reason), within_s, "The nodes did not synchronise")
 
 
 def wait_for_quorum_loss(
@@ -92,14 +97,14 @@ def wait_for_quorum_loss(
 ) -> None:
     """Wait until pmxcfs on each of these nodes has noticed that it has no quorum."""
 
-    def reason() -> str | None:
-        for row in quick_statuses(provider, nodes):
+    def reason(**probing: bool) -> str | None:
+        for row in quick_statuses(provider, nodes, **probing):
             if row.quorate is not False:
                 why = "is still quorate" if row.quorate else f"has no mount ({row.pmxcfs})"
                 return f"{row.name} {why}"
         return None
 
-    wait_while(reason, within_s, "The nodes did not lose quorum")
+    wait_while(_sparing_corosync(reason), within_s, "The nodes did not lose quorum")
 
 
 def wait_for_corosync(provider: Provider, node: str) -> None:
@@ -117,11 +122,11 @@ def wait_for_corosync(provider: Provider, node: str) -> None:
 def wait_for_start(provider: Provider, node: str) -> None:
     """Wait until a node's pmxcfs, which was just started, has mounted /etc/pve or has exited."""
 
-    def reason() -> str | None:
-        [row] = quick_statuses(provider, [node])
+    def reason(**probing: bool) -> str | None:
+        [row] = quick_statuses(provider, [node], **probing)
         return None if row.pmxcfs == "up" or row.pmxcfs.startswith(EXITED) else row.pmxcfs
 
-    wait_while(reason, SETTLED_WITHIN_S, f"{node}: pmxcfs did not start")
+    wait_while(_sparing_corosync(reason), SETTLED_WITHIN_S, f"{node}: pmxcfs did not start")
 
 
 def require_services(provider: Provider, nodes: Sequence[str]) -> None:
@@ -175,6 +180,21 @@ def trees_are_equal(
     eventually(check, within_s=within_s, every_s=TREES_POLL_S)
 
 
+def _sparing_corosync(reason: Callable[..., str | None]) -> Callable[[], str | None]:
+    """Wrap a reason to wait, so that corosync is only asked now and then, and before success."""
+    why: str | None = None
+    due_s = 0.0
+
+    def latest() -> str | None:
+        nonlocal why, due_s
+        if time.monotonic() >= due_s or reason(with_corosync=False) is None:
+            why = reason()
+            due_s = time.monotonic() + COROSYNC_POLL_S
+        return why
+
+    return latest
+
+
 def _may_run_other_daemon(provider: Provider, node: str) -> bool:
     """Whether the plan, the image or a fault has chosen a node's pmxcfs executable."""
     if provider.plan.node(node).binary or not provider.installs_our_daemon:
@@ -187,13 +207,13 @@ def _may_run_other_daemon(provider: Provider, node: str) -> bool:
     return program is not None
 
 
-def _probes(provider: Provider, nodes: Nodes | None, *, with_tree: bool) -> dict[str, ProbeResult]:
+def _probes(provider: Provider, nodes: Nodes | None, **probing: bool) -> dict[str, ProbeResult]:
     """Probe nodes in parallel, so that a hanging node does not delay the other nodes."""
 
     def probe(name: str) -> ProbeResult:
-        within_s = TREE_PROBE_WITHIN_S if with_tree else PROBE_WITHIN_S
+        within_s = TREE_PROBE_WITHIN_S if probing["with_tree"] else PROBE_WITHIN_S
         try:
-            seen: ProbeResult = provider.ask(name, "probe", within_s=within_s, with_tree=with_tree)
+            seen: ProbeResult = provider.ask(name, "probe", within_s=within_s, **probing)
         except LabError:
             return None
         return seen

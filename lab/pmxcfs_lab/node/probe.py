@@ -41,11 +41,11 @@ NOT_REPLICATED = frozenset(
 """The virtual files and symlinks in /etc/pve, which are not part of the replicated tree."""
 
 
-def inspect_node(*, with_tree: bool) -> dict[str, object]:
+def inspect_node(*, with_tree: bool, with_corosync: bool = True) -> dict[str, object]:
     """Probe this node, and return the result as a JSON value.
 
     Keys:
-        corosync: whether corosync responds.
+        corosync: whether corosync responds. Without with_corosync, that is assumed.
         ring: the id of corosync's current ring if that is quorate, or else None.
         daemon: the JSON object from the daemon's status socket, or None.
         mount: {"quorate": bool, "members": {name: {"online": 0 or 1, ...}}}; None if not mounted.
@@ -57,7 +57,7 @@ def inspect_node(*, with_tree: bool) -> dict[str, object]:
     # If /etc/pve hangs, this thread remains blocked until the process exits.
     asking = threading.Thread(target=lambda: answers.append(mount_status()), daemon=True)
     asking.start()
-    corosync, daemon = _quorum_report(), daemon_status()
+    corosync, daemon = _quorum_report() if with_corosync else "", daemon_status()
     ring = QUORATE_RING.search(corosync or "")
     asking.join(max(0.0, deadline_s - time.monotonic()))
     hangs, mount = (False, answers[0]) if answers else (True, None)
