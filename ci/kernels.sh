@@ -1,26 +1,27 @@
 #!/usr/bin/env bash
-# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest|zfs COMMAND...
+# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest|uml|zfs COMMAND...
 #
 # qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
 # So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
 # This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
+# `uml` is 6.1 as User-mode Linux, which is three times as fast, since it emulates no processor. Where it does not boot, such
+# as on processors with AMX, qemu runs 6.1 instead.
 # `zfs` is 6.1 with OpenZFS and its tools. Debian has no binary of that module, so the first run compiles it, on Debian 12.
 # KERNEL_DISK names a file that the machine gets as a disk, and can change: /dev/vda, after `modprobe virtio_blk`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-1800}
-readonly BOOT_MODULES='virtio_pci 9pnet_virtio 9p overlay'
 
 say() { printf 'kernels: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 2; }
 
-[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest|zfs COMMAND..."
+[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest|uml|zfs COMMAND..."
 shift
 case $KERNEL in
-6.1 | zfs) suites=bookworm ;;
+6.1 | uml | zfs) suites=bookworm ;;
 6.12) suites=trixie ;;
 newest) suites='trixie-backports unstable experimental' ;;
-*) fail "unknown kernel $KERNEL: choose 6.1, 6.12, newest or zfs" ;;
+*) fail "unknown kernel $KERNEL: choose 6.1, 6.12, newest, uml or zfs" ;;
 esac
 
 architecture=$(dpkg --print-architecture)
@@ -29,6 +30,8 @@ amd64) package=qemu-system-x86 console=ttyS0 qemu=(qemu-system-x86_64 -M q35 -cp
 arm64) package=qemu-system-arm console=ttyAMA0 qemu=(qemu-system-aarch64 -M virt -cpu cortex-a72) ;;
 *) fail "only amd64 and arm64 are supported, not $architecture" ;;
 esac
+
+[ "$KERNEL" != uml ] || [ "$architecture" = amd64 ] || exec ci/kernels.sh 6.1 "$@"
 
 # apt with sources and lists of its own, so that the machine's stay as they are.
 own_apt() {
@@ -60,16 +63,26 @@ unpack() {
 }
 
 download() {
-    local version image
     rm -rf "$FOLDER"
     # shellcheck disable=SC2086  # one argument per suite is meant
     use_sources main $suites
+    if [ "$KERNEL" = uml ]; then download_uml; else download_image; fi
+    rm -rf "$FOLDER/apt"
+}
+
+download_image() {
+    local version image
     version=$(newest_version "linux-image-$architecture")
     image=$(parts_of "linux-image-$architecture=${version:?the mirror has no kernel in $suites}")
     # shellcheck disable=SC2046  # one argument per package is meant
     unpack "$FOLDER/root" "$image" $(parts_of "$image")
     [ "$KERNEL" != zfs ] || add_zfs "${image#linux-image-}"
-    rm -rf "$FOLDER/apt"
+}
+
+download_uml() {
+    unpack "$FOLDER/root" user-mode-linux
+    mv "$FOLDER/root/usr/lib/uml" "$FOLDER/root/lib"
+    mv "$FOLDER/root/usr/bin/linux.uml" "$FOLDER/root/vmlinuz"
 }
 
 # Compiles the module against the headers of exactly this kernel, and unpacks the tools into $FOLDER/tools.
@@ -97,6 +110,9 @@ add_zfs() {
 # An initramfs that mounts the root, and starts the script that a run has put into the shared folder.
 make_initramfs() {
     local tree=$FOLDER/initramfs modules release file
+    local needed='virtio_pci 9pnet_virtio 9p overlay' share='-t 9p -o trans=virtio,version=9p2000.L'
+    local host="$share,ro,cache=loose,msize=512000 host" job="$share job"
+    [ "$KERNEL" != uml ] || needed=overlay host='-t hostfs -o ro host' job='-t hostfs -o "$job" job'
     modules=$(find "$FOLDER/root" -type d -path '*/lib/modules/*' -prune -print -quit)
     release=${modules##*/}
     depmod -b "${modules%/lib/modules/*}" "$release"
@@ -109,13 +125,13 @@ make_initramfs() {
         echo '#!/bin/busybox sh'
         echo 'set -e; export PATH=/bin; /bin/busybox --install -s /bin'
         # shellcheck disable=SC2086  # one argument per module is meant
-        for file in $(modprobe -d "${modules%/lib/modules/*}" -S "$release" -a --show-depends $BOOT_MODULES |
+        for file in $(modprobe -d "${modules%/lib/modules/*}" -S "$release" -a --show-depends $needed |
             awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
             xz -dcf "$file" >"$tree/modules/${file##*/}.ko"
             echo "insmod /modules/${file##*/}.ko"
         done
-        cat <<'END'
-mount -t 9p -o ro,trans=virtio,version=9p2000.L,cache=loose,msize=512000 host /host
+        cat <<END
+mount $host /host
 mount -t tmpfs tmpfs /memory
 mkdir /memory/upper /memory/work
 mount -t overlay -o lowerdir=/host,upperdir=/memory/upper,workdir=/memory/work overlay /new
@@ -124,10 +140,10 @@ mount -t sysfs sysfs /new/sys
 mount -t devtmpfs devtmpfs /new/dev
 mkdir -p /new/dev/shm /new/dev/pts
 mount -t devpts devpts /new/dev/pts
-for folder in run dev/shm; do mount -t tmpfs tmpfs /new/$folder; done
+for folder in run dev/shm; do mount -t tmpfs tmpfs /new/\$folder; done
 ln -s /proc/self/fd /new/dev/fd
 mkdir /new/run/job
-mount -t 9p -o trans=virtio,version=9p2000.L job /new/run/job
+mount $job /new/run/job
 exec switch_root /new /bin/bash /run/job/script
 END
     } >"$tree/init"
@@ -150,7 +166,7 @@ if [ -d ${FOLDER@Q}/tools ]; then
     modprobe zfs zfs_arc_max=268435456
 fi
 cd ${PWD@Q}
-echo "kernels: Linux \$(uname -r) has booted"
+echo "kernels: Linux \$(uname -r) has booted" | tee /run/job/booted
 setpriv --bounding-set -sys_nice ${*@Q} </dev/null 2>&1 | cat
 echo \${PIPESTATUS[0]} >/run/job/status
 sync
@@ -158,11 +174,28 @@ busybox poweroff -f
 END
 }
 
+# With the same addresses in each process (norandmaps), qemu translates Python's code only once.
+boot_qemu() {
+    timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,tb-size=512 -m 2048 -nic none -display none -monitor none \
+        -serial stdio -no-reboot -kernel "$FOLDER/vmlinuz" -initrd "$FOLDER/initrd" \
+        -append "console=$console quiet loglevel=1 panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable" \
+        ${KERNEL_DISK:+-drive "file=$KERNEL_DISK,format=raw,if=virtio"} \
+        -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
+        -virtfs "local,path=$job,mount_tag=job,security_model=none"
+}
+
+# Its memory is a file in TMPDIR. The kernel passes unknown parameters, such as `job`, to the initramfs as variables.
+boot_uml() {
+    mkdir "$job/memory"
+    TMPDIR=$job/memory timeout --foreground "$LIMIT_S" unshare --mount sh -c 'mount -t tmpfs tmpfs "$TMPDIR" && exec "$@"' sh \
+        "$FOLDER/vmlinuz" mem=2G "initrd=$FOLDER/initrd" "uml_dir=$job" con=null con0=null,fd:1 quiet loglevel=1 "job=$job"
+}
+
 mkdir -p build/kernels
 exec 9>build/kernels/lock  # two runs may begin at once
 flock 9
-ci/want.sh "${qemu[0]}" "$package" && ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod &&
-    ci/want.sh xz xz-utils || exit
+ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod && ci/want.sh xz xz-utils || exit
+[ "$KERNEL" = uml ] || ci/want.sh "${qemu[0]}" "$package" || exit
 [ "$KERNEL" != zfs ] || ci/want.sh --packages dmsetup file gcc-12 libelf1 make || exit
 if [ ! -e "$FOLDER/initrd" ]; then
     say "getting Linux $KERNEL; details go to $FOLDER.log"
@@ -174,13 +207,12 @@ exec 9>&-
 job=$(mktemp -d)
 trap 'rm -rf "$job"' EXIT
 write_script "$@" >"$job/script"
-# With the same addresses in each process (norandmaps), qemu translates Python's code only once.
-timeout --foreground "$LIMIT_S" "${qemu[@]}" -accel tcg,tb-size=512 -m 2048 -nic none -display none -monitor none \
-    -serial stdio -no-reboot -kernel "$FOLDER/vmlinuz" -initrd "$FOLDER/initrd" \
-    -append "console=$console quiet loglevel=1 panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable" \
-    ${KERNEL_DISK:+-drive "file=$KERNEL_DISK,format=raw,if=virtio"} \
-    -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
-    -virtfs "local,path=$job,mount_tag=job,security_model=none" </dev/null | sed -u 's/\r$//' || true
+if [ "$KERNEL" = uml ]; then boot_uml; else boot_qemu; fi </dev/null | sed -u 's/\r$//' || true
+if [ "$KERNEL" = uml ] && [ ! -e "$job/booted" ]; then
+    say "User-mode Linux does not boot on this machine, so qemu is used"
+    rm -rf "$job"
+    exec ci/kernels.sh 6.1 "$@"
+fi
 [ -s "$job/status" ] || fail "the command did not finish under Linux $KERNEL: the virtual machine crashed, or exceeded KERNEL_LIMIT_S=$LIMIT_S"
 say "Linux $KERNEL took $SECONDS s"
 exit "$(cat "$job/status")"

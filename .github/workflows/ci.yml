@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [checks, e2e, kernels, lab, machines, package, tests]
+        stage: [bare, checks, e2e, kernels, lab, machines, package, tests]
     container:
       image: debian:bookworm
       # For namespaces, mounts and /dev/fuse, to reap orphaned daemons, and for the ring buffers of many IPC clients.
