@@ -78,12 +78,12 @@ UNSTEADY = (
 )
 """Faults under which a writable node may stop renewing its lock, whatever is typed."""
 
-# Larger files would arrive faster than the lab's disk layer stores them, which deserves a warning.
 LOAD = """\
 mkdir -p /etc/pve/priv/lock; cd /etc/pve; me=$(hostname)
 while [ ! -e /run/enough ]; do
     mkdir priv/lock/$me && head -c 20000 /dev/zero >$me.new && sync $me.new &&
         mv $me.new $me && rmdir priv/lock/$me || exit
+    sleep 0.1  # or the real-time corosyncs would leave no CPU time to the judge
 done
 touch /run/ended
 """
@@ -129,7 +129,22 @@ def check_fault(lab, cook, fault):
     return rounds, alerts
 
 
-def test_a_healthy_cluster_under_load_raises_no_alarm(lab, cook):
+ON_TMPFS = """
+cd /var/lib && cp -a pve-cluster /run/state && mount -t tmpfs -o mode=750 quick pve-cluster
+cp -a /run/state/. pve-cluster
+"""
+"""A busy host's disk can stall, which deserves an alarm."""
+
+
+def test_a_healthy_cluster_under_load_raises_no_alarm(make_lab):
+    lab = make_lab(3)
+    cook = Cook(lab)
+    for node in lab.plan.names:
+        lab.stop(node, Service.PMXCFS)
+        lab.run(node, "sh", "-ec", ON_TMPFS)
+        lab.start(node)
+    lab.wait()
+    as_on_proxmox(lab, cook)
     for node in lab.plan.names:
         cook.run(node, f"setsid sh -c {shlex.quote(LOAD)} </dev/null >/run/load.log 2>&1 &")
     try:
@@ -144,6 +159,7 @@ def test_a_healthy_cluster_under_load_raises_no_alarm(lab, cook):
         for each in rounds[node]:
             assert (each["written"], each["after"]["exit"]) == (True, 0), each["after"]["screen"]
             assert "leaving" not in each["after"]["screen"]
+    lab.down()
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import json
 import re
 import time
 from functools import partial
+from subprocess import PIPE, Popen
 
 import pytest
 from pmxcfs_lab.eventually import eventually
@@ -21,7 +22,6 @@ ANSWER_S_MAX = 30.0
 
 CTL = f"{PYTHON} -m pmxcfs.tools.ctl"
 STATE = "/var/lib/pve-cluster"
-MOUNTED = "/etc/pve"
 ENDS = ("done", "gave_up", "failed")
 
 
@@ -166,25 +166,31 @@ def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
     eventually(is_well, within_s=WITHIN_S)
 
 
+# One process does both: on a busy host, pmxcfs-ctl can take longer to start than an fsync waits.
+WATCH_AN_FSYNC = """
+import json, os, pathlib, threading
+from pmxcfs.tools.client import ask, status_of
+run_dir = pathlib.Path("/run/pve-cluster")
+file = os.open("/etc/pve/synced", os.O_CREAT | os.O_WRONLY)
+(caller := threading.Thread(target=os.fsync, args=[file], daemon=True)).start()
+while caller.is_alive():
+    metrics = ask(run_dir, "metrics")["metrics"]
+    if 'pmxcfs_queue_length{queue="fsync"} 1' in metrics:
+        print(json.dumps([status_of(run_dir)["waits"], metrics]))
+        break
+    caller.join(0.2)
+caller.join()
+"""
+
+
 def test_pending_fsync_is_shown_with_the_awaited_nodes(lab, nodes):
-    with stopped(lab, "node2", "node3"):
-        waiter = f"import os; os.fsync(os.open('{MOUNTED}/synced', os.O_CREAT | os.O_WRONLY))"
-        run(nodes["node1"], f'{PYTHON} -c "{waiter}" >/tmp/waiter 2>&1 & true')
-
-        def is_shown():
-            _, text = ctl(nodes["node1"], "status --json")
-            waits = {wait["who"]: wait for wait in json.loads(text)["status"]["waits"]}
-            assert waits["fsync"]["callers"] == 1
-            assert waits["fsync"]["waits_for"] == ["node2 (id 2)", "node3 (id 3)"]
-
-        eventually(is_shown, within_s=9)
-
-        def is_measured():  # metrics are updated once a second
-            now = metrics_of(nodes["node1"])
-            assert now['pmxcfs_queue_length{queue="fsync"}'] == 1
-            assert now['pmxcfs_fsync_promise{disks="majority"}'] == 1
-
-        eventually(is_measured, within_s=3)
+    watch = lab.attach_argv("node1", [PYTHON, "-c", WATCH_AN_FSYNC])
+    with stopped(lab, "node2", "node3"), Popen(watch, stdout=PIPE) as watcher:
+        waits, metrics = json.loads(watcher.stdout.readline())
+        lab.signal(["node2", "node3"], [Service.PMXCFS], "SIGCONT")
+    [wait] = (each for each in waits if each["who"] == "fsync")
+    assert (wait["callers"], wait["waits_for"]) == (1, ["node2 (id 2)", "node3 (id 3)"])
+    assert 'pmxcfs_fsync_promise{disks="majority"} 1' in metrics
 
     def is_counted():
         now = metrics_of(nodes["node1"])

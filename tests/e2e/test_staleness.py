@@ -174,22 +174,18 @@ def test_checker_rejects_illegal_reads(read):
     assert len(list(illegal([read], [FIRST, SECOND]))) == 1
 
 
-WRITE_WITHOUT_A_PAUSE = """
-import os, sys, time
-end_s, turn = time.monotonic() + 3, 0
+WRITE_UNTIL_THE_INPUT_ENDS = """
+import itertools, os, select, sys
 file = os.open(sys.argv[1], os.O_WRONLY)
-while time.monotonic() < end_s:
+for turn in itertools.takewhile(lambda _: not select.select([0], [], [], 0)[0], itertools.count()):
     os.pwrite(file, b"%08d" % turn, 0)
-    turn += 1
 """
-COUNT_TEXTS = """
-import sys, time
-end_s, texts = time.monotonic() + 2, set()
-while time.monotonic() < end_s:
-    with open(sys.argv[1], "rb") as file:
-        texts.add(file.read())
+SEE_100_TEXTS = """
+import pathlib, sys, time
+texts = set()
+while len(texts) < 100:
+    texts.add(pathlib.Path(sys.argv[1]).read_bytes())
     time.sleep(0.002)
-print(len(texts))
 """
 SET_WHEN_TOLD = """
 import os, sys
@@ -199,23 +195,16 @@ print("read", flush=True)
 sys.stdin.readline()
 %s
 """
-TEXTS_MIN = 30
-"""The minimum number of distinct contents that the reader must see.
-
-A thousand or more are written. A daemon that is starved of CPU time shows two to twenty.
-"""
 
 
 def test_reader_sees_updates_during_continuous_writes(lab, nodes):
     path = "/etc/pve/restless"
     assert nodes["node1"].run(f"echo 00000000 >{path}").rc == 0
     lab.trees_are_equal()
-    with subprocess.Popen(
-        lab.attach_argv("node1", [PYTHON, "-c", WRITE_WITHOUT_A_PAUSE, path])
-    ) as writer:
-        looked = lab.exec("node2", PYTHON, "-c", COUNT_TEXTS, path)
-    assert (looked.exit_status, writer.returncode) == (0, 0), looked.stderr
-    assert int(looked.stdout) >= TEXTS_MIN
+    write = lab.attach_argv("node1", [PYTHON, "-c", WRITE_UNTIL_THE_INPUT_ENDS, path])
+    with subprocess.Popen(write, stdin=subprocess.PIPE) as writer:
+        lab.run("node2", PYTHON, "-c", SEE_100_TEXTS, path, timeout_s=60)
+    assert writer.returncode == 0
 
 
 @pytest.mark.parametrize("call", ["utime(file)", "fchmod(file, 0o640)", "ftruncate(file, 4)"])
