@@ -9,6 +9,7 @@ In-process tests get that marker automatically, unless they are marked ``slow``.
 lowlevel binding, ``make test`` only runs a sample: the other tests get the marker ``repeated``.
 """
 
+import gc
 import os
 import random
 import shutil
@@ -170,6 +171,10 @@ def pytest_collection_modifyitems(items):
             is_copied = item.get_closest_marker("unmounts") is not None
             group = "clusters" if level in CLUSTERS or is_copied else level
             item.add_marker(pytest.mark.xdist_group(group))
+
+
+def pytest_collection_finish():
+    gc.freeze()  # or each full garbage collection would visit all tests and modules
 
 
 def pytest_runtest_setup(item):

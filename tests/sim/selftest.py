@@ -30,12 +30,18 @@ WORLDS_MAX = 1000
 LUCKY_WORLDS = {
     "send_before_in_sync": 160,
     "restart_lock_timers": 196,
-    "measure_locks_by_a_clock_that_is_set": 531,
+    "measure_locks_by_a_clock_that_is_set": 570,
     "take_only_locks_for_claims": 34,
     "publish_nothing_after_a_synchronisation": 21,
     "replace_a_newer_configuration": 20,
     "count_what_came_during_a_sync": 29,
     "look_around_for_too_short_a_time": 13,
+    "compare_versions_only": 19,
+    "send_again_out_of_order": 22,
+    "store_nothing_after_a_refusal": 81,
+    "release_locks_at_once": 20,
+    "store_no_past": 17,
+    "trust_the_end_of_an_era": 26,
 }
 """The first world to try for each rare bug. If the simulator changes, the search takes longer."""
 

@@ -6,25 +6,11 @@ sim-selftest`` prints which bug is found where.
 
 import pytest
 
-from tests.sim.planted.tree import measure_locks_by_a_clock_that_is_set
 from tests.sim.selftest import BUGS, claims_without_a_bug, find
 from tests.sim.soak import run
 
-RARE = measure_locks_by_a_clock_that_is_set
-"""A planted bug that the simulator only triggers after many runs."""
 
-
-@pytest.mark.parametrize(
-    "bug",
-    [
-        pytest.param(
-            bug,
-            id=f"{bug[0].__name__}-{bug[1].__name__}",
-            marks=[pytest.mark.slow] if bug[0] is RARE else [],
-        )
-        for bug in BUGS
-    ],
-)
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: f"{bug[0].__name__}-{bug[1].__name__}")
 def test_a_planted_bug_is_found(bug):
     assert find(*bug) is not None
 

@@ -19,12 +19,15 @@ from tests.support.log_capture import be_quiet
 
 WORLDS_MAX = 200
 
+LUCKY_WORLDS = {"apply_logs_of_another_database": 7, "write_the_mark_later": 2}
+"""The first world to try for each rare bug."""
+
 
 def find(plant):
     """Plant a bug, and run worlds until a start fails; return the error, or None."""
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
-        for number in range(WORLDS_MAX):
+        for number in range(LUCKY_WORLDS.get(plant.__name__, 0), WORLDS_MAX):
             try:
                 run(f"planted/{number}")
             except DiskError as error:

@@ -12,8 +12,11 @@ import pytest
 from manual import shells
 from manual.pages import page
 from manual.surface import PROGRAMS
+from pmxcfs_lab import cli
+from typer.testing import CliRunner
 
 from pmxcfs.errors import ExitStatus
+from pmxcfs.tools import ctl, db
 
 ROOT = Path(__file__).parents[3]
 MODULES = {
@@ -22,21 +25,26 @@ MODULES = {
     "pmxcfs-ctl": "pmxcfs.tools.ctl",
     "pmxcfs-lab": "pmxcfs_lab",
 }
+APPS = {"pmxcfs-db": db.app, "pmxcfs-ctl": ctl.app, "pmxcfs-lab": cli.app}
 OPTION = re.compile(r"(?<![\w/.-])--?[a-z][a-z-]*")
 
 
-def told_by(program, *command):
-    """Return the options that the help text lists."""
+def help_of(program):
     ended = subprocess.run(
-        [sys.executable, "-m", MODULES[program], *command, "--help"],
+        [sys.executable, "-m", MODULES[program], "--help"],
         capture_output=True,
         text=True,
         timeout=60,
         check=True,
         env={"PATH": "/usr/bin:/bin", "COLUMNS": "200", "TERM": "dumb", "NO_COLOR": "1"},
     )
+    return ended.stdout
+
+
+def in_help(text):
+    """Return the options that a help text lists."""
     found = set()
-    for line in ended.stdout.splitlines():
+    for line in text.splitlines():
         # In both parsers' help, also inside rich's frames, options are first on their line.
         if match := re.match(r"[\s│*]*((?:--?[a-z][\w-]*(?:,| /)?\s*)+)", line):
             found.update(OPTION.findall(match[1]))
@@ -62,22 +70,16 @@ def section(text, command):
 def test_the_page_has_every_option_of_the_help_and_no_other(program):
     text = page(PROGRAMS[program](), "1")
     top = re.split(r"^\.SH COMMANDS$", text, flags=re.MULTILINE)[0]
-    assert in_page(top) == told_by(program)
+    assert in_page(top) == in_help(help_of(program))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("program", "command"),
-    [
-        pytest.param(program, command.name, id=f"{program} {command.name}")
-        for program, surface in PROGRAMS.items()
-        for command in surface().commands
-        if not command.commands
-    ],
-)
-def test_each_command_has_a_section_with_its_options(program, command):
-    text = section(page(PROGRAMS[program](), "1"), command)
-    assert in_page(text) == told_by(program, command)
+@pytest.mark.parametrize("program", APPS)
+def test_each_command_has_a_section_with_its_options(program):
+    surface = PROGRAMS[program]()
+    text = page(surface, "1")
+    for name in (command.name for command in surface.commands if not command.commands):
+        told = CliRunner().invoke(APPS[program], [name, "--help"]).stdout
+        assert in_page(section(text, name)) == in_help(told), name
 
 
 @pytest.mark.parametrize("program", ["pmxcfs", "pmxcfs-db", "pmxcfs-ctl", "pmxcfs-lab"])
