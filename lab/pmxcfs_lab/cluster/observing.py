@@ -67,7 +67,7 @@ def quick_statuses(
     `with_tree`, the checksum is computed by reading all files instead. `probing` has further
     arguments of `probe.inspect_node`.
     """
-    probes = _probes(provider, nodes, with_tree=with_tree, **probing)
+    probes = _probes(provider, nodes, {"with_tree": with_tree, **probing})
     return [read_probe(name, seen) for name, seen in probes.items()]
 
 
@@ -152,7 +152,7 @@ def require_services(provider: Provider, nodes: Sequence[str]) -> None:
 def trees(provider: Provider, nodes: Nodes | None = None) -> dict[str, Tree]:
     """Return all entries of /etc/pve by node; AssertionError if a mount cannot be read."""
     found: dict[str, Tree] = {}
-    for name, seen in _probes(provider, nodes, with_tree=True).items():
+    for name, seen in _probes(provider, nodes, {"with_tree": True}).items():
         assert seen is not None, f"{name} does not respond"
         assert not seen.get("hangs"), f"/etc/pve on {name} does not respond"
         assert seen["tree"] is not None, f"/etc/pve is not mounted on {name}"
@@ -207,7 +207,9 @@ def _may_run_other_daemon(provider: Provider, node: str) -> bool:
     return program is not None
 
 
-def _probes(provider: Provider, nodes: Nodes | None, **probing: bool) -> dict[str, ProbeResult]:
+def _probes(
+    provider: Provider, nodes: Nodes | None, probing: Mapping[str, Any]
+) -> dict[str, ProbeResult]:
     """Probe nodes in parallel, so that a hanging node does not delay the other nodes."""
 
     def probe(name: str) -> ProbeResult:

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from pmxcfs_lab import Completed, LabWarning, LockClients
+from pmxcfs_lab.cluster import observing
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.host.record import LabRecord
@@ -229,6 +230,24 @@ def test_up_fails_if_a_service_of_the_image_has_failed_unless_it_may(lab, monkey
         lab.up(PLAN)
     monkeypatch.setenv("PMXCFS_LAB_MAY_FAIL", "pveproxy")
     lab.up(PLAN)
+
+
+def test_a_wait_rarely_asks_corosync_but_needs_its_answer(lab, monkeypatch):
+    lab.up(PLAN)
+    send, asked = lab.provider.send, []
+
+    def lose_quorum_with_a_hung_corosync(node, socket, request, within_s):
+        asked.append(request.get("with_corosync", True))
+        seen = send(node, socket, request, within_s)
+        daemon = seen["daemon"] | {"quorate": len(asked) < 4}
+        return seen | {"corosync": not asked[-1], "daemon": daemon}
+
+    monkeypatch.setattr(lab.provider, "send", lose_quorum_with_a_hung_corosync)
+    monkeypatch.setattr(observing, "COROSYNC_POLL_S", 3600)
+    lab.wait_for_quorum_loss(1)
+    assert asked == [True, False, False, False, True]
+    with pytest.raises(LabError, match="node1: corosync no answer"):
+        lab.wait(within_s=0.3)
 
 
 def test_each_wait_for_a_log_line_needs_a_new_line(lab, monkeypatch, tmp_path):
