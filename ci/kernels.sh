@@ -4,8 +4,8 @@
 # qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
 # So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
 # This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
-# `uml` is 6.1 as User-mode Linux, which is three times as fast, since it emulates no processor. Where it does not boot, such
-# as on processors with AMX, qemu runs 6.1 instead.
+# `uml` is 6.1 as User-mode Linux, which is three times as fast, since it emulates no processor. Where it cannot run, qemu
+# boots 6.1 instead: its buffer for the processor's registers is too small for AMX.
 # `zfs` is 6.1 with OpenZFS and its tools. Debian has no binary of that module, so the first run compiles it, on Debian 12.
 # KERNEL_DISK names a file that the machine gets as a disk, and can change: /dev/vda, after `modprobe virtio_blk`.
 set -euo pipefail
@@ -31,7 +31,10 @@ arm64) package=qemu-system-arm console=ttyAMA0 qemu=(qemu-system-aarch64 -M virt
 *) fail "only amd64 and arm64 are supported, not $architecture" ;;
 esac
 
-[ "$KERNEL" != uml ] || [ "$architecture" = amd64 ] || exec ci/kernels.sh 6.1 "$@"
+if [ "$KERNEL" = uml ] && { [ "$architecture" != amd64 ] || grep -qw amx_tile /proc/cpuinfo; }; then
+    say "User-mode Linux 6.1 does not support this processor, so qemu is used"
+    exec ci/kernels.sh 6.1 "$@"
+fi
 
 # apt with sources and lists of its own, so that the machine's stay as they are.
 own_apt() {
