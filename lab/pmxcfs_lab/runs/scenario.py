@@ -173,7 +173,7 @@ CHAOS = Scenario(
 
 BRISK = Scenario(
     "brisk",
-    "A quick run with a few short, random faults. It is part of `make test`.",
+    "A quick run with a few short, random faults.",
     faults=Chaos(
         kinds=("isolate", "halves", "kill", "stop", "hang"), lasts_s=(3, 6), pause_s=(3, 5)
     ),
