@@ -25,7 +25,8 @@ command -v apt-get >/dev/null || fail "install this system's equivalent of these
 say "installing ${missing[*]}"
 mkdir -p build
 {
+    flock 9 # CI's lanes install at the same time
     dpkg --configure -a # an earlier installation may have been interrupted
     apt-get -q update
     apt-get -q -y -o DPkg::Lock::Timeout=300 --no-install-recommends --no-remove install "${missing[@]}"
-} >"$LOG" 2>&1 </dev/null || fail "apt-get could not install them (see $LOG): $(tail -n 1 "$LOG")"
+} 9>build/apt.lock >"$LOG" 2>&1 </dev/null || fail "apt-get could not install them (see $LOG): $(tail -n 1 "$LOG")"
