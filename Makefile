@@ -57,6 +57,9 @@ unexport PYTHONDONTWRITEBYTECODE
 ENGINE := $(if $(filter docker,$(PROVIDER)),ci/docker.sh)
 
 # The parts of Proxmox VE that the long suites need, see docs/testing.md. A variable that is set takes precedence.
+ifeq ($(MAKELEVEL) $(origin OUTSIDE),0 command line)
+$(if $(wildcard $(OUTSIDE)/.),,$(error OUTSIDE=$(OUTSIDE) is not a folder))
+endif
 outside = $(if $(and $(OUTSIDE),$(wildcard $(OUTSIDE)/$(2))),$(eval export $(1) ?= $(realpath $(wildcard $(OUTSIDE)/$(2)))))
 $(call outside,PMXCFS_REFERENCE,pmxcfs)
 $(call outside,PVE_PERL_LIB,perl)

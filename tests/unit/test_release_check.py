@@ -109,6 +109,12 @@ def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
     assert set(SUITES) - set(checkout.ran) == {"deb-test"}
 
 
+def test_a_mistyped_folder_is_refused(checkout):
+    assert not checkout.check("OUTSIDE=/opt/outsdie")
+    assert "/opt/outsdie is not a folder" in checkout.output
+    assert checkout.ran == []
+
+
 def test_a_variable_takes_precedence_over_the_folder(checkout):
     action = '[ "$PMXCFS_REFERENCE" = /bin/true ] && [ -f "$PVE_COLLECTION/galaxy.yml" ]'
     assert checkout.check("PMXCFS_REFERENCE=/bin/true", target="mixed", action=action)
