@@ -91,7 +91,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 	@$(PMXCFS_LAB) down
 	@ci/docker.sh stop
 
-test: setup ## run a selection of tests from all levels, including a mount and a cluster, in four to five minutes; ARGS='-k lock' filters them
+test: setup ## run a selection of tests from all levels, including a mount and a cluster, in about six minutes; ARGS='-k lock' filters them
 	@$(PYTEST) $(if $(ARGS),,-m '$(EVERYDAY)') $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
@@ -188,7 +188,7 @@ clean: ## remove .venv, build and all caches
 
 ### Further tests that CI runs
 
-test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in less than twenty minutes (the longest lab tests are in make e2e)
+test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in under half an hour (the longest lab tests are in make e2e)
 
 test-slow: setup ## run the part of make test-all that needs no lab
 	@$(PYTEST) -m 'not ($(EVERYDAY))' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
@@ -197,7 +197,7 @@ e2e-compiled: compile ## run the part of make test-all that needs a lab, with th
 	@$(PYTEST_COMPILED) -m 'not ($(EVERYDAY))' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
-test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, under ten minutes each: KERNELS='6.1 6.12 newest' TURNS=20
+test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, about twelve minutes each: KERNELS='6.1 6.12 newest' TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
 	@for kernel in $(KERNELS); do printf '%s\n' 'not lowlevel' lowlevel | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
