@@ -71,8 +71,8 @@ SUITES = {
 """The suites in their order, with their needs. Each is a make target, except ``ci``."""
 
 FILTERS = """
-    MAKEFLAGS MFLAGS ARGS PYTEST_ADDOPTS KERNELS RELEASE PROVIDER VERSIONS SEED STEPS TURNS NODES
-    ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE
+    MAKEFLAGS MAKELEVEL MFLAGS ARGS PYTEST_ADDOPTS KERNELS RELEASE PROVIDER VERSIONS SEED STEPS
+    TURNS NODES ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE
 """
 """Variables that would make a suite run in part, or on other code. The suites do not get them."""
 
