@@ -2,6 +2,7 @@
 
 Results are recorded for the content of the checked-out commit. So an interrupted check resumes
 with the first suite that has not passed, and a check of changed code starts from the beginning.
+The longest suites also record each test, see tests/support/passed_tests.py.
 Only the standard library is used, since this runs before ``make setup``.
 """
 
@@ -70,9 +71,12 @@ SUITES = {
 }
 """The suites in their order, with their needs. Each is a make target, except ``ci``."""
 
+RESUMABLE = ("e2e", "mixed", "deb-test", "test-pve")
+"""The suites that are a single run of pytest, so that a test's name identifies its result."""
+
 FILTERS = """
     MAKEFLAGS MAKELEVEL MFLAGS ARGS PYTEST_ADDOPTS KERNELS RELEASE PROVIDER VERSIONS SEED STEPS
-    TURNS NODES ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE
+    TURNS NODES ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE PMXCFS_PASSED_TESTS
 """
 """Variables that would make a suite run in part, or on other code. The suites do not get them."""
 
@@ -121,6 +125,8 @@ def run(suite: str, log: Path) -> Result:
     """Run a suite, with its output in ``log``. Ctrl-C stops it, and waits for its clean-up."""
     command = [".ci/run"] if suite == "ci" else ["make", suite]
     environment = {name: value for name, value in os.environ.items() if name not in FILTERS.split()}
+    if suite in RESUMABLE:
+        environment["PMXCFS_PASSED_TESTS"] = str(RESULTS.resolve() / f"{suite}.passed")
     began_s = time.monotonic()
     with log.open("wb") as file:
         process = subprocess.Popen(
@@ -145,6 +151,8 @@ def run(suite: str, log: Path) -> Result:
     if skipped := count_tests(output, "skipped"):
         return Result("skipped", f"{skipped} of its tests did not run: see {log}", duration_s)
     passed = count_tests(output, "passed")
+    if earlier := count_tests(output, "deselected") if suite in RESUMABLE else 0:
+        return Result("passed", f"{passed + earlier} tests, {earlier} of them earlier", duration_s)
     return Result("passed", f"{passed} tests" if passed else "", duration_s)
 
 

@@ -22,6 +22,7 @@ import pytest
 
 from tests.support import time_limits
 from tests.support.cgroups import parent_of_limits
+from tests.support.passed_tests import PassedTests
 from tests.support.seeding import SEED, configure_hypothesis
 
 configure_hypothesis()
@@ -137,6 +138,8 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.pluginmanager.register(time_limits)
+    if record := os.environ.pop("PMXCFS_PASSED_TESTS", None):  # not for a pytest that a test runs
+        config.pluginmanager.register(PassedTests(Path(record), config.rootpath))
     config.addinivalue_line(
         "markers", f"needs(*names): skip without these capabilities ({', '.join(PROBES)})"
     )

@@ -130,6 +130,13 @@ def test_a_suite_with_a_skipped_test_does_not_pass(checkout, tmp_path, option):
     assert re.search(r"^e2e +skipped .* 1 of its tests did not run", checkout.output, re.M)
 
 
+def test_a_resumed_suite_counts_the_tests_that_had_passed_before(checkout):
+    action = 'echo "$PMXCFS_PASSED_TESTS" >build/record; echo "2 passed, 5 deselected in 1.00s"'
+    assert checkout.check(target="e2e", action=action)
+    assert re.search(r"^e2e +passed .* 7 tests, 5 of them earlier$", checkout.output, re.M)
+    assert (checkout.folder / "build/record").read_text().endswith("/e2e.passed\n")
+
+
 def test_some_suites_are_not_a_whole_check_and_get_no_filter(checkout):
     action = '[ -z "$ARGS$KERNELS$MAKEFLAGS" ]'
     assert not checkout.check("ARGS=sim", "KERNELS=6.1", target="sim", action=action)
