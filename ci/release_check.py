@@ -151,7 +151,7 @@ def run(suite: str, log: Path) -> Result:
     if skipped := count_tests(output, "skipped"):
         return Result("skipped", f"{skipped} of its tests did not run: see {log}", duration_s)
     passed = count_tests(output, "passed")
-    if earlier := count_tests(output, "deselected") if suite in RESUMABLE else 0:
+    if earlier := sum(map(int, re.findall(r"^Passed in earlier runs: (\d+)$", output, re.M))):
         return Result("passed", f"{passed + earlier} tests, {earlier} of them earlier", duration_s)
     return Result("passed", f"{passed} tests" if passed else "", duration_s)
 

@@ -47,7 +47,7 @@ class PassedTests:
         self._files = contents(checkout) if self._commit else {}
         self._hashes = {}
         self._passed_call = None
-        self._has_deselected = False
+        self._earlier_count = 0
 
     def _line_for(self, test_id):
         module = PurePath(test_id.partition("::")[0])
@@ -62,7 +62,10 @@ class PassedTests:
         passed = [item for item in items if self._line_for(item.nodeid) in recorded]
         config.hook.pytest_deselected(items=passed)
         items[:] = [item for item in items if item not in passed]
-        self._has_deselected = bool(passed)
+        self._earlier_count = len(passed)
+
+    def pytest_terminal_summary(self, terminalreporter):
+        terminalreporter.write_line(f"Passed in earlier runs: {self._earlier_count}")
 
     def pytest_runtest_logreport(self, report):
         if report.when == "call" and report.passed:
@@ -76,5 +79,5 @@ class PassedTests:
         return self._commit is not None and clean_commit(self._checkout) == self._commit
 
     def pytest_sessionfinish(self, session, exitstatus):
-        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._has_deselected:
+        if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._earlier_count:
             session.exitstatus = pytest.ExitCode.OK

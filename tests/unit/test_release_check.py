@@ -131,7 +131,8 @@ def test_a_suite_with_a_skipped_test_does_not_pass(checkout, tmp_path, option):
 
 
 def test_a_resumed_suite_counts_the_tests_that_had_passed_before(checkout):
-    action = 'echo "$PMXCFS_PASSED_TESTS" >build/record; echo "2 passed, 5 deselected in 1.00s"'
+    output = r"Passed in earlier runs: 5\n2 passed, 6 deselected in 1.00s\n"
+    action = f'echo "$PMXCFS_PASSED_TESTS" >build/record; printf "{output}"'
     assert checkout.check(target="e2e", action=action)
     assert re.search(r"^e2e +passed .* 7 tests, 5 of them earlier$", checkout.output, re.M)
     assert (checkout.folder / "build/record").read_text().endswith("/e2e.passed\n")
