@@ -104,12 +104,16 @@ def _not_running(facts: Facts) -> Advice:
         )
     if conf and host is None:
         return Advice(code, f"{sentence}: {HOST_CONF} is missing", recipe=copy)
-    if flaw := conf.get("host_flaw") or conf.get("lack"):
+    # Which values corosync accepts depends on its build, so our own check can miss a line.
+    # An error before the last two lines of the log comes from a reload, which corosync survived.
+    errors = re.findall(r"parser? error(?: in config)?: (.*)", "\n".join(log.split("\n")[-2:]))
+    flaw = conf.get("host_flaw") or (errors and f'at its last start it logged "{errors[-1]}"')
+    if reason := flaw or conf.get("lack"):
         is_tree_better = (
             tree and not conf.get("tree_flaw") and (tree != host or conf.get("differences"))
         )
-        can_copy = is_tree_better if conf.get("host_flaw") else not facts.has_key
-        details = (f"corosync cannot use {HOST_CONF}: {flaw}",)
+        can_copy = (is_tree_better and facts.peer_names) if flaw else not facts.has_key
+        details = (f"corosync cannot use {HOST_CONF}: {reason}",)
         return Advice(code, sentence, details, recipe=copy if can_copy else Recipe.EDIT_HOST_CONF)
     return Advice(
         code,

@@ -6,7 +6,7 @@ from pmxcfs.advice import Recipe
 from pmxcfs.conf.parser import Host
 from pmxcfs.conf.this_host import missing_on_host
 from pmxcfs.tools.diagnosis.corosync_findings import START_S_MAX
-from pmxcfs.tools.diagnosis.facts import CorosyncState, Network
+from pmxcfs.tools.diagnosis.facts import CorosyncState, LogLine, Network
 from tests.unit.tools.reports import DEAD, LONELY, NOW_S, WORKS, findings, member, status
 
 SOUND = {
@@ -144,6 +144,32 @@ def test_corosync_that_never_ran_has_no_version_mismatch(host_version):
     result = findings(state, DEAD)
     assert Recipe.NOT_LOADED not in [each.recipe for each in result.concerns]
     assert not [line for each in result.concerns for line in each.details if "None" in line]
+
+
+@pytest.mark.parametrize(
+    ("node_count", "host_version", "recipe"),
+    [
+        (3, 1, Recipe.EDIT_HOST_CONF),
+        (3, 2, Recipe.COPY_COROSYNC_FILES),
+        (1, 2, Recipe.EDIT_HOST_CONF),
+    ],
+)
+def test_a_corosync_that_has_rejected_its_file_is_not_just_started_again(
+    node_count, host_version, recipe
+):
+    def cause(*texts):
+        members = [member(number + 1, in_ring=False) for number in range(node_count)]
+        conf = SOUND | {"host_config_version": host_version}
+        state = status(members=members, corosync_conf=conf, writable=False)
+        network = Network(NOW_S, log=[LogLine(NOW_S, "corosync", text) for text in texts])
+        return findings(state, DEAD, network=network).causes[0]
+
+    error = "parser error: /etc/corosync/corosync.conf:5: Invalid crypto model. Should be nss"
+    assert cause(error).recipe == recipe
+    assert "corosync.conf:5: Invalid crypto model" in cause(error).details[0]
+    started = "[MAIN  ] Corosync Cluster Engine 3.1.7 starting up"
+    assert cause(error, started).fix == "systemctl start corosync"
+    assert cause(error, "[SERV  ] Unloading", "[MAIN  ] exiting").fix == "systemctl start corosync"
 
 
 def test_a_dead_corosync_is_not_asked_to_reload():
