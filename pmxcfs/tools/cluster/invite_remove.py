@@ -115,8 +115,8 @@ def _force_quorum(*, assume_yes: bool) -> None:
     absent = join_words([each.name for each in hosts if each.name not in present and each.votes])
     question = (
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes, so "
-        f"quorum has to be forced. If any of {absent} is still running, that causes a split brain, "
-        "and one side's changes will be lost. Are they switched off?"
+        f"quorum has to be forced. A host that is still running then causes a split brain, and one "
+        f"side's changes will be lost. Have you switched off {absent}?"
     )
     if not (assume_yes or host.ask_yes_no(question)):
         raise CommandError(f"nothing was changed. {question} --yes confirms that")
