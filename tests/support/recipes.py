@@ -107,6 +107,6 @@ def is_printed(printed, wanted):
     if not wanted.strip():
         return True
     printed = "\n".join(line.rstrip() for line in printed.splitlines() if line.strip())
-    parts = [re.escape(part) for part in re.split(r"(?m)^\.\.\.\n|\.\.\.", wanted.strip())]
+    parts = [re.escape(part) for part in re.split(r"(?m)^\.\.\.\n|\.\.\.", f"{wanted.strip()}\n")]
     spaced = [re.sub(r"(\\ )+", r"[ \t]+", part) for part in parts]
-    return re.fullmatch(".*?".join(spaced), printed.strip(), flags=re.S) is not None
+    return re.fullmatch(".*?".join(spaced), f"{printed.strip()}\n", flags=re.S) is not None
