@@ -88,11 +88,11 @@ def pack_the_c_daemon(machine):
         target = machine.disk / "root" / "libraries" / library.name
         target.parent.mkdir(exist_ok=True)
         shutil.copy(library, target)
-    pack(machine, "1")
-    (machine.disk / "root" / "pve-cluster-1" / "usr/bin/pmxcfs").write_text(
+    pack(machine, "9.1.6")  # the real libpve-cluster-perl breaks low versions
+    (machine.disk / "root" / "pve-cluster-9.1.6" / "usr/bin/pmxcfs").write_text(
         '#!/bin/sh\nexport LD_LIBRARY_PATH=/root/libraries\nexec /root/reference "$@"\n'
     )
-    machine.run("dpkg-deb --root-owner-group -b /root/pve-cluster-1 /root/real.deb")
+    machine.run("dpkg-deb --root-owner-group -b /root/pve-cluster-9.1.6 /root/real.deb")
     return "/root/real.deb"
 
 
