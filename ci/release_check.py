@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from typing import Literal
 
@@ -42,6 +43,16 @@ def outside(variable: str, name: str, content: str = "") -> Need:
     return Need(f"OUTSIDE/{name}, or {variable}", is_met)
 
 
+PERL_PROBE = "use PVE::CLI::qm; use PVE::CLI::pvecm; use PVE::CLI::ha_manager; use PVE::Jobs"
+
+
+@cache
+def perl_modules_load() -> bool:
+    """Return whether this machine has all that Proxmox's modules use. Their absence is ``PERL``."""
+    command = ["perl", "-I", os.environ.get("PVE_PERL_LIB", ""), "-e", PERL_PROBE]
+    return not PERL.is_met() or subprocess.call(command, stderr=subprocess.DEVNULL) == 0
+
+
 ROOT = Need("root", lambda: os.geteuid() == 0)
 ACTIONLINT = Need(
     "actionlint, or micromamba to fetch it",
@@ -50,6 +61,9 @@ ACTIONLINT = Need(
 MICROMAMBA = Need("micromamba, to fetch other Pythons", lambda: bool(shutil.which("micromamba")))
 C_DAEMON = outside("PMXCFS_REFERENCE", "pmxcfs", ".")
 PERL = outside("PVE_PERL_LIB", "perl", "auto/PVE/IPCC/IPCC.so")
+PERL_DEPENDENCIES = Need(
+    f"the module that `perl -I OUTSIDE/perl -e '{PERL_PROBE}'` cannot load", perl_modules_load
+)
 PACKAGES = outside("PVE_PACKAGES", "packages", "bookworm")
 COLLECTION = outside("PVE_COLLECTION", "collection", "galaxy.yml")
 IMAGE = outside("PVE_IMAGE", "image")  # the variable may name an image of the lab's store
@@ -57,7 +71,7 @@ HA_IMAGE = outside("PVE_HA_IMAGE", "ha-image")
 
 SUITES = {
     "lint-workflows": (ACTIONLINT,),
-    "ci": (ROOT, C_DAEMON, PERL),
+    "ci": (ROOT, C_DAEMON, PERL, PERL_DEPENDENCIES, PACKAGES),
     "sim": (),
     "test-versions": (ROOT, MICROMAMBA),
     "e2e": (ROOT, C_DAEMON),
@@ -66,7 +80,7 @@ SUITES = {
     "test-kernels": (ROOT,),
     "test-zfs": (ROOT,),
     "deb-test": (ROOT, C_DAEMON, PACKAGES),
-    "test-pve": (ROOT, C_DAEMON, PERL, IMAGE, COLLECTION, HA_IMAGE),
+    "test-pve": (ROOT, C_DAEMON, PERL, PERL_DEPENDENCIES, IMAGE, COLLECTION, HA_IMAGE),
     "vagrant-test": (ROOT,),
 }
 """The suites in their order, with their needs. Each is a make target, except ``ci``."""

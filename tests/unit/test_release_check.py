@@ -31,6 +31,7 @@ class Checkout:
     def __init__(self, folder):
         self.folder, self.outside = folder / "checkout", folder / "outside"
         files = {"bin/make": SUITE, "bin/micromamba": "", ".ci/run": SUITE, ".gitignore": "build"}
+        files["bin/perl"] = '#!/bin/sh\n[ "$TARGET" != perl ]\n'
         files |= {
             name: (REPOSITORY / name).read_text() for name in ("Makefile", "ci/release_check.py")
         }
@@ -104,9 +105,16 @@ def test_a_failed_suite_does_not_stop_the_others_and_runs_again(checkout):
 def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
     shutil.rmtree(checkout.outside / "packages")
     assert not checkout.check()
-    assert checkout.output.splitlines()[1] == "  OUTSIDE/packages, or PVE_PACKAGES: for deb-test"
+    assert (
+        checkout.output.splitlines()[1] == "  OUTSIDE/packages, or PVE_PACKAGES: for ci, deb-test"
+    )
     assert re.search(r"^deb-test +skipped", checkout.output, re.M)
-    assert set(SUITES) - set(checkout.ran) == {"deb-test"}
+    assert set(SUITES) - set(checkout.ran) == {"ci", "deb-test"}
+
+
+def test_perl_modules_that_do_not_load_count_as_missing(checkout):
+    assert not checkout.check(target="perl")
+    assert checkout.output.splitlines()[1].endswith("cannot load: for ci, test-pve")
 
 
 def test_a_mistyped_folder_is_refused(checkout):
