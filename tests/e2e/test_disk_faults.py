@@ -103,6 +103,17 @@ def test_node_recovers_lost_unsynced_writes_from_peers(lab, fault):
 
 
 @pytest.mark.thorough
+def test_systemctl_starts_the_daemon_on_the_simulated_disk_after_a_power_failure(lab):
+    LostWrites("node3").inject(lab)
+    lab.run("node3", "systemctl", "start", "pve-cluster")
+    pid = lab.run("node3", "cat", "/run/pve-cluster.pid")
+    repair(lab)
+    lab.run("node3", "sh", "-c", "echo new >/etc/pve/after && sync /etc/pve/after")
+    assert lab.run("node3", "cat", "/run/pve-cluster.pid") == pid
+    assert b"lab-disk /var/lib/pve-cluster " in lab.run("node3", "cat", "/proc/mounts")
+
+
+@pytest.mark.thorough
 def test_full_disk_blocks_changes_on_one_node_until_space_is_freed(lab):
     active = Active(lab)
     active.inject(DiskFull("node3"))

@@ -41,7 +41,7 @@ def start(
             start_quorum_device(provider, node)
     if Service.PMXCFS in services:
         if plan.options.disk:
-            provider.run(node, "sh", "-c", disk_layer.MOUNT, "sh", provider.python)
+            add_simulated_disk(provider, node)
         extra = ["-l"] if local or plan.local else []
         launch(provider, node, Override(Service.PMXCFS, program, environment), extra)
 
@@ -53,7 +53,10 @@ def has_simulated_disk(provider: Provider, node: str) -> bool:
 
 
 def add_simulated_disk(provider: Provider, node: str) -> None:
-    """Move one node to a simulated disk, in a lab that has none. That restarts its pmxcfs."""
+    """Move a node to a simulated disk, unless it is on one.
+
+    A running pmxcfs is restarted, since the mount would hide the database that it has open.
+    """
     if not has_simulated_disk(provider, node):
         was_running = provider.ask(node, "states")[Service.PMXCFS]["pid"] is not None
         stop(provider, node, [Service.PMXCFS])
