@@ -116,6 +116,10 @@ def next_steps(cook, node):
     findings = [*explained.get("causes", ()), *explained.get("concerns", ())]
     findings += [explained["error"]] if "error" in explained else []
     lines = [each["fix"] for each in findings if each["fix"]]
+    for each in findings:
+        if each["code"] == "left-out-journal":  # its hint says to remove them afterwards
+            logs = [Path(line).name for line in each["details"] if line.startswith("/")]
+            lines += [f"pmxcfs-db files --remove {name}" for name in logs]
     for recipe in (each["recipe"] for each in findings if each["recipe"]):
         steps = recipe_named(**recipe).steps
         lines += [each.command for each in steps if each.node == "node3" and not each.only_looks]

@@ -84,15 +84,18 @@ def left_out_journals(facts: Facts) -> Iterator[Advice]:
     """Report logs whose changes were not replayed into the database."""
     if journals := facts.status.get("left_out_journals"):
         sentence = (
-            "changes from before a crash are not in /etc/pve, because their journal does not match "
-            "the database: that was replaced, or changed by another program"
+            "changes from before a crash may be missing from /etc/pve, because their journal does "
+            "not match the database: that was replaced, or changed by another program"
         )
-        hint = "copy back what you need. This is reported until the files are removed"
+        hints = (
+            "in a cluster the other nodes usually have them: copy back only what is missing",
+            "this is reported until you remove the files with pmxcfs-db files --remove NAME",
+        )
         fix = " && ".join(
             shlex.join(["pmxcfs-db", "extract", path, f"/root/{Path(path).name}"])
             for path in reversed(journals)
         )
-        yield Advice("left-out-journal", sentence, (*journals, hint), ("pmxcfs-db files",), fix)
+        yield Advice("left-out-journal", sentence, (*journals, *hints), ("pmxcfs-db files",), fix)
 
 
 def set_aside(facts: Facts) -> Iterator[Advice]:
