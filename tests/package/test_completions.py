@@ -47,7 +47,9 @@ def test_zsh_completes(shells, line, words):
 @pytest.mark.parametrize(("line", "words"), OFFERED)
 def test_fish_completes(shells, line, words):
     offered = shells.run(shlex.join(["fish", "-c", f"complete -C {shlex.quote(line)}"]))
-    assert sorted(row.split("\t")[0] for row in offered.splitlines()) == words
+    typed = line.split(" ")[-1]  # fish 4 also offers fuzzy matches, such as --node for --d
+    matches = [row.split("\t")[0] for row in offered.splitlines() if row.startswith(typed)]
+    assert sorted(matches) == words
 
 
 @pytest.mark.parametrize(("line", "words"), OFFERED)

@@ -94,7 +94,8 @@ def package_for(release, revision="", *, is_compiled=True):
     Args:
         release: of Debian.
         revision: an earlier commit, which has build scripts of its own.
-        is_compiled: False builds an earlier release without mypyc, which saves minutes.
+        is_compiled: False saves minutes: it builds an earlier release without mypyc, or, if that
+            cannot do without, unoptimised.
     """
     sources, environment = REPOSITORY, dict(os.environ)
     if revision:
