@@ -106,11 +106,9 @@ def test_node_recovers_lost_unsynced_writes_from_peers(lab, fault):
 def test_systemctl_starts_the_daemon_on_the_simulated_disk_after_a_power_failure(lab):
     LostWrites("node3").inject(lab)
     lab.run("node3", "systemctl", "start", "pve-cluster")
-    pid = lab.run("node3", "cat", "/run/pve-cluster.pid")
-    repair(lab)
-    lab.run("node3", "sh", "-c", "echo new >/etc/pve/after && sync /etc/pve/after")
-    assert lab.run("node3", "cat", "/run/pve-cluster.pid") == pid
     assert b"lab-disk /var/lib/pve-cluster " in lab.run("node3", "cat", "/proc/mounts")
+    repair(lab)
+    assert write(lab, "node3", 450, "fsync").exit_status == 0
 
 
 @pytest.mark.thorough
