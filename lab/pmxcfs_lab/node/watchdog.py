@@ -10,6 +10,7 @@ Source: Linux's Documentation/watchdog/watchdog-api.rst and include/uapi/linux/f
 import errno
 import os
 import select
+import socket
 import stat
 import struct
 import time
@@ -18,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 DESCRIPTOR = "PMXCFS_LAB_WATCHDOG_FD"
-"""The environment variable that tells a booting machine which FUSE connection to mount."""
+"""The environment variable with the socket on which a booting machine gets the FUSE connection."""
 
 MODE = stat.S_IFREG | 0o600
 TIMEOUT_S = 60
@@ -40,10 +41,21 @@ class Watchdog:
 
     def __init__(self) -> None:
         self.fd = os.open("/dev/fuse", os.O_RDWR | os.O_NONBLOCK)
-        os.set_inheritable(self.fd, True)
         self.timeout_s = TIMEOUT_S
         self._deadline_s: float | None = None
         self._is_open = self._may_stop = False
+
+    def offer(self) -> socket.socket:
+        """Return an inheritable socket, from which the machine can receive `fd` once.
+
+        If `fd` itself were inherited, `unshare` would keep the connection open after this process
+        is killed. A caller that waits for a reply could then never exit, and nor could its machine.
+        """
+        ours, theirs = socket.socketpair()
+        with ours:
+            socket.send_fds(ours, [b"."], [self.fd])
+        theirs.set_inheritable(True)
+        return theirs
 
     def serve(self, pid: int, reset: Callable[[], None]) -> bool:
         """Serve the file until the process `pid` exits; return whether `reset` was called."""

@@ -41,8 +41,9 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` would hide how the machine ended
     pid_file_fd = processes.write_own_pid_file(Path(folder, f"{node}.{os.getpid()}{SUFFIX}"))
     timer = watchdog.Watchdog()
-    environment = os.environ | {watchdog.DESCRIPTOR: str(timer.fd)}
-    machine = subprocess.Popen(argv, close_fds=False, start_new_session=True, env=environment)
+    with timer.offer() as offer:
+        environment = os.environ | {watchdog.DESCRIPTOR: str(offer.fileno())}
+        machine = subprocess.Popen(argv, close_fds=False, start_new_session=True, env=environment)
     # Close our copies of the machine's PID file (standard input) and its listening sockets.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.closerange(3, pid_file_fd)
