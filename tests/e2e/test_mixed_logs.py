@@ -1,10 +1,11 @@
 """When packets are lost, our daemon logs the phrases that scripts look for in the C daemon's log.
 
-The loss is total, so that corosync's queue fills up while it waits for the token. Under random loss
-the counts differ: unlike the C daemon, ours holds back status values during a synchronisation.
+Each phrase has its own test, since libqb drops a line of the C daemon while another of its threads
+is logging, and the retries end at the moment when quorum is lost.
 """
 
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -22,8 +23,7 @@ pytestmark = [
 ]
 
 OURS, THEIRS = "node1", "node2"
-RETRY, LOST_QUORUM = "cpg_send_message retry", "node lost quorum"
-WITHIN_S = 75 * PATIENCE
+WITHIN_S = 90 * PATIENCE
 
 PUBLISH = """
 import contextlib, os, time
@@ -36,15 +36,31 @@ while not os.path.exists("/run/enough"):
 """
 
 
-def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
-    binaries = {THEIRS: os.environ["PMXCFS_REFERENCE"]}
-    lab = pmxcfs_clusters.make(3, binaries=binaries, switch=True, token_ms=10000)
+def mixed_cluster(clusters, **options):
+    return clusters.make(3, binaries={THEIRS: os.environ["PMXCFS_REFERENCE"]}, **options)
 
-    def counts(phrase):
-        return {node: lab.logs(node)["pmxcfs"].read_text().count(phrase) for node in (OURS, THEIRS)}
 
-    def has_lost_quorum():
-        assert all(counts(LOST_QUORUM).values()), counts(LOST_QUORUM)
+def test_lost_quorum_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
+    lab = mixed_cluster(pmxcfs_clusters)
+    lab.mark_logs()
+    lab.partition(OURS, THEIRS, "node3")
+    for node in (OURS, THEIRS):
+        assert lab.wait_for_log(node, "lost quorum").endswith("[status] notice: node lost quorum")
+
+
+def test_refused_messages_are_logged_in_the_c_daemons_words(pmxcfs_clusters):
+    """The loss is total, so that corosync's queue fills up while it waits for the token.
+
+    Under random loss the counts differ: unlike the C daemon, ours holds back status values during
+    a synchronisation.
+    """
+    lab = mixed_cluster(pmxcfs_clusters, switch=True, token_ms=40000)
+
+    def both_have_counted():
+        for node in (OURS, THEIRS):
+            log = lab.logs(node)["pmxcfs"].read_text()
+            counts = re.findall(r"\[status\] notice: cpg_send_message retry (\d+)$", log, re.M)
+            assert {"10", "20", "30"} <= set(counts), (node, counts)
 
     with ThreadPoolExecutor() as threads:
         publishers = [
@@ -53,13 +69,10 @@ def test_packet_loss_is_logged_in_the_c_daemons_words(pmxcfs_clusters):
         ]
         try:
             Active(lab).inject(LinkQuality(loss=1.0))
-            eventually(has_lost_quorum, within_s=WITHIN_S)
+            eventually(both_have_counted, within_s=WITHIN_S)
         finally:
             for node in (OURS, THEIRS):
                 lab.run(node, "touch", "/run/enough")
             Active(lab).heal_all(waits=False)
             for publisher in publishers:
                 publisher.result()
-    retries = counts(RETRY)
-    assert retries[THEIRS]
-    assert retries[OURS] >= max(3, retries[THEIRS] / 2)
