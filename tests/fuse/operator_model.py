@@ -56,6 +56,7 @@ STORIES = {
     "a look at a copy": "start this, stall, write a, kill, look-at-copy stop",
     "run directory removed": "start this, remove-run, stall, write a, kill",
     "upgrade after a stall": "start 0.3.0, stall, write a, kill",
+    "restore after an upgrade": "start 0.3.0, write a, copy cp, write b, kill, put-back restore",
 }
 
 

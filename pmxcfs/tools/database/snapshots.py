@@ -17,7 +17,7 @@ import shutil
 import struct
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -82,26 +82,30 @@ def private_copy(original: Path) -> Iterator[Path]:
         yield copy
 
 
-def copy_database(original: Path, copy: Path) -> None:
+def copy_database(original: Path, copy: Path, *, not_borrowed: Collection[Path] = ()) -> None:
     """Copy a database with all acknowledged changes, even while its daemon runs.
 
     Recent changes are in the daemon's journal or spool, which is replayed into the copy. These are
     read first, so that no change is missed if the daemon moves it into the database
     meanwhile. The copy may have its own SQLite write-ahead log (``-wal``).
 
-    Logs that the daemon would leave out are ignored.
+    Logs that the daemon would leave out are ignored. So are those in ``not_borrowed``, unless they
+    are certainly this database's own.
 
     Raises StorageError if the original cannot be read or keeps changing, or if the copy cannot be
     written.
     """
-    _copy_and_recover(original, copy)
+    _copy_and_recover(original, copy, not_borrowed)
 
 
-def _copy_and_recover(original: Path, copy: Path) -> Recovery | None:
+def _copy_and_recover(
+    original: Path, copy: Path, not_borrowed: Collection[Path] = ()
+) -> Recovery | None:
     """Copy a database, and return how it was recovered; None without logs, or if it is damaged."""
     for _ in range(TRIES):
         try:
             found = logs.read_logs(resolve_link(original))
+            found = [log for log in found if not (log.is_borrowed and log.path in not_borrowed)]
             if _copy_through_sqlite(original, copy) or _copy_bytes(
                 original, copy, without_log=wal.is_foreign(original)
             ):
@@ -142,9 +146,11 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     # A daemon's lock is in its state directory, even if the database there is only a link.
     link, database = database, resolve_link(database)
     with exclude_daemon(link), temporary_file_for(database) as temporary:
-        _copy_as_one_file(snapshot, temporary)
         try:
             found = logs.read_logs(database)
+            # A plain copy has the old database's mark, and so could pass for the spool's owner.
+            owned = [log.path for log in found if not log.is_borrowed]
+            _copy_as_one_file(snapshot, temporary, not_borrowed=owned)
             replayed, left_out = _recover_for_restore(database, found, temporary)
             keep_left_out(database, left_out, int(time.time()))
             kept = _back_up(database, replayed)
@@ -362,8 +368,8 @@ def _copy_bytes(original: Path, copy: Path, *, without_log: bool) -> bool:
     return _file_stamps(original) == before and not _is_recently_modified(before)
 
 
-def _copy_as_one_file(original: Path, copy: Path) -> None:
-    copy_database(original, copy)
+def _copy_as_one_file(original: Path, copy: Path, *, not_borrowed: Collection[Path] = ()) -> None:
+    copy_database(original, copy, not_borrowed=not_borrowed)
     try:
         with private_connection(copy) as connection:
             if connection.pragma("user_version"):  # the journal mark: a reference to a journal

@@ -91,6 +91,19 @@ def test_restore_keeps_it_if_the_database_is_gone(database, tmp_path):
     assert names(tree_of_log(left_out).entries()) == {"spooled"}
 
 
+def test_restore_does_not_replay_it_into_a_plain_copy(database, tmp_path, monkeypatch):
+    monkeypatch.setattr(logs, "RUN_DIR", options_for(database.parent).run_dir)
+    restore(database.rename(tmp_path / "copy.db"), database)
+    assert served(database) == {"stored"}
+    (left_out,) = left_out_logs(database)
+    assert names(tree_of_log(left_out).entries()) == {"spooled"}
+
+
+def test_restore_of_a_database_onto_itself_includes_it(database):
+    restore(database, database)
+    assert (served(database), left_out_logs(database)) == ({"stored", "spooled"}, [])
+
+
 @pytest.mark.parametrize("start", [served, settle])
 def test_it_is_replayed_without_the_journal(database, start):
     database.with_name("config.db-redo").unlink()
