@@ -42,6 +42,7 @@ from tests.fuse.operator_host import (
 from tests.support.polling import until
 
 NAMES = ("a", "b", "c", "d")
+TEMPORARY = ".new"
 WAL = Path(f"{DATABASE}-wal")
 SPOOLING = ("this", "0.3.0")
 """The releases that have a spool, and so go on working while the disk is stalled or full."""
@@ -105,8 +106,8 @@ class Operator:
 
     def replace(self, name):
         def save(content):
-            (MOUNTPOINT / ".new").write_bytes(content)
-            (MOUNTPOINT / ".new").rename(MOUNTPOINT / name)
+            (MOUNTPOINT / TEMPORARY).write_bytes(content)
+            (MOUNTPOINT / TEMPORARY).rename(MOUNTPOINT / name)
 
         self._change(name, self._new_content(), save)
 
@@ -314,10 +315,11 @@ class Operator:
         stored = read_with_sqlite(DATABASE)[0]
         for name, changes in self._changes.items():
             contents = [change.content for change in changes]
-            if stored.get(name) in contents:
-                last = len(contents) - contents[::-1].index(stored.get(name))
-                for change in changes[:last]:
-                    change.places.clear()
+            # If a transaction came between writing and renaming, the logs only have the rename.
+            for content in {stored.get(name), stored.get(TEMPORARY) or stored.get(name)}:
+                if content in contents:
+                    for change in changes[: len(contents) - contents[::-1].index(content)]:
+                        change.places.clear()
             changes.insert(0, Change(remaining.get(name), set()))
 
     def settle(self):
