@@ -179,10 +179,14 @@ class Host:
         return self.release is not None
 
     def stop(self):
+        """Return whether SIGTERM has sufficed. The C daemon may miss it, and is then killed."""
         self.thaw()
         self._process.terminate()
-        self._process.wait(WITHIN_S)
+        with suppress(subprocess.TimeoutExpired if self.release == "C" else ()):
+            self._process.wait(WITHIN_S)
+        has_ended = self._process.poll() is not None
         self.kill()
+        return has_ended
 
     def kill(self):
         if self._process is not None:

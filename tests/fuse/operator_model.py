@@ -214,7 +214,7 @@ class Operator:
     # Daemons.
 
     def stop(self):
-        self._host.stop()
+        self._was_c_killed = not self._host.stop()
         self._note_end()
 
     def kill(self):
