@@ -2,6 +2,7 @@
 
 import json
 import socket
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +14,8 @@ from pmxcfs.process import procfs
 
 ANSWER_WAIT_S_MAX = 5.0
 """The timeout for the daemon's response. It may wait 1 s for the disk, and 3 s for corosync."""
+
+COMMAND_LINE_WAIT_S_MAX = 2.0
 
 JsonObject = dict[str, Any]
 
@@ -98,4 +101,13 @@ def daemon_process(run_dir: Path) -> tuple[int | None, str]:
     except (OSError, ValueError):
         return None, ""
     state = procfs.state_of(pid)
-    return pid, state if state == "Z" or b"pmxcfs" in procfs.command_line_of(pid) else ""
+    return pid, state if state == "Z" or _may_be_pmxcfs(pid) else ""
+
+
+def _may_be_pmxcfs(pid: int) -> bool:
+    """Check a command line, which is unreadable while its process hangs in a page fault."""
+    lines: list[bytes] = []
+    reader = threading.Thread(target=lambda: lines.append(procfs.command_line_of(pid)), daemon=True)
+    reader.start()
+    reader.join(COMMAND_LINE_WAIT_S_MAX)
+    return not lines or b"pmxcfs" in lines[0]
