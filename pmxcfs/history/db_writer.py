@@ -359,7 +359,7 @@ class HistoryStore:
     def _has_free_space(self, size_bytes: int = 0) -> bool:
         space = os.statvfs(self._path.parent)
         try:
-            guard_against_sigbus(self._path.parent, size_bytes)
+            guard_against_sigbus(self._path, size_bytes)
         except FullDiskError:
             return False
         return space.f_bavail * space.f_frsize >= FREE_BYTES_MIN + size_bytes

@@ -282,7 +282,7 @@ class Database:
         Raise StorageError if either fails.
         """
         if self._last_stat is not None:
-            guard_against_sigbus(self._path.parent, size_bytes)
+            guard_against_sigbus(self._path, size_bytes)
         if not self._is_writable:
             check_free_space(self._path.parent)
             self._connection.close(True)  # first, since closing drops all locks of this process
@@ -338,7 +338,7 @@ def _make_private(path: Path) -> None:
 
 
 def _connect(path: Path) -> apsw.Connection:
-    guard_against_sigbus(path.parent)
+    guard_against_sigbus(path)
     return apsw.Connection(str(path))
 
 

@@ -64,18 +64,19 @@ def try_to_reserve(descriptor: int, size_bytes: int) -> bool:
     return False
 
 
-def guard_against_sigbus(directory: Path, size_bytes: int = 0) -> None:
+def guard_against_sigbus(database: Path, size_bytes: int = 0) -> None:
     """Raise FullDiskError if the disk is so full that SQLite could crash with SIGBUS.
 
     SQLite writes to a memory-mapped file, which causes SIGBUS if no disk block is free. That can
     only happen on btrfs, or with blocks under 4 KiB, so other file systems are not checked.
     ``size_bytes`` is how much the caller is about to write.
 
-    On a frozen file system, this waits for the thaw. Otherwise SQLite would wait in a page fault,
-    during which older kernels let no other thread of the process map memory.
+    On a frozen file system or a suspended ZFS pool, this waits until it resumes. Otherwise SQLite
+    would wait in a page fault, during which older kernels let no other thread map memory.
     """
-    with suppress(OSError):  # this waits like any write, and then fails without changing anything
-        (directory / ".no-such-directory").rmdir()
+    with suppress(OSError):  # like that page fault, this updates the file's ctime
+        os.chown(f"{database}-shm", -1, -1, follow_symlinks=False)
+    directory = database.parent
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
     _libc.statfs(os.fsencode(directory), found)
     if found[0] == _BTRFS or found[1] < _PAGE_BYTES:

@@ -2,7 +2,6 @@
 
 import subprocess
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from pmxcfs_lab.eventually import eventually
@@ -25,26 +24,16 @@ def disk(tmp_path):
 
 @pytest.mark.needs("ext4")
 def test_threads_wait_in_system_calls_and_not_in_page_faults(disk, new_daemon):
-    """On older kernels, a page fault that waits would block the event loop's next mmap()."""
     daemon = new_daemon()
     daemon.start("-l")
     ask(daemon.run_dir, "history")
-
-    def waits_in_calls_only():
-        threads = Path(f"/proc/{daemon.pid}/task").iterdir()
-        calls = []
-        for thread in threads:
-            with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
-                if "State:\tD" in (thread / "status").read_text():
-                    calls.append((thread / "syscall").read_text().split()[0])
-        assert calls
-        assert "-1" not in calls  # a fault on another disk ends, but one on the frozen disk stays
 
     subprocess.run(["fsfreeze", "--freeze", disk], check=True)
     try:
         with suppress(UnreachableError):  # on a busy host, the request times out
             ask(daemon.run_dir, "history")
-        eventually(waits_in_calls_only, within_s=WITHIN_S)
+        # A fault on another disk ends, but one on the frozen disk stays.
+        eventually(daemon.assert_waits_in_system_calls_only, within_s=WITHIN_S)
         assert ask(daemon.run_dir, "status")["status"]["pid"] == daemon.pid
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", disk], check=True)

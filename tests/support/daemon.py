@@ -149,6 +149,19 @@ class Daemon:
         """Whether the daemon's process is running."""
         return self._process is not None and self._process.poll() is None
 
+    def assert_waits_in_system_calls_only(self):
+        """Check that a thread waits for a disk, and that none does so in a page fault.
+
+        On older kernels, a page fault that waits would block the event loop's next mmap().
+        """
+        calls = []
+        for thread in Path(f"/proc/{self.pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+                if "State:\tD" in (thread / "status").read_text():
+                    calls.append((thread / "syscall").read_text().split()[0])
+        assert calls, "no thread waits"
+        assert "-1" not in calls, f"a thread waits in a page fault: {calls}"
+
     def assert_alive(self):
         assert self._process is not None
         assert self._process.poll() is None, "\n".join(self.log)

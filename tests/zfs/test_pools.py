@@ -10,12 +10,14 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from pmxcfs_lab import eventually
 
 from pmxcfs.storage.disk_health import FAILING_S_MAX
+from pmxcfs.tools.client import UnreachableError, ask
 from tests.support.daemon import Daemon
 from tests.zfs.files import content, count_saved, save
 from tests.zfs.pool import new_pool, run
@@ -121,6 +123,25 @@ def test_a_suspended_pool_holds_changes_back_but_no_reads(pool, daemon):
     run("rm", "-r", daemon.run_dir)
     daemon.start("-l")
     assert count_saved(daemon) == 2
+
+
+def test_on_a_suspended_pool_threads_wait_in_system_calls_and_not_in_page_faults(
+    pool, daemon, tmp_path
+):
+    pool.add_dataset("other", tmp_path / "other")
+    daemon.start("-l")
+    ask(daemon.run_dir, "history")
+    run("sync", *daemon.state_dir.glob("*-shm"))  # the next write to these pages causes a fault
+    write = ["dd", "if=/dev/zero", f"of={tmp_path}/other/late", "count=1", "conv=fsync"]
+    with pool.failing():
+        suspending = subprocess.Popen(write)
+        eventually(lambda: pool.state == "SUSPENDED")
+        with suppress(UnreachableError):  # the request times out
+            ask(daemon.run_dir, "history")
+        eventually(daemon.assert_waits_in_system_calls_only, within_s=30)
+        assert ask(daemon.run_dir, "status")["status"]["pid"] == daemon.pid
+    assert suspending.wait() == 0
+    assert daemon.stop() == 0
 
 
 def test_a_snapshot_of_a_running_daemon_has_the_synced_changes(pool, daemon, tmp_path):
