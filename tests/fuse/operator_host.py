@@ -25,6 +25,9 @@ WITHIN_S = 60 * PATIENCE
 DISK_TIMEOUT_S = 4
 """After this long, a daemon refuses the changes that wait for a stalled or full disk."""
 
+FREED_BYTES = 16 * 2**20
+"""At least this much is free on a disk that has not been filled."""
+
 NAMESPACES = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--mount-proc")
 
 
@@ -249,6 +252,8 @@ class Host:
         self.thaw()
         if self.is_full:
             shell('rm "$1/filler"; sync -f "$1"', self._disk)
+            # ZFS frees the space in the background.
+            until(lambda: shutil.disk_usage(self._disk).free > FREED_BYTES, within_s=WITHIN_S)
 
     def fill_run(self):
         _fill(RUN_DIR.with_name("filler"))
