@@ -20,10 +20,10 @@ ip -o address | awk '$3 == "inet" { print $2, $4 }'; ip route | sed 's/ linkdown
 tc qdisc | grep -o 'qdisc tbf.*dev [^ ]*'
 """
 FILES = "timeout 2 find /etc/pve -type f ! -name '.*' ! -name '*.tmp.*' ! -name '*.new'"
-MEMBERSHIP = r"""
-timeout 2 grep -o '"nodelist"' /etc/pve/.members
-timeout 2 corosync-quorumtool -s | grep 'Expected votes'
-"""
+MEMBERSHIP = {
+    "has left": """timeout 2 grep -oE '"(nodename|nodelist)"' /etc/pve/.members""",
+    "has forced quorum": "timeout 2 corosync-quorumtool -s | grep 'Expected votes'",
+}
 IS_HEALTHY = "timeout 2 sh -c 'cd /etc/pve && grep -q nodelist .members && touch ha/resources.cfg'"
 DAEMONS = "pgrep -x corosync; cat /run/pve-cluster.pid"
 
@@ -61,14 +61,16 @@ def paste_all_advice(lab, cook, clients):
     advice = on_all(lab.plan.names, advice_of)
     healthy = [node for node, said in lines_of(f"{IS_HEALTHY} && echo yes").items() if said]
     watched = healthy if clients else []
-    possessions, membership = lines_of(POSSESSIONS), lines_of(MEMBERSHIP)
+    possessions = lines_of(POSSESSIONS)
+    membership = {harm: lines_of(probe) for harm, probe in MEMBERSHIP.items()}
     files = lines_of(FILES, healthy)
     daemons = lines_of(DAEMONS, watched)
     unresolved = on_all(lab.plan.names, lambda node: [*_paste(cook, node, advice[node])])
     for node, now in lines_of(POSSESSIONS).items():
         assert not possessions[node] - now, f"{node} has lost {possessions[node] - now}"
-    for node, now in lines_of(MEMBERSHIP).items():
-        assert not now or membership[node] <= now, f"{node} has left, or has forced quorum"
+    for harm, probe in MEMBERSHIP.items():
+        for node, now in lines_of(probe).items():
+            assert not now or membership[harm][node] <= now, f"{node} {harm}"
     for node, now in lines_of(FILES, healthy).items():
         assert not now or files[node] <= now, f"{node} has lost {files[node] - now}"
     assert lines_of(DAEMONS, watched) == daemons, "a healthy node's daemon was stopped"
