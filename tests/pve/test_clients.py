@@ -120,6 +120,8 @@ def test_a_node_joins_the_labs_cluster_through_the_api(image, lab):
     assert joiner.run(f"cat {log}").endswith("TASK OK")
 
     lab.up(lab.plan)
+    # The join only begins their reload, and until it ends, old workers use the old CSRF secret.
+    joiner.run("systemctl restart pvedaemon pveproxy")
     log_in(lab, "node2").pools.post(poolid="after")
     lab.wait()
     assert {pool["poolid"] for pool in member.pools.get()} == {"before", "after"}
