@@ -100,8 +100,8 @@ def decide_join(own: Cluster | None, host: Cluster | None, running: Cluster | No
             lists no hosts.
         host: the cluster that /etc/corosync/corosync.conf describes; None if that file is missing
             or lists no hosts.
-        running: the cluster that the running corosync is configured for; None if corosync does not
-            respond.
+        running: the cluster that the running corosync is configured for; None if that lists no
+            hosts.
     """
     if own is None or running is None:
         return JoinDecision.JOIN

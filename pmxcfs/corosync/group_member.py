@@ -54,7 +54,9 @@ class CpgGroup(ServiceClient):
         quorum: the quorum watcher, which is polled before any event is passed to ``sink``.
             Otherwise a loss of quorum, which arrives on a separate connection, could be noticed
             late. An isolated node would then apply messages that no other node receives.
-        admission: awaited before each attempt to join; returns when this node may join.
+        admission: returns when this node may join, or fails the attempt with CorosyncError. It is
+            awaited after connecting, so that the join fails if corosync has restarted since,
+            perhaps in another cluster.
         on_change: called on every membership change. The sink receives an event too.
         guard: ends the membership if this process dies, but cannot exit.
         is_void_after_change: tells which outgoing messages a membership change makes useless. They
@@ -142,7 +144,6 @@ class CpgGroup(ServiceClient):
             nursery.start_soon(self._sender.report_refusals)
             while not self._has_left_permanently:
                 await self.wait_for_next_attempt()
-                await self._admission()
                 if not self._has_left_permanently:  # it may have been set while we waited
                     await self.attempt(CpgHandle(), self._run_membership)
 
@@ -152,6 +153,9 @@ class CpgGroup(ServiceClient):
         ``handle`` must be a new connection: once a client has left a group, corosync rejects any
         further join on that connection.
         """
+        await self._admission()
+        if self._has_left_permanently:
+            return
         self._leave_requested = trio.Event()
         self.sink([Connected(handle.me)])
         self._on_change()

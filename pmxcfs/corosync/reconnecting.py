@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -18,6 +19,7 @@ from pmxcfs.corosync.handle import (
 )
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
+from pmxcfs.loop.cleanup import with_cleanup
 
 ABSENT_S = 0.5
 """How long to wait before connecting again if corosync was not running."""
@@ -103,6 +105,11 @@ class ServiceClient:
         Opening the connection blocks until corosync responds or dies. A timeout would not help:
         there is no connection to abort yet, and another attempt would block just as long.
         """
+        await with_cleanup(partial(self._open_and_use, handle, use), partial(self._close, handle))
+
+    async def _open_and_use(
+        self, handle: AnyHandle, use: Callable[[AnyHandle], Awaitable[None]]
+    ) -> None:
         try:
             await in_worker(
                 call_with_late_warning, handle.open, ANSWER_S_MAX, self.note_slow_connect
@@ -117,9 +124,10 @@ class ServiceClient:
                 self.note_failure(_first(ours))
             if others is not None:
                 raise others from None
-        finally:
-            if not await close_with_timeout(handle, CLOSE_S_MAX):
-                self._log.warning("corosync is not responding, aborting the connection")
+
+    async def _close(self, handle: Handle[Any]) -> None:
+        if not await close_with_timeout(handle, CLOSE_S_MAX):
+            self._log.warning("corosync is not responding, aborting the connection")
 
     def note_left(self) -> None:
         """Record that this node is leaving the process group.

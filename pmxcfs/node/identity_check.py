@@ -4,6 +4,8 @@ Source: docs/protocol/replication.md, "Newcomers".
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -29,6 +31,7 @@ from pmxcfs.corosync.handle import (
     request_with_timeout,
 )
 from pmxcfs.log import get_logger
+from pmxcfs.loop.cleanup import with_cleanup
 from pmxcfs.node.driver import Driver
 
 log = get_logger("dcdb")
@@ -70,14 +73,20 @@ class Admission:
         )
 
     async def wait(self) -> None:
-        """Wait until this node can safely join the process group that replicates /etc/pve."""
+        """Wait until this node can safely join the process group that replicates /etc/pve.
+
+        Raises:
+            CorosyncError: corosync does not respond, so its cluster is unknown.
+        """
         is_logged = False
         while True:
-            running, text = await self._query_running_cluster(), b""
+            try:
+                running, text = await _query_running_cluster(), b""
+            finally:
+                self.other_cluster = None
             if needs_host_conf(tree_cluster(self._driver.replica), running):
                 text = await in_worker(read_conf, self._path)
             decision = decide_join(tree_cluster(self._driver.replica), cluster_of(text), running)
-            self.other_cluster = None
             if decision is JoinDecision.WAIT and running is not None:
                 self.other_cluster = running.name or ""
             match decision:
@@ -114,26 +123,28 @@ class Admission:
         while True:
             await self._became_newcomer.wait()
             while replica.is_newcomer:
-                is_due = may_bootstrap(replica, tree_cluster(replica))
-                if is_due and may_bootstrap(replica, await self._query_running_cluster()):
-                    log.info(
-                        "all nodes are new to this cluster: initialising the cluster from this "
-                        "node's /etc/pve"
-                    )
-                    self._driver.bootstrap()
+                with suppress(CorosyncError):
+                    is_due = may_bootstrap(replica, tree_cluster(replica))
+                    if is_due and may_bootstrap(replica, await _query_running_cluster()):
+                        log.info(
+                            "all nodes are new to this cluster: initialising the cluster from this "
+                            "node's /etc/pve"
+                        )
+                        self._driver.bootstrap()
                 await trio.sleep(BOOTSTRAP_PERIOD_S)
             self._became_newcomer = trio.Event()
 
-    async def _query_running_cluster(self) -> Cluster | None:
-        """Return the cluster that the running corosync belongs to.
 
-        Return None if corosync does not respond, or if its configuration lists no hosts.
-        """
-        handle = CmapHandle()
-        try:
-            await request_with_timeout(handle, handle.open)
-            return running_cluster(await request_with_timeout(handle, handle.read))
-        except CorosyncError:
-            return None  # then the group cannot be joined either
-        finally:
-            await close_with_timeout(handle, ANSWER_S_MAX)
+async def _query_running_cluster() -> Cluster | None:
+    """Return the cluster of the running corosync; None if its configuration lists no hosts.
+
+    Raises:
+        CorosyncError: corosync does not respond.
+    """
+    handle = CmapHandle()
+
+    async def query() -> Cluster | None:
+        await request_with_timeout(handle, handle.open)
+        return running_cluster(await request_with_timeout(handle, handle.read))
+
+    return await with_cleanup(query, partial(close_with_timeout, handle, ANSWER_S_MAX))

@@ -6,6 +6,7 @@ Commands:
 
 * ``{"do": "send", "messages": [TEXT...]}``: multicast each; ``"pad": N`` makes them N bytes.
 * ``{"do": "leave", "permanently": BOOL}``.
+* ``{"do": "admit"}``: with ``--admission=manual``, let the join that has said ``asks`` proceed.
 * ``{"do": "lag"}``: report the event loop's maximum lag since the previous such command.
 * ``{"do": "traffic"}``: say how many messages were sent, and how often corosync was too busy.
 * ``{"do": "cancel"}``: cancel the group's task and say how long it took to end.
@@ -36,19 +37,28 @@ def main():
     arguments.add_argument("--gap", type=float, default=0.2)
     arguments.add_argument("--stall", type=float, default=10.0)
     arguments.add_argument("--close", type=float, default=1.0)
+    arguments.add_argument("--admission", choices=["manual"])
     given = arguments.parse_args()
     logging.basicConfig(level=logging.DEBUG)
     reconnecting.ABSENT_S = reconnecting.TICK_S = given.tick
     reconnecting.GAP_S = given.gap
     reconnecting.CLOSE_S_MAX = group_member.CLOSE_S_MAX = given.close
     sender.STALL_S_MAX = given.stall
-    group = CpgGroup(given.group.encode(), _say_events)
-    trio.run(_Process(group).run)
+    admitted = trio.Semaphore(0)
+
+    async def admission():
+        if given.admission:
+            _say(asks=True)
+            await admitted.acquire()
+
+    group = CpgGroup(given.group.encode(), _say_events, admission=admission)
+    trio.run(_Process(group, admitted).run)
 
 
 class _Process:
-    def __init__(self, group):
+    def __init__(self, group, admitted):
         self._group = group
+        self._admitted = admitted
         self._lag_s = 0.0
         self._running = trio.CancelScope()
         self._ended = trio.Event()
@@ -80,6 +90,8 @@ class _Process:
                 _say(done="send")
             case "leave":
                 self._group.leave(permanently=order["permanently"])
+            case "admit":
+                self._admitted.release()
             case "lag":
                 _say(lag_s=self._lag_s)
                 self._lag_s = 0.0

@@ -47,6 +47,19 @@ def test_a_group_that_starts_before_corosync_is_joined_later(corosyncs):
         member.wait_for(lambda events: ConfigurationChange in kinds(events), "joined")
 
 
+def test_admission_does_not_hold_for_a_restarted_corosync(corosyncs):
+    with corosyncs.member(1, admission="manual") as member:
+        member.process.await_line("asks")
+        corosyncs.kill(1)
+        corosyncs.make_whole()
+        member.process.order(do="admit")
+        member.wait_for(lambda events: len(events) >= 2, "the outcome of the join")
+        assert kinds(member.events) == [Connected, Disconnected]
+        member.process.await_line("asks")
+        member.process.order(do="admit")
+        member.await_members(member.me)
+
+
 def test_leaving_member_is_notified_and_rejoins(member):
     member.leave(permanently=False)
     member.wait_for(lambda events: kinds(events).count(Connected) == 2, "connected again")

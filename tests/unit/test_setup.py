@@ -1,5 +1,6 @@
 """A build without the headers reports the missing packages before it compiles anything."""
 
+import ast
 import os
 import runpy
 import subprocess
@@ -48,3 +49,15 @@ def test_every_module_that_is_listed_for_compilation_exists():
     modules = runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]()
     assert modules
     assert [module for module in modules if not (ROOT / module).is_file()] == []
+
+
+def test_no_compiled_module_awaits_in_a_finally_clause():
+    """mypyc's code for that raises stale exceptions: see pmxcfs/loop/cleanup.py."""
+    places = []
+    for module in runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]():
+        nodes = ast.walk(ast.parse((ROOT / module).read_text()))
+        attempts = [node for node in nodes if isinstance(node, ast.Try)]
+        for clause in (each for node in attempts for each in node.finalbody):
+            awaits = [node for node in ast.walk(clause) if isinstance(node, ast.Await)]
+            places += [f"{module}:{node.lineno}" for node in awaits]
+    assert places == []
