@@ -210,6 +210,8 @@ def test_blocked_caller_exits_promptly_when_killed_or_interrupted(lab, nodes):
             assert b"KeyboardInterrupt" in said
             assert b"answered" not in said
         look(nodes["node1"])
+    # lab.wait() alone may return before the resumed corosync has noticed that it was excluded.
+    eventually(lambda: nodes["node1"].run("printf again > /etc/pve/before").rc == 0)
     lab.wait()
     assert ask(nodes["node1"], "after-them")[0] == "done"
     lab.trees_are_equal()
