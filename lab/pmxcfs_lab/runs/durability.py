@@ -15,7 +15,7 @@ Source: docs/guarantees.md, "Durability".
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 
 from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording
 from pmxcfs_lab.runs.run_format import Observation
@@ -61,6 +61,9 @@ class LossRules:
         names, self._spans = recording.run.nodes, recording.spans
         self._disconnections = {name: list(_disconnections_of(recording, name)) for name in names}
         self._observations = recording.observations
+        self._calls_to_dead_mounts = [
+            call for call in recording.calls if call.errno in ("ENOTCONN", "ECONNABORTED")
+        ]
         self.c_daemons = _c_daemons(recording)
         self._outages = [
             span.began_s
@@ -137,12 +140,16 @@ class LossRules:
     def _down_at(self, node: str, began_s: float) -> float:
         """Return when a node's daemon went down after a fault that began at `began_s`.
 
-        If no status sample shows the daemon down, assume that it went down as the fault began.
+        A short outage can fall between two status samples, so a call that found the mount dead
+        counts too. Without either, assume that the daemon went down as the fault began.
         """
-        samples = (
-            sample for sample in self._observations if sample.node == node and sample.t >= began_s
+        seen = (
+            sample.t
+            for sample in self._observations
+            if sample.node == node and not sample.up.get("pmxcfs", True)
         )
-        return next((sample.t for sample in samples if not sample.up.get("pmxcfs", True)), began_s)
+        felt = (call.ended_s for call in self._calls_to_dead_mounts if call.node == node)
+        return next((t for t in chain(seen, felt) if t >= began_s), began_s)
 
     def earliest_loss_s(self, call: Call) -> float:
         """Return the earliest time at which a fault could have undone the write `call`.

@@ -115,6 +115,16 @@ def test_only_fsynced_writes_must_survive_cluster_wide_power_loss(story):
     assert len(story.violations("survival")) == 1
 
 
+def test_power_loss_between_two_status_samples_excuses_only_earlier_writes(story):
+    story.fault(10.0, 40.0, "stale_winner", node="node2", way="power_of_others")
+    story.update(1, 20.0)
+    assert len(story.violations("survival")) == 1
+    story.call("update", "g", 21.0, 21.1, outcome="unknown", errno="ENOTCONN")
+    assert story.violations("survival") == []
+    story.update(2, 25.0)
+    assert len(story.violations("survival")) == 1
+
+
 def test_writes_of_a_node_forced_into_local_mode_may_be_lost(story):
     story.keeps(story.update(1, 10.5))
     story.call("fsync", "folder", 10.7, 10.8)
