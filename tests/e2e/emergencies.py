@@ -263,6 +263,7 @@ EMERGENCIES = {
     "database-edited-by-sql": Emergency(
         [
             "systemctl stop pve-cluster",
+            "ssh 10.97.0.1 'echo missed >/etc/pve/notes'",  # or the edit would discard nothing
             'sqlite3 /var/lib/pve-cluster/config.db "UPDATE tree SET version = version + 99999 '
             "WHERE inode = 0; UPDATE tree SET data = 'edited' WHERE name = '100.conf'\"",
             "systemctl start pve-cluster",
