@@ -27,6 +27,7 @@ from pathlib import Path
 from textwrap import indent
 
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR
+from pmxcfs.storage.journal import halves_in
 from pmxcfs.storage.writer import QUIET_S
 from tests.fuse.operator_host import (
     DATABASE,
@@ -232,6 +233,10 @@ class Operator:
         self._host.free_run()
         self._has_lost_journal = self._writes_to_no_spool = False
         self._crash_marks |= {read_with_sqlite(DATABASE, with_wal=wal)[1] for wal in (False, True)}
+        # Until the journal says that a transaction is on disk, a power failure can still undo it.
+        with suppress(FileNotFoundError):
+            halves = halves_in(Path(f"{DATABASE}-redo").read_bytes())
+            self._crash_marks |= {half.number - 1 for half in halves[-1:] if not half.is_first}
 
     def start(self, release):
         host = self._host

@@ -51,6 +51,14 @@ def scene(tmp_path):
     return Scene(tmp_path)
 
 
+def test_previous_mark_is_replayed_only_until_the_transaction_is_on_disk(scene):
+    assert scene.journal.append([message(1)])
+    previous, current = scene.mark, scene.journal.turn()
+    assert scene.log.replays == {previous: [message(1)], current: []}
+    scene.release()
+    assert scene.log.replays == {current: []}, "a copy with the previous mark is a backup now"
+
+
 def test_messages_are_retained_until_the_database_has_them(scene):
     assert scene.journal.append([message(1), message(2)])
     assert scene.journal.append([message(3)])
