@@ -16,6 +16,13 @@ def test_healthy_nodes_renew_in_time_under_random_faults():
     assert live_soak.main(["--seed", "1", "--worlds", "3"]) == 0
 
 
+@pytest.mark.parametrize(
+    "seed", ["441900", "441920"], ids=["stop with a locked database", "start on a slow disk"]
+)
+def test_a_sick_node_may_stop_and_start_slowly(seed):
+    assert live_soak.main(["--seed", seed, "--worlds", "1"]) == 0
+
+
 def test_a_seed_repeats_a_run():
     script = live_soak.random_script(6, 3)
     assert run_script(3, script) == run_script(3, script)

@@ -63,8 +63,10 @@ class Disk:
         finally:
             self.may_block = could_block
             if self.fault in {"slow", "locked"} and self._syncs:
-                # SQLite waits a second for a lock.
-                with trio.move_on_after(self._syncs * SLOW_SYNC_S if self.fault == "slow" else 1):
+                # SQLite waits a second for a lock. A stopping daemon awaits its thread's result.
+                is_locked = self.fault == "locked"
+                wait_s = 1 if is_locked else self._syncs * SLOW_SYNC_S
+                with trio.move_on_after(wait_s, shield=is_locked):
                     await self._changed.wait()
 
     def access(self, name, target, *arguments):
