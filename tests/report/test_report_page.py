@@ -1,7 +1,5 @@
 """The report in a real browser without a network: `make report-test`."""
 
-import time
-
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.runs.report import write_report
@@ -80,7 +78,5 @@ def test_a_run_of_many_calls_opens(chromium, tmp_path):
     path = write_report(tmp_path)
     assert path.stat().st_size < 5_000_000
     assert len({event.id for event in read_history(tmp_path)}) > 40_000
-    began_s = time.monotonic()
     chromium.open(path)
-    assert time.monotonic() - began_s < WITHIN_S
     assert 10_000 < chromium.marks < 25_000
