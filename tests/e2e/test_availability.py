@@ -47,11 +47,22 @@ def renewing(lab, nodes=(), **settings):
     with LockClients(lab, nodes, **{"every_s": EVERY_S, **settings}) as clients:
         try:
             yield clients
+        except (AssertionError, LabError):
+            print_threads(lab)  # healing ends the waits that explain a failure
+            raise
         finally:
             print(f"\nlongest times without a renewal: {clients.longest_gaps()}")
             Active(lab).heal_all(waits=False)
     lab.wait()
     lab.trees_are_equal()
+
+
+def print_threads(lab):
+    """Print where each thread of each daemon waits in the kernel, and the daemon's open files."""
+    script = 'cd /proc/"$1" && grep "" task/*/comm task/*/syscall task/*/stack; ls -l fd'
+    for node in lab.running():
+        if pid := lab.services(node)["pmxcfs"]["pid"]:
+            print(node, lab.exec(node, "sh", "-c", script, "sh", str(pid)).stdout.decode())
 
 
 def assert_renewed(clients, nodes, bound_s):
