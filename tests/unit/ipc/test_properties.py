@@ -82,7 +82,7 @@ def test_answers_for_all_guests_follow_each_change():
 
 def test_reading_many_configurations_yields_to_other_tasks(monkeypatch):
     memdb, properties = a_cluster(100), AllProperties()
-    monkeypatch.setattr(module, "TIME_SLICE_S", 0.0)
+    monkeypatch.setattr(module, "TIME_SLICE_S", float("-inf"))  # the scan time extends it
     pauses = 0
     while True:
         try:
