@@ -126,11 +126,14 @@ def test_dead_corosync_is_reported_with_start_command(lab, nodes):
 
 
 def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
-    with stopped(lab, "node3"):
-        lab.stop("node2", [Service.PMXCFS])
+    def node3_is_blamed():  # the advice only names a node once the wait is long
         cause = wait_for_causes(nodes["node1"], "not-synced")["not-synced"]
         assert "waiting for node3 (id 3, pid" in cause["details"][0]
         assert f"ssh {address_of(lab)} pmxcfs-ctl status" in cause["commands"]
+
+    with stopped(lab, "node3"):
+        lab.stop("node2", [Service.PMXCFS])
+        eventually(node3_is_blamed, within_s=WITHIN_S)
         status, text = ctl(nodes["node3"], "status")
         assert status == 2
         assert "pmxcfs is running, but does not answer" in text
