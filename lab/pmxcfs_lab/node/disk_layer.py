@@ -127,6 +127,7 @@ class DiskLayer:
         self._is_powered_off = False
         self._unsynced: dict[int, UnsyncedWrites] = {}  # by inode number
         self._changes: list[Callable[[], object]] = []  # undo functions for directory changes
+        self._renamed_shm: set[str] = set()  # libfuse renames a file that is removed while open
 
     @_exclusive
     def fail(self, failures: Failures) -> None:
@@ -245,6 +246,7 @@ class DiskLayer:
         self._wait_while_stalled()
         place = self._backing_path(path)
         removed = self._hide(place)
+        self._renamed_shm.discard(path)
         self._changes.append(lambda: removed.rename(place))
 
     @_exclusive
@@ -253,6 +255,8 @@ class DiskLayer:
         source, target = self._backing_path(old), self._backing_path(new)
         removed = self._hide(target) if target.exists() else None
         source.rename(target)
+        if old.endswith(SHM_SUFFIX):
+            self._renamed_shm.add(new)
 
         def undo() -> None:
             target.rename(source)
@@ -270,9 +274,10 @@ class DiskLayer:
         """Apply the simulated disk faults to a call on `path`: delay it, or raise EIO or ENOSPC.
 
         `grows` says that the call needs more disk space, and so fails on a full disk. SQLite's
-        shared-memory file (-shm) is exempt from these delays and errors.
+        shared-memory file (-shm) is exempt from these delays and errors. Unlike a disk, FUSE writes
+        it within munmap, so a delay would block every mmap of the process.
         """
-        if path.endswith(SHM_SUFFIX):
+        if path.endswith(SHM_SUFFIX) or path in self._renamed_shm:
             return
         self.condition.wait_for(lambda: not self.failures.delay_ms, self.failures.delay_ms / 1000)
         if call == "fsync":

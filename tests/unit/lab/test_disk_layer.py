@@ -27,6 +27,14 @@ def test_power_cut_discards_unsynced_writes(layer, tmp_path):
     assert (tmp_path / "file").read_bytes() == b"a" * 2000
 
 
+def test_a_removed_shm_file_has_no_faults_while_it_is_open(layer):
+    """FUSE writes it within munmap. If that waited, so would every mmap of the process."""
+    file = make(layer, "/config.db-shm", b"a")
+    layer.rename("/config.db-shm", "/.fuse_hidden01")  # what libfuse does instead of the unlink
+    layer.fail(Failures(failing=("write",)))
+    assert layer.write("/.fuse_hidden01", b"b", 0, file) == 1
+
+
 def test_a_torn_write_is_old_or_new_by_whole_sectors(layer, tmp_path):
     file = make(layer, "/file", b"a" * 51_200)
     layer.write("/file", b"b" * 51_200, 0, file)
