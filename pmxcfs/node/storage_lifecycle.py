@@ -187,13 +187,11 @@ async def run_storage(
         storage.check_spool()  # during a stall it has the only copy, even if no change follows
         driver.follow_disk()
 
-    await storage.start()
     try:
-        driver.follow_disk()
         async with trio.open_nursery() as nursery:
+            await nursery.start(storage.run, driver.follow_disk, driver.on_storage_failed)
             await nursery.start(_watch, stored)
             nursery.start_soon(syncs.run)
-            nursery.start_soon(storage.run, driver.follow_disk, driver.on_storage_failed)
             nursery.start_soon(storage.progress.watch, on_check)
             nursery.start_soon(_keep_tree_on_failure, stored, driver)
             yield

@@ -48,6 +48,11 @@ several pages and syncs the disk several times, so it should batch many changes.
 WRITE_DELAY_S_MAX = 60.0
 """The longest delay until a change reaches the database, even if changes never pause."""
 
+START_WAIT_S = 3.0
+"""How long a start waits for the first update of the database, which syncs the disk many times.
+On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
+"""
+
 RETRY_S = 1.0
 
 Result = TypeVar("Result")
@@ -56,7 +61,7 @@ Result = TypeVar("Result")
 class Writer:
     """Takes the replica's effects without blocking, and stores them.
 
-    Call ``start``, ``run``, ``stop`` and ``close``, each after the previous one has ended.
+    Call ``run``, ``stop`` and ``close``, each after the previous one has ended.
 
     Args:
         recovered: what the database lacks at startup.
@@ -98,7 +103,7 @@ class Writer:
         self._journal_lock = trio.Lock()
         self._reserved_bytes = 0  # a copy of the journal's, which a thread may be changing
         self._journal_thread, self._database_thread = ReserveThread(), ReserveThread()
-        self._changed = trio.Event()
+        self._changed, self._has_tried = trio.Event(), trio.Event()
         self._scheduler: CallbackScheduler | None = None
         self._is_timer_set = False
         self._on_progress: Callable[[], None] = lambda: None
@@ -190,24 +195,19 @@ class Writer:
 
     # The life cycle.
 
-    async def start(self) -> None:
-        """Store what was recovered, and open the journal; raise StorageError if it never can."""
-        try:
-            await self.write_all()
-        except TemporaryStorageError as error:
-            # Unlike a lock, a full disk will not clear soon.
-            self.progress.note_failure(error, has_grace=not isinstance(error, FullDiskError))
-            log.warning(
-                "cannot write to the database at startup: retrying in the background",
-                error=str(error),
-            )
-
     async def run(
-        self, on_progress: Callable[[], None], on_failure: Callable[[StorageError], None]
+        self,
+        on_progress: Callable[[], None],
+        on_failure: Callable[[StorageError], None],
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Write to the disk until cancelled, or until it fails permanently.
 
-        ``on_progress`` is called whenever ``progress`` may have changed.
+        ``on_progress`` is called whenever ``progress`` may have changed. The task counts as started
+        after the first attempt to store what was recovered, or after ``START_WAIT_S``.
+
+        Raises:
+            StorageError: the disk has failed permanently before that.
         """
         self._scheduler, self._on_progress = callback_scheduler(), on_progress
         self._hurry()
@@ -215,8 +215,14 @@ class Writer:
             async with trio.open_nursery() as loops:
                 loops.start_soon(self._keep_appending, on_failure)
                 loops.start_soon(self._keep_updating, on_failure)
+                with trio.move_on_after(START_WAIT_S):
+                    await self._has_tried.wait()
+                if (failure := self._failure) is None:
+                    task_status.started()
         finally:
             self._on_progress = lambda: None
+        if failure is not None:
+            raise failure
 
     async def write_all(self) -> None:
         """Write everything to the database now, unless ``run`` is active; raise StorageError."""
@@ -322,12 +328,19 @@ class Writer:
             except TemporaryStorageError as error:
                 is_full = isinstance(error, FullDiskError)
                 # Unlike a lock, a full disk will not clear soon, so a caller must not wait for it.
-                is_awaited = self.awaited > self.progress.stored
+                is_starting = not self._has_tried.is_set()
+                is_awaited = is_starting or self.awaited > self.progress.stored
                 self.progress.note_failure(error, has_grace=not (is_full and is_awaited))
+                if is_starting:
+                    log.warning(
+                        "cannot write to the database at startup: retrying in the background",
+                        error=str(error),
+                    )
                 self._retry_s = monotonic() + (RETRY_S if is_full else RETRY_S / 10)
             except StorageError as error:
                 self._failure = error
                 on_failure(error)
+            self._has_tried.set()
             self._announce()
 
     def _update_due_s(self) -> float:

@@ -209,6 +209,18 @@ def test_a_daemon_that_is_killed_during_a_stall_blocks_nobody(lab, sick):
     assert_saved(lab, "synced")
 
 
+def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
+    with renewing(lab) as clients:
+        Active(lab).inject(SlowSyncs("node3", delay_s=15))
+        save(lab, "node3", "before")
+        lab.kill("node3", ["pmxcfs"])
+        lab.start("node3", ["pmxcfs"])
+        assert_renewed(clients, ["node3"], RECOVERED_S)
+        save(lab, "node3", "after")
+    assert_saved(lab, "before")
+    assert_saved(lab, "after")
+
+
 def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab):
     with renewing(lab) as clients:
         for node in lab.plan.names:

@@ -96,6 +96,7 @@ class Daemon:
         """Start the daemon, make random changes, and stop it."""
         with ExitStack() as stack:
             for module, name, value in (
+                (writer, "START_WAIT_S", self._rng.choice((0, writer.START_WAIT_S))),
                 (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
                 (trio._core._run, "_r", self._rng),
                 (writer, "in_thread", self._in_thread),
@@ -144,12 +145,11 @@ class Daemon:
     async def _live(self):
         with open_storage(self._options) as stored:
             self._stored = stored
-            await stored.storage.start()
-            self._is_serving = True
-            self._has(self._begins())
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(stored.storage.run, self._follow_disk, self._fail)
+                await nursery.start(stored.storage.run, self._follow_disk, self._fail)
+                self._is_serving = True
+                self._has(self._begins())
                 for _ in range(self._steps):
                     self._act()
                     await self._pause()

@@ -2,10 +2,11 @@
 
 import os
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import trio
 
+from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
 from pmxcfs.replication.events import Commit
@@ -45,7 +46,7 @@ def crash_after(path, *operations, brought=(), is_journalled=True):
 
 def _run_until_killed(path, brought, operations, is_journalled):
     async def run(storage, memdb):
-        await storage.start()
+        await storage.write_all()
         put(storage, memdb, brought)
         await storage.write_all()
         put(storage, memdb, operations)
@@ -64,7 +65,8 @@ def _run_until_killed(path, brought, operations, is_journalled):
 def started(options):
     """Open a daemon's storage and make its first write. Stop it cleanly at the end."""
     with open_storage(options) as stored:
-        trio.run(stored.storage.start)
+        with suppress(TemporaryStorageError):  # the daemon retries later
+            trio.run(stored.storage.write_all)
         try:
             yield stored
         finally:

@@ -44,7 +44,7 @@ class PastFile:
         self._unshared = database.with_name(database.name + UNSHARED_SUFFIX)
         self._record = b""
         self._number = self._free_slot = 0
-        self._is_new = False
+        self._is_new = self._needs_sync = False
         self._has_failed = False
 
     def read(self) -> bytes:
@@ -59,8 +59,7 @@ class PastFile:
         slots = [_record_in(content[slot * _SLOT_BYTES :]) for slot in (0, 1)]
         self._number, record = max(slots)
         self._free_slot = 1 - slots.index((self._number, record))
-        with suppress(OSError):  # the previous daemon may have been killed before it synced
-            sync(self._path)
+        self._needs_sync = True  # the previous daemon may have been killed before it synced
         return record
 
     def unshared_since(self) -> int | None:
@@ -78,7 +77,14 @@ class PastFile:
         return int(text) if text.strip().isdigit() else 1
 
     def store(self, record: bytes) -> None:
-        """Write and sync a record, unless it is empty or was the last one to be stored."""
+        """Write and sync a record, unless it is empty or was the last one to be stored.
+
+        The first call also syncs the record that was read, which would delay the daemon's start.
+        """
+        if self._needs_sync:
+            with suppress(OSError):
+                sync(self._path)
+            self._needs_sync = False
         if record in (b"", self._record):
             return
         self._number += 1

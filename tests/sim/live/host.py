@@ -48,7 +48,7 @@ class Host:
         defect: one of ``DEFECTS``, or None. A daemon that garbles cannot parse any message.
         awake: unset while the daemon hangs.
         starved_s: since when the daemon has had too little CPU time for a flood of changes.
-        started_s: when the daemon last became ready, which a slow disk delays.
+        started_s: when the daemon last started.
         woke_s: when its last hang ended.
     """
 
@@ -153,7 +153,7 @@ class Host:
             Wiring(cluster.groups["tree"], flow_control=cluster.flow_control),
             Wiring(cluster.groups["status"]),
         )
-        self.driver = driver
+        self.driver, self.started_s = driver, trio.current_time()
         assert self._last_tree in (None, self.tree), f"{name} has lost changes in a restart"
         self.disk.may_block, self._watchdog = False, trio.CancelScope()
         try:
@@ -162,7 +162,6 @@ class Host:
                 cluster.stay_connected(self.awake),
                 trio.open_nursery() as programs,
             ):
-                self.started_s = trio.current_time()
                 programs.start_soon(program)
                 with self._watchdog:
                     await self._stop.wait()

@@ -88,7 +88,8 @@ def spool_no_kept_tree(patch):
 
 
 def never_write_the_database(patch):
-    async def sleep(self, *rest):
+    async def sleep(self, *rest, task_status):
+        task_status.started()
         await trio.sleep_forever()
 
     patch.setattr(Writer, "run", sleep)

@@ -4,11 +4,12 @@ import os
 import threading
 import tracemalloc
 from errno import EIO
+from math import inf
 
 import pytest
 import trio
 
-from pmxcfs.errors import TemporaryStorageError
+from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
@@ -32,14 +33,24 @@ def fail(*arguments):
 async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, monkeypatch):
     failures = []
     with open_storage(options) as stored:
-        await stored.storage.start()
-        put(stored.storage, stored.memdb, [Create(b"a")])
+        monkeypatch.setattr(writer, "START_WAIT_S", inf)
         with monkeypatch.context() as broken, trio.fail_after(20):
-            broken.setattr(os, "pwrite", fail)
-            await stored.storage.run(lambda: None, failures.append)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(stored.storage.run, lambda: None, failures.append)
+                put(stored.storage, stored.memdb, [Create(b"a")])
+                broken.setattr(os, "pwrite", fail)
     assert [str(error) for error in failures] == [
         f"cannot write {options.database}-redo: Input/output error"
     ]
+
+
+async def test_a_permanent_failure_of_the_first_update_ends_the_start(options, monkeypatch):
+    monkeypatch.setattr(writer, "START_WAIT_S", inf)
+    with open_storage(options) as stored:
+        options.database.unlink()
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(StorageError, match="disappeared"):
+                await nursery.start(stored.storage.run, lambda: None, lambda error: None)
 
 
 def test_backlog_of_a_stalled_disk_does_not_grow_with_the_number_of_changes(options):
@@ -68,7 +79,7 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
         monkeypatch.setattr(module, "monotonic", trio.current_time)
     with open_storage(options) as stored:
         storage = stored.storage
-        await storage.start()
+        await storage.write_all()
         monkeypatch.setattr(writer, "in_thread", in_thread)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(storage.run, lambda: None, pytest.fail)
@@ -90,7 +101,7 @@ async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, mo
     began, may_end = threading.Event(), threading.Event()
     with open_storage(options) as stored:
         storage, commit = stored.storage, stored.database.commit
-        await storage.start()
+        await storage.write_all()
 
         def commit_slowly(changes, mark):
             began.set()
