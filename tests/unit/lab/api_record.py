@@ -79,8 +79,12 @@ def parameters_of(value):
         return ""
     if inspect.isclass(value) and issubclass(value, str):  # an enum's depend on Python's version
         return ""
+    try:
+        parameters = inspect.signature(value).parameters
+    except ValueError:  # an exception with the built-in constructor
+        return ""
     words = []
-    for each in inspect.signature(value).parameters.values():
+    for each in parameters.values():
         if each.kind is each.KEYWORD_ONLY and not any(word[0] == "*" for word in words):
             words.append("*")
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
