@@ -69,13 +69,10 @@ stop() {
 }
 
 run() {
-    local began='' status
-    answers || began=yes
+    answers || trap stop EXIT
+    trap 'exit 130' INT TERM  # this waits until COMMAND has cleaned up
     start
     "$@"
-    status=$?
-    [ -z "$began" ] || stop
-    return "$status"
 }
 
 case ${1:-} in

@@ -68,6 +68,11 @@ def test_a_failed_step_fails_the_run_and_later_steps_still_run(start, tmp_path, 
     assert "test-slow" in steps_in(tmp_path)
 
 
+def test_a_run_can_be_repeated_in_the_same_checkout(start):
+    for _ in range(2):
+        assert start("lab", target="--fuse-binding", action="mkdir build/lab-report").wait() == 0
+
+
 def test_a_killed_lane_fails_the_run(start):
     assert start(target="test", action="kill -9 $PPID").wait() == 1
 
