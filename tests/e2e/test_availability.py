@@ -211,9 +211,9 @@ def test_a_daemon_that_is_killed_during_a_stall_blocks_nobody(lab, sick):
 
 def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
     with renewing(lab) as clients:
-        Active(lab).inject(SlowSyncs("node3", delay_s=15))
         save(lab, "node3", "before")
-        lab.kill("node3", ["pmxcfs"])
+        lab.kill("node3", ["pmxcfs"])  # first, since a process does not exit during a sync
+        Active(lab).inject(SlowSyncs("node3", delay_s=15), waits=False)
         lab.start("node3", ["pmxcfs"])
         assert_renewed(clients, ["node3"], RECOVERED_S)
         save(lab, "node3", "after")
