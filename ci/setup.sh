@@ -232,7 +232,7 @@ install_pyfuse3() {
 
 # in_background FUNCTION: run it with a separate log. wait_for_background ends this script if it has failed.
 in_background() {
-    (trap 'kill $child; exit 1' TERM; LOG=${LOG%.log}-pip.log; "$1") &
+    (trap 'kill $child 2>/dev/null; exit 1' TERM; LOG=${LOG%.log}-pip.log; "$1") &
     beside=$!
 }
 
