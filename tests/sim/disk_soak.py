@@ -171,6 +171,7 @@ class World:
             self._copies.append((state, left.content))
             if self._rng.random() < 0.5:
                 lay_out({"config.db": left}, self._state, self._inodes)
+                self._spool_path.unlink(missing_ok=True)  # a run whose stop has failed leaves it
                 self._start("cp config.db", {state})
 
     def _cut(self, record):
