@@ -11,6 +11,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from io import FileIO
 from pathlib import Path
 
 import apsw
@@ -74,6 +75,7 @@ class Database:
     ) -> None:
         self._connection = connection
         self._path = path
+        self._file: FileIO | None = None  # closing it before the connection would drop the locks
         self._last_stat: os.stat_result | None = None
         self._preloaded: Tree | None = None
         self._has_cluster = False
@@ -128,7 +130,7 @@ class Database:
             database = cls(connection, now_s, path)
             database._preloaded, database._has_cluster = found, has_cluster
             database._is_writable = is_writable
-            database._last_stat = path.stat()
+            database._last_stat, database._file = path.stat(), FileIO(path)
         return database
 
     def load(self) -> Tree:
@@ -175,8 +177,8 @@ class Database:
             for change in pending:
                 self._write(change)
             if mark is not None:
-                # The previous mark lets the next start check that a log belongs to this file.
-                self._execute(f"PRAGMA application_id = {self.mark if mark else 0}")
+                # The file's own mark lets the next start check that a log belongs to this file.
+                self._execute(f"PRAGMA application_id = {self._mark_in_file() if mark else 0}")
                 self._execute(f"PRAGMA user_version = {mark}")
             self._execute("COMMIT")
         except StorageError as error:
@@ -275,6 +277,15 @@ class Database:
             except FullDiskError:
                 self.abandon_file()
         self._connection.close(True)
+        if self._file is not None:
+            self._file.close()
+
+    def _mark_in_file(self) -> int:
+        """Return the mark without the write-ahead log. A checkpoint by any process changes it."""
+        try:
+            return self.mark if self._file is None else wal.mark_in_open(self._file)
+        except OSError as error:
+            raise storage_error_class(error)(f"cannot read it: {error.strerror}") from error
 
     def _prepare_write(self, size_bytes: int) -> None:
         """Check that the disk has room for a write, and reopen the database if it is read-only.

@@ -1,12 +1,14 @@
 """Recognises a write-ahead log of SQLite (``-wal``) that was written for another database.
 
 SQLite applies any such log that it finds, also to a backup that was copied over a crashed
-``config.db``. Each of our transactions stores the old and the new mark in the database's header, so
-its log names its database. The C daemon's log usually does not.
+``config.db``. Each of our transactions stores its new mark in the database's header, and the mark
+that the file has without the log. So the log names every mark that its database can have.
 
-No SQLite connection of this process may have the database open.
+No SQLite connection of this process may have a database open whose path is passed here.
 """
 
+import os
+from io import FileIO
 from pathlib import Path
 
 from pmxcfs.log import get_logger
@@ -15,7 +17,7 @@ from pmxcfs.storage import legacy_logs
 log = get_logger("database")
 
 _MARK_AT = 60
-_MARK_BEFORE_AT = 68
+_FILE_MARK_AT = 68
 """Source: SQLite's file format, "User Version" and "Application ID"."""
 
 _LOG_HEADER_BYTES = 32
@@ -25,19 +27,24 @@ _FRAME_HEADER_BYTES = 24
 
 def mark_in(database: Path) -> int:
     """Return the mark in a database file, without regard to its write-ahead log."""
-    with database.open("rb") as file:
-        return _number_at(_MARK_AT, file.read(_MARK_AT + 4))
+    with FileIO(database) as file:
+        return mark_in_open(file)
+
+
+def mark_in_open(file: FileIO) -> int:
+    """Like ``mark_in``, but close no file, which would drop SQLite's locks."""
+    return int.from_bytes(os.pread(file.fileno(), 4, _MARK_AT))
 
 
 def is_foreign(database: Path) -> bool:
     """Whether the write-ahead log beside a database has rows for another database."""
     frames = _frames_of(database)
     headers = [frame[_FRAME_HEADER_BYTES:] for frame in frames if _number_at(0, frame) == 1]
-    marked = [header for header in headers if _number_at(_MARK_AT, header)]
-    if not marked or len(headers) == len(frames):
+    # The C daemon, and the last transaction of a stop, begin a log without naming its database.
+    if not (headers and _number_at(_MARK_AT, headers[0])) or len(headers) == len(frames):
         return legacy_logs.has_foreign_log(database)
-    marks = {_number_at(_MARK_AT, header) for header in headers}
-    return mark_in(database) not in {_number_at(_MARK_BEFORE_AT, marked[0]), *marks}
+    marks = {_number_at(at, header) for header in headers for at in (_MARK_AT, _FILE_MARK_AT)}
+    return mark_in(database) not in marks
 
 
 def set_aside_if_foreign(database: Path, now_s: int) -> None:
@@ -61,7 +68,7 @@ def set_aside_if_foreign(database: Path, now_s: int) -> None:
 
 def _without_counters(page: bytes) -> bytes:
     """Return a first page without the marks, SQLite's change counters, and SQLite's version."""
-    return page[:24] + page[28:_MARK_AT] + page[64:_MARK_BEFORE_AT] + page[72:92] + page[100:]
+    return page[:24] + page[28:_MARK_AT] + page[64:_FILE_MARK_AT] + page[72:92] + page[100:]
 
 
 def _frames_of(database: Path) -> list[bytes]:
@@ -70,9 +77,10 @@ def _frames_of(database: Path) -> list[bytes]:
         content = Path(f"{database}-wal").read_bytes()
     except FileNotFoundError:
         return []
-    size_bytes = _FRAME_HEADER_BYTES + _number_at(8, content)
+    size_bytes, salt = _FRAME_HEADER_BYTES + _number_at(8, content), content[16:24]
     starts = range(_LOG_HEADER_BYTES, len(content) - size_bytes + 1, size_bytes)
-    return [content[at : at + size_bytes] for at in starts]
+    # SQLite reuses a log without truncating it. Leftover frames have another salt than the header.
+    return [content[at : at + size_bytes] for at in starts if content[at + 8 : at + 16] == salt]
 
 
 def _number_at(at: int, content: bytes) -> int:
