@@ -133,6 +133,11 @@ class Database:
             database._last_stat, database._file = path.stat(), FileIO(path)
         return database
 
+    @property
+    def has_log(self) -> bool:
+        """Whether the write-ahead log has any content."""
+        return _wal_bytes(self._path) > 0
+
     def load(self) -> Tree:
         """Return the tree. The first call uses the rows that were read when the file was opened.
 

@@ -108,7 +108,8 @@ class Writer:
         self._is_timer_set = False
         self._on_progress: Callable[[], None] = lambda: None
         recovered.has_gap = True  # the journal opens after the first transaction
-        if recovered.has_changes:
+        # A killed daemon may not have synced its last transaction. The next one syncs both.
+        if recovered.has_changes or database.has_log:
             progress.add()
         for tree in recovered.kept:
             if not kept_trees.is_saved(tree):

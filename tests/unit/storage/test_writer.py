@@ -3,6 +3,7 @@
 import os
 import threading
 import tracemalloc
+from contextlib import closing
 from errno import EIO
 from math import inf
 
@@ -13,10 +14,11 @@ from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
+from pmxcfs.storage.database import Database
 from pmxcfs.storage.logs import journal_of, spool_of
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tree.operations import Create, Delete, Write
-from tests.support.crashed_state import options_for, put, started
+from tests.support.crashed_state import flush, options_for, put, started
 
 MIB = 2**20
 
@@ -94,6 +96,15 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
             await trio.sleep(1)
             assert (storage.progress.behind_s, storage.progress.refusal) == (0, None)
             nursery.cancel_scope.cancel()
+
+
+async def test_fsync_waits_until_the_transaction_of_a_killed_daemon_is_synced(options):
+    with closing(Database.open(options.database, 0)) as killed:
+        killed.commit(killed.load_memdb(0).apply(Create(b"a"), 1, 0, 0).changes, mark=7)
+        killed.abandon_file()
+    with open_storage(options) as stored:
+        await flush(stored.storage)
+        assert stored.database.mark != 7, "only another transaction syncs the write-ahead log"
 
 
 async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, monkeypatch):
