@@ -37,11 +37,14 @@ def mark_in_open(file: FileIO) -> int:
 
 
 def is_foreign(database: Path) -> bool:
-    """Whether the write-ahead log beside a database has rows for another database."""
+    """Whether the write-ahead log beside a database was written for another database."""
     frames = _frames_of(database)
     headers = [frame[_FRAME_HEADER_BYTES:] for frame in frames if _number_at(0, frame) == 1]
+    if _only_sets_mark(frames):  # the first page of another database would damage this one
+        with database.open("rb") as file:
+            return _without_counters(file.read(len(headers[-1]))) != _without_counters(headers[-1])
     # The C daemon, and the last transaction of a stop, begin a log without naming its database.
-    if not (headers and _number_at(_MARK_AT, headers[0])) or len(headers) == len(frames):
+    if not (headers and _number_at(_MARK_AT, headers[0])):
         return legacy_logs.has_foreign_log(database)
     marks = {_number_at(at, header) for header in headers for at in (_MARK_AT, _FILE_MARK_AT)}
     return mark_in(database) not in marks
@@ -50,20 +53,23 @@ def is_foreign(database: Path) -> bool:
 def set_aside_if_foreign(database: Path, now_s: int) -> None:
     """Keep SQLite from applying or deleting the write-ahead log of another database."""
     path = Path(f"{database}-wal")
-    frames = _frames_of(database)
     with database.open("rb") as file:
-        first_page = file.read(len(frames[-1]) - _FRAME_HEADER_BYTES if frames else 1)
-    if {_number_at(0, frame) for frame in frames} == {1}:
-        # It only sets a mark. The first page of another database would damage this one.
-        if _without_counters(first_page) != _without_counters(frames[-1][_FRAME_HEADER_BYTES:]):
-            path.unlink()
-    elif path.exists() and path.stat().st_size and (not first_page or is_foreign(database)):
-        while Path(f"{path}.{now_s}").exists():
-            now_s += 1
-        log.warning(
-            "the database was replaced after a crash: kept the write-ahead log of the previous one",
-            kept=str(path.rename(f"{path}.{now_s}")),
-        )
+        is_empty = not file.read(1)
+    if not (path.exists() and path.stat().st_size and (is_empty or is_foreign(database))):
+        return
+    if _only_sets_mark(_frames_of(database)):
+        path.unlink()
+        return
+    while Path(f"{path}.{now_s}").exists():
+        now_s += 1
+    log.warning(
+        "the database was replaced after a crash: kept the write-ahead log of the previous one",
+        kept=str(path.rename(f"{path}.{now_s}")),
+    )
+
+
+def _only_sets_mark(frames: list[bytes]) -> bool:
+    return {_number_at(0, frame) for frame in frames} == {1}
 
 
 def _without_counters(page: bytes) -> bytes:

@@ -253,8 +253,8 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
     with suppress(OSError):  # the daemon may just have removed a file
         if has_foreign_log(database):
             sentence = (
-                f"{log.name} belongs to an earlier database that was replaced; pmxcfs will move "
-                "this write-ahead log aside at its next start"
+                f"{log.name} belongs to an earlier database that was replaced; pmxcfs will not "
+                "apply this write-ahead log"
             )
             found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
     # Until its first checkpoint, a new node's data is all in the WAL. A copy without it is empty.

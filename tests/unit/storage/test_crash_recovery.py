@@ -114,6 +114,20 @@ def test_check_and_snapshot_see_the_same_tree_as_the_next_start(path, tmp_path):
     assert files_in(take_snapshot(path, tmp_path / "config.db")) == {"a"}
 
 
+def test_check_and_snapshot_ignore_the_log_of_an_interrupted_stop_beside_a_backup(path, tmp_path):
+    crash_after(path, Create(b"a"), Write(b"a", 0, b"x" * 9000))
+    night = take_snapshot(path, tmp_path / "night.db")
+    with started(options_for(path.parent)) as stored:
+        put(stored.storage, stored.memdb, [Delete(b"a")])
+    with closing(Database.open(path, 3)) as killed:
+        killed.commit((), mark=0)
+        killed.abandon_file()
+    shutil.copy(night, path)
+    assert [problem.kind for problem in examine(path).problems] == ["foreign-log"]
+    assert files_in(take_snapshot(path, tmp_path / "config.db")) == {"a"}
+    assert files_in(path) == {"a"}
+
+
 def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
     """One such program is the C daemon, which does not know the journal."""
     crash_after(path, Create(b"lost"), Rename(b"lost", b"gone"), brought=[Create(b"a")])
