@@ -120,8 +120,10 @@ def _lacking(each: Log, mark: int, root: Entry) -> Records:
     if not each.changes or _has_led_to(each.changes, root):
         return []
     # Every release replays the journal before it stores a later mark. Not so the spool.
-    is_passed = not each.is_spool and each.covers(mark) and mark > each.end
-    return [] if is_passed and each.changes[-1].version < root.version else each.changes
+    if each.is_spool or not each.covers(mark) or mark <= each.end:
+        return each.changes
+    replayed = each.replays[min(each.replays)]  # up to any gap that a power failure has left
+    return each.changes if replayed and replayed[-1].version >= root.version else []
 
 
 def _has_led_to(changes: Records, root: Entry) -> bool:

@@ -360,11 +360,12 @@ def main(arguments):
     parser = argparse.ArgumentParser(prog="tests.sim.disk_soak", description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--starts", type=int, default=5000)
+    parser.add_argument("--world", type=int, default=0, help="begin with this world of the seed")
     options = parser.parse_args(arguments)
     if not is_loaded():
         return run_recorded("tests.sim.disk_soak", arguments)
     be_quiet()
-    starts, number, trace, progress = 0, 0, 0, Progress(options.starts, "starts")
+    starts, number, trace, progress = 0, options.world, 0, Progress(options.starts, "starts")
     while starts < options.starts:
         try:
             world = run(f"{options.seed}/{number}")
@@ -374,8 +375,8 @@ def main(arguments):
         starts, number, trace = starts + world.starts, number + 1, trace ^ world.trace
         progress.note(starts)
     print(
-        f"seed {options.seed}: {starts} starts in {number} worlds: no violation, "
-        f"{progress.speed(starts)}, trace {trace:08x}"
+        f"seed {options.seed}: {starts} starts in {number - options.world} worlds: "
+        f"no violation, {progress.speed(starts)}, trace {trace:08x}"
     )
     return 0
 
