@@ -9,6 +9,7 @@ No SQLite connection of this process may have a database open whose path is pass
 
 import os
 from io import FileIO
+from itertools import takewhile
 from pathlib import Path
 
 from pmxcfs.log import get_logger
@@ -42,7 +43,7 @@ def is_foreign(database: Path) -> bool:
     headers = [frame[_FRAME_HEADER_BYTES:] for frame in frames if _number_at(0, frame) == 1]
     if _only_sets_mark(frames):  # the first page of another database would damage this one
         with database.open("rb") as file:
-            return _without_counters(file.read(len(headers[-1]))) != _without_counters(headers[-1])
+            return _without_counters(file.read(len(headers[0]))) != _without_counters(headers[0])
     # The C daemon, and the last transaction of a stop, begin a log without naming its database.
     if not (headers and _number_at(_MARK_AT, headers[0])):
         return legacy_logs.has_foreign_log(database)
@@ -78,7 +79,7 @@ def _without_counters(page: bytes) -> bytes:
 
 
 def _frames_of(database: Path) -> list[bytes]:
-    """Return the frames of a write-ahead log: each is a header, and a page of the database."""
+    """Return the committed frames of a write-ahead log: each is a header, and a database page."""
     try:
         content = Path(f"{database}-wal").read_bytes()
     except FileNotFoundError:
@@ -86,7 +87,11 @@ def _frames_of(database: Path) -> list[bytes]:
     size_bytes, salt = _FRAME_HEADER_BYTES + _number_at(8, content), content[16:24]
     starts = range(_LOG_HEADER_BYTES, len(content) - size_bytes + 1, size_bytes)
     # SQLite reuses a log without truncating it. Leftover frames have another salt than the header.
-    return [content[at : at + size_bytes] for at in starts if content[at + 8 : at + 16] == salt]
+    current = takewhile(lambda at: content[at + 8 : at + 16] == salt, starts)
+    frames = [content[at : at + size_bytes] for at in current]
+    while frames and not _number_at(4, frames[-1]):  # only a commit has the database's size
+        frames.pop()
+    return frames
 
 
 def _number_at(at: int, content: bytes) -> int:

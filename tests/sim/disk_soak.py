@@ -266,7 +266,8 @@ class World:
                 if is_killed and not (is_writing or self._is_updating):
                     # Copying identical bytes over the database changes nothing.
                     possible = {served if copy == cut.left["config.db"].content else state}
-                self._do(cut, commands, possible, replaces=True)
+                if not (is_writing and _fits_any_file(cut.left["config.db-wal"].content)):
+                    self._do(cut, commands, possible, replaces=True)
             case "look":
                 self._do(cut, [LOOK], {served})
             case "copy all":
@@ -322,6 +323,15 @@ class World:
     def _name(self, state):
         numbers = [number for number, each in enumerate(self._past.states) if each == state]
         return f"state {numbers[-1]}" if numbers else "a mixture"
+
+
+def _fits_any_file(log):
+    """Whether a write-ahead log began at the mark 0, and can have rows.
+
+    docs/guarantees.md excepts a backup that is copied beside it.
+    """
+    first = log[32:]
+    return len(first) > 24 + database.PAGE_BYTES and not any(first[24 + 68 : 24 + 72])
 
 
 def _files_in(state):

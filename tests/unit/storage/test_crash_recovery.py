@@ -9,7 +9,7 @@ from contextlib import closing
 import apsw
 import pytest
 
-from pmxcfs.storage.database import Database
+from pmxcfs.storage.database import PAGE_BYTES, Database
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import take_snapshot
@@ -126,6 +126,20 @@ def test_check_and_snapshot_ignore_the_log_of_an_interrupted_stop_beside_a_backu
     assert [problem.kind for problem in examine(path).problems] == ["foreign-log"]
     assert files_in(take_snapshot(path, tmp_path / "config.db")) == {"a"}
     assert files_in(path) == {"a"}
+
+
+def test_an_incomplete_transaction_does_not_make_the_log_of_a_stop_foreign(path):
+    with closing(Database.open(path, 3)) as killed:
+        killed.commit((), mark=7)
+        killed.checkpoint()
+        killed.commit((), mark=0)
+        memdb, operations = killed.load_memdb(3), (Create(b"a"), Write(b"a", 0, b"x" * 9000))
+        killed.commit([one for each in operations for one in memdb.apply(each, 1, 3, 3).changes], 9)
+        killed.abandon_file()
+    two_frames_bytes = 32 + 2 * (24 + PAGE_BYTES)
+    os.truncate(f"{path}-wal", two_frames_bytes)
+    with closing(Database.open(path, 3)) as found:
+        assert found.mark == 0, "the next daemon's spool begins at this mark"
 
 
 def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
