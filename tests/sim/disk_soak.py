@@ -326,12 +326,14 @@ class World:
 
 
 def _fits_any_file(log):
-    """Whether a write-ahead log began at the mark 0, and can have rows.
+    """Whether a write-ahead log can have rows, and began without a mark or at the mark 0.
 
     docs/guarantees.md excepts a backup that is copied beside it.
     """
-    first = log[32:]
-    return len(first) > 24 + database.PAGE_BYTES and not any(first[24 + 68 : 24 + 72])
+    frames = log[32:]
+    if int.from_bytes(frames[:4]) > 1:  # the number of the first page; only page 1 has marks
+        return True
+    return len(frames) > 24 + database.PAGE_BYTES and not any(frames[24 + 68 : 24 + 72])
 
 
 def _files_in(state):
