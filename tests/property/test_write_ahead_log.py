@@ -17,7 +17,7 @@ from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.storage import database
 from pmxcfs.storage.database import Database
 from pmxcfs.tree.operations import Create, Write
-from tests.sim.disk_soak import IN_MEMORY
+from tests.support.crashed_state import IN_MEMORY
 from tests.support.seeding import SEED
 
 

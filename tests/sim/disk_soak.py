@@ -7,7 +7,6 @@ files before the start.
 """
 
 import argparse
-import os
 import random
 import subprocess
 import sys
@@ -28,7 +27,7 @@ from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded
 from tests.sim.progress import Progress
-from tests.support.crashed_state import options_for, started
+from tests.support.crashed_state import IN_MEMORY, options_for, started
 from tests.support.log_capture import be_quiet, capture_logs
 
 HALF_BYTES = 64 * 1024
@@ -45,8 +44,6 @@ COPY_ALL = (
     "cp -r state other",
     "mkdir other; tar -cC state . | tar -xC other",
 )
-
-IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo"}
 EXPECTED_WARNINGS = ("recovered changes from the journal", "the database is new and empty")

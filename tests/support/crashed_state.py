@@ -15,6 +15,9 @@ from pmxcfs.tree.state import AppliedMessage
 
 NOW_S = 1_700_000_000
 
+IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+"""Where to make temporary directories whose syncs cost nothing."""
+
 
 def options_for(state_dir, **settings):
     """Return the options of a standalone daemon, and create its run directory."""
