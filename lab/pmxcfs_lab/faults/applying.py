@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, Self
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import add_simulated_disk, strictness_lapses
 from pmxcfs_lab.cluster.status import EXITED, NodeStatus
 from pmxcfs_lab.errors import LabError, warn
@@ -17,7 +18,6 @@ from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
 from pmxcfs_lab.faults.fault import Fault, Origin
 from pmxcfs_lab.faults.services import Hang
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.provider import Capability
 
 Entry = dict[str, Any]
@@ -34,7 +34,7 @@ class _Unloadable(Fault):
     entry: Entry
     why: str
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         advice = "Heal it in the program that has injected it, or run `pmxcfs-lab down`."
         raise LabError(f"The fault {self.entry['words']} cannot be healed. {self.why}", advice)
 
@@ -47,7 +47,7 @@ def describe(fault: Fault) -> str:
 class Active:
     """Injects and heals the faults of a lab, and tracks which of them are active."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Cluster) -> None:
         self._lab = lab
 
     def faults(self) -> list[Fault]:
@@ -166,7 +166,7 @@ class Active:
 class InjectedFault:
     """A fault that `Lab.fault` has injected. `heal` ends it, and so does a `with` block."""
 
-    def __init__(self, lab: Lab, fault: Fault) -> None:
+    def __init__(self, lab: Cluster, fault: Fault) -> None:
         self.fault = fault
         self._lab = lab
         self._active = Active(lab)
@@ -204,7 +204,7 @@ class InjectedFault:
 
 
 def inject(
-    lab: Lab, kind: str | type[Fault] | Fault, settings: Mapping[str, object]
+    lab: Cluster, kind: str | type[Fault] | Fault, settings: Mapping[str, object]
 ) -> InjectedFault:
     """Implement `Lab.fault`."""
     fault = _fault_from(kind, settings)
@@ -238,7 +238,7 @@ def _fault_from(kind: object, settings: Mapping[str, object]) -> Fault:
     raise LabError(f"{kind!r} is not a fault.", "Pass a name, or a subclass of Fault or NodeFault.")
 
 
-def settle(lab: Lab) -> None:
+def settle(lab: Cluster) -> None:
     """Wait until all nodes are in sync, unless a fault, a partition or a stop prevents that."""
     plan = lab.plan
     if Active(lab).faults() or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
@@ -251,7 +251,7 @@ def settle(lab: Lab) -> None:
     lab.wait()
 
 
-def _is_frozen(lab: Lab, row: NodeStatus, service: Literal["corosync", "pmxcfs"]) -> bool:
+def _is_frozen(lab: Cluster, row: NodeStatus, service: Literal["corosync", "pmxcfs"]) -> bool:
     is_silent = row.services[service] in ("no answer", "no mount")
     with suppress(LabError):  # the wait reports a node that does not answer
         if is_silent and lab.services(row.name)[service]["pid"]:

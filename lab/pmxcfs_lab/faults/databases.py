@@ -7,12 +7,12 @@ from random import Random
 from typing import Literal, Self, get_args
 
 from pmxcfs_lab.cluster import observing, recovering
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.recovering import DAEMON
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.faults.disks import EMPTY_RUN_DIRECTORY
 from pmxcfs_lab.faults.fault import NodeFault
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.paths import DATABASE
 from pmxcfs_lab.plan import Plan
 
@@ -55,13 +55,13 @@ class DamagedDatabase(NodeFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         return cls(chance.choice(plan.names), chance.choice(get_args(Damage)))
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         reason = NodeFault.available(self, lab)
         if reason is None and self._copy(lab).exists():
             return f"The database of {self.node} is damaged already."
         return reason
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         provider, node = lab.provider, self.node
         was_running = bool(recovering.mounted(provider, [node]))
         recovering.stop_daemon(provider, node)
@@ -89,7 +89,7 @@ class DamagedDatabase(NodeFault):
         lab.start(node, DAEMON)
         observing.wait_for_start(provider, node)
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         copy = self._copy(lab)
         if not copy.exists():  # nothing was damaged
             lab.start(self.node)
@@ -103,5 +103,5 @@ class DamagedDatabase(NodeFault):
                 lab.wait([self.node, *recovering.mounted(lab.provider, peers)], busy=True)
         copy.unlink()
 
-    def _copy(self, lab: Lab) -> Path:
+    def _copy(self, lab: Cluster) -> Path:
         return lab.layout.intact_database(self.node)

@@ -9,10 +9,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, ClassVar, Self
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import has_simulated_disk
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan, node_name, node_names
 
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
@@ -101,7 +101,7 @@ class Fault:
         """Return the nodes whose services may exit because of this fault."""
         return ()
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         """Return the reason why this fault cannot be injected in `lab`, or None if it can.
 
         Despite the method's name, the result is not a boolean: None means "available".
@@ -116,15 +116,15 @@ class Fault:
                 plan = replace(plan, options=replace(plan.options, disk=True))
         return self.lacks(plan)
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         """Inject this fault into the lab. The fault lasts until `heal` is called."""
         raise NotImplementedError(f"The fault {self.name} has no method `inject`.")
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         """Return what shows that something on a node has ended this fault, or None."""
         return None
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         """End the fault, and restart any daemons that it has stopped.
 
         This does not wait for the cluster to recover, unless `heals_last` is set.
@@ -146,7 +146,7 @@ class NodeFault(Fault):
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return (self.node,)
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.start(self.node)
 
 

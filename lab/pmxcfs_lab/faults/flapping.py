@@ -16,11 +16,11 @@ from typing import Annotated, Self
 
 import msgspec
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import RECONNECTED, Partition
 from pmxcfs_lab.host import processes
-from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import Plan
 
 Duration = Annotated[float, msgspec.Meta(ge=0.1, le=3600)]
@@ -41,37 +41,37 @@ class Flap(Fault):
         one = chance.sample(plan.names, chance.randint(1, len(plan.names) // 2))
         return cls(tuple(sorted(one)), chance.choice((2.0, 8.0, 13.0)), chance.choice((4.0, 13.0)))
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         if not self.one or set(self.one) >= set(lab.plan.names):
             return "The field `one` must list some of the nodes, but not all."
         if processes.pid_of(self._pid_file(lab)):
             return "This link is flapping already."
         return Partition((self.one,)).available(lab)
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         self.shape(lab, is_down=True)
         argv = [sys.executable, "-P", "-m", __name__, lab.name, msgspec.json.encode(self).decode()]
         processes.spawn(argv, self._pid_file(lab), lab.folder / "flap.log")
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         return None if processes.pid_of(self._pid_file(lab)) else RECONNECTED
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         processes.kill_and_wait(self._pid_file(lab), as_group=True)
         self.shape(lab, is_down=False)
 
-    def shape(self, lab: Lab, *, is_down: bool) -> None:
+    def shape(self, lab: Cluster, *, is_down: bool) -> None:
         """Cut or connect the link."""
         rules = Partition((self.one,)).rules(lab.plan) if is_down else ()
         lab.links().shape(f"{self.name} {','.join(self.one)}", rules)
 
-    def _pid_file(self, lab: Lab) -> Path:
+    def _pid_file(self, lab: Cluster) -> Path:
         return lab.layout.link_process("-".join(self.one))
 
 
 def main() -> None:
     """Connect and cut a link in turns, until killed."""
-    lab, fault = open_lab(sys.argv[1], print), msgspec.json.decode(sys.argv[2], type=Flap)
+    lab, fault = Cluster.open(sys.argv[1], print), msgspec.json.decode(sys.argv[2], type=Flap)
     for is_down in cycle((True, False)):
         time.sleep(fault.down_s if is_down else fault.up_s)
         with suppress(LabError):  # a node is just rebooting; the next turn tries again

@@ -9,10 +9,10 @@ from typing import Annotated, Self
 
 from msgspec import Meta
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import ALL_NODES, Fault
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between
 from pmxcfs_lab.plan import Plan
 
@@ -39,7 +39,7 @@ class LinkFault(Fault):
         """
         raise NotImplementedError
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         if reason := super().available(lab):
             return reason
         try:
@@ -48,13 +48,13 @@ class LinkFault(Fault):
         except LabError as error:
             return str(error)
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.links().shape(repr(self), self.rules(lab.plan))
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         return None if repr(self) in lab.links().shapes() else RECONNECTED
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.links().shape(repr(self), ())
 
 

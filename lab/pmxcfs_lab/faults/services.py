@@ -9,10 +9,10 @@ from typing import Annotated, Literal, Self, get_args
 from msgspec import Meta
 
 from pmxcfs_lab.cluster import configuring, daemons
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.faults.fault import Fault, NodeFault
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import MOUNTS, Capability, Service, on_all, services_named
 
@@ -48,12 +48,12 @@ class _DaemonFault(NodeFault):
         targets: tuple[Daemons, ...] = ("pmxcfs",) if plan.local else get_args(Daemons)
         return cls(chance.choice(plan.names), chance.choice(targets))
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         if lab.plan.local and self.service == "corosync":
             return "The nodes of this lab run standalone, without corosync."
         return NodeFault.available(self, lab)
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         states = lab.services(self.node)
         for service in services_named(self.service):
             if pid := states[service]["pid"]:
@@ -69,7 +69,7 @@ class Kill(_DaemonFault):
 
     name = "kill"
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.kill(self.node, services_named(self.service))
 
 
@@ -79,7 +79,7 @@ class Stop(_DaemonFault):
 
     name = "stop"
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.stop(self.node, services_named(self.service))
 
 
@@ -90,10 +90,10 @@ class Hang(_DaemonFault):
     name = "hang"
     service: Daemons = "pmxcfs"
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.signal(self.node, services_named(self.service), "SIGSTOP")
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.signal(self.node, services_named(self.service), "SIGCONT")
         lab.start(self.node)  # a daemon that hung for too long may have exited
 
@@ -113,7 +113,7 @@ class RestartStorm(NodeFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         return cls(chance.choice(plan.names), chance.randint(2, 5))
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         for _ in range(self.times):
             lab.kill(self.node, [Service.COROSYNC])
             lab.start(self.node, [Service.COROSYNC])
@@ -133,7 +133,7 @@ class RestartAll(Fault):
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return plan.names
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         def restart(node: str) -> None:
             chance = Random(f"{self.seed}/{node}")
             time.sleep(chance.uniform(0, 2))
@@ -143,7 +143,7 @@ class RestartAll(Fault):
 
         on_all(lab.plan.names, restart)
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         on_all(lab.plan.names, lab.start)
 
 
@@ -165,17 +165,17 @@ class StandaloneEdit(NodeFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         return None
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.stop(self.node)
         lab.start(self.node, [Service.PMXCFS], local=True)
         lab.wait([self.node], alone=True)
         lab.run(self.node, "sh", "-c", EDIT, "sh", f"edits-{self.node}", str(self.files))
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         extra, _, _ = lab.ask(self.node, "started_with").get(Service.PMXCFS, AS_USUAL)
         return None if "-l" in extra else f"pmxcfs on {self.node} was restarted in cluster mode"
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.stop(self.node, [Service.PMXCFS])
         lab.start(self.node)
 
@@ -189,13 +189,13 @@ class _OverridingFault(NodeFault):
         """Return the daemon and its settings."""
         raise NotImplementedError
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         override = self.override()
         lab.stop(self.node, [override.service])
         self._overrides(lab).add(override)
         lab.start(self.node, [override.service])
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         wanted = self.override()
         _, program, environment = lab.ask(self.node, "started_with").get(wanted.service, AS_USUAL)
         has_variables = (wanted.environment or {}).items() <= (environment or {}).items()
@@ -203,13 +203,13 @@ class _OverridingFault(NodeFault):
             return None
         return f"{wanted.service} on {self.node} was restarted with other settings"
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         override = self.override()
         self._overrides(lab).remove(override)
         lab.stop(self.node, [override.service])
         lab.start(self.node)
 
-    def _overrides(self, lab: Lab) -> Overrides:
+    def _overrides(self, lab: Cluster) -> Overrides:
         return Overrides(lab.layout, lab.plan.node(self.node).name)
 
 
@@ -225,7 +225,7 @@ class ClockSkew(_OverridingFault):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         return cls(chance.choice(plan.names), chance.choice(OFFSETS_S))
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         if reason := NodeFault.available(self, lab):
             return reason
         done = lab.exec(self.node, "env", f"LD_PRELOAD={FAKETIME}", "true")
@@ -261,7 +261,7 @@ class OtherBinary(_OverridingFault):
         victims = [node.name for node in plan.nodes if node.binary != program]
         return cls(chance.choice(victims), program) if victims else None
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         reason = NodeFault.available(self, lab)
         if reason is None and lab.exec(self.node, "test", "-x", self.program).exit_status != 0:
             reason = f"{self.node} cannot run {self.program}."
@@ -287,7 +287,7 @@ class OldConfiguration(NodeFault):
     needs_corosync = True
     nodes_min = 3  # the others must be quorate without the node, to accept a new configuration
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         lab.stop(self.node)
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
@@ -297,7 +297,7 @@ class OldConfiguration(NodeFault):
         for service in Service:  # corosync exits at once, so don't wait for it as `start` would
             daemons.launch(lab.provider, lab.plan.node(self.node).name, Override(service))
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.kill(self.node)
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)

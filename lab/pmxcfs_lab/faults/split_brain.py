@@ -4,11 +4,11 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.deprecation import deprecated
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import Partition
-from pmxcfs_lab.lab import Lab
 
 VOTES_WITHIN_S = 30.0 * PATIENCE
 
@@ -29,21 +29,21 @@ class ForcedQuorum(Fault):
     heals_last = True
     groups: tuple[tuple[str, ...], ...]  # the remaining nodes form one more side
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         return Fault.available(self, lab) or Partition(self.groups).available(lab)
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         self.split(lab)
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         return Partition(self.groups).lapse(lab)
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         self.reconnect(lab)
         for name in lab.plan.names:
             lab.exec(name, "pmxcfs-ctl", "merge", "--yes")  # the status is 1 if conflicts are left
 
-    def split(self, lab: Lab) -> None:
+    def split(self, lab: Cluster) -> None:
         """Partition the network, and force quorum on each side."""
         Partition(self.groups).inject(lab)
         named = [name for group in self.groups for name in group]
@@ -52,7 +52,7 @@ class ForcedQuorum(Fault):
             force_quorum(lab, side)
             lab.wait(side, busy=True)
 
-    def reconnect(self, lab: Lab) -> None:
+    def reconnect(self, lab: Cluster) -> None:
         """Reconnect the network, start all stopped daemons, and restore corosync's expected votes.
 
         The nodes then synchronise, and all adopt the /etc/pve of one side.
@@ -62,15 +62,15 @@ class ForcedQuorum(Fault):
         restore_quorum(lab)
 
     @deprecated("split")
-    def part(self, lab: Lab) -> None:
+    def part(self, lab: Cluster) -> None:
         self.split(lab)
 
     @deprecated("reconnect")
-    def meet(self, lab: Lab) -> None:
+    def meet(self, lab: Cluster) -> None:
         self.reconnect(lab)
 
 
-def force_quorum(lab: Lab, side: Sequence[str]) -> None:
+def force_quorum(lab: Cluster, side: Sequence[str]) -> None:
     """Make the nodes in `side` quorate on their own, although the network is partitioned.
 
     This waits until corosync counts only their votes, then lowers its expected votes to match.
@@ -79,13 +79,13 @@ def force_quorum(lab: Lab, side: Sequence[str]) -> None:
     lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
 
 
-def restore_quorum(lab: Lab) -> None:
+def restore_quorum(lab: Cluster) -> None:
     """Reset corosync's expected votes to the full cluster, and wait until the nodes are in sync."""
     force_quorum(lab, lab.plan.names)
     lab.wait(busy=True)
 
 
-def _wait_for_votes(lab: Lab, node: str, count: int) -> None:
+def _wait_for_votes(lab: Cluster, node: str, count: int) -> None:
     """Wait until corosync reports `count` votes. After a partition, this takes a few seconds."""
 
     def reason() -> str | None:

@@ -13,11 +13,11 @@ from functools import partial
 from random import Random
 from typing import Literal, Self, get_args
 
+from pmxcfs_lab.cluster.cluster import PARTITION, Cluster
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.faults.disks import PowerOff
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.faults.split_brain import force_quorum, restore_quorum
-from pmxcfs_lab.lab import PARTITION, Lab
 from pmxcfs_lab.node.paths import DATABASE
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Service, on_all
@@ -70,13 +70,13 @@ class StaleWinner(NodeFault):
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return plan.names
 
-    def available(self, lab: Lab) -> str | None:
+    def available(self, lab: Cluster) -> str | None:
         return NodeFault.available(self, lab) or _why_unsupported(self.way, lab.plan)
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         getattr(_FailureSequences(lab, self.node), self.way)()
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         lab.links().shape(PARTITION, ())
         on_all(lab.plan.names, lab.start)
         if self.way == "forced_quorum":
@@ -102,7 +102,7 @@ class _FailureSequences:
     next synchronisation, and the changes that it missed are discarded.
     """
 
-    def __init__(self, lab: Lab, stale: str) -> None:
+    def __init__(self, lab: Cluster, stale: str) -> None:
         self.lab = lab
         self.stale = stale
         self.others = [name for name in lab.plan.names if name != stale]

@@ -7,9 +7,9 @@ from typing import Annotated, Self
 
 from msgspec import Meta
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.faults.disks import disk_lapse, set_failures
 from pmxcfs_lab.faults.fault import NodeFault
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.disk_layer import Failures
 from pmxcfs_lab.plan import Plan
 
@@ -28,21 +28,21 @@ class _Stall(NodeFault):
 
     __slots__ = ()
 
-    def apply(self, lab: Lab, *, is_on: bool) -> None:
+    def apply(self, lab: Cluster, *, is_on: bool) -> None:
         """Begin or end the waiting."""
         raise NotImplementedError
 
-    def inject(self, lab: Lab) -> None:
+    def inject(self, lab: Cluster) -> None:
         self._marker(lab).write_bytes(lab.run(self.node, "cat", BOOT_ID))
         self.apply(lab, is_on=True)
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         marker = self._marker(lab)
         if marker.exists() and marker.read_bytes() != lab.run(self.node, "cat", BOOT_ID):
             return f"{self.node} has rebooted"
         return None
 
-    def heal(self, lab: Lab) -> None:
+    def heal(self, lab: Cluster) -> None:
         """Let the disk continue, and start the daemons that were killed or stopped meanwhile."""
         self._marker(lab).unlink(missing_ok=True)
         if self.node in lab.running():  # switching a machine off has ended the fault
@@ -52,7 +52,7 @@ class _Stall(NodeFault):
                 lab.run(self.node, "sh", "-c", WAIT_IF_KILLED, "sh", *pids)
                 lab.start(self.node)
 
-    def _marker(self, lab: Lab) -> Path:
+    def _marker(self, lab: Cluster) -> Path:
         return lab.layout.stall_marker(lab.plan.node(self.node).name, self.name)
 
 
@@ -63,10 +63,10 @@ class DiskStall(_Stall):
     name = "disk_stall"
     needs_disk = True
 
-    def apply(self, lab: Lab, *, is_on: bool) -> None:
+    def apply(self, lab: Cluster, *, is_on: bool) -> None:
         set_failures(lab, self.node, stalled=is_on)
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         return disk_lapse(lab, self.node, Failures(stalled=True))
 
 
@@ -82,10 +82,10 @@ class SlowSyncs(_Stall):
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         return cls(chance.choice(plan.names), chance.choice((2.0, 5.0, 15.0)))
 
-    def apply(self, lab: Lab, *, is_on: bool) -> None:
+    def apply(self, lab: Cluster, *, is_on: bool) -> None:
         set_failures(lab, self.node, sync_delay_s=self.delay_s if is_on else 0.0)
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         return disk_lapse(lab, self.node, Failures(sync_delay_s=self.delay_s))
 
 
@@ -96,13 +96,13 @@ class RootFreeze(_Stall):
     name = "root_freeze"
     needs_root_disk = True
 
-    def apply(self, lab: Lab, *, is_on: bool) -> None:
+    def apply(self, lab: Cluster, *, is_on: bool) -> None:
         if is_on:
             lab.root_disk(self.node).freeze()
         else:
             lab.root_disk(self.node).thaw()
 
-    def lapse(self, lab: Lab) -> str | None:
+    def lapse(self, lab: Cluster) -> str | None:
         if lab.root_disk(self.node).is_writable():
             return f"the root disk of {self.node} was thawed, or the node has rebooted"
         return None
@@ -116,7 +116,7 @@ class ColdCache(_Stall):
     needs_root_disk = True
     reads_per_s: Annotated[int, Meta(ge=2, le=1_000_000)] = 10
 
-    def apply(self, lab: Lab, *, is_on: bool) -> None:
+    def apply(self, lab: Cluster, *, is_on: bool) -> None:
         lab.root_disk(self.node).limit_reads(self.reads_per_s if is_on else None)
         if is_on:
             lab.root_disk(self.node).evict()

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Literal
 
+from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import LinkFault
-from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.network.switch import TimetableEntry, frame_at
 from pmxcfs_lab.plan import Plan
 
@@ -59,7 +59,7 @@ def is_applied_by_switch(fault: Fault) -> bool:
     return isinstance(fault, LinkFault)
 
 
-def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
+def begin(lab: Cluster, seed: int, timetable: Sequence[Timed]) -> None:
     """Load a timetable of faults into the lab's userspace Ethernet switch, and start it now.
 
     `seed` determines which frames the faults drop, delay or corrupt.
@@ -67,7 +67,7 @@ def begin(lab: Lab, seed: int, timetable: Sequence[Timed]) -> None:
     lab.switch().ask("begin", seed=seed, entries=[_entry(timed, lab.plan) for timed in timetable])
 
 
-def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
+def fired(lab: Cluster, since: int = 0) -> list[dict[str, Any]]:
     """Return the scheduled fault starts and ends that have come due, oldest first.
 
     `since` is the number of events to skip. Each event is a dict with these keys:
@@ -84,7 +84,7 @@ def fired(lab: Lab, since: int = 0) -> list[dict[str, Any]]:
     return notes
 
 
-def events(lab: Lab, within_s: float) -> Iterator[dict[str, Any]]:
+def events(lab: Cluster, within_s: float) -> Iterator[dict[str, Any]]:
     """Yield each scheduled start or end of a fault when it comes due.
 
     Raises LabError if none comes due for `within_s` seconds.

@@ -1,0 +1,467 @@
+"""`Cluster`: commands, services, power, network and waits on the nodes of a lab."""
+
+import os
+import re
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Self
+
+from pmxcfs_lab.cluster import daemons, observing
+from pmxcfs_lab.cluster.daemons import ALL, Services
+from pmxcfs_lab.cluster.log_reader import LogReader
+from pmxcfs_lab.cluster.status import NodeStatus, Tree
+from pmxcfs_lab.errors import LabError, warn
+from pmxcfs_lab.eventually import SETTLED_WITHIN_S
+from pmxcfs_lab.host import processes
+from pmxcfs_lab.host.record import (
+    FENCES,
+    Layout,
+    read_record,
+    require_record,
+)
+from pmxcfs_lab.host.root_disk import RootDisk
+from pmxcfs_lab.network.links import CUT, Links, SwitchControl, cuts_between, sides
+from pmxcfs_lab.node.paths import AGENT_SOCKET
+from pmxcfs_lab.node.services import States
+from pmxcfs_lab.plan import (
+    WITNESS,
+    Groups,
+    Node,
+    Nodes,
+    Options,
+    Plan,
+    parse_groups,
+)
+from pmxcfs_lab.provider import (
+    ANSWER_WITHIN_S,
+    EXEC_WITHIN_S,
+    Access,
+    Capability,
+    Completed,
+    ProgressCallback,
+    Provider,
+    on_all,
+    output_of,
+)
+from pmxcfs_lab.providers import registry
+
+Word = str | int | os.PathLike[str]
+"""One argument of a command."""
+
+NOT_RUN = (126, 127)
+"""The exit statuses for a program that cannot be run."""
+
+ONE_WORD_EACH = 'Pass each word on its own, as in "ls", "-l". For a shell line: "sh", "-c", LINE.'
+
+WRITE_BEHIND_S = 0.5
+"""The time that pmxcfs gets to move its last changes from /run to a healthy disk."""
+
+PARTITION = "partition"
+"""The key under which `Lab.partition` stores its packet-dropping rules; see the module `links`."""
+
+
+class Cluster:
+    """The nodes of a lab, as faults use them. `Lab` adds their creation, and the faults.
+
+    The lab's options decide which of the `candidates` is the provider. `say` is called with each
+    progress message.
+
+    Methods take a node by its name or number, as "node2", "2" or 2, and several as a list or as
+    "1,2". A `nodes` argument defaults to all nodes.
+    """
+
+    def __init__(
+        self, layout: Layout, candidates: Sequence[Provider], say: ProgressCallback = lambda _: None
+    ) -> None:
+        self.layout = layout
+        self.writers = 0  # how many `LockClients` run; with any, `wait` implies `busy`
+        self.injected: list[Any] = []  # the results of `Lab.fault` that are not healed yet
+        self._log_reader = LogReader()
+        self._candidates = candidates
+        self._say = say
+
+    @classmethod
+    def open(cls, name: str, say: ProgressCallback, provider: str | None = None) -> Self:
+        """Return the object for a lab's name, as `open_lab` does."""
+        layout = Layout(name)
+        record = read_record(layout.record)
+        if record is not None and provider not in (None, record.provider):
+            raise LabError(
+                f'Lab "{name}" was created with the provider {record.provider}, not {provider}.',
+                f"Choose another lab with LAB=name, or set PROVIDER={record.provider}.",
+            )
+        provider = provider or (record.provider if record is not None else registry.DEFAULT)
+        return cls(layout, [kind(layout, say) for kind in registry.named(provider)], say)
+
+    @property
+    def provider(self) -> Provider:
+        """The provider of the lab's nodes."""
+        record = read_record(self.layout.record)
+        return self.provider_for(record.plan.options if record else Options())
+
+    @property
+    def name(self) -> str:
+        """The lab's name."""
+        return self.layout.lab
+
+    @property
+    def folder(self) -> Path:
+        """The folder with the lab's files, which is deleted with the lab."""
+        return self.layout.state
+
+    @property
+    def plan(self) -> Plan:
+        """The lab's nodes and settings, read from lab.json; LabError if the lab does not exist."""
+        return require_record(self.layout).plan
+
+    @property
+    def interpreter(self) -> str:
+        """The path of the Python interpreter that can import `pmxcfs_lab` on the nodes."""
+        return self.provider.python
+
+    def existing_plan(self) -> Plan | None:
+        """Return the lab's nodes and settings, or None if the lab was not fully created."""
+        record = read_record(self.layout.record)
+        return record.plan if record is not None and record.is_complete else None
+
+    def provider_for(self, options: Options) -> Provider:
+        """Return the first candidate that has the capabilities which these options need."""
+        for provider in self._candidates:
+            if (refusal := _refusal(provider, options)) is None:
+                return provider
+        raise LabError(str(refusal))
+
+    # Commands and files on a node
+
+    def exec(
+        self, node: Node, *argv: Word, stdin: bytes = b"", timeout_s: float = EXEC_WITHIN_S
+    ) -> Completed:
+        """Run a command on a node as root, and return its exit status and output."""
+        name, words = self._name_of(node), _command(argv)
+        done = self.provider.exec(name, *words, stdin=_encoded(stdin), timeout_s=timeout_s)
+        if done.exit_status in NOT_RUN and " " in words[0]:  # a test might expect some failure
+            raise LabError(f'{name} has no program "{words[0]}".', ONE_WORD_EACH)
+        return done
+
+    def run(
+        self, node: Node, *argv: Word, stdin: bytes = b"", timeout_s: float = EXEC_WITHIN_S
+    ) -> bytes:
+        """Run a command on a node as root, and return its stdout; LabError if it fails."""
+        done = self.exec(node, *argv, stdin=stdin, timeout_s=timeout_s)
+        return output_of(done, self._name_of(node), str(argv[0]))
+
+    def write(self, node: Node, path: str, content: bytes | str) -> None:
+        """Write a file on a node atomically, readable by root only."""
+        if not isinstance(content, str | bytes | bytearray | memoryview):
+            raise LabError(f"The content must be text or bytes, not {content!r}.")
+        self.provider.write(self._name_of(node), os.fspath(path), _encoded(content))
+
+    def attach_argv(self, node: Node, argv: Sequence[str]) -> list[str]:
+        """Return the host command that runs `argv` on a node, attached to the caller's terminal."""
+        return self.provider.enter_argv(self._name_of(node), argv)
+
+    def ask(
+        self,
+        node: Node,
+        verb: str,
+        *,
+        socket: str = AGENT_SOCKET,
+        within_s: float = ANSWER_WITHIN_S,
+        **arguments: object,
+    ) -> Any:  # noqa: ANN401  # any JSON value
+        """Send a request to a node's agent, as `Provider.ask` does."""
+        name = self._name_of(node)
+        return self.provider.ask(name, verb, socket=socket, within_s=within_s, **arguments)
+
+    def logs(self, node: Node) -> Mapping[str, Path]:
+        """Return the host paths of a node's logs by name, even if the node is down."""
+        return self.provider.logs(self._name_of(node))
+
+    def access(self, node: Node) -> Access:
+        """Return the address, ports and credentials for a machine's ssh server and API."""
+        return self.provider.access(self._name_of(node))
+
+    def root_of(self, node: Node) -> Path:
+        """Return the host path of a running node's root directory."""
+        return self.provider.root_of(self._name_of(node))
+
+    def root_disk(self, node: Node) -> RootDisk:
+        """Return a machine's root disk, which exists if the lab has the option `root_disk`."""
+        return RootDisk(self.layout, self._name_of(node))
+
+    # Services
+
+    def start(
+        self,
+        node: Nodes,
+        services: Services = ALL,
+        *,
+        local: bool = False,
+        program: str | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """Start the stopped services of a node, corosync first.
+
+        pmxcfs is started as soon as corosync responds, quorate or not. The method does not wait for
+        pmxcfs. With `local`, pmxcfs runs standalone (-l). When starting a single service, `program`
+        may specify another executable, and `environment` may add variables. Those of active
+        faults apply as well.
+        """
+        start = partial(
+            daemons.start,
+            self.provider,
+            services=services,
+            local=local,
+            program=program,
+            environment=environment,
+        )
+        on_all(self._some(node), start)
+
+    def stop(self, node: Nodes, services: Services = ALL) -> None:
+        """Stop the services of nodes cleanly, pmxcfs first."""
+        on_all(self._some(node), partial(daemons.stop, self.provider, services=services))
+
+    def kill(self, node: Nodes, services: Services = ALL) -> None:
+        """Send SIGKILL to the services of nodes simultaneously, and wait until they have exited.
+
+        During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
+        """
+        on_all(self._some(node), partial(daemons.kill, self.provider, services=services))
+
+    def signal(self, node: Nodes, services: Services, signal: str) -> None:
+        """Send a signal, for example "SIGSTOP", to the services of nodes, if they are running."""
+        send = partial(daemons.signal, self.provider, services=services, signal=signal)
+        on_all(self._some(node), send)
+
+    def services(self, node: Node) -> States:
+        """Return the "pid" and last "exit_status" of each service on a node, by service name."""
+        states: States = self.ask(node, "states")
+        return states
+
+    # Power
+
+    def running(self) -> tuple[str, ...]:
+        """Return the sorted names of all running nodes."""
+        return self.provider.running()
+
+    def power_off(self, node: Nodes) -> None:
+        """Stop a machine at once, without a shutdown.
+
+        Unlike a real power cut, this loses no written data, not even data that was never fsynced.
+        """
+        power, names = self.provider.power(), self._some(node)
+        time.sleep(WRITE_BEHIND_S)
+        on_all(names, power.power_off)
+
+    def boot(self, node: Nodes) -> None:
+        """Power a machine on, and wait until its services have started.
+
+        Network faults that were active for the machine still apply after the boot.
+        """
+        on_all(self._some(node), self._boot)
+
+    def _boot(self, node: str) -> None:
+        plan, machine = self.plan, self.plan.node(node)
+        self.provider.power().power_on(machine.name)
+        options = plan.options
+        # Only special setups need the lab to start the daemons. Otherwise the image's systemd
+        # units start them, in their own order and only if enabled.
+        needs_lab = plan.local or options.disk or options.qdevice or machine.binary
+        if machine.name == WITNESS:
+            daemons.start_quorum_device(self.provider, WITNESS)
+        elif needs_lab and not options.bare:
+            self.start(machine.name)
+        self.provider.finish_booting([machine.name])
+
+    def reboot(self, node: Nodes) -> None:
+        """Run `systemctl reboot` on machines, and wait until their services have started again."""
+        names = self._some(node)
+        on_all(names, self.provider.power().reboot)
+        self.provider.finish_booting(names)
+
+    def fenced(self, *, clear: bool = False) -> dict[str, list[float]]:
+        """Return the machines that their watchdog has reset, each with the Unix times of that.
+
+        With `clear`, later calls omit these resets. Warns if the nodes have no watchdog.
+        """
+        if Capability.WATCHDOG not in self.provider.capabilities:
+            warn(
+                "These nodes have no watchdog, so fenced() is always empty. "
+                'Use machines, as with @pytest.mark.pmxcfs(image="debian").'
+            )
+        path = self.layout.run / FENCES
+        resets: dict[str, list[float]] = {}
+        with suppress(FileNotFoundError):
+            for node, when in map(str.split, path.read_text().splitlines()):
+                resets.setdefault(node, []).append(float(when))
+            if clear:
+                path.unlink()
+        return resets
+
+    def image_of(self, node: Node) -> str:
+        """Return an image specification that lets other labs boot from a powered-off node's disk.
+
+        The result is a colon-separated list of overlayfs layers. Nothing is copied, so keep this
+        lab for as long as other labs use the image.
+        """
+        return self.provider.power().image_of(self._name_of(node))
+
+    # The network
+
+    def partition(self, *groups: Nodes) -> Groups:
+        """Partition the network into groups such as "1,2" and "3", and return all groups.
+
+        The nodes that are not named form one more group.
+        """
+        parsed = parse_groups(groups, self.plan.names)
+        if len(parsed) == 1 and len(self.groups()) == 1:
+            warn(f"partition() cuts no link, since {','.join(parsed[0])} are all in one group.")
+        absent = {name for group in parsed for name in group}.difference(self.running())
+        if absent and Capability.POWER not in self.provider.capabilities:  # `up` would heal it
+            raise LabError(f"{min(absent)} is not running.", "Start it with `pmxcfs-lab up`.")
+        links = self.links()
+        if reason := links.lacks(CUT):
+            raise LabError(reason)
+        links.shape(PARTITION, cuts_between(parsed))
+        return parsed
+
+    def reconnect(self) -> None:
+        """End all network partitions and other link faults."""
+        self._end_link_processes()
+        links = self.links()
+        for key in links.shapes():
+            links.shape(key, ())
+
+    def groups(self) -> Groups:
+        """Return the sides into which all faults together split the network, or one group."""
+        plan = self.plan
+        rules = [rule for shape in self.links().shapes().values() for rule in shape]
+        return sides(plan.names, rules, plan.options.links)
+
+    def peers(self, nodes: Nodes) -> list[str]:
+        """Return the other nodes of the cluster that no partition separates from these."""
+        names, plan = self._some(nodes), self.plan
+        groups = self.groups() if plan.is_cluster else ()
+        return [name for side in groups if names[0] in side for name in side if name not in names]
+
+    def links(self) -> Links:
+        """Return the object that applies network faults, through the lab's switch or the kernel."""
+        return self.provider.links()
+
+    def switch(self) -> SwitchControl:
+        """Return a client for the lab's Ethernet switch, or raise LabError if there is none."""
+        if isinstance(links := self.links(), SwitchControl):
+            return links
+        raise LabError(
+            f'Lab "{self.name}" was created without the userspace Ethernet switch.',
+            "Create it with `up --switch`.",
+        )
+
+    # Observing and waiting
+
+    def statuses(self, nodes: Nodes | None = None) -> list[NodeStatus]:
+        """Return the status of each node, and whether its /etc/pve matches that of most nodes."""
+        return observing.statuses(self.provider, nodes)
+
+    def quick_statuses(
+        self, nodes: Nodes | None = None, *, with_tree: bool = False
+    ) -> list[NodeStatus]:
+        """Return a `NodeStatus` for each node."""
+        return observing.quick_statuses(self.provider, nodes, with_tree=with_tree)
+
+    def wait(
+        self,
+        nodes: Nodes | None = None,
+        *,
+        within_s: float = SETTLED_WITHIN_S,
+        give_up_on_exit: bool = False,
+        busy: bool = False,
+        alone: bool = False,
+    ) -> None:
+        """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve.
+
+        With `busy`, clients may be writing, so /etc/pve may differ between nodes. With `alone`, the
+        nodes run standalone (-l), and need only be mounted. With `give_up_on_exit`, a daemon that
+        has failed raises LabError at once instead of after the timeout.
+        """
+        busy = busy or self.writers > 0
+        observing.wait(
+            self.provider,
+            self._some(nodes),
+            within_s=within_s,
+            give_up_on_exit=give_up_on_exit,
+            busy=busy,
+            alone=alone,
+        )
+
+    def wait_for_quorum_loss(self, nodes: Nodes, *, within_s: float = SETTLED_WITHIN_S) -> None:
+        """Wait until pmxcfs on each of these nodes has noticed that it has no quorum."""
+        observing.wait_for_quorum_loss(self.provider, self._some(nodes), within_s=within_s)
+
+    def wait_for_log(
+        self, node: Nodes, text: str | re.Pattern[str], *, within_s: float = SETTLED_WITHIN_S
+    ) -> str:
+        """Wait until pmxcfs or corosync on each node has logged this text. Return the line.
+
+        Only lines since `mark_logs` count. A second wait for the same text needs a newer line.
+        """
+        wait = partial(self._log_reader.wait, self.provider, text=text, within_s=within_s)
+        return "\n".join(on_all(self._some(node), wait).values())
+
+    def mark_logs(self) -> None:
+        """Let `wait_for_log` ignore all lines so far. `up` and the start of a test do so too."""
+        self._log_reader.mark(self.provider)
+
+    def trees(self, nodes: Nodes | None = None) -> dict[str, Tree]:
+        """Return all entries of /etc/pve by node; AssertionError if a mount cannot be read."""
+        return observing.trees(self.provider, nodes)
+
+    def trees_are_equal(
+        self, nodes: Nodes | None = None, *, within_s: float = SETTLED_WITHIN_S
+    ) -> bool:
+        """Assert that /etc/pve becomes identical on these nodes in time, and return True."""
+        names = self._some(nodes)
+        if nodes is not None and len(names) == 1:
+            warn(f"trees_are_equal() compares nothing, since it was only given {names[0]}.")
+        observing.trees_are_equal(self.provider, names, within_s=within_s)
+        return True
+
+    def _some(self, nodes: Nodes | None) -> tuple[str, ...]:
+        if not (names := self.plan.select(nodes)):
+            raise LabError("The list of nodes is empty, so nothing would be done or checked.")
+        return names
+
+    def _name_of(self, node: Node) -> str:
+        return self.plan.node(node).name
+
+    def _end_link_processes(self) -> None:
+        for record in self.layout.run.glob(self.layout.link_process("*").name):
+            processes.kill_and_wait(record, as_group=True)
+
+
+def _command(argv: Sequence[Word]) -> list[str]:
+    if not argv or not all(isinstance(word, str | bytes | int | os.PathLike) for word in argv):
+        raise LabError(f"{argv!r} is not a command.", ONE_WORD_EACH)
+    return [str(word) if isinstance(word, int) else os.fsdecode(word) for word in argv]
+
+
+def _encoded(content: bytes | str) -> bytes:
+    return content.encode() if isinstance(content, str) else content
+
+
+def _refusal(provider: Provider, options: Options) -> str | None:
+    """Return why a provider does not support these options, or None if it does."""
+    for option, is_set, capability in (
+        ("--links 2", options.links > 1, Capability.NETWORKS),
+        ("--switch", options.switch, Capability.NETWORKS),
+        ("--qdevice", options.qdevice, Capability.NETWORKS),
+        ("--image", options.image, Capability.IMAGES),
+        ("--root-disk", options.root_disk, Capability.ROOT_DISKS),
+    ):
+        if is_set and capability not in provider.capabilities:
+            able = {kind.name for kind in registry.PROVIDERS if capability in kind.capabilities}
+            return f"Only the {' or '.join(sorted(able))} provider supports {option}."
+    return None
