@@ -46,7 +46,7 @@ from pmxcfs.node.kept_trees import announce_kept_trees
 from pmxcfs.node.own_address import own_address
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
-from pmxcfs.node.timer import now_s, report_suppressed_logs, steady_s
+from pmxcfs.node.timer import now_s, report_suppressed_logs, return_free_memory, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
@@ -317,6 +317,7 @@ async def _serve(
         ended = trio.Event()
         services.start_soon(_serve_mount, mount, ended)  # serve the mount while the rest starts
         services.start_soon(report_suppressed_logs)
+        services.start_soon(return_free_memory)
         services.start_soon(answers.ha_locks.run)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)

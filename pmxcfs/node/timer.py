@@ -11,6 +11,7 @@ from typing import Protocol
 import trio
 
 from pmxcfs.process import logging
+from pmxcfs.process.heap import Heap
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.replication.replica import VerifyDue
 
@@ -106,3 +107,11 @@ async def report_suppressed_logs() -> None:
     while True:
         await sleep_until_tick(IDLE_PERIOD_S)
         logging.log_suppressed_counts()
+
+
+async def return_free_memory() -> None:
+    """Periodically give unused memory back to the system, until cancelled."""
+    heap = Heap()
+    while True:
+        await sleep_until_tick(IDLE_PERIOD_S)
+        heap.trim()

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.ipc.protocol import RequestId
 from tests.fuse.service import Service
@@ -54,3 +55,19 @@ def test_without_the_capability_the_daemon_says_so_and_outgrows_its_limit(new_da
     grow(daemon)
     assert any("give it CAP_IPC_LOCK" in line for line in daemon.log)
     assert daemon.complaints == []
+
+
+@pytest.mark.needs("mlock")
+def test_the_memory_of_removed_files_comes_back_and_the_rest_stays_locked(service):
+    def mib(name):
+        return int(re.search(rf"{name}:\s*(\d+)", status.read_text())[1]) // 1024
+
+    service.start("-l", "--history=0")
+    status = Path(f"/proc/{service.pid}/status")
+    before_mib = mib("VmRSS")
+    for number in range(100):
+        (service.mountpoint / str(number)).write_bytes(bytes(2**20 - number))
+        (service.mountpoint / f"small{number}").write_bytes(bytes(20_000))
+    for number in range(99):
+        (service.mountpoint / str(number)).unlink()
+    eventually(lambda: mib("VmRSS") < min(before_mib + 70, mib("VmLck")), within_s=100)
