@@ -28,18 +28,22 @@ content, and a directory's id identifies its path.**
   So caching only starts with an id's first GETATTR or CREATE reply, not with its LOOKUP reply.
 - **Open descriptors.** They keep their id and see changes to the file: the kernel requests the
   attributes, sees a different mtime, and drops its cached pages. A deleted file remains accessible
-  to them as an *orphan*.
+  to them as an *orphan*. Until the kernel has the new size, READ returns the previous content.
 
 =======================  ==========================================================================
 ``inodes``               maps ids to files and directories; implements only the rule above
+``kernel_inodes``        the record of each id, and the limit for content that is kept for it
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
+``in_flight``            orders the writes to a file that has several ids
 ``requests``             runs requests without tasks, counts them, and aborts them on fatal signals
-``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_workers``
+``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_workers`` and ``_hooks``
 ``lowlevel``             the alternative binding, with ``requests.c`` and ``ffi_build``
+``session.c``            the terms that both bindings agree on with the kernel
 ``mount``                mounts and unmounts with either binding
 =======================  ==========================================================================
 
 ``tests/e2e/test_turns.py`` tries to break the caching rule, and ``make test-kernels`` does so on
-Debian's kernels. docs/protocol/system-calls.md lists the resulting guarantees for programs.
+Debian's kernels. ``make races`` lets programs race without a lock.
+docs/protocol/system-calls.md lists the resulting guarantees for programs.
 """

@@ -1,41 +1,40 @@
 """The connection to the kernel through pyfuse3, whose workers ``pyfuse3_workers`` runs.
 
-pyfuse3 omits some of the kernel's information, which this module works around:
-
-- A read or write has no inode, open flags or pid. So they are saved in the file handle at OPEN.
-- A LOOKUP reply has one field for both the FUSE node id and ``st_ino``, see ``_entry``.
-- Setting the mtime to "now" looks like setting an explicit time, see ``_mtime_s``.
+The handle of an open file is its FUSE node id. ``pyfuse3_hooks`` supplies the fields of a request
+that pyfuse3 omits. A LOOKUP reply has one field for both the id and ``st_ino``, see ``_entry``.
 """
 
-import ctypes
-import os
-import stat
 from collections.abc import Callable, Sequence
-from errno import EIO, ENOENT, ENOTEMPTY, EOPNOTSUPP
+from errno import ENOENT, EOPNOTSUPP
 from pathlib import Path
 from time import perf_counter_ns
 from typing import Any, Final
 
-import pyfuse3
-from pyfuse3 import EntryAttributes, FileInfo, FUSEError, RequestContext
-
-from pmxcfs.errors import OperationError
+from pmxcfs._libfuse import lib
 from pmxcfs.fuse.attributes import BLOCK_SIZE_BYTES, NANOSECONDS, STATFS_NAME_BYTES, InodeId, Stat
 from pmxcfs.fuse.operations import AttributeChanges, PmxcfsOperations
+from pmxcfs.fuse.pyfuse3_hooks import (
+    EntryAttributes,
+    FileInfo,
+    FUSEError,
+    RequestContext,
+    mount,
+    pyfuse3,
+)
 from pmxcfs.fuse.pyfuse3_workers import Workers
 from pmxcfs.fuse.requests import Handler, RequestRunner, errno_of
 from pmxcfs.loop.coroutines import Future
-from pmxcfs.process.procfs import PROC, process_of
 from pmxcfs.tree.entry import EntryType
 
 _REQUESTS: Final = """
-    create forget fsync fsyncdir getattr listxattr lookup mkdir mknod open opendir read readdir
-    readlink release releasedir rename rmdir setattr statfs unlink write
+    create forget fsync fsyncdir getattr listxattr lookup mkdir mknod open opendir read readlink
+    release releasedir rename rmdir setattr statfs unlink write
 """
 """The requests that have a handler. pyfuse3 answers all others with ENOSYS."""
 
 _invalidate: Final[Callable[[Any, bool], None]] = pyfuse3.invalidate_inode
-_add_to_listing: Final[Callable[[Any, Any, EntryAttributes, int], bool]] = pyfuse3.readdir_reply
+_request: Final[Any] = lib.pmxcfs_request
+"""The omitted fields. They are only valid until the handler first waits."""
 
 
 class Pyfuse3Connection:
@@ -49,15 +48,8 @@ class Pyfuse3Connection:
         # A compiled class cannot inherit from pyfuse3's.
         handlers, table = _Handlers(self._requests, self._workers), pyfuse3.Operations()
         vars(table).update({name: getattr(handlers, name) for name in _REQUESTS.split()})
-        table.supports_dot_lookup = table.enable_writeback_cache = False
-        errno_location = ctypes.CDLL(None)["__errno_location"]
-        errno_location.restype = ctypes.POINTER(ctypes.c_int)
-        c_errno = errno_location()
-        try:
-            pyfuse3.init(table, str(mountpoint), set(options))
-        except RuntimeError as error:  # it does not say why
-            errno = c_errno[0] or EIO
-            raise OSError(errno, os.strerror(errno)) from error
+        operations.inodes.sees_opens = True
+        mount(table, mountpoint, options)
         try:
             self._workers.check()
         except OSError:
@@ -85,17 +77,6 @@ class Pyfuse3Connection:
         pyfuse3.close(unmount=False)
 
 
-class _OpenFile:
-    """An open file handle. All its writes are attributed to the process that opened it."""
-
-    __slots__ = ("appends", "number", "opener")
-
-    def __init__(self, number: InodeId, flags: int, opener: int) -> None:
-        self.number = number
-        self.appends = bool(flags & os.O_APPEND)
-        self.opener = opener
-
-
 class _Handlers:
     """Translates pyfuse3's calls for ``PmxcfsOperations``. They may only raise FUSEError."""
 
@@ -103,9 +84,6 @@ class _Handlers:
         self._requests = requests
         self._workers = workers
         self._fs = requests.operations
-        self._files: dict[int, _OpenFile] = {}
-        self._directory_openers: dict[int, int] = {}
-        self._last_handle = self._last_thread = self._last_process = 0
         self._missing = EntryAttributes()  # the id 0 means ENOENT, without an exception
         self._missing.entry_timeout = 0
 
@@ -122,30 +100,31 @@ class _Handlers:
         return entry
 
     async def open(self, number: InodeId, flags: int, ctx: RequestContext) -> FileInfo:
-        if flags & os.O_TRUNC:
-            await self._run(
-                "open", self._fs.setattr(number, AttributeChanges(size=0), ctx.pid), ctx.pid
-            )
-        else:
-            began_ns, self._workers.expects_more = perf_counter_ns(), True
-            try:
-                self._fs.inodes.get(number)
-            except Exception as error:
-                raise self._refusal("open", began_ns, error) from None
-            self._requests.count("open", began_ns, 0)
-        handle = self._new_handle(number, flags, ctx.pid)
+        began_ns, self._workers.expects_more = perf_counter_ns(), True
+        try:
+            self._fs.inodes.open(number)
+        except Exception as error:
+            raise self._refusal("open", began_ns, error) from None
+        self._requests.count("open", began_ns, 0)
+        handle = FileInfo(number)  # with keep_cache
         if self._fs.is_strict:
             handle.direct_io = True  # the kernel then refuses a shared mmap
         return handle
 
-    async def release(self, fh: int) -> None:
+    async def release(self, fh: InodeId) -> None:
         began_ns, self._workers.expects_more = perf_counter_ns(), True
-        del self._files[fh]
+        try:
+            self._fs.inodes.release(fh)
+        except Exception as error:
+            raise self._refusal("release", began_ns, error) from None
         self._requests.count("release", began_ns, 0)
 
     async def forget(self, inode_list: Sequence[tuple[InodeId, int]]) -> None:
         for number, lookups in inode_list:
-            self._fs.inodes.forget(number, lookups)
+            try:
+                self._fs.inodes.forget(number, lookups)
+            except Exception as error:
+                errno_of(error)  # logs it; this request has no reply
 
     async def getattr(self, number: InodeId, ctx: RequestContext) -> EntryAttributes:
         return _attributes(self._answer("getattr", self._fs.getattr, number))
@@ -158,21 +137,15 @@ class _Handlers:
         fh: int | None,
         ctx: RequestContext,
     ) -> EntryAttributes:
-        setting = self._set_attributes(number, attr, fields, ctx.pid)
-        return _attributes(await self._run("setattr", setting, ctx.pid))
-
-    async def _set_attributes(
-        self, number: InodeId, attr: EntryAttributes, fields: pyfuse3.SetattrFields, caller: int
-    ) -> Stat:
-        shown = self._fs.inodes.attributes(self._fs.inodes.get(number))
         wanted = AttributeChanges(
             mode=attr.st_mode if fields.update_mode else None,
             uid=attr.st_uid if fields.update_uid else None,
             gid=attr.st_gid if fields.update_gid else None,
             size=attr.st_size if fields.update_size else None,
-            mtime_s=_mtime_s(attr, shown) if fields.update_mtime else None,
+            mtime_s=attr.st_mtime_ns // NANOSECONDS if fields.update_mtime else None,
         )
-        return await self._fs.setattr(number, wanted, caller)
+        setting = self._fs.setattr(number, wanted, ctx.pid)
+        return _attributes(await self._run("setattr", setting, ctx.pid))
 
     async def readlink(self, number: InodeId, ctx: RequestContext) -> object:
         return self._answer("readlink", self._fs.readlink, number)
@@ -186,16 +159,10 @@ class _Handlers:
         numbers.f_namemax = STATFS_NAME_BYTES
         return numbers
 
-    async def opendir(self, number: InodeId, ctx: RequestContext) -> int:
-        handle: int = self._answer("opendir", self._fs.opendir, number)
-        self._directory_openers[handle] = ctx.pid
-        return handle
-
-    async def readdir(self, fh: int, start_id: int, token: object) -> None:
-        self._answer("readdir", self._list, fh, start_id, token)
+    async def opendir(self, number: InodeId, ctx: RequestContext) -> object:
+        return self._answer("opendir", self._fs.opendir, number)
 
     async def releasedir(self, fh: int) -> None:
-        del self._directory_openers[fh]
         self._answer("releasedir", self._fs.releasedir, fh)
 
     async def mkdir(
@@ -204,12 +171,8 @@ class _Handlers:
         return _entry(await self._run("mkdir", self._fs.mkdir(parent, name, ctx.pid), ctx.pid))
 
     async def rmdir(self, parent: InodeId, name: bytes, ctx: RequestContext) -> None:
-        await self._run("rmdir", self._remove_directory(parent, name, ctx.pid), ctx.pid)
-
-    async def _remove_directory(self, parent: InodeId, name: bytes, caller: int) -> None:
-        if self._fs.is_strict and self._has_open_orphan(parent, name):
-            raise OperationError(ENOTEMPTY)
-        await self._fs.remove(parent, name, EntryType.DIRECTORY, caller)
+        removing = self._fs.remove(parent, name, EntryType.DIRECTORY, ctx.pid)
+        await self._run("rmdir", removing, ctx.pid)
 
     async def unlink(self, parent: InodeId, name: bytes, ctx: RequestContext) -> None:
         await self._run("unlink", self._fs.remove(parent, name, EntryType.FILE, ctx.pid), ctx.pid)
@@ -228,62 +191,30 @@ class _Handlers:
     async def create(
         self, parent: InodeId, name: bytes, mode: int, flags: int, ctx: RequestContext
     ) -> tuple[FileInfo, EntryAttributes]:
-        made: Stat = await self._run(
-            "create", self._fs.create(parent, name, mode, ctx.pid), ctx.pid
-        )
-        return self._new_handle(made.number, flags, ctx.pid), _entry(made)
+        creating = self._fs.create(parent, name, mode, ctx.pid, opens=True)
+        made: Stat = await self._run("create", creating, ctx.pid)
+        return FileInfo(made.number), _entry(made)
 
     async def read(self, fh: int, off: int, size: int) -> object:
-        return self._answer("read", self._fs.read, self._files[fh].number, off, size)
+        if _request.lists:
+            return self._answer("readdir", self._fs.readdir, fh, off, size)
+        return self._answer("read", self._fs.read, fh, off, size)
 
-    async def write(self, fh: int, off: int, buf: bytes) -> object:
-        file = self._files[fh]
-        writing = self._fs.write(file.number, off, buf, file.appends, file.opener)
-        return await self._run("write", writing, file.opener)
+    async def write(self, fh: InodeId, off: int, buf: bytes) -> object:
+        caller: int = _request.caller
+        writing = self._fs.write(fh, off, buf, _request.appends, caller)
+        return await self._run("write", writing, caller)
 
     async def listxattr(self, number: InodeId, ctx: RequestContext) -> list[bytes]:
         if self._fs.is_strict:
             raise FUSEError(EOPNOTSUPP)
         return []
 
-    async def fsync(self, fh: int, datasync: bool) -> None:
-        file = self._files[fh]
-        await self._run_in_task("fsync", self._fs.fsync(file.number), file.opener)
+    async def fsync(self, fh: InodeId, datasync: bool) -> None:
+        await self._run_in_task("fsync", self._fs.fsync(fh), _request.caller)
 
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        await self._run_in_task("fsyncdir", self._fs.fsyncdir(), self._directory_openers[fh])
-
-    def _has_open_orphan(self, parent: InodeId, name: bytes) -> bool:
-        """Whether a deleted file of a directory is still open. The C daemon only hides it."""
-        inodes = self._fs.inodes
-        prefix = inodes.directory(parent).below(name) + b"/"
-        files = (inodes.file(opened.number) for opened in self._files.values())
-        return any(file.is_orphan and file.path.startswith(prefix) for file in files)
-
-    def _new_handle(self, number: InodeId, flags: int, thread: int) -> FileInfo:
-        if flags & os.O_ACCMODE and thread != self._last_thread:  # it may end before the write
-            self._last_thread, self._last_process = thread, process_of(PROC, thread)[1]
-        opener = self._last_process if thread == self._last_thread else thread
-        self._last_handle += 1
-        self._files[self._last_handle] = _OpenFile(number, flags, opener)
-        return FileInfo(self._last_handle)  # with keep_cache
-
-    def _list(self, handle: int, offset: int, token: object) -> None:
-        """Add directory entries to a READDIRPLUS reply until its buffer is full.
-
-        Each entry except ``.`` and ``..`` increments its inode's lookup count, as a LOOKUP does.
-        """
-        (directory, listing), inodes = self._fs.readdir(handle, offset), self._fs.inodes
-        for index in range(offset, len(listing.names)):
-            name = listing.names[index]
-            if index < 2:
-                dot = (directory.parent or directory) if index else directory
-                _add_to_listing(token, name, _attributes(inodes.attributes(dot)), index + 1)
-                continue
-            found = inodes.lookup(directory, name, is_listed=True)
-            if found is not None and not _add_to_listing(token, name, _entry(found), index + 1):
-                inodes.forget(found.number, 1)
-                break
+        await self._run_in_task("fsyncdir", self._fs.fsyncdir(), _request.caller)
 
     def _answer(self, name: str, handler: Callable[..., object], *arguments: object) -> Any:  # noqa: ANN401
         """Return the result of a request that never waits."""
@@ -302,7 +233,6 @@ class _Handlers:
 
     def _run(self, name: str, handler: Handler, caller: int) -> Future[Any]:
         """Start a request that may wait for corosync. Its worker waits for the result."""
-        self._workers.clear_alarm()
         result: Future[Any] = Future()
         self._requests.run(result, name, _reply, handler, caller)
         return result
@@ -319,20 +249,6 @@ def _reply(request: Future[Any], result: object) -> None:
 
 def _refuse(request: Future[Any], errno: int) -> None:
     request.fail(FUSEError(errno))
-
-
-def _mtime_s(wanted: EntryAttributes, shown: Stat) -> int:
-    """Return the mtime that a SETATTR request should set, in whole seconds.
-
-    This is the time in ``wanted``, rounded down. If that time is less than half a second before a
-    directory's current mtime (in ``shown``), the directory keeps its mtime.
-    """
-    mtime_s, nanoseconds = divmod(int(wanted.st_mtime_ns), NANOSECONDS)
-    # For ``touch``, pyfuse3 reports the kernel's coarse clock, which lags behind the daemon's.
-    # Renewing a lock directory would then fail, since a lock's mtime must not decrease. So a time
-    # less than half a second before the current mtime is rounded up to that mtime.
-    lags = nanoseconds > NANOSECONDS // 2 and mtime_s + 1 == shown.mtime_s
-    return shown.mtime_s if lags and stat.S_ISDIR(shown.st_mode) else mtime_s
 
 
 def _attributes(shown: Stat) -> EntryAttributes:

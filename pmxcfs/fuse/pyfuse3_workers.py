@@ -3,10 +3,6 @@
 pyfuse3 reaches its scheduler through the attribute ``pyfuse3.trio``. Its own asyncio support
 replaces that attribute, and so does this module. That is not a documented interface, so
 pyproject.toml limits the version, and ``Workers.check`` tries it at each start.
-
-If a caller is killed just before its request is read, the kernel withdraws the request. The read
-must then end with EINTR, which pyfuse3 retries: after EAGAIN it would leak the worker's buffer of
-1 MiB. So the descriptor is blocking, and an alarm signal is set while requests are read.
 """
 
 import os
@@ -14,18 +10,13 @@ from collections.abc import Callable, Coroutine
 from errno import ENOEXEC
 from typing import Any, Final
 
-import pyfuse3
-
 from pmxcfs._libfuse import lib
+from pmxcfs.fuse.pyfuse3_hooks import pyfuse3
 from pmxcfs.loop.coroutines import CoroutineRunner, Future
-
-_ALARM_NS: Final = 5_000_000
-"""How long a withdrawn request blocks the loop. Less than a clock tick would be slow to set."""
 
 _IDLE_MAX: Final = 4
 _WORKERS_MAX: Final = 2**31 - 1  # so that waiting requests never keep a read from its worker
 
-_set_alarm: Final[Callable[[int], None]] = lib.pmxcfs_set_alarm
 _begin_turn: Final[Callable[[], None]] = lib.pmxcfs_begin_turn
 _request_follows: Final[Callable[[int], bool]] = lib.pmxcfs_request_follows
 
@@ -53,8 +44,6 @@ class Workers(_NoBlock):
     """
 
     def __init__(self) -> None:
-        if errno := lib.pmxcfs_create_alarm():
-            raise OSError(errno, f"cannot create a timer: {os.strerror(errno)}")
         self.descriptor = -1
         self.expects_more = False
         self.name = "worker"
@@ -63,7 +52,6 @@ class Workers(_NoBlock):
         self.ClosedResourceError = _ClosedError
         self._idle: list[Future[bool]] = []
         self._count = 0
-        self._is_alarm_set = False
         self._error: Exception | None = None
         vars(pyfuse3)["trio"] = self
 
@@ -75,6 +63,7 @@ class Workers(_NoBlock):
         """
         self.start_soon(lambda: pyfuse3.main(min_tasks=_IDLE_MAX, max_tasks=_WORKERS_MAX))
         self._expect(1)
+        os.set_blocking(self.descriptor, False)  # the kernel can withdraw a request
 
     def check(self) -> None:
         """Start and end a worker, to find an incompatible pyfuse3 before the mount is used."""
@@ -95,23 +84,13 @@ class Workers(_NoBlock):
         """Let idle workers process the next requests. Return false once the session has ended."""
         _begin_turn()
         while self._idle and self._error is None:
-            if not self._is_alarm_set:
-                self._is_alarm_set = True
-                _set_alarm(_ALARM_NS)
             self.expects_more = False
             self._idle.pop().set(True)
             if not (self.expects_more and _request_follows(self.descriptor)):
                 break
-        self.clear_alarm()
         if self._error is not None:
             raise self._error
         return bool(self._idle)
-
-    def clear_alarm(self) -> None:
-        """Turn off the alarm. Call this before making system calls that it could interrupt."""
-        if self._is_alarm_set:
-            self._is_alarm_set = False
-            _set_alarm(0)
 
     # What pyfuse3 calls
 

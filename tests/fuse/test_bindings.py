@@ -5,6 +5,7 @@ import errno
 import os
 import stat
 import subprocess
+import sys
 import time
 from contextlib import closing
 from itertools import islice
@@ -12,11 +13,13 @@ from itertools import islice
 import pytest
 import trio
 
+from pmxcfs.fuse.inodes import Inodes
 from pmxcfs.fuse.mount import MountLostError
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.options import FuseBinding
 from pmxcfs.tools.client import follow
 from tests.fuse.mounted_node import Node
+from tests.support import fuse_terms
 
 
 def _fields(found):
@@ -162,3 +165,38 @@ def test_redirected_output_is_recorded_with_the_program_that_a_shell_started(dae
         next(watching)
         subprocess.run(["bash", "-c", "sleep 0; cat >f; :"], input=b"text", cwd=place, check=True)
         assert [told["change"]["program"] for told in islice(watching, 2)] == ["bash", "cat"]
+
+
+def test_a_write_is_recorded_with_its_own_program_after_the_opener_has_ended(daemon, place):
+    script = "echo 1 >/proc/self/loginuid; exec 3>f 4<&0; cat <&4 >&3 &"
+    with closing(follow(daemon.run_dir, "watch", path=place.name)) as watching:
+        next(watching)
+        with subprocess.Popen(["bash", "-c", script], stdin=subprocess.PIPE, cwd=place) as opener:
+            opener.wait()
+            opener.stdin.write(b"text")
+        created, written = (told["change"] for told in islice(watching, 2))
+    assert (created["program"], written["program"]) == ("bash", "cat")
+    assert written["login"] == created["login"]
+
+
+@pytest.mark.everyday
+def test_a_fractional_mtime_is_rounded_down(place):
+    os.utime(place, (10, 10))
+    os.utime(place, (9.9, 9.9))
+    assert place.stat().st_mtime == 9
+
+
+@pytest.mark.parametrize("method", ["forget", "release"])
+async def test_internal_error_in_a_request_without_a_caller_is_survived(node, monkeypatch, method):
+    async with node.running():
+        monkeypatch.setattr(Inodes, method, lambda *_: 1 / 0)
+        for _ in range(20):
+            await node.call((node.mountpoint / "f").write_bytes, b"text")
+            assert await node.read("f") == b"text"
+            await node.call(os.unlink, node.mountpoint / "f")
+
+
+def test_both_bindings_agree_on_the_same_terms_with_the_kernel():
+    subprocess.run(
+        [sys.executable, fuse_terms.__file__, sys.executable, "-m", "pmxcfs"], check=True
+    )

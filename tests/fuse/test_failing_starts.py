@@ -3,7 +3,8 @@
 import pytest
 
 OTHER_PYFUSE3 = """
-import pyfuse3, trio
+import trio
+from pmxcfs.fuse.pyfuse3_hooks import pyfuse3
 real, calls = pyfuse3.main, []
 
 async def main(**limits):
@@ -39,14 +40,20 @@ def test_a_start_that_fails_after_mounting_leaves_no_mount(new_daemon, tmp_path,
     assert list(daemon.mountpoint.iterdir()) == []
 
 
-def test_without_pyfuse3_the_message_names_the_other_binding(new_daemon, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['pyfuse3'] = None")
+@pytest.mark.parametrize(
+    "code",
+    ["import sys; sys.modules['pyfuse3'] = None", "import pyfuse3"],
+    ids=["missing", "early"],
+)
+def test_without_a_usable_pyfuse3_the_message_names_the_other_binding(new_daemon, tmp_path, code):
+    (tmp_path / "sitecustomize.py").write_text(code)
     daemon = new_daemon()
     daemon.environment["PYTHONPATH"] = str(tmp_path)
     with pytest.raises(AssertionError, match=r"pyfuse3.*--fuse-binding=lowlevel"):
         daemon.start("-l")
     assert daemon.wait() == 255
     assert "Traceback" not in str(daemon.log)
+    assert not daemon.is_mounted
 
 
 @pytest.mark.parametrize(

@@ -242,3 +242,14 @@ async def test_open_file_stays_usable_after_losing_its_name(node):
             assert (found.st_size, found.st_nlink) == (3, 0)
         for name in names:
             assert await node.stat(name) is None
+
+
+async def test_removed_files_that_were_only_seen_do_not_evict_an_open_one(node):
+    names, content = [b"%d" % number for number in range(70)], bytes(2**20)
+    await node.elsewhere(*OLD, *map(Create, names), *(Write(name, 0, content) for name in names))
+    async with node.running(), node.opened("f") as opened:
+        await node.call(listed, node.mountpoint)
+        for name in names if node.binding == "pyfuse3" else ():  # lowlevel sees no OPEN
+            assert await node.stat(name.decode())
+        await node.elsewhere(Delete(b"f"), *map(Delete, names))
+        assert await node.call(os.pread, opened, 9, 0) == b"old"

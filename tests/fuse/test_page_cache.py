@@ -3,6 +3,7 @@
 The mount runs in this process, and changes bypass it as if they came from another node.
 """
 
+import fcntl
 import mmap
 import os
 import subprocess
@@ -199,7 +200,7 @@ async def test_symlink_target_is_cached(node):
     async with node.running():
         for _ in range(10):
             assert await node.read("local/f") == b""
-        assert node.count("readlink") == (1 if node.binding == "lowlevel" else 10)
+        assert node.count("readlink") == 1
 
 
 @pytest.mark.parametrize("call", [os.utime, lambda opened: os.ftruncate(opened, 3)])
@@ -242,3 +243,14 @@ async def test_a_synchronous_write_waits_for_the_disk(node, flag):
             assert node.count("fsync") == turn
         await node.call(put, file, b"text", 0, os.O_WRONLY)
         assert node.count("fsync") == turn
+
+
+async def test_o_append_counts_as_it_is_at_the_write(node):
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one,"))
+    async with node.running(), node.opened("f", os.O_RDWR) as opened:
+        await node.call(fcntl.fcntl, opened, fcntl.F_SETFL, os.O_APPEND)
+        await node.elsewhere(Write(b"f", 4, b"two,"))
+        await node.call(os.write, opened, b"three")
+        await node.call(fcntl.fcntl, opened, fcntl.F_SETFL, 0)
+        await node.call(os.pwrite, opened, b"ONE", 0)
+    assert node.content("f") == b"ONE,two,three"

@@ -1,10 +1,11 @@
 """Inode ids in races and corner cases that a test cannot produce on a real mount."""
 
+import struct
 from errno import EFBIG, ENOENT, ESTALE
 
 import pytest
 
-from pmxcfs.fuse import inodes
+from pmxcfs.fuse import inodes, operations
 from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
@@ -19,8 +20,12 @@ async def scene():
 
 
 def names(scene, number):
-    _, listing = scene.fs.readdir(scene.fs.opendir(number), 0)
-    return listing.names
+    text, found = scene.fs.readdir(scene.fs.opendir(number), 0, 2**16), []
+    while text:
+        [size] = struct.unpack_from("I", text, 16)
+        found.append(text[24 : 24 + size])
+        text = text[24 + size + -size % 8 :]
+    return found
 
 
 async def test_own_write_keeps_the_inode_id(scene):
@@ -87,9 +92,9 @@ async def test_unlinked_file_is_kept_until_its_lookup_count_is_zero(scene):
         scene.fs.read(number, 0, 9)
 
 
-async def test_memory_for_unlinked_files_is_bounded(scene, monkeypatch):
+async def test_memory_for_unlinked_files_is_bounded(monkeypatch):
     monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 10)
-    numbers = []
+    scene, numbers = Scene(), []
     for name in "abc":
         await scene.make(name, b"1234")
         numbers.append(await scene.find(name))
@@ -99,9 +104,11 @@ async def test_memory_for_unlinked_files_is_bounded(scene, monkeypatch):
     assert [scene.fs.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
 
 
-async def test_id_of_a_dropped_orphan_is_not_reused_until_the_kernel_forgets_it(scene, monkeypatch):
+async def test_id_of_a_dropped_orphan_is_not_reused_until_the_kernel_forgets_it(monkeypatch):
     """Another tree can have the same inode number for another file."""
     monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 0)
+    scene = Scene()
+    await scene.make("f", b"old")
     number = await scene.find("f")
     await scene.take_over("other")
     other = scene.fs.lookup(ROOT_ID, b"other")
@@ -141,7 +148,7 @@ async def test_removed_directory_is_empty_and_refuses_new_entries(scene):
     await scene.others(Delete(b"d"))
     with refused(ENOENT):
         await scene.create(number, b"f")
-    assert scene.fs.readdir(handle, 0)[1].names == []
+    assert scene.fs.readdir(handle, 0, 4096) == b""
 
 
 async def test_overlong_name_is_omitted_from_the_listing(scene):
@@ -168,3 +175,44 @@ async def test_status_file_gets_a_new_inode_id_for_new_content(scene):
         b"version 1",
         b"version 2",
     ]
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_a_read_for_the_size_before_a_truncation_gets_that_content(scene, is_local):
+    """The kernel would pad an empty reply with NUL bytes."""
+    number = await scene.find("f")
+    await (scene.setattr(number, size=0) if is_local else scene.others(Write(b"f", 0, b"", True)))
+    assert scene.fs.read(number, 0, 4096) == b"old"
+    await scene.write(number, 0, b"n")
+    assert scene.fs.read(number, 0, 4096) == b"n"
+
+
+async def test_a_file_that_another_node_has_moved_gets_a_new_id(scene):
+    """The kernel lets a rename succeed without a request if both names lead to one id."""
+    number = await scene.find("f")
+    scene.deliver(Rename(b"f", b"g"))
+    assert await scene.find("g") != number
+
+
+async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
+    numbers = []
+    for version in range(70):
+        scene.version_text = bytes([version]) * 2**20
+        numbers.append(await scene.find(".version"))
+    with refused(ESTALE):
+        scene.fs.read(numbers[0], 0, 1)
+    assert scene.fs.read(numbers[10], 0, 1) == bytes([10])
+
+
+async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatch):
+    monkeypatch.setattr(operations, "SNAPSHOTS_BYTES_MAX", 2000)
+    scene, handles = Scene(), []
+    for name in "abcdefghij":
+        await scene.make(name)
+        for _ in range(20):  # these share one snapshot
+            handles.append(scene.fs.opendir(ROOT_ID))
+            assert scene.fs.readdir(handles[-1], 0, 64)
+    with refused(ESTALE):
+        scene.fs.readdir(handles[0], 2, 64)
+    assert scene.fs.readdir(handles[0], 0, 64)
+    assert scene.fs.readdir(handles[-40], 2, 64)

@@ -125,7 +125,7 @@ async def test_created_file_follows_an_immediate_remote_rename():
     assert made.name_timeout_s == 0
     await scene.write(made.number, 0, b"text")
     assert scene.content("g") == b"text"
-    assert await scene.find("g") == made.number
+    assert (await scene.lookup(ROOT_ID, b"g")).st_ino == made.st_ino
     with refused(ENOENT):
         await scene.lookup(ROOT_ID, b"f")
 

@@ -1,0 +1,113 @@
+"""The daemon's records of the kernel's inodes, and the memory limit for what only they refer to."""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from pmxcfs.fuse.attributes import InodeId, Listing, Stat
+from pmxcfs.node.virtual_files import VirtualObject
+from pmxcfs.tree.entry import Entry
+
+Item = TypeVar("Item")
+
+
+class KernelInode:
+    """The daemon's record of a FUSE node id that it has given to the kernel.
+
+    Attributes:
+        count: the FUSE lookup count: replies with this id that the kernel has not forgotten yet.
+        is_reachable: whether cache invalidations for this id are known to take effect in the
+            kernel. The kernel is only allowed to cache the attributes while this is true.
+        was_reachable: whether ``is_reachable`` was ever set. If not, the kernel has no cached
+            attributes to invalidate.
+        attributes: the last reported attributes, as long as they are up to date.
+    """
+
+    def __init__(self, number: InodeId, path: bytes) -> None:
+        self.number = number
+        self.path = path
+        self.count = 0
+        # GETATTR and CREATE set these. LOOKUP does not: the kernel sets up its inode some time
+        # after the reply, and ignores invalidations until then. FORGET clears ``is_reachable``.
+        self.is_reachable = self.was_reachable = False
+        self.attributes: Stat | None = None
+
+
+class File(KernelInode):
+    """The kernel inode of a file in the tree, or of a virtual file or link.
+
+    Attributes:
+        entry: the file's current tree entry. For a deleted file that may still be open (an orphan),
+            and for a virtual file or link, this is an entry that is not in the tree.
+        missed: the number of content changes that the kernel's page cache has missed, such as
+            writes on other nodes. If it is not 0, the next LOOKUP gives the file a new node id.
+        opens: how often the file is open through this id, if the binding reports that.
+        previous: the content before a change, while the kernel may still read up to its size. The
+            kernel would pad a shorter reply to such a READ with NUL bytes.
+        has_old_pages: whether READ has returned ``previous``. The kernel may then have cached bytes
+            beyond the end of the file.
+        is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
+            rsync do while they copy. A chmod to these modes, normally refused, is then accepted
+            until the file is next looked up by name.
+        is_refused: whether the last write or truncate failed. The next ``fsync`` then fails too,
+            and resets this.
+    """
+
+    def __init__(self, number: InodeId, path: bytes, entry: Entry) -> None:
+        super().__init__(number, path)
+        self.entry = entry
+        self.virtual: VirtualObject | None = None
+        self.missed = 0
+        self.opens = 0
+        self.previous: bytes | None = None
+        self.has_old_pages = False
+        self.is_orphan = False
+        self.is_temporary_file = False
+        self.is_refused = False
+
+
+class Directory(KernelInode):
+    """The kernel inode of a directory, identified by its parent and its name.
+
+    Attributes:
+        entry: the cached tree entry of the directory; None if it has to be looked up again.
+        children: the kernel inodes of its subdirectories, by name.
+        contested: names that the kernel must no longer cache, because it once used a cached
+            subdirectory of that name after a file had replaced it.
+    """
+
+    def __init__(self, number: InodeId, parent: "Directory | None", name: bytes) -> None:
+        super().__init__(number, name)
+        self.parent = parent
+        self.name = name
+        self.is_name_cached = parent is None or name not in parent.contested
+        self.entry: Entry | None = None
+        self.listing: Listing | None = None
+        self.children: dict[bytes, Directory] = {}
+        self.contested: set[bytes] = set()
+
+    def below(self, name: bytes) -> bytes:
+        """Return the full path of the entry ``name`` in this directory."""
+        return self.path + b"/" + name if self.path else name
+
+
+class Retained(Generic[Item]):
+    """Limits the memory of items that are kept for programs, by evicting the oldest ones."""
+
+    def __init__(self, bytes_max: int, evict: Callable[[Item], None]) -> None:
+        self.sizes: OrderedDict[Item, int] = OrderedDict()
+        self._free_bytes = bytes_max
+        self._evict = evict
+
+    def add(self, item: Item, size_bytes: int) -> None:
+        """Count an item as the newest one, with this size."""
+        self._free_bytes += self.sizes.pop(item, 0) - size_bytes
+        self.sizes[item] = size_bytes
+        while self._free_bytes < 0:
+            oldest = next(iter(self.sizes))
+            self.discard(oldest)
+            self._evict(oldest)
+
+    def discard(self, item: Item) -> None:
+        """Stop counting an item, if it is counted."""
+        self._free_bytes += self.sizes.pop(item, 0)
