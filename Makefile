@@ -303,6 +303,10 @@ soak: compile ## inject random faults into a lab of five nodes for a long time: 
 	@$(COMPILED)/pmxcfs-lab run --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) \
 	    --nodes $(if $(filter command environment,$(word 1,$(origin NODES))),$(NODES),5) $(ARGS)
 
+races: setup ## let programs race on a mount and on two nodes, and check each result against a model: ROUNDS=2000 SEED=1
+	@ROUNDS=$(or $(ROUNDS),2000) SEED=$(SEED) $(BIN)/pytest --timeout=0 --require=root,fuse,corosync \
+	    tests/fuse/test_races.py tests/e2e/test_races.py $(ARGS)
+
 soak-mount: setup ## run random operations on a mount, and compare it with an in-memory model: SEED=1 OPERATIONS=100000
 	@$(BIN)/python -m tests.fuse.soak_alone $(if $(SEED),--seed $(SEED)) $(if $(OPERATIONS),--ops $(OPERATIONS))
 
@@ -362,8 +366,8 @@ bench-growth: compile ## latencies with 100 to 100 000 files and with 3 to 9 nod
 bench-history: compile ## overhead of the history during a burst of writes: ARGS='--turns 5 --writes 2000 --nodes 3'
 	@$(COMPILED)/python -m bench.history $(ARGS)
 
-bench-check: compile ## fail if a ratio to the C daemon (PMXCFS_REFERENCE) is worse than the recorded one, with the lowlevel binding
-	@mkdir -p build && $(COMPILED)/python -m bench.fs --option=--fuse-binding=lowlevel --out build/figures.json $(ARGS) && \
+bench-check: compile ## fail if a ratio to the C daemon (PMXCFS_REFERENCE) is worse than the recorded one
+	@mkdir -p build && $(COMPILED)/python -m bench.fs --out build/figures.json $(ARGS) && \
 	    $(COMPILED)/python -m bench.check build/figures.json
 
 long-run: compile ## three nodes under typical load, at higher speed, to detect resource leaks: MINUTES=60 SPEED=20 (ARGS='--svg FILE')

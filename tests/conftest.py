@@ -33,7 +33,7 @@ IN_PROCESS = {"unit", "property", "golden", "sim"}
 CLUSTERS = {"cluster", "e2e"}
 """The test levels that run several corosync processes."""
 
-LOWLEVEL_SAMPLE = {"test_bindings", "test_files", "test_page_cache"}
+LOWLEVEL_SAMPLE = {"test_bindings", "test_files", "test_page_cache", "test_races"}
 """The modules whose tests `make test` runs with the lowlevel binding too."""
 
 LACKS_KEY = pytest.StashKey[bool]()

@@ -1,0 +1,219 @@
+"""Searches for an order of the calls of a round that explains all their results.
+
+A call takes effect after all calls of earlier phases, and after all calls of its node that had
+ended when it began. A change also follows such calls of other nodes. The model allows what
+docs/protocol/system-calls.md lists under "Races", and nothing else.
+"""
+
+import os
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import NamedTuple
+
+
+@dataclass(eq=False)
+class Call:
+    phase: int
+    node: int
+    kind: str
+    arguments: dict
+    result: object
+    failure: str | None
+    began_ns: int
+    ended_ns: int
+    inode: int | None = None
+    beside: list = field(default_factory=list)
+    """For a read: the changes in place that can have torn it."""
+
+    def __getitem__(self, name):
+        return self.arguments.get(name, 0)
+
+    def precedes(self, other):
+        if self.phase != other.phase:
+            return self.phase < other.phase
+        return self.node == other.node and self.ended_ns < other.began_ns
+
+    @property
+    def truncates(self):
+        return self.kind == "truncate" or bool(self["flags"] & os.O_TRUNC)
+
+    @property
+    def changes_in_place(self):
+        return not self.failure and (self.truncates or self.kind in ("append", "write", "store"))
+
+    def __str__(self):
+        result = self.failure or self.result
+        if isinstance(self.result, str):
+            result = " ".join(f"{len(list(run))}*{ord(fill)}" for fill, run in groupby(result))
+        times = f"{self.began_ns // 1000 % 10**7}-{self.ended_ns // 1000 % 10**7} us"
+        return f"{self.phase} {times} node {self.node}: {self.kind} {self.arguments} -> {result}"
+
+
+class File(NamedTuple):
+    content: str = ""
+    earlier: frozenset = frozenset()
+    """In a cluster: the bytes that it had before it was changed in place, and NUL."""
+    is_private: bool = False
+    """In a cluster: it was written after its removal, which other programs need not see."""
+
+
+class Model:
+    """A state is a dict of names, descriptors, files, and the progress of unfinished calls."""
+
+    def __init__(self, calls, *, is_cluster):
+        self.calls = sorted(calls, key=lambda call: call.ended_ns)
+        self.is_cluster = is_cluster
+        self.before = {call: {one for one in calls if one.precedes(call)} for call in calls}
+        self.ended = {c: {one for one in calls if one.ended_ns < c.began_ns} for c in calls}
+        self.racing = set()
+        for call in calls:
+            for other in calls:
+                if other is call or other in self.before[call] or call in self.before[other]:
+                    continue
+                self.racing.add(call)
+                if other.changes_in_place and (is_cluster or other.inode == call.inode):
+                    call.beside.append(other)
+
+    def unexplained(self):
+        """Return the calls at which the longest valid order ends; nothing if it is complete."""
+        stack, seen, longest, stuck = [(frozenset(), {})], set(), -1, []
+        while stack:
+            done, state = stack.pop()
+            ready = [call for call in self.calls if call not in done and self.before[call] <= done]
+            if not ready:
+                return []
+            if len(done) > longest:
+                longest, stuck = len(done), ready
+            moves = [
+                (call, after)
+                for call in ready
+                if (after := self.step(call, state)) is not None
+                and (self.ended[call] <= done or tree_of(after) == tree_of(state))
+            ]
+            # A call that changes nothing can take effect as soon as it fits.
+            for call, after in [move for move in moves if move[1] is state][:1] or moves[::-1]:
+                now_done = done if ("next", call) in after else done | {call}
+                key = now_done, frozenset(after.items())
+                if key not in seen:
+                    seen.add(key)
+                    stack.append((now_done, after))
+        return stuck
+
+    def step(self, call, state):
+        """Return the state after a call's next step; None if that contradicts the call's result."""
+        if ("next", call) in state:
+            method, *arguments = state["next", call]
+            return method(call, without(state, ("next", call)), *arguments)
+        if call.failure:
+            return state if self.explains_failure(call, state) else None
+        return getattr(self, call.kind)(call, state)
+
+    def explains_failure(self, call, state):
+        exists, creates = ("name", call["name"]) in state, call["flags"] & os.O_CREAT
+        if call.failure == "EEXIST":
+            return self.is_cluster and creates and exists
+        by_name = call.kind in ("open", "rename", "remove")
+        return call.failure == "ENOENT" and by_name and not creates and not exists
+
+    # Names
+
+    def open(self, call, state):
+        name, handle = ("name", call["name"]), ("handle", call["handle"])
+        if name in state:
+            truncation = {("next", call): (self.change,)} if call.truncates else {}
+            return state | {handle: state[name]} | truncation
+        if call["flags"] & os.O_CREAT:
+            return state | {name: call, handle: call, ("file", call): File()}
+        return None
+
+    def save(self, call, state):
+        file = File(chr(call["fill"]) * call["size"])
+        return state | {("name", call["name"]): call, ("file", call): file}
+
+    def remove(self, call, state):
+        name = "name", call["name"]
+        return without(state, name) if name in state else None
+
+    def rename(self, call, state):
+        name, target = ("name", call["name"]), ("name", call["target"])
+        return without(state, name) | {target: state[name]} if name in state else None
+
+    def list(self, call, state):
+        return state if call.result == sorted(names_in(state).values()) else None
+
+    # Content
+
+    def change(self, call, state):
+        """A node chooses the path and the offset. Only other nodes' changes can then go first."""
+        file = state["handle", call["handle"]]
+        offset = len(state["file", file].content) if call.kind == "append" else call["offset"]
+        name = names_in(state).get(file)
+        if not self.is_cluster or name is None:
+            return self.changed(call, state, file, offset)
+        sending = "sending", (call.node, name)
+        if sending in state:
+            return None
+        return state | {sending: True, ("next", call): (self.deliver, name, offset)}
+
+    append = write = store = truncate = change
+
+    def deliver(self, call, state, name, offset):
+        if ("name", name) not in state:  # the node would try again, which is another order
+            return None
+        file, own = state["name", name], state["handle", call["handle"]]
+        is_contested = any(one.node != call.node and one.phase == call.phase for one in self.calls)
+        if file is not own and not is_contested:
+            return None
+        return self.changed(call, without(state, ("sending", (call.node, name))), file, offset)
+
+    def changed(self, call, state, file, offset):
+        old, size = state["file", file], call["size"]
+        if call.truncates:
+            content = old.content[:size].ljust(size, "\0")
+        else:
+            head, tail = old.content[:offset].ljust(offset, "\0"), old.content[offset + size :]
+            content = head + chr(call["fill"]) * size + tail
+        if not self.is_cluster:
+            return state | {("file", file): File(content)}
+        new = File(content, old.earlier | {"\0", *old.content}, file not in names_in(state))
+        return state | {("file", file): new}
+
+    def read(self, call, state):
+        origin = state["handle", call["handle"]]
+        file = state["file", origin]
+        if call.result == file.content or file.is_private:
+            return state
+        written = {chr(other["fill"]) for other in call.beside if not other.truncates}
+        if not self.is_cluster:
+            return state if is_torn(call, file.content, written) else None
+        may_be_stale = call in self.racing or origin["handle"] == call["handle"]
+        is_changed = file.earlier or any(other.inode == call.inode for other in call.beside)
+        is_mixture = set(call.result) <= {"\0", *file.content, *file.earlier, *written}
+        return state if may_be_stale and is_changed and is_mixture else None
+
+    load = read
+
+
+def is_torn(read, content, written):
+    """Whether a read has only bytes of the content, and of the changes that ran beside it."""
+    truncations = [other for other in read.beside if other.truncates]
+    if len(read.result) < len(content) and not truncations:
+        return False
+    leaves_zeros = any(other["size"] or read.kind == "load" for other in truncations)
+    if leaves_zeros or any(other.kind == "write" for other in read.beside):
+        written = written | {"\0"}
+    return all(
+        byte in written or byte == content[at : at + 1] for at, byte in enumerate(read.result)
+    )
+
+
+def names_in(state):
+    return {file: name for (kind, name), file in state.items() if kind == "name"}
+
+
+def tree_of(state):
+    return {name: state["file", file] for file, name in names_in(state).items()}
+
+
+def without(state, key):
+    return {other: value for other, value in state.items() if other != key}

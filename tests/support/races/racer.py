@@ -1,0 +1,115 @@
+"""A process that makes the calls on each line of its input, and prints their results and times.
+
+It runs on lab nodes too, so it only uses the standard library.
+"""
+
+# ruff: noqa: PTH104, PTH108
+import ctypes
+import errno
+import json
+import mmap
+import os
+import struct
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+SIZE_MAX = 2**17
+LIBC = ctypes.CDLL(None)
+
+
+class Calls:
+    """The calls by name. ``handle`` names a descriptor, and data is ``size`` times ``fill``."""
+
+    def __init__(self):
+        self.descriptors = {}
+        # The kernel copies between this and a mapping, so a truncation causes EFAULT, not SIGBUS.
+        self.scratch = os.memfd_create("scratch")
+
+    def open(self, handle, name, flags):
+        self.descriptors[handle] = os.open(name, os.O_RDWR | flags, 0o640)
+
+    def append(self, handle, fill, size):
+        assert os.write(self.descriptors[handle], bytes([fill]) * size) == size
+
+    def write(self, handle, fill, size, offset):
+        assert os.pwrite(self.descriptors[handle], bytes([fill]) * size, offset) == size
+
+    def truncate(self, handle, size):
+        os.ftruncate(self.descriptors[handle], size)
+
+    def read(self, handle):
+        return os.pread(self.descriptors[handle], SIZE_MAX, 0).decode("latin-1")
+
+    def load(self, handle):
+        """Read through a shared mapping."""
+        size = 0
+        with suppress(ValueError), mmap.mmap(self.descriptors[handle], 0) as mapping:  # if empty
+            try:
+                size = os.pwrite(self.scratch, mapping, 0)
+            except OSError as error:
+                if error.errno != errno.EFAULT:
+                    raise
+        return os.pread(self.scratch, size, 0).decode("latin-1")
+
+    def store(self, handle, fill, size, offset):
+        """Write through a shared mapping."""
+        with mmap.mmap(self.descriptors[handle], 0) as mapping:
+            mapping[offset : offset + size] = bytes([fill]) * size
+            mapping.flush()
+
+    def save(self, name, fill, size):
+        """Replace a file as Proxmox's programs do."""
+        Path(f".{fill}").write_bytes(bytes([fill]) * size)
+        os.rename(f".{fill}", name)
+
+    def rename(self, name, target):
+        os.rename(name, target)
+
+    def remove(self, name):
+        os.unlink(name)
+
+    def list(self):
+        """List the directory with one system call, since several would not be atomic."""
+        directory, entries = os.open(".", os.O_RDONLY), ctypes.create_string_buffer(4096)
+        end, offset, names = LIBC.getdents64(directory, entries, len(entries)), 0, []
+        os.close(directory)
+        while offset < end:
+            names.append(entries.raw[offset + 19 :].partition(b"\0")[0].decode())
+            offset += struct.unpack_from("H", entries, offset + 16)[0]
+        return sorted(name for name in names if not name.startswith("."))
+
+    def catch_up(self):
+        """Make a change, after which this node has all changes that any node has acknowledged."""
+        os.utime(".")
+
+    def close_all(self):
+        """Close all descriptors, and return their inode numbers."""
+        inodes = {handle: os.fstat(opened).st_ino for handle, opened in self.descriptors.items()}
+        while self.descriptors:
+            os.close(self.descriptors.popitem()[1])
+        return inodes
+
+    def make(self, kind, arguments):
+        began_ns, result, failure = time.monotonic_ns(), None, None
+        try:
+            result = getattr(self, kind)(**arguments)
+        except KeyError:  # its open has failed
+            failure = "EBADF"
+        except OSError as error:
+            failure = errno.errorcode[error.errno]
+        return result, failure, began_ns, time.monotonic_ns()
+
+
+def main():
+    os.chdir(sys.argv[1])
+    calls = Calls()
+    for line in sys.stdin:
+        start_ns, script = json.loads(line)
+        time.sleep(max(0, start_ns - time.monotonic_ns()) / 1e9)
+        print(json.dumps([calls.make(*call) for call in script]), flush=True)
+
+
+if __name__ == "__main__":
+    main()
