@@ -39,7 +39,7 @@ COMPILED = """
     loop/coroutines loop/event_loop loop/threads
     merge/comparison
     node/announcements node/callers node/committer node/disk_troubles node/driver node/fsync
-    node/flow_control node/lag_watch node/vmid_conflicts
+    node/flow_control node/vmid_conflicts
     node/identity_check node/kept_trees node/status_driver node/timer node/virtual_files
     process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica

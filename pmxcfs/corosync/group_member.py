@@ -7,7 +7,6 @@ small batches, so that the daemon's other work is not delayed.
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from time import monotonic
 
 import trio
 
@@ -64,7 +63,7 @@ class CpgGroup(ServiceClient):
         rank: the precedence of the events in the event loop. Only FIRST raises its priority.
 
     Attributes:
-        members: the current members, each with the time at which this process learned of it.
+        members: the current members.
 
     Source: docs/protocol/replication.md, "corosync".
     """
@@ -84,7 +83,7 @@ class CpgGroup(ServiceClient):
     ) -> None:
         super().__init__(log_domain)
         self._name = name
-        self.sink = sink
+        self._sink = sink
         self._rank = rank
         self._is_void_after_change = is_void_after_change
         self._is_change_next = False
@@ -94,7 +93,7 @@ class CpgGroup(ServiceClient):
         self._sender = Sender(self._report_failures, self._log)
         self._quorum = quorum
         self._delivered = 0
-        self.members: dict[Member, float] = {}
+        self.members: tuple[Member, ...] = ()
         self._handle: CpgHandle | None = None
         self._is_member = self._is_alone = False
         self._leave_requested = trio.Event()
@@ -157,7 +156,7 @@ class CpgGroup(ServiceClient):
         if self._has_left_permanently:
             return
         self._leave_requested = trio.Event()
-        self.sink([Connected(handle.me)])
+        self._sink([Connected(handle.me)])
         self._on_change()
         self._guard.add(handle.fd)
         self._handle = handle
@@ -170,9 +169,9 @@ class CpgGroup(ServiceClient):
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
             self._guard.remove(handle.fd)
-            self._handle, self._is_member, self.members = None, False, {}
+            self._handle, self._is_member, self.members = None, False, ()
             self._on_change()
-            self.sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
+            self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Pass corosync's events to the ``sink`` callback until this process has left the group.
@@ -208,17 +207,17 @@ class CpgGroup(ServiceClient):
             else:
                 # Corosync continues to deliver messages after it has confirmed the leave. Those
                 # messages must not be applied.
-                self.sink(events[: index + 1])
+                self._sink(events[: index + 1])
                 membership.cancel()  # at once, so that no other task requests a second leave
                 return False
         if last_change >= 0:
             self._sender.discard(self._is_void_after_change)
         if last_change > 0:
             self._is_change_next = True
-            self.sink(events[:last_change])
+            self._sink(events[:last_change])
             self._is_change_next, events = False, events[last_change:]
         if events:
-            self.sink(events)
+            self._sink(events)
         return True
 
     def _handle_membership_change(self, change: ConfigurationChange, handle: CpgHandle) -> bool:
@@ -228,7 +227,7 @@ class CpgGroup(ServiceClient):
         the process has left.
         """
         self._on_change()
-        self.members = {each: self.members.get(each, monotonic()) for each in change.members}
+        self.members = change.members
         self._is_alone = change.members == (handle.me,)
         if handle.me not in change.members:
             return not self._is_member
@@ -277,4 +276,4 @@ class CpgGroup(ServiceClient):
             await trio.sleep(RETRY_S_MAX)
 
     def _report_failures(self, messages: Sequence[bytes]) -> None:
-        self.sink([SendFailed(data) for data in messages])
+        self._sink([SendFailed(data) for data in messages])

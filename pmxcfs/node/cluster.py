@@ -24,7 +24,6 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.identity_check import Admission
-from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
 from pmxcfs.process import boost
@@ -93,8 +92,7 @@ class ClusterConnection:
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
             fsyncs.on_ping = status.send_time
-        lag_watch = LagWatch(driver, status, self.groups["tree"], self.groups["status"])
-        self.groups["tree"].sink = lag_watch.feed
+        driver.replica.monitor.has_unread = lambda: self.groups["tree"].has_unread
         durable = self.groups.get("durable")
         self.flow_control = FlowControl(
             driver.replica, lambda: () if durable is None else durable.members, state_dir

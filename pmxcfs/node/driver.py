@@ -330,10 +330,6 @@ class Driver:
         if self.replica.disk is DiskState.REFUSING and self.wiring.fsync_group is not None:
             self.wiring.fsync_group.leave(permanently=False)  # or others would wait for our disk
 
-    def on_far_behind(self) -> None:
-        """Leave the group and rejoin, so that the others do not wait for this node's backlog."""
-        self._pump(lambda: self.replica.on_far_behind(int(self._clock())))
-
     def on_storage_failed(self, error: StorageError) -> None:
         """Refuse all changes until a restart, because the database is broken."""
         self._pump(lambda: self.committer.fail(error))

@@ -41,7 +41,6 @@ once, but when corosync delivers its message to this node, at its place in the t
 - LINEAGE: an extension message, sent before STATE, with the ancestry of the member's tree.
 - WAITING: an extension message, sent before STATE by a daemon that stays read-only until it has
   synchronised with the others.
-- PROBE: an extension message by which a busy daemon measures how far behind it is.
 
 ``fsync`` has messages of its own, in another group (``fsync/``).
 

@@ -14,10 +14,11 @@ claim succeeds if this node still has quorum, and the lock or guest configuratio
 Source: docs/protocol/replication.md, "Claims".
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from errno import EIO
 
+from pmxcfs.ids import NodeId
 from pmxcfs.log import get_logger
 from pmxcfs.replication.events import Answer, Effect, InvalidateAll, RemoveLock, Ticket
 from pmxcfs.tree.entry import Change, Entry, is_lock_path
@@ -77,11 +78,33 @@ class Claims:
     """Tracks local lock and VMID acquisitions (claims) whose callers are still awaiting a reply.
 
     A claim stays in ``pending`` until the delivery of a later ECHO message proves that the other
-    nodes have received it.
+    nodes have received it. Before that, the ``mkdir`` of a lock is in ``sent``, by its path.
     """
 
     def __init__(self) -> None:
         self.pending: dict[Ticket, _Claim] = {}
+        self.sent: dict[bytes, Ticket] = {}
+
+    def note_sent(self, ticket: Ticket, path: bytes, tree: Tree) -> None:
+        """Start tracking a ``mkdir`` that is being sent, if it asks for a free lock."""
+        if is_lock_path(path) and tree.find(path) is None:
+            self.sent[path] = ticket
+
+    def release_unowned(
+        self, awaited: Collection[Ticket], tree: Tree, node_id: NodeId | None
+    ) -> list[Effect]:
+        """Remove the locks that this node has, although their ``mkdir`` has failed.
+
+        That happens if this node leaves the group, and only the others apply the request. Call this
+        when in sync, before sending new requests. ``awaited`` are those without a result yet.
+        """
+        effects: list[Effect] = []
+        for path in [path for path, ticket in self.sent.items() if ticket not in awaited]:
+            del self.sent[path]
+            lock = tree.find(path)
+            if lock is not None and lock.is_directory and lock.writer == node_id:
+                effects.append(RemoveLock(path, lock))
+        return effects
 
     def note_applied(
         self, ticket: Ticket, operation: Operation, changes: Sequence[Change], era: int
@@ -93,6 +116,7 @@ class Claims:
         """
         path, entry = claimed_path(operation, changes), changes[0].after
         if path is not None and entry is not None:
+            self.sent.pop(path, None)
             self.pending[ticket] = _Claim(path, entry, era)
 
     def hold_answers(self, effects: Sequence[Effect]) -> list[Effect]:

@@ -182,7 +182,7 @@ class PublishCorosyncConf(Effect):
 class RemoveLock(Effect):
     """Effect: remove a lock directory that nobody owns.
 
-    Its ``mkdir`` was applied locally, but the program got EIO because delivery to the other nodes
+    Its ``mkdir`` was applied, but the program got an error because delivery to all nodes
     could not be confirmed. If this node is read-only, the removal waits until it is writable.
     """
 

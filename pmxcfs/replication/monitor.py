@@ -339,8 +339,8 @@ class Monitor:
         consequence: the effect of a stall on users, as stated in the logged warning.
 
     Attributes:
-        is_behind: tells whether this daemon has a backlog of unread messages. Its own messages are
-            then late through no fault of corosync.
+        has_unread: tells whether messages are waiting to be read. No timeout advances then: what
+            is awaited may be among them, and leaving would drop acknowledged changes.
     """
 
     def __init__(
@@ -357,7 +357,8 @@ class Monitor:
         self._stale = StaleMembers(domain)
         self._stalls = StallDetector(domain, consequence)
         self._has_rejoined = False
-        self.is_behind: Callable[[], bool] = lambda: False
+        self.has_unread: Callable[[], bool] = lambda: False
+        self._behind_s = 0.0
         self._effects: list[Effect] = []
 
     @property
@@ -384,6 +385,7 @@ class Monitor:
             self._machine.waits_for is not None
             or self._machine.mode is not Mode.SYNCED
             or self._stalls.is_stuck
+            or self._behind_s > 0
             or self._stale.has_suspects
             or bool(self._delay.events)
         )
@@ -398,18 +400,23 @@ class Monitor:
         """The names of whoever is blocking the group; empty if it is not blocked.
 
         These are the members that have yet to send a message of the synchronisation. The name is
-        "corosync" if no member is awaited, or "this node" if this node has yet to rejoin.
+        "corosync" if no member is awaited, or "this node" if this node has yet to rejoin or to
+        catch up.
         """
-        wait = self._machine.waits_for
-        return [] if wait is None else self._stalls.culprits(wait)
+        waiting = self.waiting
+        return [] if waiting is None else list(waiting.waits_for)
 
     @property
     def waiting(self) -> CurrentWait | None:
         """What the group is waiting for, and how long it has waited; None if it is not waiting."""
+        if self._behind_s >= STALL_S_MAX:
+            return CurrentWait(WaitKind.BACKLOG, ("this node",), self._behind_s)
         wait = self._machine.waits_for
         if wait is None:
             return None
-        return CurrentWait(wait.kind, tuple(self.culprits), self._stalls.waited_s(wait))
+        return CurrentWait(
+            wait.kind, tuple(self._stalls.culprits(wait)), self._stalls.waited_s(wait)
+        )
 
     @property
     def own_message_s_max(self) -> float:
@@ -448,7 +455,8 @@ class Monitor:
         match event:
             case TimePassed(passed_s):
                 self._delay.pass_time(passed_s)
-                self._check_timeouts(passed_s)
+                self._note_backlog(self._behind_s + passed_s if self.has_unread() else 0.0)
+                self._check_timeouts(0.0 if self._behind_s else passed_s)
             case RingChanged(node_ids):
                 if node_ids - self._stale.ring:  # corosync may again fail to report a join
                     self._has_rejoined = False
@@ -457,12 +465,17 @@ class Monitor:
                 self._stalls.names = names
                 self._stalls.own_message_s_max = max(OWN_MESSAGE_S_MAX, ring_s + RING_SLACK_S)
 
+    def _note_backlog(self, behind_s: float) -> None:
+        if self._behind_s < STALL_S_MAX <= behind_s:
+            get_logger(self._stalls.domain).warning(
+                f"{WaitKind.BACKLOG.value}, and can block them: give it more CPU time"
+            )
+        self._behind_s = behind_s
+
     def _check_timeouts(self, passed_s: float) -> None:
         machine = self._machine
         self._stale.pass_time(passed_s, machine.core.me)
         wait = machine.waits_for
-        if wait is not None and wait.kind is WaitKind.OWN_MESSAGE and self.is_behind():
-            wait = None
         is_late = self._stalls.observe(wait, passed_s)
         if is_late and wait is not None and wait.kind is WaitKind.OWN_MESSAGE:
             self._effects += machine.leave(

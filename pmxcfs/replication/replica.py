@@ -170,11 +170,6 @@ class Replica:
         return tuple(sorted(self._core.members.all))
 
     @property
-    def synced_members(self) -> frozenset[Member]:
-        """The members that have the leader's tree; none while the states are being exchanged."""
-        return self._core.members.synced
-
-    @property
     def awaiting(self) -> frozenset[Member]:
         """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()
@@ -249,7 +244,7 @@ class Replica:
             effects = self._machine.on_message(event.sender, event.data, now_s)
             is_settled = self._core.mode is Mode.SYNCED and self.sync_change.value is Mode.SYNCED
             if is_settled and self.is_quorate_and_ready:
-                if self._claims.pending:
+                if self._claims.pending or self._claims.sent:
                     effects = self._process_claims(effects, now_s)
                 return self._send_held(effects, now_s) if self._held else effects
         elif isinstance(event, (QuorumChanged, VerifyDue)):
@@ -285,11 +280,6 @@ class Replica:
         """Accept changes again, because the database has become writable."""
         self.application.disk = DiskState.WRITABLE
         return self._finish([], now_s)
-
-    def on_far_behind(self, now_s: int) -> list[Effect]:
-        """Leave the group and drop its unread messages, to copy the tree after rejoining."""
-        reason = "this daemon cannot keep up with the changes of the other nodes"
-        return self._finish(self._machine.leave(reason, EIO), now_s)
 
     def on_stopping(self) -> None:
         """Record that the process is about to leave the group because it is shutting down."""
@@ -376,7 +366,7 @@ class Replica:
         if self.is_quorate_and_ready != self._was_ready:  # all files' permission bits change
             self._was_ready = self.is_quorate_and_ready
             effects = [*effects, InvalidateAll()]
-        if self._claims.pending:
+        if self._claims.pending or self._claims.sent:
             effects = self._process_claims(effects, now_s)
         self.quorum_change.note(self.is_quorate_and_ready, now_s)
         self.sync_change.note(self.mode, now_s)
@@ -412,6 +402,9 @@ class Replica:
         now = (self._core.chain.era, self.memdb.tree.root.version)
         if mode is Mode.SYNCED and claims.begin_waiting(now):
             effects.append(self.application.echo(now_s))
+        if claims.sent and self._machine.may_send and not is_cut_off:
+            awaited = self._core.callers.ticket_of.values()
+            effects += claims.release_unowned(awaited, self.memdb.tree, self.node_id)
         return effects
 
     def _send_held(self, effects: list[Effect], now_s: int) -> list[Effect]:
@@ -459,6 +452,8 @@ class Replica:
         subtype, payload = encode_operation(operation)
         core = self._core
         if not self.is_standalone or core.me is None:
+            if ticket is not None and isinstance(operation, Mkdir):
+                self._claims.note_sent(ticket, operation.path, self.memdb.tree)
             return [core.message(subtype, payload, now_s, ticket)]
         result, effects = self.application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)

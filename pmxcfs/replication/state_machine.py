@@ -38,6 +38,7 @@ class WaitKind(Enum):
     START = "the member with the lowest node id has not yet started the synchronisation"
     STATES = "some members have not yet sent their state for the synchronisation"
     UPDATES = "the leader has not finished sending its updates"
+    BACKLOG = "this daemon cannot keep up with the changes of the other nodes"
     OWN_MESSAGE = (
         "corosync has not delivered a message sent by this node: leaving and rejoining the process "
         "group"

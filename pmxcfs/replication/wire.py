@@ -48,7 +48,7 @@ class MessageType(IntEnum):
     ECHO = 7
     LINEAGE = 8
     WAITING = 9
-    PROBE = 10
+    PROBE = 10  # only release 0.4.0 sends it
 
 
 @value(frozen=True, slots=True)

@@ -13,7 +13,15 @@ from pmxcfs_lab.faults.disks import DiskSlow
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Capability
 
-from bench.neighbours import EVERY_S, HELPERS, NOT_RECOVERED, measure, signal_helper
+from bench.neighbours import (
+    EVERY_S,
+    HELPERS,
+    NOT_RECOVERED,
+    measure,
+    signal_helper,
+    throttled,
+    write,
+)
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
 
@@ -77,8 +85,17 @@ def test_the_children_of_a_dead_daemon_block_neither_others_nor_its_successor(pm
 
 
 @pytest.mark.thorough
-def test_a_daemon_that_is_far_behind_rejoins_and_loses_nothing(pmxcfs_cluster):
-    lab = pmxcfs_cluster
-    assert_renewed(lab, "far-behind", ["node2", "node3"], seconds=20, bound_s=30)
-    assert "cannot keep up" in lab.logs("node1")["pmxcfs"].read_text()
-    assert status_of(lab, "node1")["kept_trees"] == []
+def test_a_slow_daemon_is_named_and_keeps_the_changes_of_a_node_that_died(make_lab):
+    lab = make_lab(2, options=Options(qdevice=True))
+
+    def is_named():
+        assert "cannot keep up" in lab.logs("node1")["pmxcfs"].read_text()
+
+    with throttled(lab, "node1", 0.01):
+        write(lab, "node2", 2048, 30)
+        lab.run("node2", "sh", "-c", "echo acknowledged >/etc/pve/last")
+        lab.kill("node2")
+        eventually(is_named, within_s=60 * PATIENCE)
+    lab.wait(["node1"])
+    lab.run("node1", "touch", "/etc/pve/probe")
+    assert lab.run("node1", "cat", "/etc/pve/last") == b"acknowledged\n"

@@ -62,7 +62,17 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
     has_ring = status["quorum"]["quorate"] and facts.corosync.state not in ("dead", "hangs")
     if not facts.is_clustered:
         return
-    if mode == "synced" and has_ring and (query := _wait_of(facts, "query")):
+    if wait is not None and wait["kind"] == "backlog":
+        yield Advice(
+            "backlog",
+            f"{wait['what']}: it has had unread messages for {format_duration(wait['waited_s'])}",
+            (
+                "its files are outdated, and after a membership change all nodes wait for it. Give "
+                "it more CPU time, or stop the program that writes so much",
+            ),
+            ("pmxcfs-ctl status", LOGS),
+        )
+    elif mode == "synced" and has_ring and (query := _wait_of(facts, "query")):
         yield Advice(
             "corosync-stalled",
             f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "

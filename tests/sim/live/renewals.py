@@ -94,10 +94,8 @@ class Renewer:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_TWO_HANGS_S)
             elif not other.awake.is_set() or other.woke_s >= since_s:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_HANG_S)
-            elif other.is_starved:  # it must stay, unless another daemon has all of its changes
-                peers = (each for each in self._hosts.values() if not each.is_starved)
-                may_leave = any(each.driver and each.started_s < other.starved_s for each in peers)
-                deadline_s = max(deadline_s, since_s + BOUND_WITH_HANG_S if may_leave else inf)
+            elif other.is_starved:  # an exception in docs/ha.md
+                deadline_s = inf
             elif other.driver is None or other.defect:
                 began_s = max(host.started_s, corosync.quorate_since_s[host.node_id])
                 deadline_s = max(deadline_s, began_s + BOUND_WITH_STARTUP_WAIT_S)

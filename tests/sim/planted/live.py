@@ -1,8 +1,8 @@
 """Planted bugs that stop healthy nodes, each with a script and the finding that it must cause."""
 
 from pmxcfs.corosync import reconnecting
+from pmxcfs.corosync.group_member import CpgGroup
 from pmxcfs.node.driver import Driver
-from pmxcfs.node.lag_watch import LagWatch
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 
@@ -67,16 +67,8 @@ def refuse_renewals_in_a_stuck_group(patch):
     patch.setattr("pmxcfs.replication.replica.renews_lock", lambda operation: False)
 
 
-def never_leave_when_behind(patch):
-    patch.setattr(Driver, "on_far_behind", lambda self: None)
-
-
-def leave_without_a_witness(patch):
-    patch.setattr(LagWatch, "_leave_if_safe", lambda self, peers: self._driver.on_far_behind())
-
-
-def trust_a_witness_that_is_behind(patch):
-    patch.setattr("pmxcfs.node.lag_watch.announcements", lambda *arguments: {})
+def time_out_behind_a_backlog(patch):
+    patch.setattr(CpgGroup, "has_unread", False)
 
 
 def spool_nothing(patch):
@@ -90,8 +82,6 @@ BUGS = [
     (double_the_pause_after_each_leave, "flapping link", "could not renew"),
     (rejoin_without_a_pause, "failing node", "could not renew"),
     (refuse_renewals_in_a_stuck_group, "repeated hangs", "could not renew"),
-    (never_leave_when_behind, "far behind", "could not renew"),
-    (leave_without_a_witness, "far behind, and alone with changes", "lacks acknowledged"),
-    (trust_a_witness_that_is_behind, "two far behind, and alone with changes", "lacks acknowl"),
+    (time_out_behind_a_backlog, "far behind, and alone with changes", "lacks acknowledged"),
     (spool_nothing, "stalled disk", "lost changes in a restart"),
 ]

@@ -5,7 +5,8 @@ from errno import EBUSY, EINTR
 import pytest
 
 from pmxcfs.errors import OperationError
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered, Disconnected
+from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.replication.wire import is_normal
 from pmxcfs.tree.operations import Delete, Mkdir
 from tests.support.coroutines import start
@@ -145,3 +146,44 @@ async def test_no_cleanup_is_sent_if_another_node_already_holds_the_lock(cluster
     cluster.driver.feed([Delivered(ME, cluster.outbox.sent[-1])])  # the ECHO
     assert cluster.has(LOCK)
     assert not changes_in(cluster.outbox.sent[count:]), "nothing is sent that could take it away"
+
+
+LEAVES = {
+    "corosync is gone": [],
+    "timeout": [TimePassed(31)],
+    "invalid message": [Delivered(OTHER, b"x")],
+}
+
+
+def rejoin(cluster):
+    cluster.delivered = len(cluster.outbox.sent)
+    cluster.driver.feed([Connected(ME), ConfigurationChange((ME,), joined=(ME,))])
+    cluster.deliver()
+    assert cluster.driver.is_settled
+
+
+@pytest.mark.parametrize("leave", LEAVES)
+@pytest.mark.parametrize("taker", [ME, OTHER])
+async def test_a_lock_whose_mkdir_was_in_flight_at_a_leave_is_released(cluster, leave, taker):
+    _, results = cluster.ask(Mkdir(LOCK))
+    cluster.driver.feed([*LEAVES[leave], Disconnected()])
+    assert errno_of(results)
+    cluster.driver.replica.memdb.apply(Mkdir(LOCK), taker.node_id, 0, 0)  # as the others have
+    rejoin(cluster)
+    assert cluster.has(LOCK) is (taker == OTHER)
+
+
+@pytest.mark.parametrize("is_taken_before", [True, False])
+async def test_a_mkdir_that_a_leave_has_failed_costs_no_caller_its_lock(cluster, is_taken_before):
+    if is_taken_before:
+        _, results = cluster.ask(Mkdir(LOCK))
+        cluster.deliver()
+    cluster.ask(Mkdir(LOCK))
+    cluster.driver.feed([Disconnected()])
+    if not is_taken_before:
+        _, results = cluster.ask(Mkdir(LOCK))
+    rejoin(cluster)
+    cluster.driver.feed([TimePassed(1)])
+    cluster.deliver()
+    assert results == [0]
+    assert cluster.has(LOCK)

@@ -41,6 +41,7 @@ def lock(*, is_running, age_s=30, name="file-storage_cfg"):
         ({"waits": [awaited(waited_s=0.5)]}, [], [], []),
         ({"waits": [awaited(waited_s=5)]}, [], ["slow"], []),
         ({"waits": [awaited("query")]}, ["corosync-stalled"], [], []),
+        ({"waits": [awaited("query"), awaited("tree") | {"kind": "backlog"}]}, ["backlog"], [], []),
         ({"database__behind_because": "the disk is full"}, [], ["database-behind"], []),
         ({"database__behind_s": 2.0}, [], [], []),
         ({"database__behind_s": 40.0}, [], ["disk-behind"], []),
