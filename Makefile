@@ -19,6 +19,7 @@ SWITCH ?=
 DISK ?=
 # These are common names, so they are only taken from the command line, not from the environment.
 IMAGE =
+FILE =
 FOLDERS =
 PACKAGES =
 SOURCES =
@@ -53,8 +54,10 @@ SIM_OPTIONS = $(if $(SEED),--seed $(SEED)) $(if $(STEPS),--steps $(STEPS)) \
 export PYTHON PROVIDER
 # Without bytecode a daemon takes twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
+# Whether a lab file has a setting. This only decides what is installed, before anything can read YAML.
+file_has = $(if $(FILE),$(shell tr -d '\0' 2>/dev/null <'$(FILE)' | grep -aqiE '^[^\#]*$(1)\W*:\W*($(2))' && echo yes))
 # The script that starts a container engine, if the provider needs one.
-ENGINE := $(if $(filter docker,$(PROVIDER)),ci/docker.sh)
+ENGINE := $(if $(if $(PROVIDER),$(filter docker,$(PROVIDER)),$(call file_has,provider,docker)),ci/docker.sh)
 
 # The parts of Proxmox VE that the long suites need, see docs/testing.md. A variable that is set takes precedence.
 ifeq ($(MAKELEVEL) $(origin OUTSIDE),0 command line)
@@ -69,17 +72,17 @@ $(call outside,PVE_IMAGE,image)
 $(call outside,PVE_HA_IMAGE,ha-image)
 
 # A local lab needs fewer dependencies, so its setup is faster.
-LAB_SETUP := $(if $(PROVIDER)$(filter 1 on,$(QDEVICE)),setup,lab-setup)
+LAB_SETUP := $(if $(PROVIDER)$(filter 1 on,$(QDEVICE))$(call file_has,qdevice,true|yes|on|1),setup,lab-setup)
 
 # All targets that `make help-all` lists are phony.
 .PHONY: lab-setup lab-provider $(shell sed -n 's/^\([a-z0-9-]*\):.*\#\#.*/\1/p' $(firstword $(MAKEFILE_LIST)))
 
 ### Everyday
 
-lab-up: lab-provider $(LAB_SETUP) ## start a cluster: NODES=3 (1 to 32), LAB=name for a second lab, CRYPTO=on TOKEN=1000 LINKS=2 QDEVICE=1 SWITCH=1 DISK=1 FOLDERS=1, IMAGE=debian or a root directory for whole machines, PROVIDER=docker or vagrant
-	@$(if $(filter debian,$(IMAGE)),$(BIN)/pmxcfs-lab images | grep '^debian:' >/dev/null || $(MAKE) lab-image)
+lab-up: lab-provider $(LAB_SETUP) ## start a cluster: FILE=lab.yml, or NODES=3 (1 to 32), LAB=name for a second lab, CRYPTO=on TOKEN=1000 LINKS=2 QDEVICE=1 SWITCH=1 DISK=1 FOLDERS=1, IMAGE=debian or a root directory for whole machines, PROVIDER=docker or vagrant
+	@$(if $(if $(IMAGE),$(filter debian,$(IMAGE)),$(call file_has,image,debian[^-a-z0-9]|debian$$)),$(BIN)/pmxcfs-lab images | grep '^debian:' >/dev/null || $(MAKE) lab-image)
 	@$(if $(ENGINE),$(ENGINE) start)
-	@$(PMXCFS_LAB) up --nodes $(NODES) $(LAB_OPTIONS)
+	@$(PMXCFS_LAB) up $(if $(FILE),--file '$(FILE)') $(if $(and $(FILE),$(filter file,$(origin NODES))),,--nodes $(NODES)) $(LAB_OPTIONS)
 
 lab-exec: $(LAB_SETUP) ## run a command on a node: NODE=2 CMD='ls /etc/pve >/tmp/list'
 	@$(PMXCFS_LAB) exec $(NODE) -- sh -c '$(subst ','\'',$(value CMD))'

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Use the lab as another project does: install our wheel into a new environment outside the checkout, and run the
-# example and the README's test there. Arguments go to pytest.
+# examples and the README's test there. Arguments go to pytest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignore
@@ -35,3 +35,7 @@ evidence=$PWD/build/evidence
 for folder in project empty; do
     (cd "$AWAY/$folder" && "$AWAY/venv/bin/pytest" --pmxcfs-evidence="$evidence" "$@")
 done
+
+cp -r examples/shell "$AWAY/shell"
+cd "$AWAY/shell"
+PATH=$AWAY/venv/bin:$PATH pmxcfs-lab with -f lab.yml --evidence "$evidence" -- ./test.sh

@@ -4,6 +4,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from pmxcfs_lab import wait_until
 
 SCRIPT = str(Path(__file__).with_name("backup_config.py"))
 
@@ -27,7 +28,8 @@ def keyboard_in(archive):
 
 
 def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs_nodes, archive):
-    set_keyboard(pmxcfs_nodes["node3"], "de")
+    set_keyboard(pmxcfs_nodes["node1"], "de")
+    wait_until(lambda: pmxcfs_nodes["node3"].run("grep de /etc/pve/datacenter.cfg").succeeded)
     assert back_up(pmxcfs_nodes["node3"], archive).succeeded
     good = archive.read_bytes()
 

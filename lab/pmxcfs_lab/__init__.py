@@ -11,34 +11,39 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 _EXPORTS = {
+    "cluster.cluster": "Cluster",
     "cluster.status": "NodeStatus",
     "errors": "LabError LabWarning",
-    "eventually": "eventually",
+    "eventually": "eventually wait_until",
     "faults.applying": "Active InjectedFault",
-    "faults.catalogue": "draw from_json from_words to_json",
+    "faults.catalogue": "FaultKind draw from_json from_words to_json",
     "faults.fault": "Fault NodeFault",
     "faults.timetable": "Timed begin draw_moment events fired",
     "lab": "Lab open_lab",
     "lock_clients": "LockClients",
     "plan": "Options Plan make_plan",
     "plugin.clusters": "Clusters",
-    "provider": "Access Capability Completed Provider Service",
+    "provider": "Access Capability Completed Provider Service ServiceName",
     "runs.scenario": "Chaos During Scenario",
     "runs.session": "Session",
     "runs.traffic": (
-        "Asks Claims Guests Locks Program Reads Renewals Status Turns Updates big_files deposits"
+        "Asks Claims Command Guests Locks Program Reads Renewals Status Turns Updates "
+        "big_files deposits"
     ),
-    "testinfra_backend": "connect",
+    "testinfra_backend": "Host Hosts connect",
 }
 _MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
 if TYPE_CHECKING:
+    from pmxcfs_lab.cluster.cluster import Cluster as Cluster
     from pmxcfs_lab.cluster.status import NodeStatus as NodeStatus
     from pmxcfs_lab.errors import LabError as LabError
     from pmxcfs_lab.errors import LabWarning as LabWarning
     from pmxcfs_lab.eventually import eventually as eventually
+    from pmxcfs_lab.eventually import wait_until as wait_until
     from pmxcfs_lab.faults.applying import Active as Active
     from pmxcfs_lab.faults.applying import InjectedFault as InjectedFault
+    from pmxcfs_lab.faults.catalogue import FaultKind as FaultKind
     from pmxcfs_lab.faults.catalogue import draw as draw
     from pmxcfs_lab.faults.catalogue import from_json as from_json
     from pmxcfs_lab.faults.catalogue import from_words as from_words
@@ -62,12 +67,14 @@ if TYPE_CHECKING:
     from pmxcfs_lab.provider import Completed as Completed
     from pmxcfs_lab.provider import Provider as Provider
     from pmxcfs_lab.provider import Service as Service
+    from pmxcfs_lab.provider import ServiceName as ServiceName
     from pmxcfs_lab.runs.scenario import Chaos as Chaos
     from pmxcfs_lab.runs.scenario import During as During
     from pmxcfs_lab.runs.scenario import Scenario as Scenario
     from pmxcfs_lab.runs.session import Session as Session
     from pmxcfs_lab.runs.traffic import Asks as Asks
     from pmxcfs_lab.runs.traffic import Claims as Claims
+    from pmxcfs_lab.runs.traffic import Command as Command
     from pmxcfs_lab.runs.traffic import Guests as Guests
     from pmxcfs_lab.runs.traffic import Locks as Locks
     from pmxcfs_lab.runs.traffic import Program as Program
@@ -78,6 +85,8 @@ if TYPE_CHECKING:
     from pmxcfs_lab.runs.traffic import Updates as Updates
     from pmxcfs_lab.runs.traffic import big_files as big_files
     from pmxcfs_lab.runs.traffic import deposits as deposits
+    from pmxcfs_lab.testinfra_backend import Host as Host
+    from pmxcfs_lab.testinfra_backend import Hosts as Hosts
     from pmxcfs_lab.testinfra_backend import connect as connect
 else:
     __all__ = sorted(_MODULES)
@@ -103,6 +112,8 @@ _ALIASES = {
     "links": "network.links",
     "machines": "providers.machines.provider",
     "node.keeper": "providers.machines.keeper",
+    "plugin.evidence": "evidence",
+    "plugin.repairing": "repairing",
     "processes": "host.processes",
     "providers.machine_parts": "providers.machines.parts",
     "record": "host.record",

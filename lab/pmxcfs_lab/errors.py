@@ -2,6 +2,8 @@
 
 import sys
 import warnings
+from collections.abc import Iterable
+from difflib import get_close_matches
 from types import FrameType
 
 
@@ -14,8 +16,20 @@ class LabError(Exception):
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
         self.hint = hint
+        self.line: int | None = None  # of a mistake in a lab file
         if hint:
             self.add_note(hint)  # for tracebacks, such as that of a failed test
+
+    def drop_commands(self) -> None:
+        """Remove a hint that tells the user to run `pmxcfs-lab`, for a lab that is removed."""
+        if "`pmxcfs-lab " in self.hint:
+            self.__notes__.remove(self.hint)
+            self.hint = ""
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return a question that names the nearest known word, or "" if none is near."""
+    return "".join(f' Did you mean "{near}"?' for near in get_close_matches(word.lower(), known, 1))
 
 
 class LabWarning(UserWarning):

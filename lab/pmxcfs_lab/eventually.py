@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
+from math import isnan
 from numbers import Real
 from types import CodeType, ModuleType
 from typing import TypeVar
@@ -24,10 +25,35 @@ SETTLED_WITHIN_S = 60.0 * PATIENCE
 
 POLL_S = 0.1 * PATIENCE
 QUICK_POLL_S = 0.02 * PATIENCE
-LOOKUPS = frozenset({"search", "match", "fullmatch", "get", "next"})
+LOOKUPS = frozenset({"search", "match", "fullmatch", "get", "next", "which", "getenv"})
 """Functions whose result None means that nothing was found."""
 
 LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
+
+
+def wait_until(
+    condition: Callable[[], Result | None],
+    *,
+    within_s: float = SETTLED_WITHIN_S,
+    every_s: float = POLL_S,
+) -> Result:
+    """Call `condition` until it returns a true value, and return that value.
+
+    Raises AssertionError after `within_s` seconds. An exception of `condition` is not caught.
+    """
+    __tracebackhide__ = True
+    if not callable(condition):
+        advice = "Write `wait_until(lambda: CONDITION)`."
+        raise LabError(f"`wait_until` needs a function, not the value {condition!r}.", advice)
+    deadline_s = _deadline_s(within_s)
+    while not (result := condition()):
+        if time.monotonic() >= deadline_s:
+            raise AssertionError(f"not true within {within_s:g} s: the last result was {result!r}")
+        time.sleep(every_s)
+    _require_evaluated(result)
+    if _is_testinfra_module(result):
+        raise LabError(f"{result!r} is always true.", "Add .exists, or the like.")
+    return result
 
 
 def eventually(
@@ -58,20 +84,28 @@ def eventually(
 
 
 def _deadline_s(within_s: object) -> float:
-    if not isinstance(within_s, Real):
+    if not isinstance(within_s, Real) or isnan(within_s):
         raise LabError(f"within_s must be a number of seconds, not {within_s!r}.")
     return time.monotonic() + float(within_s)
 
 
-def _require_success(check: Callable[[], object], result: object) -> None:
+def _is_testinfra_module(result: object) -> bool:
+    return type(result).__module__.startswith("testinfra.modules.")
+
+
+def _require_evaluated(result: object) -> None:
     if inspect.isroutine(result) or inspect.isgenerator(result) or inspect.iscoroutine(result):
         advice = "Call the function, use all() on a generator, and don't pass an async function."
         raise LabError(f"The check returned {result!r}, which has not run.", advice)
+
+
+def _require_success(check: Callable[[], object], result: object) -> None:
+    _require_evaluated(result)
     code = _code_of(check)
     if result is not False and _can_raise(code):
         return
     if result:
-        if type(result).__module__.startswith("testinfra.modules."):
+        if _is_testinfra_module(result):
             warn(f"The check returned {result!r}, which is always true. Add .exists, or the like.")
         return
     # These are also what a function returns that has asserted something, or has run a command.
@@ -79,7 +113,7 @@ def _require_success(check: Callable[[], object], result: object) -> None:
     if not is_text and (not is_none or _returns_values(code)):
         raise AssertionError(f"the check returned {result!r}")
     if is_text or (code and LOOKUPS.intersection(code.co_names)) or _calls_a_condition(check):
-        warn(f"`eventually` takes the result {result!r} as success. Return True or False instead.")
+        warn(f"`eventually` takes the result {result!r} as success. Use `wait_until` instead.")
 
 
 def _code_of(function: Callable[..., object]) -> CodeType | None:

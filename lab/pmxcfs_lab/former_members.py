@@ -10,7 +10,7 @@ from pmxcfs_lab.cluster.status import NodeStatus
 from pmxcfs_lab.deprecation import deprecated
 from pmxcfs_lab.host.record import read_record
 from pmxcfs_lab.network.links import Quality, Rule
-from pmxcfs_lab.plan import Options, Plan, make_plan, node_name
+from pmxcfs_lab.plan import Options, Plan, make_plan, reference
 from pmxcfs_lab.provider import Capability, Completed, Provider, Service
 
 ENDED_WITHIN_S = {"SIGTERM": daemons.STOPPED_WITHIN_S, "SIGKILL": daemons.KILLED_WITHIN_S}
@@ -57,11 +57,13 @@ class FormerMembers(ABC):
 
     @deprecated("attach_argv")
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
-        return self.provider.enter_argv(node_name(node), argv)
+        return self.provider.enter_argv(self._addressed_plan().resolve(reference(node)), argv)
 
     @deprecated("provider.exec_in_network")
     def exec_in_network(self, node: str, script: str, timeout_s: float) -> Completed:
-        return self.provider.exec_in_network(node_name(node), script, timeout_s)
+        return self.provider.exec_in_network(
+            self._addressed_plan().resolve(reference(node)), script, timeout_s
+        )
 
     @deprecated("check")
     def missing(self, options: Options) -> Iterable[tuple[str, str]]:
@@ -73,7 +75,7 @@ class FormerMembers(ABC):
 
     @deprecated("provider.remove_node")
     def remove_node(self, node: str) -> None:
-        self.provider.remove_node(node_name(node))
+        self.provider.remove_node(self._addressed_plan().resolve(reference(node)))
 
     @deprecated("provider.remove_nodes")
     def remove_nodes(self) -> None:
@@ -81,11 +83,13 @@ class FormerMembers(ABC):
 
     @deprecated("pmxcfs_lab.cluster.daemons.unusual_services")
     def unusual_services(self, node: str) -> list[Service]:
-        return daemons.unusual_services(self.provider, node_name(node))
+        return daemons.unusual_services(
+            self.provider, self._addressed_plan().resolve(reference(node))
+        )
 
     @deprecated("start")
     def wait_for_corosync(self, node: str) -> None:
-        observing.wait_for_corosync(self.provider, node_name(node))
+        observing.wait_for_corosync(self.provider, self._addressed_plan().resolve(reference(node)))
 
     # Until 0.1.0
 

@@ -29,12 +29,25 @@ UNREACHABLE = 255
 """The exit status by which ssh reports its own failure."""
 
 
+def require_running(lab: Lab, node: str) -> None:
+    """Raise LabError for a stopped container or VM, whose error would pass for a command's."""
+    if Capability.NAMESPACES not in lab.provider.capabilities:  # there, `attach_argv` checks
+        try:
+            lab.services(node)
+        except LabError:
+            if lab.plan.node(node).name not in lab.running():
+                raise LabError(
+                    f"{node} is not running.", "Start it with `pmxcfs-lab up`."
+                ) from None
+
+
 def shell_argv(lab: Lab, node: str, command: Sequence[str]) -> list[str]:
     """Return the host command that runs `command` in a shell on a node.
 
     If `command` is empty, the host command opens a login shell.
     """
     if Capability.SSH not in lab.provider.capabilities:
+        require_running(lab, node)
         script = " ".join(command) or 'exec "$(command -v bash || echo sh)"'
         return lab.attach_argv(node, ["sh", "-c", f"cd; {script}"])
     lab.attach_argv(node, [])  # raises LabError if the machine is off

@@ -1,18 +1,91 @@
 """pytest-testinfra's connection to a node of a lab, for all providers."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
-from typing import Any
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import testinfra.host
 from testinfra.backend.base import BaseBackend, CommandResult
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.plan import Node, node_name
+from pmxcfs_lab.plan import Node, reference
 
 COMMAND_WITHIN_S = 24 * 3600.0
 """The timeout for commands. One day is effectively no limit, as in testinfra's other backends."""
+
+
+class HostResult(Protocol):
+    """The result of a command on a `Host`. It is false if the command has failed."""
+
+    rc: int
+    exit_status: int
+    succeeded: bool
+    failed: bool
+    stdout: str
+    stderr: str
+    stdout_bytes: bytes
+    stderr_bytes: bytes
+    command: bytes
+
+
+class HostFile(Protocol):
+    """A file on a `Host`."""
+
+    exists: bool
+    is_file: bool
+    is_directory: bool
+    is_executable: bool
+    is_pipe: bool
+    is_socket: bool
+    is_symlink: bool
+    path: str
+    linked_to: str
+    user: str
+    group: str
+    content_string: str
+    md5sum: str
+    sha256sum: str
+    uid: int
+    gid: int
+    mode: int
+    size: int
+    inode: int
+    content: bytes
+    mtime: datetime
+    contains: Callable[[str], bool]
+    listdir: Callable[[], list[str]]
+
+
+class Host(Protocol):
+    """A testinfra host, for type checkers: testinfra itself has no types."""
+
+    run: Callable[..., HostResult]
+    run_expect: Callable[..., HostResult]
+    run_test: Callable[..., HostResult]
+    check_output: Callable[..., str]
+    exists: Callable[[str], bool]
+    find_command: Callable[..., str]
+    file: Callable[[str], HostFile]
+    addr: Any
+    backend: Any
+    block_device: Any
+    environment: Any
+    group: Any
+    interface: Any
+    iptables: Any
+    mount_point: Any
+    package: Any
+    pip: Any
+    process: Any
+    service: Any
+    socket: Any
+    sudo: Any
+    sysctl: Any
+    system_info: Any
+    user: Any
 
 
 class _Result(CommandResult):  # type: ignore[misc] # testinfra has no types
@@ -41,14 +114,18 @@ class LabBackend(BaseBackend):  # type: ignore[misc] # testinfra has no types
         return _Result(**{field.name: getattr(result, field.name) for field in fields(result)})
 
 
-class _Hosts(dict[str, testinfra.host.Host]):
+class Hosts(dict[str, Host]):
     """The hosts by name. A key may also be a number, or a node that has joined since."""
 
     def __init__(self, lab: Lab) -> None:
         super().__init__({name: connect(lab, name) for name in lab.plan.names})
         self._lab = lab
 
-    def __missing__(self, node: Node) -> testinfra.host.Host:
+    if TYPE_CHECKING:
+
+        def __getitem__(self, node: Node) -> Host: ...
+
+    def __missing__(self, node: Node) -> Host:
         try:
             name = self._lab.plan.node(node).name
         except LabError as error:
@@ -57,18 +134,20 @@ class _Hosts(dict[str, testinfra.host.Host]):
 
     def __contains__(self, node: Any) -> bool:  # noqa: ANN401
         with suppress(LabError):
-            return super().__contains__(node_name(node))
+            return super().__contains__(self._lab.plan.node(node).name)
         return False
 
     def get(self, node: Node, default: Any = None) -> Any:  # noqa: ANN401
-        return self[node] if node in self else default  # type: ignore[index]  # noqa: SIM401
+        """Return a node's host, or `default` if there is no such node."""
+        return self[node] if node in self else default  # noqa: SIM401
 
 
-def connect(lab: Lab, node: Node) -> testinfra.host.Host:
+def connect(lab: Lab, node: Node) -> Host:
     """Return the testinfra host for a node of a running lab."""
-    return testinfra.host.Host(LabBackend(lab, node_name(node)))
+    name, plan = reference(node), lab.existing_plan()
+    return cast(Host, testinfra.host.Host(LabBackend(lab, plan.resolve(name) if plan else name)))
 
 
-def connect_all(lab: Lab) -> dict[Any, testinfra.host.Host]:
+def connect_all(lab: Lab) -> Hosts:
     """Return the testinfra hosts for all nodes of a lab, by node name."""
-    return _Hosts(lab)
+    return Hosts(lab)

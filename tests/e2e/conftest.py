@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from pmxcfs_lab.plan import DEFAULT
-from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.repairing import repair
 from pmxcfs_lab.testinfra_backend import connect_all
 
 from .mixture import MIXTURES, OURS

@@ -11,13 +11,14 @@ from random import Random
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.catalogue import CATALOGUE, draw, from_words
+from pmxcfs_lab.faults.clients import HeldLock, PortFault
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.faults.services import FAKETIME
 from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import Options
-from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Service
+from pmxcfs_lab.repairing import repair
 
 from .diagnosis import follow_advice, judge, next_steps
 from .nodes import PYTHON
@@ -61,8 +62,15 @@ FAULTS = (
     "stale_winner node=3 way=late_daemons",
 )
 NAMED = {words.split()[0] for words in FAULTS}
-ON_LIGHT_NODES = {name for name, fault in CATALOGUE.items() if not fault.needs_root_disk}
-"""The probe runs only on light nodes. test_emergencies.py has the diagnosis of a frozen root."""
+ON_LIGHT_NODES = {
+    name
+    for name, fault in CATALOGUE.items()
+    if not (fault.needs_root_disk or issubclass(fault, PortFault | HeldLock))
+}
+"""The probe runs only on light nodes. test_emergencies.py has the diagnosis of a frozen root.
+
+Faults that only clients meet leave the nodes healthy.
+"""
 
 HEALED_BY_HAND = ("clock_skew", "edit_alone", "forced_quorum")
 """Faults that only the operator who caused them can end. explain advises on what is left."""

@@ -15,7 +15,7 @@ from pmxcfs_lab.faults.disks import (
     TornWrites,
 )
 from pmxcfs_lab.plan import Options
-from pmxcfs_lab.plugin.repairing import repair
+from pmxcfs_lab.repairing import repair
 
 from pmxcfs.storage.writer import QUIET_S
 

@@ -13,8 +13,8 @@ from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.faults.catalogue import draw
 from pmxcfs_lab.faults.links import Bridge, Halves, Isolate, LinkQuality, MajorityRing, OneWayLoss
 from pmxcfs_lab.plan import Options
-from pmxcfs_lab.plugin.repairing import repair
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.repairing import repair
 
 from .nodes import PYTHON
 

@@ -9,7 +9,7 @@ import pytest
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import MOUNTS, Capability
-from pmxcfs_lab.runs.run_format import fault_events, read_faults, read_run
+from pmxcfs_lab.runs.run_format import fault_events, read_faults, read_history, read_run
 from pmxcfs_lab.runs.scenario import BRISK
 
 from .nodes import REPOSITORY
@@ -70,6 +70,7 @@ def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     completed = perform(folder, "--scenario", path, "--minutes", "0.03", "--nodes", "1")
     assert completed.returncode == 3, completed.stdout + completed.stderr
     assert "a mistake" in completed.stderr
+    assert "Traceback" in (folder / "clients/program-node1.log").read_text()
     (violation,) = read_run(folder).violations
     assert (violation.validator, violation.node) == ("traffic", "node1")
 
@@ -105,3 +106,29 @@ def test_run_detects_two_holders_of_a_lock(tmp_path):
     completed = perform(folder, "--seed", "1", "--plant", "holders")
     assert completed.returncode == 0, completed.stdout + completed.stderr
     assert "holders" in {violation.validator for violation in read_run(folder).violations}
+
+
+SLOW_CLIENT = """
+import time
+from pmxcfs_lab import During, Program, Scenario
+
+def run(session):
+    time.sleep(8)
+    while session.goes_on(0.1):
+        session.call("look", "x", lambda: session.mount.names("nowhere"))
+
+scenario = Scenario("slow", "", (Program(__file__),), (During(4, 1, "held_lock"),), 1, seconds=6)
+"""
+
+
+@pytest.mark.thorough
+def test_faults_wait_for_a_slow_client_and_its_useless_calls_are_not_ok(tmp_path):
+    (tmp_path / "own.py").write_text(SLOW_CLIENT)
+    folder = tmp_path / "run"
+    completed = perform(
+        folder, "--scenario", str(tmp_path / "own.py"), "--plant", "holders", "--minutes", "0.1"
+    )
+    assert completed.returncode == 3
+    assert next(read_history(folder)).t < next(read_faults(folder)).t
+    for words in ("calls of the client program-node1 failed", "not detected", "verdict: violated"):
+        assert words in completed.stdout

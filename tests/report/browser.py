@@ -106,14 +106,19 @@ class Page:
         """How many calls are drawn."""
         return int(self.ask(f"return chosenCalls({MODEL}('calls')).filter((is) => is).length"))
 
+    def bottom_of(self, plot):
+        """Return how far below the top of the page the plot with this title ends."""
+        view = "\n".join(PLACE.splitlines()[:3]) % plot
+        return self.ask(f"{view} return view.el.getBoundingClientRect().bottom + scrollY")
+
     def cut_off(self):
         """Return the tables, titles and legends that overflow their container."""
         return list(self.ask(CUT_OFF))
 
     @contextmanager
-    def width(self, width_px):
-        """Temporarily set the width of the window."""
-        self._driver.set_window_size(width_px, HEIGHT_PX)
+    def width(self, width_px, height_px=HEIGHT_PX):
+        """Temporarily set the size of the window."""
+        self._driver.set_window_size(width_px, height_px)
         try:
             yield
         finally:
@@ -147,9 +152,8 @@ class Page:
         """Return the text of the visible tooltip, or an empty string."""
         return str(self.ask(TOOLTIP))
 
-    def picture(self, path, height_px=HEIGHT_PX):
+    def picture(self, path):
         """Save a screenshot."""
-        self._driver.set_window_size(WIDTH_PX, height_px)
         self._driver.save_screenshot(str(path))
 
 

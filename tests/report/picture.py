@@ -9,7 +9,7 @@ from pmxcfs_lab.runs.report import write_report
 from .browser import browser
 
 TO = Path(__file__).parents[2] / "docs" / "report.png"
-HEIGHT_PX = 1740
+SCREEN_PX = (1366, 768)
 COLOURS = 192
 """The size of the palette: enough for plots, and it halves the size of the file."""
 
@@ -18,11 +18,11 @@ def main():
     """Take a screenshot of the report of the run that is named on the command line."""
     if not sys.argv[1:]:
         sys.exit(__doc__)
-    with browser() as page:
+    with browser() as page, page.width(*SCREEN_PX):
         report = write_report(Path(sys.argv[1]).resolve())
         page.open(report)
         to = Path(sys.argv[2]) if sys.argv[2:] else TO
-        page.picture(to, HEIGHT_PX)
+        page.picture(to)
         Image.open(to).convert("RGB").quantize(COLOURS).save(to, optimize=True)
 
 

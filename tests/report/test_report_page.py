@@ -80,3 +80,10 @@ def test_a_run_of_many_calls_opens(chromium, tmp_path):
     assert len({event.id for event in read_history(tmp_path)}) > 40_000
     chromium.open(path)
     assert 10_000 < chromium.marks < 25_000
+
+
+def test_the_first_screen_of_a_laptop_has_the_faults_over_the_nodes(chromium, report):
+    with chromium.width(1366, 768):
+        chromium.open(report)
+        assert chromium.find("h1").text == "chaos"
+        assert chromium.bottom_of("Faults") < chromium.bottom_of("Nodes") <= 650  # without toolbars

@@ -2,19 +2,22 @@
 
 import json
 import os
+import shlex
 from dataclasses import asdict
 from itertools import dropwhile
 from typing import Annotated
 
 import typer
 
-from pmxcfs_lab import remote_access
+from pmxcfs_lab import api_token, remote_access
 from pmxcfs_lab.cli.view import (
+    AsJson,
     NodeArgument,
+    answer,
+    done,
     make_table,
     open_selected_lab,
     progress_printer,
-    say,
     show,
 )
 from pmxcfs_lab.providers.machines.images import store
@@ -45,6 +48,7 @@ def image(
         ),
     ] = None,
     remove: Annotated[bool, typer.Option("--remove", help="Remove the image instead.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Build or rebuild an image for `up --image`.
 
@@ -54,16 +58,17 @@ def image(
     """
     if remove:
         store.remove(name, progress_printer())
-        say(f'Image "{name}" is removed.')
+        answer(as_json, {"image": name, "folder": None}, f'Image "{name}" is removed.')
         return
     recipe = Recipe(release, tuple(source or ()), tuple(package or ()))
-    say(str(store.build(name, recipe, progress_printer())))
+    folder = str(store.build(name, recipe, progress_printer()))
+    answer(as_json, {"image": name, "folder": folder}, folder)
 
 
-def images() -> None:
+def images(as_json: AsJson = False) -> None:
     """List the images built on this host."""
-    for name in store.names():
-        say(f"{name}: {describe(store.ROOT / name)}")
+    found = {name: describe(store.ROOT / name) for name in store.names()}
+    answer(as_json, {"images": found}, *(f"{name}: {about}" for name, about in found.items()))
 
 
 def ssh(
@@ -83,19 +88,20 @@ def ssh(
     os.execvp(argv[0], argv)
 
 
-def inventory(context: typer.Context) -> None:
+def inventory(context: typer.Context, as_json: AsJson = False) -> None:
     """Print an Ansible inventory that lists the nodes in the group "pmxcfs".
 
     Save it as a .yml or .json file. If the nodes boot from an image, it contains their root
     password.
     """
-    print(remote_access.inventory(open_selected_lab(context)))
+    text = remote_access.inventory(open_selected_lab(context))
+    print(json.dumps(json.loads(text)) if as_json else text)
 
 
 def access(
     context: typer.Context,
     node: NodeArgument,
-    as_json: Annotated[bool, typer.Option("--json", help="Print machine-readable JSON.")] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Show a machine's ssh and API addresses, and its root password and ssh key."""
     values = asdict(open_selected_lab(context).access(node))
@@ -108,16 +114,43 @@ def access(
     show(table)
 
 
-def power_off(context: typer.Context, node: NodeArgument) -> None:
+def env(
+    context: typer.Context,
+    node: Annotated[
+        str | None, typer.Argument(metavar="[NODE]", help="Default: the first node.")
+    ] = None,
+    packer: Annotated[
+        bool, typer.Option("--packer", help="End PROXMOX_URL with /api2/json, for Packer.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Print the API's endpoints and a token as environment variables.
+
+    The lab needs an image with Proxmox VE. The names are those that Terraform's providers, Ansible
+    and Packer read. Use it as: eval "$(pmxcfs-lab env)"
+    """
+    lab = open_selected_lab(context)
+    name = lab.plan.node(node).name if node else lab.plan.names[0]
+    values = api_token.environment(lab, name, for_packer=packer)
+    answer(as_json, values, *(f"export {key}={shlex.quote(text)}" for key, text in values.items()))
+
+
+def power_off(context: typer.Context, node: NodeArgument, as_json: AsJson = False) -> None:
     """Power a machine off immediately, without a shutdown."""
-    open_selected_lab(context).power_off(node)
+    lab = open_selected_lab(context)
+    lab.power_off(node)
+    done(lab, as_json)
 
 
-def boot(context: typer.Context, node: NodeArgument) -> None:
+def boot(context: typer.Context, node: NodeArgument, as_json: AsJson = False) -> None:
     """Power a machine on, and wait until its services have started."""
-    open_selected_lab(context).boot(node)
+    lab = open_selected_lab(context)
+    lab.boot(node)
+    done(lab, as_json)
 
 
-def reboot(context: typer.Context, node: NodeArgument) -> None:
+def reboot(context: typer.Context, node: NodeArgument, as_json: AsJson = False) -> None:
     """Reboot a machine cleanly, and wait until its services have started."""
-    open_selected_lab(context).reboot(node)
+    lab = open_selected_lab(context)
+    lab.reboot(node)
+    done(lab, as_json)

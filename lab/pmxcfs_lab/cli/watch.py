@@ -15,7 +15,15 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from pmxcfs_lab.cli.view import make_table, open_selected_lab, out, overview
+from pmxcfs_lab.cli.view import (
+    AsJson,
+    answer,
+    make_table,
+    open_selected_lab,
+    out,
+    overview,
+    status_json,
+)
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.runs.run_data import Call, Outcome, calls_of
@@ -52,6 +60,7 @@ def watch(
     seconds: Annotated[
         float | None, typer.Option("--for", metavar="SECONDS", help="Stop after this time.")
     ] = None,
+    as_json: AsJson = False,
 ) -> None:
     """Show a live view of the state of all nodes.
 
@@ -59,7 +68,13 @@ def watch(
     """
     lab = open_selected_lab(context)
     until_s = time.monotonic() + (inf if seconds is None else seconds)
-
+    while as_json:
+        folder = run or active_run(RUNS)
+        outcomes = Counter(call.outcome for call in last_calls(folder)) if folder else None
+        answer(as_json, {**status_json(lab), "recent_calls": outcomes})
+        if time.monotonic() >= until_s:
+            return
+        time.sleep(max(0.05, every))
     shown = frame(lab, run)
     with (
         suppress(KeyboardInterrupt),

@@ -3,7 +3,7 @@
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from pmxcfs_lab.cluster.status import NodeStatus, Tree
 from pmxcfs_lab.errors import LabError, warn
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S
 from pmxcfs_lab.host import processes
+from pmxcfs_lab.host.ports import host_ports
 from pmxcfs_lab.host.record import (
     FENCES,
     Layout,
@@ -24,6 +25,7 @@ from pmxcfs_lab.host.record import (
 )
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.network.links import CUT, Links, SwitchControl, cuts_between, sides
+from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.node.paths import AGENT_SOCKET
 from pmxcfs_lab.node.services import States
 from pmxcfs_lab.plan import (
@@ -34,6 +36,7 @@ from pmxcfs_lab.plan import (
     Options,
     Plan,
     parse_groups,
+    references,
 )
 from pmxcfs_lab.provider import (
     ANSWER_WITHIN_S,
@@ -184,6 +187,10 @@ class Cluster:
         """Return the address, ports and credentials for a machine's ssh server and API."""
         return self.provider.access(self._name_of(node))
 
+    def ports(self, node: Node) -> dict[int, int]:
+        """Return the port on 127.0.0.1 for each forwarded port of a node."""
+        return host_ports(self.layout, self._name_of(node))
+
     def root_of(self, node: Node) -> Path:
         """Return the host path of a running node's root directory."""
         return self.provider.root_of(self._name_of(node))
@@ -218,23 +225,31 @@ class Cluster:
             program=program,
             environment=environment,
         )
-        on_all(self._some(node), start)
+        names = self._some(node)
+        on_all(names, start)
+        self._note_services("started", names, services)
 
     def stop(self, node: Nodes, services: Services = ALL) -> None:
         """Stop the services of nodes cleanly, pmxcfs first."""
-        on_all(self._some(node), partial(daemons.stop, self.provider, services=services))
+        names = self._some(node)
+        on_all(names, partial(daemons.stop, self.provider, services=services))
+        self._note_services("stopped", names, services)
 
     def kill(self, node: Nodes, services: Services = ALL) -> None:
         """Send SIGKILL to the services of nodes simultaneously, and wait until they have exited.
 
         During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
         """
-        on_all(self._some(node), partial(daemons.kill, self.provider, services=services))
+        names = self._some(node)
+        on_all(names, partial(daemons.kill, self.provider, services=services))
+        self._note_services("killed", names, services)
 
     def signal(self, node: Nodes, services: Services, signal: str) -> None:
         """Send a signal, for example "SIGSTOP", to the services of nodes, if they are running."""
         send = partial(daemons.signal, self.provider, services=services, signal=signal)
-        on_all(self._some(node), send)
+        names = self._some(node)
+        on_all(names, send)
+        self._note_services(f"sent {signal} to", names, services)
 
     def services(self, node: Node) -> States:
         """Return the "pid" and last "exit_status" of each service on a node, by service name."""
@@ -255,6 +270,7 @@ class Cluster:
         power, names = self.provider.power(), self._some(node)
         time.sleep(WRITE_BEHIND_S)
         on_all(names, power.power_off)
+        self.note(f"powered off {', '.join(names)}")
 
     def boot(self, node: Nodes) -> None:
         """Power a machine on, and wait until its services have started.
@@ -266,6 +282,7 @@ class Cluster:
     def _boot(self, node: str) -> None:
         plan, machine = self.plan, self.plan.node(node)
         self.provider.power().power_on(machine.name)
+        self.note(f"booted {machine.name}")
         options = plan.options
         # Only special setups need the lab to start the daemons. Otherwise the image's systemd
         # units start them, in their own order and only if enabled.
@@ -280,6 +297,7 @@ class Cluster:
         """Run `systemctl reboot` on machines, and wait until their services have started again."""
         names = self._some(node)
         on_all(names, self.provider.power().reboot)
+        self.note(f"rebooted {', '.join(names)}")
         self.provider.finish_booting(names)
 
     def fenced(self, *, clear: bool = False) -> dict[str, list[float]]:
@@ -316,7 +334,10 @@ class Cluster:
 
         The nodes that are not named form one more group.
         """
-        parsed = parse_groups(groups, self.plan.names)
+        plan = self.plan
+        parsed = parse_groups(
+            [[*map(plan.resolve, references(each))] for each in groups], plan.names
+        )
         if len(parsed) == 1 and len(self.groups()) == 1:
             warn(f"partition() cuts no link, since {','.join(parsed[0])} are all in one group.")
         absent = {name for group in parsed for name in group}.difference(self.running())
@@ -326,6 +347,7 @@ class Cluster:
         if reason := links.lacks(CUT):
             raise LabError(reason)
         links.shape(PARTITION, cuts_between(parsed))
+        self.note(f"partitioned {' | '.join(map(', '.join, parsed))}")
         return parsed
 
     def reconnect(self) -> None:
@@ -334,6 +356,8 @@ class Cluster:
         links = self.links()
         for key in links.shapes():
             links.shape(key, ())
+            if key == PARTITION:
+                self.note("healed the partition")
 
     def groups(self) -> Groups:
         """Return the sides into which all faults together split the network, or one group."""
@@ -385,7 +409,8 @@ class Cluster:
 
         With `busy`, clients may be writing, so /etc/pve may differ between nodes. With `alone`, the
         nodes run standalone (-l), and need only be mounted. With `give_up_on_exit`, a daemon that
-        has failed raises LabError at once instead of after the timeout.
+        has failed raises LabError at once instead of after the timeout. So does a partition
+        between these nodes.
         """
         busy = busy or self.writers > 0
         observing.wait(
@@ -428,6 +453,25 @@ class Cluster:
             warn(f"trees_are_equal() compares nothing, since it was only given {names[0]}.")
         observing.trees_are_equal(self.provider, names, within_s=within_s)
         return True
+
+    # What was done to the lab
+
+    def events(self) -> list[str]:
+        """Return the faults, partitions, starts and stops since the last reset, with times."""
+        return self.layout.events.read_text().splitlines() if self.layout.events.exists() else []
+
+    def note(self, what: str) -> None:
+        """Add a line to `events`."""
+        with suppress(FileNotFoundError), self.layout.events.open("a") as events:
+            events.write(f"{now()} {what}\n")
+
+    def end_fault(self, heal: Callable[[], None]) -> None:
+        """Call `heal`. The pytest plugin overrides this, to see a failed test's cluster first."""
+        heal()
+
+    def _note_services(self, what: str, nodes: Sequence[str], services: Services) -> None:
+        names = services if isinstance(services, str) else " and ".join(services)
+        self.note(f"{what} {names} on {', '.join(nodes)}")
 
     def _some(self, nodes: Nodes | None) -> tuple[str, ...]:
         if not (names := self.plan.select(nodes)):

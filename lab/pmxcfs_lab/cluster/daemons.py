@@ -11,13 +11,13 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import WITNESS
-from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service
+from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service, ServiceName
 
 STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
 
 ALL = tuple(Service)
 
-Services = str | Sequence[str]
+Services = ServiceName | Sequence[ServiceName]
 """One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]."""
 
 START_ONCE = 'pidof "$1" >/dev/null || { mkdir -p "/run/$1" && exec "$@"; }'

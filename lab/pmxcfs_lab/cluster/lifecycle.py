@@ -12,6 +12,7 @@ from pmxcfs_lab.cluster import configuring, daemons, observing
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S
+from pmxcfs_lab.host import ports
 from pmxcfs_lab.host.record import (
     LabRecord,
     Layout,
@@ -25,8 +26,8 @@ from pmxcfs_lab.plan import (
     Nodes,
     Options,
     Plan,
-    node_name,
-    node_names,
+    make_plan,
+    references,
 )
 from pmxcfs_lab.provider import (
     Capability,
@@ -50,17 +51,35 @@ class ManagedCluster(Cluster):
         self._existed_at_entry.append(self.existing_plan() is not None)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *raised: object) -> None:
         if not self._existed_at_entry.pop():
+            for error in raised:
+                if isinstance(error, LabError):
+                    error.drop_commands()
             self.down()
 
-    def check(self, plan: Plan) -> None:
-        """Raise LabError if this host or provider cannot run the cluster that `plan` describes."""
+    def require_support(self, plan: Plan) -> None:
+        """Raise LabError if the provider cannot run the cluster that `plan` describes."""
         provider = self.provider_for(plan.options)
         if len(plan.nodes) > provider.nodes_max:
             raise LabError(
                 f"The provider {provider.name} supports at most {provider.nodes_max} nodes."
             )
+        for what, is_used, capability in (
+            (
+                "name or number its nodes",
+                plan.names != make_plan(plan.lab, len(plan.nodes)).names,
+                Capability.NAMES,
+            ),
+            ("forward ports", any(node.ports for node in plan.nodes), Capability.PORTS),
+        ):
+            if is_used and capability not in provider.capabilities:
+                raise LabError(f"The provider {provider.name} cannot {what}.")
+
+    def check(self, plan: Plan) -> None:
+        """Raise LabError if this host or provider cannot run the cluster that `plan` describes."""
+        self.require_support(plan)
+        provider = self.provider_for(plan.options)
         lacking = [
             f"A lab needs {what}: {advice}." for what, advice in provider.missing(plan.options)
         ]
@@ -91,10 +110,11 @@ class ManagedCluster(Cluster):
         """
         is_new = not self.layout.state.exists()
         try:
-            files = {node_name(node): Path(path) for node, path in (databases or {}).items()}
+            files = {plan.node(node).name: Path(path) for node, path in (databases or {}).items()}
             self._bring_up(plan, files, is_owned, within_s)
             observing.require_services(self.provider, self.plan.hosts)
             self.mark_logs()
+            self.layout.events.unlink(missing_ok=True)
         except KeyboardInterrupt:
             if is_new:
                 self._say(f'interrupted: removing the unfinished lab "{self.name}"')
@@ -113,7 +133,11 @@ class ManagedCluster(Cluster):
             if not path.read_bytes().startswith(b"SQLite format 3\0"):
                 advice = "Specify a config.db file, not an SQL dump."
                 raise LabError(f"{path} is not an SQLite database.", advice)
+        if databases and plan.options.bare:
+            raise LabError("A bare lab starts no daemon, so it cannot start from a database.")
         self.check(plan)
+        for line in plan.unused_settings():
+            self._say(f"note: {line}")
         provider = self.provider_for(plan.options)
         if is_owned:
             self.own()
@@ -128,6 +152,8 @@ class ManagedCluster(Cluster):
                 return
             if record.is_complete:
                 self.reconnect()
+                for name in record.plan.names:
+                    ports.set_faults(self.layout, name, {})
             else:
                 configuring.configure(provider, plan)
                 for node, path in databases.items():
@@ -179,7 +205,7 @@ class ManagedCluster(Cluster):
 
     def join(self, node: Nodes) -> None:
         """Add nodes to the running cluster, as an operator would, and wait until they agree."""
-        for name in node_names(node):
+        for name in references(node):
             self._join(name)
             observing.require_services(self.provider, [name])
 
@@ -254,6 +280,7 @@ class ManagedCluster(Cluster):
         if self.layout.state.exists() or self.layout.run.exists():
             self._say("removing the leftovers of an interrupted `up`")
             self._remove()
+        ports.require_free(self.layout, plan)
         provider = self.provider_for(plan.options)
         record = LabRecord(plan, provider.name, is_complete=False, is_owned=is_owned)
         record.write(self.layout.record)
@@ -292,6 +319,7 @@ class ManagedCluster(Cluster):
 
     def _remove(self) -> None:
         self._end_link_processes()
+        ports.stop_forwarders(self.layout)
         for provider in reversed(self._candidates):  # lab.json may be gone; the most capable first
             provider.remove_nodes()
         shutil.rmtree(self.layout.run, ignore_errors=True)

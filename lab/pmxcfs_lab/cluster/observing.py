@@ -18,12 +18,16 @@ from pmxcfs_lab.cluster.status import (
 )
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S, eventually, wait_while
+from pmxcfs_lab.host.processes import pid_of
+from pmxcfs_lab.network.links import cut_pairs
+from pmxcfs_lab.node.log_stamps import without_stamps
 from pmxcfs_lab.plan import Nodes
 from pmxcfs_lab.provider import Provider, Service, on_all
 
 COROSYNC_WITHIN_S = 30.0 * PATIENCE
 PROBE_WITHIN_S = 8.0 * PATIENCE
 TREE_PROBE_WITHIN_S = 60.0 * PATIENCE
+DAY_S = 86_400
 TREES_POLL_S = 0.5 * PATIENCE
 RESTARTED_WITHIN_S = 10.0 * PATIENCE
 
@@ -49,12 +53,16 @@ def statuses(provider: Provider, nodes: Nodes | None = None, **probing: bool) ->
     /etc/pve are read and hashed instead.
     """
     rows = quick_statuses(provider, nodes, **probing)
-    # Other daemons report no checksum, so all their files must be read, which is slow.
-    # This project's daemon reports a checksum shortly after its start.
-    without_checksum = [row.name for row in rows if row.pmxcfs == "up" and row.fingerprint is None]
-    if without_checksum and all(_may_run_other_daemon(provider, name) for name in without_checksum):
+    if _needs_trees(provider, rows):
         rows = quick_statuses(provider, nodes, with_tree=True, **probing)
     return compare_trees(rows)
+
+
+def _needs_trees(provider: Provider, rows: Sequence[NodeStatus]) -> bool:
+    # Other daemons report no checksum, so all their files must be read, which is slow.
+    # This project's daemon reports a checksum shortly after its start.
+    unknown = [row.name for row in rows if row.pmxcfs == "up" and row.fingerprint is None]
+    return bool(unknown) and all(_may_run_other_daemon(provider, name) for name in unknown)
 
 
 def quick_statuses(
@@ -81,15 +89,45 @@ def wait(
     alone: bool = False,
 ) -> None:
     """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve."""
-    plan = provider.plan
+    plan, layout = provider.plan, provider.layout
+    local = alone or plan.local or plan.options.sample
 
-    def reason(**probing: bool) -> str | None:
-        rows = statuses(provider, nodes, **probing)
+    def reason(with_corosync: bool = True) -> str | None:
+        if not local and (cut := _separation(provider, plan.select(nodes))):
+            flapping = map(pid_of, layout.run.glob(layout.link_process("*").name))
+            if layout.timetable.exists() or any(flapping):  # these end a cut by themselves
+                return cut
+            advice = "Heal the network first, or wait only for the nodes of one side."
+            raise LabError(f"The nodes cannot synchronise: {cut}.", advice)
+        rows = quick_statuses(
+            provider, nodes, **({} if with_corosync else {"with_corosync": False})
+        )
         if give_up_on_exit:
             _require_all_running(provider, rows)
-        return why_not_settled(rows, local=alone or plan.local or plan.options.sample, busy=busy)
+        if (why := why_not_settled(rows, local=local, busy=True)) or local or busy:
+            return why
+        if _needs_trees(provider, rows):
+            if not with_corosync:  # the full check follows, so don't read all files twice
+                return None
+            # A large tree may take as long as the caller allows.
+            limit = (
+                {"limit_s": round(min(within_s, DAY_S))} if within_s > TREE_PROBE_WITHIN_S else {}
+            )
+            probes = _probes(provider, nodes, {"with_tree": True, **limit})
+            if late := [name for name, seen in probes.items() if seen is None]:
+                return f"{late[0]}: its files could not all be read in time, to compare them"
+            rows = [read_probe(name, seen) for name, seen in probes.items()]
+        return why_not_settled(rows)
 
     wait_while(_sparing_corosync(reason), within_s, "The nodes did not synchronise")
+
+
+def _separation(provider: Provider, names: Sequence[str]) -> str | None:
+    """Name two of these nodes that the lab keeps apart. corosync may not have noticed that yet."""
+    rules = [rule for shape in provider.links().shapes().values() for rule in shape]
+    for one, other in cut_pairs(names, rules, provider.plan.options.links):
+        return f"the lab has partitioned {one} from {other}"
+    return None
 
 
 def wait_for_quorum_loss(
@@ -214,6 +252,7 @@ def _probes(
 
     def probe(name: str) -> ProbeResult:
         within_s = TREE_PROBE_WITHIN_S if probing["with_tree"] else PROBE_WITHIN_S
+        within_s = probing.get("limit_s", within_s)
         try:
             seen: ProbeResult = provider.ask(name, "probe", within_s=within_s, **probing)
         except LabError:
@@ -239,7 +278,7 @@ def _failure(provider: Provider, node: str, service: str, word: str) -> LabError
     lines: list[str] = []
     for title, log in provider.logs(node).items():
         if title.startswith(service):
-            since_start = log.read_text(errors="replace").rpartition("--- lab: ")
+            since_start = without_stamps(log.read_text(errors="replace")).rpartition("--- lab: ")
             written = "".join(since_start[1:]).splitlines()
             own = [line for line in written if not FOREIGN_LOG_LINE.match(line)]
             lines += own[-LOG_TAIL_LINES:]

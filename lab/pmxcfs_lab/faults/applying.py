@@ -16,7 +16,7 @@ from pmxcfs_lab.errors import LabError, warn
 from pmxcfs_lab.faults import catalogue, own_kinds
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
-from pmxcfs_lab.faults.fault import Fault, Origin
+from pmxcfs_lab.faults.fault import Fault, Origin, resolved
 from pmxcfs_lab.faults.services import Hang
 from pmxcfs_lab.provider import Capability
 
@@ -56,7 +56,14 @@ class Active:
 
     def has(self, fault: Fault) -> bool:
         """Whether a fault is active."""
-        return _entry_of(fault) in self._read()
+        return _entry_of(resolved(fault, self._lab.plan)) in self._read()
+
+    def since(self, fault: Fault) -> str | None:
+        """Return when an active fault was injected, as an ISO 8601 time, if that is known."""
+        times = {
+            what: time for time, _, what in (line.partition(" ") for line in self._lab.events())
+        }
+        return times.get(f"injected {describe(fault)}")
 
     def lapses(self) -> list[str]:
         """Return a line for each partition, fault or strict node that is no longer in force."""
@@ -78,20 +85,21 @@ class Active:
         Raises LabError if that wait times out, if the lab does not support the fault, or if a
         service exits on a node that the fault should not affect.
         """
-        active = self._read()
+        active, fault = self._read(), resolved(fault, self._lab.plan)
         reason = _flaw_of(fault) or fault.available(self._lab)
         if not isinstance(reason, str | None):
             raise LabError(f"`available` of {fault.name} must return a reason or None: {reason!r}.")
         if reason is not None:
             raise LabError(f"The fault {fault.name} is not possible in this lab: {reason}")
         from_json(to_json(fault), type(fault))  # an invalid field would make the file unreadable
-        if waits and not active:
+        if waits and not active and len(self._lab.groups()) == 1:
             self._lab.wait()
         others = [
             name for name in self._lab.plan.names if name not in fault.touched(self._lab.plan)
         ]
         before = self._lab.quick_statuses(others)
         self._write([*active, _entry_of(fault)])
+        self._lab.note(f"injected {describe(fault)}")
         fault.inject(self._lab)
         for was, row in zip(before, self._lab.quick_statuses(others), strict=True):
             for service, word in row.services.items():
@@ -106,6 +114,7 @@ class Active:
 
         A fault with `heals_last` is refused, and stays in force, while a disk is stalled.
         """
+        fault = resolved(fault, self._lab.plan)
         if not self.has(fault):
             raise LabError(f'This fault is not active in lab "{self._lab.name}": {to_json(fault)}.')
         stalled = [name for name in self._lab.plan.names if self._lab.layout.is_stalled(name)]
@@ -116,7 +125,7 @@ class Active:
             )
         fault.heal(self._lab)
         self._forget(fault)
-        if waits and not self._read():
+        if waits and not self._read() and len(self._lab.groups()) == 1:
             self._lab.wait()
 
     def heal_all(self, *, waits: bool = True) -> list[Fault]:
@@ -149,6 +158,7 @@ class Active:
         with suppress(ValueError):
             active.remove(_entry_of(fault))
             self._write(active)
+            self._lab.note(f"healed {describe(fault)}")
 
     def _read(self) -> list[Entry]:
         try:
@@ -185,6 +195,9 @@ class InjectedFault:
 
     def heal(self) -> None:
         """End the fault. If nothing else is broken on purpose, wait until all nodes are in sync."""
+        self._lab.end_fault(self._heal)
+
+    def _heal(self) -> None:
         if self not in self._lab.injected:
             return
         self._lab.injected.remove(self)
@@ -207,7 +220,7 @@ def inject(
     lab: Cluster, kind: str | type[Fault] | Fault, settings: Mapping[str, object]
 ) -> InjectedFault:
     """Implement `Lab.fault`."""
-    fault = _fault_from(kind, settings)
+    fault = resolved(_fault_from(kind, settings), lab.plan)
     if fault.needs_disk and not lab.plan.options.disk:
         if Capability.DISKS not in lab.provider.capabilities:
             raise LabError(f"The provider {lab.provider} has no disks for the fault {fault.name}.")

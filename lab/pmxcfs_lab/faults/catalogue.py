@@ -3,15 +3,15 @@
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, fields
-from difflib import get_close_matches
 from pathlib import PurePath
 from random import Random
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.errors import LabError, did_you_mean
 from pmxcfs_lab.faults import (
+    clients,
     databases,
     disks,
     flapping,
@@ -23,7 +23,7 @@ from pmxcfs_lab.faults import (
     stalls,
 )
 from pmxcfs_lab.faults.fault import ALL_NODES, NODE_FIELDS, OWN_KINDS, Fault, with_names
-from pmxcfs_lab.plan import Plan, node_name
+from pmxcfs_lab.plan import Plan, reference
 
 KINDS: tuple[type[Fault], ...] = (
     links.Isolate,
@@ -62,6 +62,11 @@ MORE_KINDS: tuple[type[Fault], ...] = (
     stalls.ColdCache,
     flapping.Flap,
     databases.DamagedDatabase,
+    clients.PortRefused,
+    clients.PortSilent,
+    clients.PortSlow,
+    clients.PortReset,
+    clients.HeldLock,
 )
 """Fault kinds that are only generated at random if a scenario names them."""
 
@@ -69,6 +74,53 @@ CATALOGUE: Mapping[str, type[Fault]] = types.MappingProxyType(
     {kind.name: kind for kind in (*KINDS, *MORE_KINDS)}
 )
 """All fault classes by name."""
+
+
+FaultKind = Literal[
+    "isolate",
+    "halves",
+    "partition",
+    "bridge",
+    "majority_ring",
+    "one_way_loss",
+    "mute",
+    "link_quality",
+    "kill",
+    "stop",
+    "hang",
+    "restart_storm",
+    "restart_all",
+    "edit_alone",
+    "clock_skew",
+    "other_binary",
+    "old_configuration",
+    "disk_full",
+    "disk_errors",
+    "disk_slow",
+    "bit_flips",
+    "lost_writes",
+    "torn_writes",
+    "power_off",
+    "forced_quorum",
+    "stale_winner",
+    "disk_stall",
+    "slow_syncs",
+    "root_freeze",
+    "cold_cache",
+    "flap",
+    "damaged_database",
+    "port_refused",
+    "port_silent",
+    "port_slow",
+    "port_reset",
+    "held_lock",
+]
+"""The names in CATALOGUE, for type checkers."""
+
+
+def about(kind: type[Fault]) -> str:
+    """Return what a kind of fault does: the first paragraph of its docstring."""
+    return " ".join((kind.__doc__ or "").partition("\n\n")[0].split())
 
 
 def to_json(fault: Fault) -> dict[str, Any]:
@@ -93,14 +145,14 @@ def from_words(name: str, words: Sequence[str]) -> Fault:
     List items are separated by commas, and nested lists by slashes: `partition groups=1,2/3`.
     """
     kind = kind_named(name)
-    return from_settings(kind, _settings_in(kind, words))
+    return from_settings(kind, settings_in(kind, words))
 
 
 def from_line(line: str, settings: Mapping[str, object] | None = None) -> Fault:
     """Parse a line such as "kill node=2", which `settings` may complete."""
     name, *words = line.split() or [""]
     kind = kind_named(name)
-    return from_settings(kind, {**_settings_in(kind, words), **(settings or {})})
+    return from_settings(kind, {**settings_in(kind, words), **(settings or {})})
 
 
 def from_settings(kind: type[Fault], settings: Mapping[str, object]) -> Fault:
@@ -116,7 +168,8 @@ def from_settings(kind: type[Fault], settings: Mapping[str, object]) -> Fault:
     return _construct(kind, given)
 
 
-def _settings_in(kind: type[Fault], words: Sequence[str]) -> dict[str, str]:
+def settings_in(kind: type[Fault], words: Sequence[str]) -> dict[str, str]:
+    """Split words such as node=2 into fields and their texts."""
     settings: dict[str, str] = {}
     for word in words:
         key, is_pair, text = word.partition("=")
@@ -131,7 +184,8 @@ def _settings_in(kind: type[Fault], words: Sequence[str]) -> dict[str, str]:
 
 def _require_fields(kind: type[Fault], given: Mapping[str, object]) -> None:
     if unknown := given.keys() - {field.name for field in fields(kind)}:
-        why = "" if "__dataclass_fields__" in vars(kind) else " Its class lacks @dataclass."
+        guess = did_you_mean(min(unknown), [field.name for field in fields(kind)])
+        why = guess if "__dataclass_fields__" in vars(kind) else " Its class lacks @dataclass."
         raise LabError(f'The fault {kind.name} has no field "{min(unknown)}".{why}', usage(kind))
 
 
@@ -142,6 +196,9 @@ def _construct(kind: type[Fault], given: Mapping[str, Any], *, strict: bool = Fa
         return msgspec.convert(plain, kind, strict=strict, dec_hook=lambda make, text: make(text))
     except msgspec.ValidationError as error:
         message = f"Invalid settings for the fault {kind.name}: {error}."
+        for key, hint in get_type_hints(kind).items():
+            if f"$.{key}" in message:
+                message += did_you_mean(str(given.get(key)), _choices(hint))
         raise LabError(message, usage(kind)) from None
 
 
@@ -174,7 +231,7 @@ def kind_named(name: str) -> type[Fault]:
     kind = CATALOGUE.get(name) or own_kinds.named(name)
     if kind is None:
         names = [*dict.fromkeys([*CATALOGUE, *(each.name for each in OWN_KINDS)])]
-        guess = "".join(f' Did you mean "{close}"?' for close in get_close_matches(name, names, 1))
+        guess = did_you_mean(name, names)
         advice = f"Known: {', '.join(names)}. One of your own is FILE.py:NAME."
         raise LabError(f'There is no fault "{name}".{guess}', advice)
     return kind
@@ -211,4 +268,4 @@ def _parse_value(hint: object, key: str, text: str) -> object:
         (item_hint, *_) = get_args(hint)
         separator = "/" if get_origin(item_hint) is tuple else ","
         return [_parse_value(item_hint, key, item) for item in text.split(separator)]
-    return node_name(text) if key in NODE_FIELDS and text != ALL_NODES else text
+    return reference(text) if key in NODE_FIELDS and text != ALL_NODES else text

@@ -2,24 +2,26 @@
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from random import Random
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeVar
 
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import has_simulated_disk
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.plan import Plan, node_name, node_names
+from pmxcfs_lab.plan import Plan, reference, references
 
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
 """The names of the fault fields that contain node names."""
 
 ALL_NODES = "all"
 """The field value that selects all nodes."""
+
+AnyFault = TypeVar("AnyFault", bound="Fault")
 
 OWN_KINDS: list[type["Fault"]] = []
 """The fault classes that other projects have defined in this process, the oldest first."""
@@ -106,8 +108,10 @@ class Fault:
 
         Despite the method's name, the result is not a boolean: None means "available".
         """
-        named = {name for field in NODE_FIELDS for name in _flatten(getattr(self, field, ()))}
-        for unknown in sorted(named - {*lab.plan.names, ALL_NODES}):
+        named = set(
+            map(lab.plan.resolve, nodes_in({key: getattr(self, key, ()) for key in NODE_FIELDS}))
+        )
+        for unknown in sorted(named - set(lab.plan.names)):
             return f"There is no {unknown} in this lab."
         plan = lab.plan
         if self.needs_disk and not plan.options.disk:  # `Lab.fault` adds disks to single nodes
@@ -156,8 +160,24 @@ def with_names(field: str, value: Any) -> Any:  # noqa: ANN401  # depends on the
         return value
     if field == "groups":
         groups = value if isinstance(value, list | tuple) else str(value).split("/")
-        return tuple(map(node_names, groups))
-    return node_names(value) if field in ("nodes", "one", "ring") else node_name(value)
+        return tuple(map(references, groups))
+    return references(value) if field in ("nodes", "one", "ring") else reference(value)
+
+
+def resolved(fault: AnyFault, plan: Plan) -> AnyFault:
+    """Return a fault in which nodes that were given by number have their names in this lab."""
+
+    def named(value: Any) -> Any:  # noqa: ANN401  # depends on the field
+        return tuple(map(named, value)) if isinstance(value, tuple) else plan.resolve(value)
+
+    given = {key.name: getattr(fault, key.name) for key in fields(fault) if key.name in NODE_FIELDS}
+    changes = {key: named(value) for key, value in given.items() if named(value) != value}
+    return replace(fault, **changes) if changes else fault
+
+
+def nodes_in(values: Mapping[str, object]) -> set[str]:
+    """Return the nodes that the fields of a fault name."""
+    return {name for field in NODE_FIELDS for name in _flatten(values.get(field))} - {ALL_NODES}
 
 
 def _flatten(value: object) -> Iterator[str]:

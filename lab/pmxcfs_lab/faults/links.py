@@ -12,7 +12,7 @@ from msgspec import Meta
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults.fault import ALL_NODES, Fault
+from pmxcfs_lab.faults.fault import ALL_NODES, Fault, resolved
 from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between
 from pmxcfs_lab.plan import Plan
 
@@ -43,13 +43,13 @@ class LinkFault(Fault):
         if reason := super().available(lab):
             return reason
         try:
-            rules = self.rules(lab.plan)
+            rules = resolved(self, lab.plan).rules(lab.plan)
             return lab.links().lacks(rules[0].quality) if rules else "It would affect no link."
         except LabError as error:
             return str(error)
 
     def inject(self, lab: Cluster) -> None:
-        lab.links().shape(repr(self), self.rules(lab.plan))
+        lab.links().shape(repr(self), resolved(self, lab.plan).rules(lab.plan))
 
     def lapse(self, lab: Cluster) -> str | None:
         return None if repr(self) in lab.links().shapes() else RECONNECTED
@@ -203,7 +203,7 @@ class Mute(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class LinkQuality(LinkFault):
-    """Frames are dropped, delayed, duplicated, reordered or corrupted; see `links.Quality`."""
+    """Frames are dropped, delayed, duplicated, reordered or corrupted."""
 
     name = "link_quality"
     from_: str = ALL_NODES

@@ -75,8 +75,9 @@ def force_quorum(lab: Cluster, side: Sequence[str]) -> None:
 
     This waits until corosync counts only their votes, then lowers its expected votes to match.
     """
-    _wait_for_votes(lab, side[0], len(side))
-    lab.run(side[0], "corosync-quorumtool", "-e", str(len(side)))
+    votes = sum(lab.plan.node(name).votes for name in side)
+    _wait_for_votes(lab, side[0], votes)
+    lab.run(side[0], "corosync-quorumtool", "-e", str(votes))
 
 
 def restore_quorum(lab: Cluster) -> None:

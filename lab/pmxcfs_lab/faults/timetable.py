@@ -17,7 +17,7 @@ from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import to_json
-from pmxcfs_lab.faults.fault import Fault
+from pmxcfs_lab.faults.fault import Fault, resolved
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.network.switch import TimetableEntry, frame_at
 from pmxcfs_lab.plan import Plan
@@ -65,6 +65,7 @@ def begin(lab: Cluster, seed: int, timetable: Sequence[Timed]) -> None:
     `seed` determines which frames the faults drop, delay or corrupt.
     """
     lab.switch().ask("begin", seed=seed, entries=[_entry(timed, lab.plan) for timed in timetable])
+    lab.layout.timetable.touch()
 
 
 def fired(lab: Cluster, since: int = 0) -> list[dict[str, Any]]:
@@ -99,7 +100,7 @@ def events(lab: Cluster, within_s: float) -> Iterator[dict[str, Any]]:
 
 
 def _entry(timed: Timed, plan: Plan) -> TimetableEntry:
-    fault, begins = timed.fault, timed.event == "inject"
+    fault, begins = resolved(timed.fault, plan), timed.event == "inject"
     rules = fault.rules(plan) if begins and isinstance(fault, LinkFault) else ()
     note = {"event": timed.event, "fault": to_json(fault)}
     return TimetableEntry(timed.moment, repr(fault), rules, note)

@@ -7,6 +7,7 @@ import fcntl
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,8 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 
 DEATH_WITHIN_S = 10.0 * PATIENCE
+
+RUN_AFTER_STDIN_EOF = ("sh", "-c", 'read -r _; exec "$@"', "sh")
 
 Result = TypeVar("Result")
 
@@ -156,3 +159,15 @@ def kill_and_wait(
         every_s=0.01,
     )
     return True
+
+
+def guard_lab(lab: str, provider: str) -> subprocess.Popen[bytes]:
+    """Start a process that removes a lab when this one exits in any way. Kill it to cancel."""
+    down = [sys.executable, "-P", "-m", "pmxcfs_lab", "--lab", lab, "--provider", provider, "down"]
+    return subprocess.Popen(
+        [*RUN_AFTER_STDIN_EOF, *down],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,  # so that Ctrl-C does not reach it
+    )

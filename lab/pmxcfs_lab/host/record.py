@@ -79,6 +79,16 @@ class Layout:
         """The path of the file that lists the active faults."""
         return self.run / "faults.json"
 
+    @property
+    def events(self) -> Path:
+        """The log of what was done to the lab since it was started or reset."""
+        return self.run / "events.log"
+
+    @property
+    def timetable(self) -> Path:
+        """The file that exists once the lab's switch has been given a timetable of faults."""
+        return self.run / "timetable.begun"
+
     def intact_database(self, node: str) -> Path:
         """Return the copy of a node's database that exists while a fault has damaged it."""
         return self.run / f"{node}.intact.db"

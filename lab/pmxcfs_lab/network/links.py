@@ -6,7 +6,7 @@ several rules for the same direction of a link are combined.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
+from itertools import combinations
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -102,17 +102,28 @@ def cuts_between(groups: Groups) -> tuple[Rule, ...]:
     )
 
 
+def cut_pairs(
+    names: Sequence[str], rules: Iterable[Rule], link_count: int
+) -> list[tuple[str, str]]:
+    """Return the pairs of nodes between which no link works in both directions."""
+    cuts = {way for way, quality in table({"": list(rules)}).items() if quality.loss >= 1}
+    return [
+        (one, other)
+        for one, other in combinations(names, 2)
+        if all(cuts & {(one, other, link), (other, one, link)} for link in range(link_count))
+    ]
+
+
 def sides(names: Sequence[str], rules: Iterable[Rule], link_count: int = 1) -> Groups:
     """Return the sides of the network partition that these rules create.
 
     Nodes are on one side if a link between them works in both directions, or a chain of such links.
     """
-    cuts = {way for way, quality in table({"": list(rules)}).items() if quality.loss >= 1}
+    cut = cut_pairs(names, rules, link_count)
     side_of = {name: {name} for name in names}
-    for one, other, link in product(names, names, range(link_count)):
-        if cuts.isdisjoint({(one, other, link), (other, one, link)}):
-            side = side_of[one] | side_of[other]
-            side_of |= dict.fromkeys(side, side)
+    for one, other in set(combinations(names, 2)).difference(cut):
+        side = side_of[one] | side_of[other]
+        side_of |= dict.fromkeys(side, side)
     return tuple(dict.fromkeys(tuple(to for to in names if to in side_of[name]) for name in names))
 
 

@@ -7,11 +7,11 @@ CONF = "/etc/corosync/corosync.conf"
 TEMPLATE = """\
 totem {{
   version: 2
-  cluster_name: {plan.lab}
+  cluster_name: {cluster_name}
   config_version: {version}
   transport: knet
   token: {plan.options.token_ms}
-  secauth: {secauth}
+  secauth: {secauth}{totem}
 }}
 
 nodelist {{
@@ -19,7 +19,7 @@ nodelist {{
 }}
 
 quorum {{
-  provider: corosync_votequorum{device}
+  provider: corosync_votequorum{quorum}{device}
 }}
 
 system {{
@@ -41,7 +41,7 @@ NODE = """\
   node {{
     name: {node.name}
     nodeid: {node.node_id}
-    quorum_votes: 1
+    quorum_votes: {node.votes}
 {addresses}
   }}"""
 
@@ -60,7 +60,15 @@ DEVICE = """
 
 def corosync_conf(plan: Plan, config_version: int = 1) -> str:
     """Return the corosync.conf that all nodes of the plan share."""
+    settings = dict(plan.options.corosync)
+    cluster_name = settings.pop("totem.cluster_name", plan.lab)
+    sections = {"totem": "", "quorum": ""}
+    for key, value in settings.items():
+        section, _, name = key.partition(".")
+        sections[section] += f"\n  {name}: {value}"
     return TEMPLATE.format(
+        **sections,
+        cluster_name=cluster_name,
         plan=plan,
         version=config_version,
         secauth="on" if plan.options.crypto else "off",

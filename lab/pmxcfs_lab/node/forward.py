@@ -2,20 +2,29 @@
 
 This module runs in the node's network namespace, but inherits bound sockets that were created
 on the host. For each connection that it accepts there, it connects to a port inside the node.
-Simulated network faults do not affect these connections.
+Faults of the links between nodes do not affect these connections; those in the file FAULTS do.
 
 A host's socket only listens while the node's port does, so that clients are refused otherwise.
 """
 
+import json
 import select
 import socket
 import struct
+import sys
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import NoReturn
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn, TypedDict
+
+from pmxcfs_lab.node.paths import AGENT_FOLDER
 
 POLL_S = 0.05
+RESET_AFTER_S = 0.5
+CHUNK_BYTES = 1 << 20
 
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP, NLMSG_DONE = 4, 20, 0x301, 3
 LISTENING = 1 << 10
@@ -24,10 +33,55 @@ LISTENING = 1 << 10
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
-def serve(descriptors: Mapping[int, int]) -> NoReturn:
+FAULTS, APPLIED = "port-faults.json", "port-faults.applied"
+"""The file in which the lab sets faults, and the forwarder's copy of those that are in force."""
+
+
+class Impairment(TypedDict):
+    """What one fault does to some ports of a node."""
+
+    how: str  # "refused", "reset", "silent" or "slow"
+    ports: list[int]
+    delay_s: float
+
+
+Faults = dict[str, Impairment]
+
+
+def read_faults(path: Path) -> Faults | None:
+    """Return the faults in a file, or None if it has not been written yet."""
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (OSError, ValueError):
+        return None
+
+
+@dataclass
+class _Port:
+    """A port of the node, and the sum of its present faults."""
+
+    number: int
+    faults: frozenset[str] = frozenset()
+    delay_s: float = 0.0
+    cuts: int = 0  # rises while the open connections are to be reset
+
+    def apply(self, faults: Faults) -> None:
+        own = [fault for fault in faults.values() if self.number in fault["ports"]]
+        self.faults = frozenset(fault["how"] for fault in own)
+        self.delay_s = sum(fault["delay_s"] for fault in own)
+        self.cuts += self.is_cut
+
+    @property
+    def is_cut(self) -> bool:
+        return bool(self.faults & {"refused", "reset"})
+
+
+def serve(descriptors: Mapping[int, int], folder: Path = AGENT_FOLDER) -> NoReturn:
     """Forward connections forever. `descriptors` maps the node's ports to bound sockets."""
-    ports = {socket.socket(fileno=fd): port for port, fd in descriptors.items()}
+    ports = {socket.socket(fileno=fd): _Port(port) for port, fd in descriptors.items()}
+    applied = None
     while True:
+        faults = read_faults(folder / FAULTS) or {}
         try:
             served = {
                 port
@@ -38,18 +92,24 @@ def serve(descriptors: Mapping[int, int]) -> NoReturn:
             served = set(descriptors)
         listeners = []
         for outer, port in ports.items():
+            port.apply(faults)
+            is_open = port.number in served or port.faults & {"silent", "reset"}
             with suppress(OSError):
-                if port in served:
+                if is_open and "refused" not in port.faults:
                     outer.listen()
                     listeners.append(outer)
                 elif outer.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                     # This stops listening, but keeps the port. On a socket that does not listen,
                     # it would shut down all later connections.
                     outer.shutdown(socket.SHUT_RD)
+        if faults != applied:
+            with suppress(OSError):
+                (folder / APPLIED).write_text(json.dumps(faults))
+                applied = faults
         for listener in select.select(listeners, [], [], POLL_S)[0]:
             with suppress(OSError):
-                arguments = (listener.accept()[0], ports[listener])
-                threading.Thread(target=_connect, args=arguments, daemon=True).start()
+                connection = _Connection(listener.accept()[0], ports[listener])
+                threading.Thread(target=connection.run, daemon=True).start()
 
 
 def _listening_ports(family: int) -> Iterator[int]:
@@ -68,21 +128,59 @@ def _listening_ports(family: int) -> Iterator[int]:
             messages = messages[size:]
 
 
-def _connect(outer: socket.socket, port: int) -> None:
-    with outer, socket.socket() as inner:
-        if inner.connect_ex(("127.0.0.1", port)) != 0:
+class _Connection:
+    """A client's connection, with a thread for each direction."""
+
+    def __init__(self, outer: socket.socket, port: _Port) -> None:
+        self._outer, self._port, self._cuts = outer, port, port.cuts
+        self._is_broken = False
+
+    def run(self) -> None:
+        with self._outer as outer, socket.socket() as inner:
+            if self._port.is_cut:  # a client should see the reset after its connect() has returned
+                _polls(outer, select.POLLIN, RESET_AFTER_S)
+            if self._passes() and inner.connect_ex(("127.0.0.1", self._port.number)) == 0:
+                back = threading.Thread(target=self._copy, args=(inner, outer), daemon=True)
+                back.start()
+                self._copy(outer, inner)
+                back.join()
+                if not self._is_broken:
+                    return
             outer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-            return
-        back = threading.Thread(target=_copy, args=(inner, outer), daemon=True)
-        back.start()
-        _copy(outer, inner)
-        back.join()
+
+    def _passes(self, *, is_answer: bool = False) -> bool:
+        """Wait while a fault holds data back. Return False if the connection is to be reset."""
+        port, began_s, was_silent = self._port, time.monotonic(), False
+        while not (self._is_broken or port.is_cut or port.cuts != self._cuts):
+            if "silent" in port.faults:
+                was_silent = True
+            elif was_silent and _polls(self._outer, select.POLLRDHUP, 0):
+                break  # the request of a client that has given up must not arrive in the next test
+            elif not is_answer or time.monotonic() >= began_s + port.delay_s:
+                return True
+            time.sleep(POLL_S / 5)
+        self._is_broken = True
+        return False
+
+    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while self._passes():
+                if _polls(source, select.POLLIN, POLL_S):
+                    data = source.recv(CHUNK_BYTES)
+                    if not self._passes(is_answer=bool(data) and sink is self._outer) or not data:
+                        break
+                    sink.sendall(data)
+        if not self._is_broken:
+            with suppress(OSError):
+                sink.shutdown(socket.SHUT_WR)
 
 
-def _copy(source: socket.socket, sink: socket.socket) -> None:
-    with suppress(OSError):
-        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        while data := source.recv(65536):
-            sink.sendall(data)
-    with suppress(OSError):
-        sink.shutdown(socket.SHUT_WR)
+def _polls(connection: socket.socket, event: int, within_s: float) -> bool:
+    poller = select.poll()
+    poller.register(connection, event)
+    return bool(poller.poll(1000 * within_s))
+
+
+if __name__ == "__main__":
+    serve({int(port): fd for port, fd in json.loads(sys.argv[2]).items()}, Path(sys.argv[1]))

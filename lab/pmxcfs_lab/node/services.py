@@ -33,5 +33,8 @@ class Services(Protocol):
     def reap(self) -> None:
         """Reap all exited children, without blocking."""
 
+    def outputs(self) -> list[int]:
+        """Return descriptors that become readable when `reap` has work to do."""
+
     def states(self) -> States:
         """Return the PID and last exit status of each service."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import wait_for_server
+from pmxcfs_lab.host import ports
 from pmxcfs_lab.host.processes import run_within
 from pmxcfs_lab.host.record import Layout
 from pmxcfs_lab.node.paths import BINDS
@@ -75,7 +76,7 @@ class Docker(Provider):
 
     name = "docker"
     python = "/opt/pmxcfs/bin/python3"
-    capabilities = frozenset({Capability.SHARED_FOLDERS})
+    capabilities = frozenset({Capability.NAMES, Capability.PORTS, Capability.SHARED_FOLDERS})
 
     def __init__(self, layout: Layout, say: ProgressCallback = lambda _: None) -> None:
         super().__init__(layout, say)
@@ -109,7 +110,7 @@ class Docker(Provider):
     def make_nodes(self, plan: Plan, guard_fd: int) -> None:
         self.say("preparing the nodes' container image (the first build takes minutes)")
         image = _build_image()
-        services = {node.name: self._service(plan, node) for node in plan.nodes}
+        services = {f"node{at}": self._service(plan, node) for at, node in enumerate(plan.nodes, 1)}
         override = self.layout.run / "compose.override.yml"
         override.write_text(json.dumps({"services": services}, indent=2))
         files = [CHECKOUT / "docker-compose.yml", override]
@@ -117,7 +118,7 @@ class Docker(Provider):
             files.insert(1, CHECKOUT / "docker-compose.privileged.yml")
         self.say(f"creating {', '.join(plan.names)}")
         words = [word for file in files for word in ("--file", str(file))]
-        words += ["--project-name", self._project, "up", "--detach", "--no-build", *plan.names]
+        words += ["--project-name", self._project, "up", "--detach", "--no-build", *services]
         _compose(words, {"IMAGE": image, "SUBNET": plan.network}, guard_fd)
         for name in plan.names:
             try:
@@ -129,6 +130,11 @@ class Docker(Provider):
             self.run(
                 name, "ip", "route", "replace", "default", "via", plan.gateway, "metric", "1000"
             )
+            if plan.forwarded(name):
+                with engine() as found:
+                    pid = found.containers.get(self._name(name)).attrs["State"]["Pid"]
+                enter = ["nsenter", f"--target={pid}", "--net"]
+                ports.start_forwarder(self.layout, plan, name, enter, self.say)
 
     def remove_nodes(self) -> None:
         with engine() as found:
@@ -140,7 +146,7 @@ class Docker(Provider):
     def running(self) -> tuple[str, ...]:
         with engine() as found:
             containers = found.containers.list(filters=self._project_filter)
-        return tuple(sorted(one.labels["com.docker.compose.service"] for one in containers))
+        return tuple(sorted(one.name.removeprefix(self._name("")) for one in containers))
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
         terminal = ["--tty"] if sys.stdin.isatty() and sys.stdout.isatty() else []
@@ -162,6 +168,8 @@ class Docker(Provider):
         volumes = [f"{state / folder}:{target}" for folder, target in BINDS.items()]
         return {
             "container_name": self._name(node.name),
+            "hostname": node.name,
+            "networks": {"ring": {"ipv4_address": plan.address(node.name), "aliases": [node.name]}},
             "environment": plan.settings(node),
             "volumes": [*volumes, *(f"{path}:{path}" for path in sorted(shared))],
         }

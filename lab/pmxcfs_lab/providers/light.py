@@ -5,16 +5,20 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs_lab.host import processes
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host import ports, processes
 from pmxcfs_lab.node import corosync_conf, host, init
 from pmxcfs_lab.node.init import PATH
-from pmxcfs_lab.plan import Options, Plan
-from pmxcfs_lab.providers.namespaces import Namespaces
+from pmxcfs_lab.plan import NodePlan, Options, Plan
+from pmxcfs_lab.providers.namespaces import Namespaces, in_network
 
 COROSYNC = {"corosync": "corosync", "corosync-quorumtool": "corosync"}
 QUORUM_DEVICE = {name: name for name in ("corosync-qnetd", "corosync-qdevice")}
+
+FLUSHED_WITHIN_S = 2.0
 
 
 class LightNodes(Namespaces):
@@ -31,6 +35,23 @@ class LightNodes(Namespaces):
             yield "the group www-data", "run `groupadd --system www-data`"
         if shutil.which("pmxcfs", path=PATH) is None:
             yield "the command pmxcfs", f"install the package with `{sys.executable} -m pip`"
+
+    def logs(self, node: str) -> Mapping[str, Path]:
+        with suppress(LabError):  # the agent copies pending output before it answers
+            self.ask(node, "states", within_s=FLUSHED_WITHIN_S)
+        return super().logs(node)
+
+    def _make(self, plan: Plan, nodes: Sequence[NodePlan]) -> list[str]:
+        created = super()._make(plan, nodes)
+        for node in nodes:
+            ports.start_forwarder(
+                self.layout, plan, node.name, in_network(self._pid(node.name)), self.say
+            )
+        return created
+
+    def _kill(self, name: str) -> None:
+        ports.stop_forwarders(self.layout, name)
+        super()._kill(name)
 
     def _programs(self, options: Options) -> Mapping[str, str]:
         return COROSYNC | (QUORUM_DEVICE if options.qdevice else {})

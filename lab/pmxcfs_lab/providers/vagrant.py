@@ -271,9 +271,7 @@ class Vagrant(Provider):
             program = Path(node.binary).read_bytes()
             self.run(node.name, "sh", "-c", PUT, "sh", node.binary, stdin=program)
         variables = {**plan.settings(node), "PMXCFS_LAB_PATIENCE": str(PATIENCE)}
-        for path, text in option_files(
-            () if node.binary else plan.options.daemon_arguments
-        ).items():
+        for path, text in option_files(() if node.binary else plan.daemon_arguments(node)).items():
             self.run(node.name, "sh", "-c", CONFIGURE, "sh", path, stdin=text.encode())
         settings = [f"--setenv={name}={value}" for name, value in variables.items()]
         self.run(node.name, "sh", "-c", START_AGENT, "sh", *settings, self.python, "-c", AGENT)

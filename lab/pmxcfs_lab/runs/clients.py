@@ -1,25 +1,39 @@
 """Starts and stops the processes of a workload's clients, and receives the calls that they make."""
 
 import json
+import os
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
+from subprocess import PIPE
+from typing import NamedTuple
 
+from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.runs.collecting import PROGRAM
 from pmxcfs_lab.runs.run_format import CallEvent
-from pmxcfs_lab.runs.session import Order
+from pmxcfs_lab.runs.session import READY, Order
 from pmxcfs_lab.runs.text import FILES, LOCKS
 
 KILLED_WITHIN_S = 1.0
+READY_WITHIN_S = 120.0 * PATIENCE
 
 SIGNAL_STATUS = 128
 """An exit status above this value means that a signal has killed the process."""
 
-Client = tuple[subprocess.Popen[str], threading.Thread]
-"""A client's process, and the thread that records its output."""
+
+class Client(NamedTuple):
+    """A client's process, and the thread that records its output."""
+
+    process: subprocess.Popen[str]
+    thread: threading.Thread
+    is_ready: threading.Event  # also set if it has exited
 
 
 def make_folders(lab: Lab, node: str, orders: Sequence[Order], *more: str) -> None:
@@ -34,34 +48,69 @@ def start(
     began_s: float,
     on_event: Callable[[CallEvent], None],
     on_crash: Callable[[Order], None] = lambda _: None,
+    log: Path = Path(os.devnull),
 ) -> Client:
-    """Start a client. The times of its events count from `began_s` on the monotonic clock."""
+    """Start a client. The times of its events count from `began_s` on the monotonic clock.
+
+    What it prints goes to this process's stderr, and to `log`.
+    """
     words = json.dumps({**asdict(order), "began_s": began_s})
-    argv = [lab.interpreter, "-m", PROGRAM, words]
+    argv = lab.attach_argv(order.node, [lab.interpreter, "-m", PROGRAM, words])
     process = subprocess.Popen(
-        lab.attach_argv(order.node, argv), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True, errors="replace"
     )
+    is_ready = threading.Event()
+
+    def copy_errors() -> None:
+        for line in process.stderr or ():
+            sys.stderr.write(line)
+            log.parent.mkdir(exist_ok=True)
+            with log.open("a") as file:
+                file.write(f"{now()} {line}")
 
     def record() -> None:
+        errors = threading.Thread(target=copy_errors, daemon=True)
+        errors.start()
         with process:
             for line in process.stdout or ():
-                on_event(CallEvent(client=order.client, node=order.node, **json.loads(line)))
+                if line == READY:
+                    is_ready.set()
+                else:
+                    on_event(CallEvent(client=order.client, node=order.node, **json.loads(line)))
+            errors.join()
+        is_ready.set()
         if 0 < process.returncode < SIGNAL_STATUS:
             on_crash(order)
 
     thread = threading.Thread(target=record, daemon=True)
     thread.start()
-    return process, thread
+    return Client(process, thread, is_ready)
+
+
+def begin(clients: Sequence[Client], start_clock: Callable[[], float]) -> None:
+    """Wait until the clients with `Order.waits` are ready. Then start the clock, and them."""
+
+    def reason() -> str | None:
+        late = sum(not client.is_ready.is_set() for client in clients)
+        return f"{late} of them have not used their session yet" if late else None
+
+    hint = "On a slow machine, set PMXCFS_LAB_PATIENCE=3."
+    wait_while(reason, READY_WITHIN_S, "The clients were not ready", hint)
+    began = f"{start_clock()}\n".encode()
+    for process, _, _ in clients:
+        with suppress(OSError, ValueError):  # it has exited
+            if process.stdin is not None:
+                os.write(process.stdin.fileno(), began)
 
 
 def stop(clients: Sequence[Client], within_s: float) -> None:
     """Tell clients to exit after their current call. Kill those that take over `within_s`."""
-    for process, _ in clients:
+    for process, _, _ in clients:
         if process.stdin is not None:
             process.stdin.close()
     deadline_s = time.monotonic() + within_s
-    for _, thread in clients:
+    for _, thread, _ in clients:
         thread.join(max(0.0, deadline_s - time.monotonic()))
-    for process, thread in clients:
+    for process, thread, _ in clients:
         process.kill()
         thread.join(KILLED_WITHIN_S)

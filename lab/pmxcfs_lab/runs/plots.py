@@ -21,7 +21,7 @@ from bokeh.transform import factor_cmap, factor_hatch
 
 from pmxcfs_lab.runs.renewing import FENCED_AFTER_S, RENEW, STATUS
 from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording, renewal_gaps
-from pmxcfs_lab.runs.run_format import Observation
+from pmxcfs_lab.runs.run_format import Observation, Run
 from pmxcfs_lab.runs.run_statistics import NO_ANSWER, SYNCED, HealthInterval, rates
 
 Style = dict[str, Any]
@@ -59,6 +59,9 @@ MS_MIN = 0.01
 
 CHARACTER_WIDTH = 0.008
 """The approximate width of one character, as a fraction of the plot's width."""
+
+FAULT_ROWS_MAX = 3
+SPAN = "@start{%M:%S.%3N} to @end{%M:%S.%3N}"
 
 LEGEND_COLUMNS = 4
 """The number of legend columns that fit on a narrow page."""
@@ -116,9 +119,8 @@ def draw(
     x = models.Range1d(start=0.0, end=end, bounds=(0.0, end), min_interval=20, name="x")
     slices = models.ColumnDataSource(rates(calls, duration_s))
     source = _call_source(chosen)
+    timelines = [_fault_plot(x, recording.spans, duration_s), _node_plot(x, recording.run, nodes)]
     below = [
-        _fault_plot(x, recording.faults),
-        _node_plot(x, recording.run.nodes, nodes),
         *([_renewal_plot(x, recording.run.nodes, calls)] if recording.calls_named(RENEW) else []),
         _client_plot(x, source),
         _latency_plot(x, source, slices),
@@ -138,10 +140,10 @@ def draw(
     ]
     marks += [Line(location=v.t * MS, line_dash="dashed", **line) for v in recording.run.violations]
     marks.append(Line(line_width=2, visible=False, name="moment", **line))
-    for plot, mark in product(below, marks):
+    for plot, mark in product([*timelines, *below], marks):
         plot.add_layout(mark)
     return gridplot(
-        [_overview(x, slices, end), *below],
+        [*timelines, _overview(x, slices, end), *below],
         ncols=1,
         sizing_mode="stretch_width",
         toolbar_options={"logo": None},
@@ -225,8 +227,7 @@ def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style:
     bars = plot.hbar(row, left="start", right="end", height=0.75, source=source, **style)
     white: Style = {"text_color": "white", "text_font_size": "12px", "text_baseline": "middle"}
     plot.text("start", row, text="label", source=source, x_offset=5, **white)
-    span = "@start{%M:%S.%3N} to @end{%M:%S.%3N}"
-    _hover(plot, [bars], **{field: f"@{field}" for field in fields}, time=span)
+    _hover(plot, [bars], **{field: f"@{field}" for field in fields}, time=SPAN)
 
 
 def _times(parts: Sequence[Interval | Call]) -> Style:
@@ -236,23 +237,44 @@ def _times(parts: Sequence[Interval | Call]) -> Style:
     }
 
 
-def _fault_plot(x: models.Range1d, faults: Sequence[FaultInterval]) -> figure:
-    """Return the timeline of faults, with one row for each kind of fault and node.
-
-    A fault that the lab could not inject is drawn as a thin line.
-    """
-    plot = _timeline(x, "Faults", dict.fromkeys(fault.title for fault in faults), 22)
-    _bars(plot, faults, ("title", "details", "state"), {"color": FAULT, "line_width": 2})
+def _fault_plot(x: models.Range1d, faults: Sequence[FaultInterval], duration_s: float) -> figure:
+    """Return the timeline of faults. They share rows, so the nodes stay on the first screen."""
+    free_from_s = [-math.inf] * FAULT_ROWS_MAX
+    rows, labels, places = [], [], []
+    for fault in faults:
+        width_s = (len(fault.title) + 1) * CHARACTER_WIDTH * duration_s
+        left_s = max(0.0, min(fault.began_s, duration_s - width_s))
+        free = [row for row, from_s in enumerate(free_from_s) if from_s <= left_s]
+        if free:
+            free_from_s[free[0]] = max(fault.ended_s, left_s + width_s)
+        rows.append(free[0] if free else FAULT_ROWS_MAX - 1)
+        labels.append(fault.title if free else "")  # the tooltip has it
+        places.append(left_s * MS)
+    count = max(rows, default=0) + 1
+    y = models.Range1d(start=count - 0.8, end=-0.8)
+    plot = _plot(x, "Faults" if faults else "Faults: none", 32 + 26 * count, {"y_range": y})
+    plot.axis.visible = plot.ygrid.visible = False
+    told = {key: [getattr(fault, key) for fault in faults] for key in ("title", "details", "state")}
+    source = models.ColumnDataSource(
+        {**_times(faults), **told, "row": rows, "label": labels, "place": places}
+    )
+    bars = plot.hbar("row", left="start", right="end", height=0.35, source=source, color=FAULT)
+    font: Style = {"text_color": FAULT, "text_font_size": "12px", "text_font_style": "bold"}
+    plot.text("place", "row", text="label", source=source, y_offset=-6, **font)
+    _hover(plot, [bars], fault="@title @details", state="@state", time=SPAN)
     return plot
 
 
-def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[HealthInterval]) -> figure:
+def _node_plot(x: models.Range1d, run: Run, nodes: Sequence[HealthInterval]) -> figure:
     """Return the timeline of the nodes' states.
 
     A bar's colour shows the node's health, and its text lists the cluster members that the node
     sees. A line along the bar marks the times at which the node is the leader.
     """
-    plot = _timeline(x, "Nodes and their members", names, 34)
+    plot = _timeline(
+        x, "Nodes and their members", run.nodes, max(14, min(34, 130 // len(run.nodes)))
+    )
+    plot.height = (plot.height or 0) + 20  # for the second line of the legend
     conditions = list(CONDITIONS)
     colours, hatches = zip(*CONDITIONS.values(), strict=True)
     _bars(
@@ -268,7 +290,8 @@ def _node_plot(x: models.Range1d, names: Sequence[str], nodes: Sequence[HealthIn
             "legend_group": "condition",
         },
     )
-    leads = [part for part in nodes if part.node == f"node{part.leader}"]
+    ids = {name: str(run.node_ids.get(name, name.removeprefix("node"))) for name in run.nodes}
+    leads = [part for part in nodes if ids.get(part.node) == part.leader]
     source = models.ColumnDataSource(
         {**_times(leads), "place": [(part.node, 0.4) for part in leads]}
     )

@@ -1,5 +1,6 @@
-"""Renders a run's report as a self-contained HTML page: violations first, then plots and tables."""
+"""Renders a run's report as a self-contained HTML page: the verdict, then plots and tables."""
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -25,6 +26,7 @@ from pmxcfs_lab.runs.run_statistics import (
     latencies,
     sample_calls,
 )
+from pmxcfs_lab.runs.scenario import BY_NAME, CHAOS
 from pmxcfs_lab.runs.validators import catalogue
 
 PAGE = Path(__file__).parent / "page"
@@ -53,13 +55,19 @@ def page(folder: Path) -> str:
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(PAGE), autoescape=True, undefined=jinja2.StrictUndefined
     )
+    named = re.search(r"--scenario (\S+)", run.command)  # all that earlier releases have stored
+    scenario = run.scenario or (named[1] if named else CHAOS.name)
     words = {
         "run": run,
+        "scenario": scenario,
+        "about": run.about or (BY_NAME[scenario].about if scenario in BY_NAME else ""),
+        "checked": sum(bool(each.examined or each.violated) for each in invariants),
+        "idle": [each.validator for each in invariants if not (each.examined or each.violated)],
         "started": f"{datetime.fromtimestamp(run.started_unix_s, UTC):%Y-%m-%d %H:%M:%S UTC}",
         "duration_s": duration_s,
         "clock": format_elapsed,
         "violations": [
-            {"at": v.t, "invariant": v.validator, "node": v.node, "what": v.text, "call": v.op}
+            {"at": v.t, "what happened": v.text, "node": v.node, "check": v.validator}
             for v in run.violations
         ],
         "invariants": [asdict(invariant) for invariant in invariants],

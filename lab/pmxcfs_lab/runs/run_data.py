@@ -9,6 +9,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from pmxcfs_lab.faults.fault import nodes_in
 from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.run_format import (
     CallEvent,
@@ -119,8 +120,10 @@ class FaultInterval(Interval):
 
     @property
     def title(self) -> str:
-        """The fault's kind, and its node if it has one: `kill node3`."""
-        return " ".join(filter(None, (self.kind, self.fault.get("node"))))
+        """The fault's kind, and its nodes if it has any: `kill node3`."""
+        some = self.fault.get("one") or self.fault.get("nodes") or ()
+        groups = " | ".join(map(", ".join, self.fault.get("groups") or [some]))
+        return f"{self.kind} {self.fault.get('node') or groups}".strip()
 
     @property
     def details(self) -> str:
@@ -131,8 +134,9 @@ class FaultInterval(Interval):
 
     def affects(self, node: str) -> bool:
         """Whether the fault affects this node. A fault that names no node affects all nodes."""
-        calls_named = re.findall(r'"(node\d+)"', json.dumps(self.fault))
-        return node in calls_named or not calls_named
+        named = nodes_in(self.fault) | set(re.findall(r'"(node\d+)"', json.dumps(self.fault)))
+        is_harmless = self.kind == "held_lock" or self.kind.startswith("port_")  # to the daemons
+        return not is_harmless and (node in named or not named)
 
 
 def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[FaultInterval]:

@@ -24,6 +24,7 @@ OBSERVATIONS = "observations.jsonl"  # one `Observation` per line
 FAULTS = "faults.jsonl"  # one `FaultEvent` per line
 FINAL = "final.json"  # a `FinalState`
 NODES = "nodes"
+CLIENTS = "clients"
 CAPTURE = "capture.pcap"
 REPORT = "report.html"
 
@@ -80,6 +81,10 @@ class Run:
     violations: tuple[Violation, ...] = ()  # in chronological order
     invariants: tuple[InvariantResult, ...] = ()
     format: Literal[1] = FORMAT  # the format version of all files in the folder
+    scenario: str = ""  # its name
+    about: str = ""  # what happens in it
+    node_ids: dict[str, int] = field(default_factory=dict)  # by name
+    clients: dict[str, str] = field(default_factory=dict)  # those that must make a call: their node
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +183,13 @@ class RunWriter(ExitStack):
             self._write_run(run)
         except OSError as error:
             raise LabError(f"{folder} cannot be written: {error.strerror}.") from error
+
+    def start_clock(self) -> float:
+        """Make this moment the start of the run, and return it by the monotonic clock."""
+        self._run = replace(self._run, started_unix_s=time.time())
+        self.began_s = time.monotonic()
+        self._write_run(self._run)
+        return self.began_s
 
     def now_s(self) -> float:
         """Return the seconds since the start of the run."""

@@ -4,6 +4,7 @@ Source: docs/lab.md, "Runs".
 """
 
 import runpy
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
@@ -15,7 +16,7 @@ from typing import get_args
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults import catalogue
 from pmxcfs_lab.faults.databases import Damage
-from pmxcfs_lab.faults.fault import Fault
+from pmxcfs_lab.faults.fault import Fault, resolved
 from pmxcfs_lab.faults.services import Daemons, Kill, Stop
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.runs.traffic import (
@@ -156,7 +157,8 @@ class Scenario:
         faults = self.faults
         if isinstance(faults, Chaos):
             faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds)
-        return sorted((during.resolved() for during in faults), key=lambda span: span[:2])
+        spans = sorted((during.resolved() for during in faults), key=lambda span: span[:2])
+        return [(begin_s, end_s, resolved(fault, plan)) for begin_s, end_s, fault in spans]
 
 
 def _four_times(words: str, every_s: float = 9, for_s: float = 6) -> tuple[During, ...]:
@@ -402,6 +404,7 @@ def find_scenario(text: str) -> Scenario:
     if not Path(text).is_file():
         raise LabError(f"There is no file {text}.")
     path = str(Path(text).resolve())
+    sys.path.append(str(Path(path).parent))  # for the files beside it
     try:
         made = runpy.run_path(path).get("scenario")
     except Exception as error:

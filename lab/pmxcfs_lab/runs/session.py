@@ -13,8 +13,9 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from pmxcfs_lab.runs.text import FILES
@@ -33,6 +34,8 @@ UNKNOWN = frozenset(
 """Errors after which a change may have taken effect. Source: docs/protocol/system-calls.md."""
 
 PAUSE_WITHOUT_MOUNT_S = 0.2
+
+READY = "ready\n"
 
 
 class ClusterFiles:
@@ -126,6 +129,7 @@ class Order:
     seed: str  # seeds the client's random choices
     first: int  # the id of the client's first call
     began_s: float = 0.0  # when the run began, by this machine's monotonic clock
+    waits: bool = False  # the client prints READY, and then reads `began_s` from its stdin
 
 
 class Session:
@@ -140,6 +144,8 @@ class Session:
         self.number = order.first  # the id of the next call
         self._output = sys.stdout
         self._is_over = threading.Event()
+        self._start: SimpleQueue[bytes] = SimpleQueue()
+        self._starting = threading.Lock()
         threading.Thread(target=self._wait_for_the_end, daemon=True).start()
 
     def goes_on(self, pause_s: float) -> bool:
@@ -147,6 +153,7 @@ class Session:
 
         Sleep for about `pause_s` seconds, and then wait until /etc/pve is mounted.
         """
+        self._begin()
         if self._is_over.wait(pause_s * (0.5 + self.chance.random())):
             return False
         while not self.mount.is_there():
@@ -156,6 +163,7 @@ class Session:
 
     def sleep(self, seconds: float) -> bool:
         """Sleep for exactly this long, or until the run ends. Return whether it goes on."""
+        self._begin()
         return not self._is_over.wait(seconds)
 
     def call(
@@ -176,6 +184,7 @@ class Session:
 
         Return the result of `work`, or the OSError that it raised.
         """
+        self._begin()
         event = {"id": self.number, "call": name, "path": path}
         self.number += 1
         self._write(event, "invoke", value=value)
@@ -191,6 +200,14 @@ class Session:
         self._write(event, "ok", value=value if shows is None else shows(result))
         return result
 
+    def _begin(self) -> None:
+        """Before the first call or pause, wait until all clients of the run have come this far."""
+        with self._starting:
+            if self.order.waits:
+                print(READY, end="", file=self._output, flush=True)
+                began_s = float(self._start.get() or self.order.began_s)
+                self.order = replace(self.order, began_s=began_s, waits=False)
+
     def _write(self, event: dict[str, object], phase: str, **more: str | None) -> None:
         t = round(time.monotonic() - self.order.began_s, 6)
         print(json.dumps({"t": t, **event, "phase": phase, **more}), file=self._output, flush=True)
@@ -200,6 +217,7 @@ class Session:
 
         EOF means that the test run is over, or that the process which controls it has died.
         """
+        self._start.put(os.read(0, 4096))
         while os.read(0, 4096):
             pass
         self._is_over.set()

@@ -15,6 +15,7 @@ import json
 import os
 import runpy
 import struct
+import subprocess
 import sys
 import time
 from collections import deque
@@ -22,9 +23,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
-from pmxcfs_lab.plan import node_names
+from pmxcfs_lab.plan import references
 from pmxcfs_lab.runs import cache_consistency, text
 from pmxcfs_lab.runs.renewing import Renewer
 from pmxcfs_lab.runs.session import IpcClient, Order, Session, padded
@@ -64,7 +66,7 @@ class Traffic:
     name: str = ""  # used in the report and in client names; if empty, the class name
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "on", node_names(self.on))
+        object.__setattr__(self, "on", references(self.on))
 
     @property
     def title(self) -> str:
@@ -378,8 +380,24 @@ class Program(Traffic):
 
     def run(self, session: Session) -> None:
         session.order = replace(session.order, options=dict(self.options))
+        sys.path.append(str(Path(self.path).parent))
         with redirect_stdout(sys.stderr):  # standard output is reserved for the recording
             runpy.run_path(self.path)["run"](session)
+
+
+@dataclass(frozen=True, slots=True)
+class Command(Traffic):
+    """Every node runs a shell line again and again. A call fails unless its exit status is 0."""
+
+    line: str
+
+    def turn(self, session: Session) -> None:
+        def work() -> None:
+            if subprocess.call(self.line, shell=True, stdin=subprocess.DEVNULL, stdout=sys.stderr):
+                raise OSError(errno.ECANCELED, "the command has failed")
+
+        session.call("command", self.line, work)
+        session.mount.close()  # so that the next turn waits until /etc/pve is mounted
 
 
 EVERYDAY: tuple[Traffic, ...] = (

@@ -1,8 +1,13 @@
 """The lab's command line: messages for missing labs and invalid arguments."""
 
+import json
+from datetime import datetime
+from functools import partial
+from typing import get_args
+
 import pytest
 import typer.main
-from pmxcfs_lab import cli
+from pmxcfs_lab import FaultKind, LabError, cli
 from pmxcfs_lab.cli import runs, view
 from pmxcfs_lab.cluster.status import NodeStatus
 from pmxcfs_lab.host import record
@@ -25,7 +30,7 @@ def run(capsys, *arguments):
         patch.setattr("sys.argv", ["pmxcfs-lab", *arguments])
         with pytest.raises(SystemExit) as caught:
             cli.main()
-    assert caught.value.code == 1
+    assert caught.value.code == (125 if "exec" in arguments else 1)
     return capsys.readouterr().err
 
 
@@ -52,7 +57,7 @@ def test_the_labs_name_may_come_from_the_environment(capsys, monkeypatch):
         (["up", "--binary", "2=/nonexistent"], "no file /nonexistent"),
         (["up", "--binary", "/bin/true"], "is not NODE=PATH"),
         (["up", "--database", "/nonexistent"], "no file /nonexistent"),
-        (["kill", "x"], "is not a node"),
+        (["kill", "0"], "is not a node"),
     ],
 )
 def test_invalid_argument_gets_a_clear_error(capsys, arguments, words):
@@ -96,3 +101,66 @@ def test_help_is_plain_text_and_shows_no_value_for_flags(verb):
     assert shown.exit_code == 0
     assert shown.output.startswith("Usage: ")
     assert "<bool>" not in shown.output
+
+
+def test_every_subcommand_has_json_unless_it_runs_another_program():
+    commands = typer.main.get_command(cli.app).commands
+    plain = {
+        name for name, it in commands.items() if all("--json" not in p.opts for p in it.params)
+    }
+    assert plain == {"exec", "ssh", "with"}
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "message"),
+    [
+        ("status", 1, "no lab"),
+        ("logs", 2, "Missing argument"),
+        ("up --history x", 64, "--history"),
+        ("up -f /nonexistent", 1, "cannot be read"),
+    ],
+)
+def test_errors_have_one_shape_in_json(capsys, monkeypatch, words, status, message):
+    monkeypatch.setattr("sys.argv", ["pmxcfs-lab", *words.split(), "--json"])
+    with pytest.raises(SystemExit) as caught:
+        cli.main()
+    error = json.loads(capsys.readouterr().out)["error"]
+    assert error.keys() == {"message", "hint", "line", "exit_status"}
+    assert error["exit_status"] == caught.value.code == status
+    assert message in error["message"]
+
+
+def test_a_hint_names_the_chosen_lab(capsys):
+    assert "`pmxcfs-lab --lab two up`" in run(capsys, "--lab", "two", "status")
+
+
+@pytest.fixture
+def ask(lab, monkeypatch):
+    """A function that returns the JSON of a subcommand, on a fake lab."""
+    lab.up(PLAN)
+    monkeypatch.setattr(view, "open_lab", lambda *_: lab)
+    invoke = partial(CliRunner().invoke, cli.app, catch_exceptions=False)
+    return lambda line: json.loads(invoke([*line.split(), "--json"]).stdout)
+
+
+def test_one_fault_is_healed_and_the_status_has_the_other(ask):
+    ask("fault isolate node=1")
+    ask("fault isolate node=2")
+    with pytest.raises(LabError, match="Several active faults"):
+        ask("heal isolate")
+    ask("heal isolate node=1")
+    [fault] = ask("status")["faults"]
+    assert (fault["name"], fault["fields"]) == ("isolate", {"node": "node2"})
+    assert datetime.fromisoformat(fault["since"]).tzinfo
+
+
+def test_heal_names_a_node_that_stays_dead(ask):
+    ask("kill 2")
+    ask("fault isolate node=1")
+    assert ask("heal")["stopped"] == {"node2": ["corosync", "pmxcfs"]}
+
+
+def test_each_kind_of_fault_has_a_description_and_a_type(ask):
+    kinds = ask("faults")["kinds"]
+    assert {kind["name"] for kind in kinds} == set(get_args(FaultKind))
+    assert len({kind["about"] for kind in kinds if kind["about"].endswith(".")}) == len(kinds)

@@ -4,7 +4,7 @@ import re
 from functools import partial
 
 import pytest
-from pmxcfs_lab import Completed, LabError, LabWarning, eventually
+from pmxcfs_lab import Completed, LabError, LabWarning, eventually, wait_until
 from testinfra.modules.file import File
 
 
@@ -90,3 +90,16 @@ def test_a_result_that_may_mean_either_warns(check):
 def test_a_check_that_would_never_run_is_refused(check):
     with pytest.raises(LabError):
         eventually(check)
+
+
+@pytest.mark.parametrize("result", [None, "", b"", 0, [], False, Completed(1, b"", b"")])
+def test_wait_until_only_accepts_a_true_value(result):
+    assert wait_until(partial(next, iter([result, "at last"])), every_s=0) == "at last"
+    with pytest.raises(AssertionError, match="the last result was"):
+        wait_until(lambda: result, within_s=0)
+
+
+@pytest.mark.parametrize("check", [True, lambda: [].copy, partial(File, "/nonexistent")])
+def test_wait_until_refuses_what_is_always_true(check):
+    with pytest.raises(LabError):
+        wait_until(check)

@@ -27,7 +27,7 @@ from pmxcfs_lab.faults.services import ClockSkew, Hang, Kill, OtherBinary, Stand
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
 from pmxcfs_lab.faults.stalls import DiskStall
 from pmxcfs_lab.plan import Options, make_plan
-from pmxcfs_lab.plugin.repairing import repair
+from pmxcfs_lab.repairing import repair
 
 from tests.unit.lab.fake_provider import PLAN
 

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from pmxcfs_lab import Completed, LabWarning, LockClients
+from pmxcfs_lab import Completed, Lab, LabWarning, LockClients
 from pmxcfs_lab.cluster import observing
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.catalogue import from_words
@@ -12,7 +12,7 @@ from pmxcfs_lab.plan import Options, make_plan
 from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.testinfra_backend import connect_all
 
-from tests.unit.lab.fake_provider import PLAN, fake_lab
+from tests.unit.lab.fake_provider import PLAN, FakeProvider, fake_lab
 
 
 @pytest.fixture
@@ -326,3 +326,19 @@ def test_a_second_up_names_the_settings_that_differ(lab):
 def test_a_strict_lab_refuses_the_binding_that_it_would_not_use(words):
     with pytest.raises(LabError, match="cannot be combined"):
         Options(strict=True, daemon=tuple(words.split()))
+
+
+def test_a_wait_across_a_partition_fails_although_no_node_has_noticed_it(lab):
+    lab.up(PLAN)
+    lab.partition(1)
+    with pytest.raises(LabError, match="has partitioned node1 from node2"):
+        lab.wait()
+    lab.heal()
+    lab.wait()
+
+
+def test_up_says_which_nodes_do_not_get_the_daemons_options(layout):
+    said = []
+    plan = make_plan("lab", 2, {1: "/other"}, options=Options(daemon=("--history", "5")))
+    Lab(layout, [FakeProvider(layout)], said.append).up(plan)
+    assert "--history 5 are not passed to the other binary on node1" in said[0]

@@ -10,17 +10,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab import remote_access
+from pmxcfs_lab import remote_access, repairing
 from pmxcfs_lab.cli import app
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.services import OtherBinary
+from pmxcfs_lab.host.ports import bind
 from pmxcfs_lab.host.record import LabRecord, Layout
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node import boot, host, units
 from pmxcfs_lab.plan import Options, make_plan
-from pmxcfs_lab.plugin import repairing
 from pmxcfs_lab.provider import Capability, Completed, Service
-from pmxcfs_lab.providers.machines import parts
 from pmxcfs_lab.providers.machines.images import building, own_package, store
 from pmxcfs_lab.providers.registry import named
 from typer.testing import CliRunner
@@ -130,7 +129,7 @@ def test_forwarder_relays_data_and_eof_in_both_directions():
 def test_a_machine_keeps_its_ports_unless_one_is_taken(layout):
     def ports():
         with ExitStack() as stack:
-            parts.bind_ports(layout, "node1", stack, said.append)
+            bind(layout, "node1", {22: 0, 8006: 0}, stack, said.append)
         return json.loads(layout.ports("node1").read_text())
 
     said = []
@@ -288,7 +287,7 @@ def test_up_without_options_repairs_a_lab_with_its_existing_plan(
     plan = make_plan("lab", 2, options=Options(token_ms=3000))
     lab.up(plan)
     lab.kill("node2")
-    monkeypatch.setattr("pmxcfs_lab.cli.command_line.open_selected_lab", lambda _: lab)
+    monkeypatch.setattr("pmxcfs_lab.cli.labs.open_selected_lab", lambda *_: lab)
     result = CliRunner().invoke(app, ["up", *words])
     assert (result.exit_code == 0) == (("node2", "pmxcfs") in lab.provider.serving) == is_repaired
     assert lab.plan == plan

@@ -33,7 +33,7 @@ def test_assignments_are_parsed_per_node(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "texts", [["/a"], ["1="], ["x=/bin/sh"], ["1=/bin/sh", "node1=/bin/ls"], ["1=/nowhere"]]
+    "texts", [["/a"], ["1="], ["0=/bin/sh"], ["1=/bin/sh", "node1=/bin/ls"], ["1=/nowhere"]]
 )
 def test_an_assignment_needs_one_node_and_a_value(texts):
     with pytest.raises(LabError):

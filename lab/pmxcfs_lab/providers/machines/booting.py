@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while
+from pmxcfs_lab.host.ports import faults
 from pmxcfs_lab.provider import Access, Provider, on_all
 from pmxcfs_lab.providers.machines.parts import API, SSH
 
@@ -129,6 +130,9 @@ def _wait_for_servers(provider: Provider, node: str) -> None:
     def reason() -> str | None:
         sockets = provider.exec(node, "cat", "/proc/net/tcp", "/proc/net/tcp6").stdout
         ports = {int(port, 16) for port in LISTENER.findall(sockets)}
+        ports -= {
+            port for fault in faults(provider.layout, node).values() for port in fault["ports"]
+        }
         if SSH in ports and not _ssh_answers(access):
             return "its ssh server does not answer"
         if API in ports and not _api_answers(access):

@@ -1,27 +1,24 @@
 """Prepares the files, ports and cgroup that the host needs to boot a node from an image."""
 
-import json
 import os
 import secrets
-import socket
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import cgroups, root_disk
+from pmxcfs_lab.host.ports import HOST, host_ports
 from pmxcfs_lab.host.record import STATE_ROOT, Layout
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import boot, host
 from pmxcfs_lab.node.corosync_conf import hosts
 from pmxcfs_lab.node.paths import BINDS
 from pmxcfs_lab.node.units import option_files
-from pmxcfs_lab.plan import Options, Plan
-from pmxcfs_lab.provider import Access, ProgressCallback
+from pmxcfs_lab.plan import PORT_NAMES, Options, Plan
+from pmxcfs_lab.provider import Access
 
-HOST = "127.0.0.1"
-SSH, API = 22, 8006
+SSH, API = PORT_NAMES["ssh"], PORT_NAMES["api"]
 
 MOUNT_OVERLAY = 'mount -t overlay -o "lowerdir=$1,upperdir=upper,workdir=work" overlay root'
 
@@ -101,51 +98,14 @@ def prepare(
     )
 
 
-def bind_ports(
-    layout: Layout, node: str, stack: ExitStack, say: ProgressCallback
-) -> dict[str, int]:
-    """Bind sockets on the host for a machine's forwarded ssh and API ports.
-
-    Returns the sockets' descriptors, keyed by the port number on the machine.
-
-    The port numbers of the previous boot are reused if they are free.
-    """
-    path = layout.ports(node)
-    before = json.loads(path.read_text()) if path.exists() else {}
-    sockets = {}
-    for port in (str(SSH), str(API)):
-        try:
-            listener = _bound_socket(before.get(port, 0))
-        except OSError:
-            say(
-                f"{node}: host port {before.get(port)} is in use, so another port is forwarded; "
-                f"to see the new port, run `pmxcfs-lab access {node}`"
-            )
-            listener = _bound_socket(0)
-        sockets[port] = stack.enter_context(listener)
-    new = path.with_suffix(".new")
-    new.write_text(json.dumps({port: one.getsockname()[1] for port, one in sockets.items()}))
-    new.rename(path)
-    return {port: one.fileno() for port, one in sockets.items()}
-
-
 def access(layout: Layout, node: str) -> Access:
     """Return a machine's forwarded ports, and root's credentials."""
     if not layout.ports(node).exists():
         raise LabError(f"{node} has never booted.", "Start it with `pmxcfs-lab up`.")
-    ports = json.loads(layout.ports(node).read_text())
-    ssh_port, api_port = ports[str(SSH)], ports[str(API)]
+    ports = host_ports(layout, node)
+    ssh_port, api_port = ports[SSH], ports[API]
     password, key = (layout.secrets / "password").read_text(), layout.secrets / "key"
     return Access(HOST, ssh_port, api_port, password, str(key), f"https://{HOST}:{api_port}")
-
-
-def _bound_socket(port: int) -> socket.socket:
-    """Return a socket that holds a port, or any free one for 0, but does not listen."""
-    with socket.socket() as bound:
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind((HOST, port))
-        # A socket only keeps its port after it has stopped listening if it asked for that number.
-        return bound.dup() if port else _bound_socket(bound.getsockname()[1])
 
 
 def _make_secrets(folder: Path) -> None:
@@ -163,5 +123,5 @@ def _first_boot_files(plan: Plan, node: str) -> dict[str, str]:
         "/etc/machine-id": f"{os.urandom(16).hex()}\n",
         "/etc/resolv.conf": "",  # each lookup would wait for the image's servers
         "/etc/fstab": "",  # the disks that the image lists do not exist here
-        **option_files(plan.options.daemon_arguments),
+        **option_files((*plan.options.daemon_arguments, *plan.node(node).daemon)),
     }

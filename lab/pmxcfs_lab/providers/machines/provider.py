@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import QUICK_POLL_S, wait_while
-from pmxcfs_lab.host import cgroups, processes
+from pmxcfs_lab.host import cgroups, ports, processes
 from pmxcfs_lab.host.record import IS_ROOT, lab_lock
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import boot
@@ -124,7 +124,7 @@ class Machines(Namespaces, Power):
     def _spawn(self, plan: Plan, node: str, python: Sequence[str], log: Path) -> None:
         layout = self.layout
         with ExitStack() as stack:
-            listeners = parts.bind_ports(layout, node, stack, self.say)
+            listeners = ports.bind(layout, node, plan.forwarded(node), stack, self.say)
             parameters = parts.prepare(layout, plan, node, self._shared(), listeners)
             argv = [*python, boot.__name__, json.dumps(asdict(parameters))]
             within = [sys.executable, "-Pm", keeper.__name__, layout.lab, node, str(layout.run)]

@@ -13,6 +13,7 @@ from operator import attrgetter
 from pmxcfs_lab.runs import text
 from pmxcfs_lab.runs.durability import LossRules
 from pmxcfs_lab.runs.run_data import Call, Finding, Recording, digests, grouped
+from pmxcfs_lab.runs.run_statistics import format_elapsed
 
 
 def survival(recording: Recording, finding: Finding) -> None:
@@ -71,7 +72,8 @@ def survival(recording: Recording, finding: Finding) -> None:
                 there = "other content" if trees[lost[0]].get(path) else "nothing"
                 where = f"after the run there is {there} at that path on {', '.join(lost)}"
                 words = [
-                    f"{path}: the write {last.value} was {how}, but {where}",
+                    f"A saved change was lost: {_described(last)} to /etc/pve/{path} was {how}, "
+                    f"but {where}",
                     *_kept_copies(recording, last),
                 ]
                 finding.violated_by(last, "; ".join(words))
@@ -107,10 +109,15 @@ def merging(recording: Recording, finding: Finding) -> None:
         if lost:
             there = "other content" if trees[lost[0]].get(path) else "nothing"
             words = (
-                f"{path}: the write {last.value} was acknowledged, "
+                f"The merge lost a change: {_described(last)} to /etc/pve/{path} "
+                "was acknowledged, "
                 f"but after the run there is {there} at that path on {lost[0]}"
             )
             finding.violated_by(last, "; ".join([words, *_kept_copies(recording, last)]))
+
+
+def _described(write: Call) -> str:
+    return f"the write of {write.node} at {format_elapsed(write.began_s)}"
 
 
 def _digest(call: Call) -> str:
@@ -182,15 +189,17 @@ def monotony(recording: Recording, finding: Finding) -> None:
     def violation_of(read: Call) -> str | None:
         write = writes.get((read.path, read.value))
         if _is_torn(read):
-            return None if is_uncertain(read) else ", which is incomplete"
+            return None if is_uncertain(read) else "content which is incomplete"
         if write is None and read.value != text.ABSENT:
-            return ", which no client wrote"
+            return "content which no client wrote"
         if write is not None and write.began_s > read.ended_s:
-            return " before it was written"
+            return f"the content of {_described(write)} before it was written"
         for who in (read.client, read.node):
             floor = shown.get((who, read.path), read)
             if _rank(read) < _rank(floor) and not may_be_reverted(read, floor):
-                return f" after {floor.value}"
+                found = f"outdated content, from {_described(write)}" if write else "no such file"
+                newer = _described(writes[read.path, floor.value])
+                return f"{found}, after it had already seen {newer}"
         return None
 
     for read in recording.calls_named("read"):
@@ -203,7 +212,7 @@ def monotony(recording: Recording, finding: Finding) -> None:
             if words is not None and is_due_to_c(read):
                 finding.excused += 1
             elif words is not None:
-                finding.violated_by(read, f"{read.client} read {read.value} in {read.path}{words}")
+                finding.violated_by(read, f"{read.node} read /etc/pve/{read.path} and got {words}")
             if not _is_torn(read):
                 shown[read.client, read.path] = read
 

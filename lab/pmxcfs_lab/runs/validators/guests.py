@@ -55,8 +55,12 @@ def guests(recording: Recording, finding: Finding) -> None:
             finding.excused += len(calls)
             continue
         if violating is not None:
-            what = f"{violating.name} of {violating.path} by {violating.client}"
-            finding.violated_by(violating, f"{vmid}: {what} succeeded, but is not linearizable")
+            state = "already existed" if violating.name == "create" else "was not there"
+            words = (
+                f"{violating.node} could {violating.name} the guest {vmid} at "
+                f"/etc/pve/{violating.path}, although that guest {state}"
+            )
+            finding.violated_by(violating, words)
 
 
 def _must_take_effect(call: Call, durability: LossRules) -> bool:

@@ -66,7 +66,8 @@ def holders(recording: Recording, finding: Finding) -> None:
         for hold in sure:
             if last and hold.began_s < last.ended_s:
                 words = (
-                    f"{path}: {hold.taken.client} acquired the lock "
+                    f"Two clients held /etc/pve/{path} at once: "
+                    f"{hold.taken.client} acquired the lock "
                     f"while {last.taken.client} held it"
                 )
                 finding.violated_by(hold.taken, words)
@@ -83,7 +84,7 @@ def progress(recording: Recording, finding: Finding) -> None:
             due_s = _due_s(hold.began_s, recording)
             is_free = _free_again_at(hold.began_s, holds, recording) < due_s
             if hold.ended_s <= due_s < calls[-1].began_s and not is_free:
-                words = f"the abandoned lock {path} did not expire in time"
+                words = f"The abandoned lock {path} did not expire in time"
                 finding.violated_by(hold.taken, words, due_s)
         if all(call.name != "abandon" for call in calls):
             _check_starvation(path, holds, calls, recording, finding)
@@ -140,7 +141,7 @@ def _check_starvation(
             finding.examined += 1
             if client not in winners:
                 words = (
-                    f"{client} never acquired the lock {path}, "
+                    f"The client {client} never acquired the lock {path}, "
                     f"although it tried for {calm_s:.0f} s while no fault was active"
                 )
                 finding.violated(tries[-1].began_s, words, tries[0].node)

@@ -5,6 +5,8 @@ import re
 from collections import Counter
 
 from pmxcfs_lab.cluster import status
+from pmxcfs_lab.node.log_stamps import without_stamps
+from pmxcfs_lab.runs.durability import LossRules
 from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Recording, digests
 from pmxcfs_lab.runs.run_format import VALUES_OF
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
@@ -40,7 +42,10 @@ def bounds(recording: Recording, finding: Finding) -> None:
             bound_s += OWN_DISK_WITHIN_S
         if waited_s > bound_s and call.errno != "died":  # "died": older recordings, dead client
             end = "is not answered" if call.outcome == "unanswered" else "was answered"
-            words = f"{call.name} of {call.path} by {call.client} {end} after {waited_s:.1f} s"
+            words = (
+                f"A call hung: the {call.name} of {call.path} by {call.client} "
+                f"{end} after {waited_s:.1f} s, and the limit is {bound_s:.0f} s"
+            )
             finding.violated_by(call, words, call.began_s + bound_s)
 
 
@@ -55,10 +60,10 @@ def equality(recording: Recording, finding: Finding) -> None:
     final, nodes = recording.final, recording.final.nodes
     finding.examined = sum(len(node.tree) for node in nodes.values())
     if final.not_settled is not None:
-        words = f"the nodes did not converge: {final.not_settled}"
+        words = f"After the faults, the nodes did not converge: {final.not_settled}"
         finding.violated(final.t, words)
     for line in status.differences({name: node.tree for name, node in nodes.items()})[:5]:
-        finding.violated(final.t, line)
+        finding.violated(final.t, f"At the end, the nodes disagree about /etc/pve/{line}")
     shown = {"the rows of config.db are": {name: node.rows for name, node in nodes.items()}}
     # Values from a node's previous daemon may differ: nodes that were there still hold them, but
     # nodes that joined after it exited never received them.
@@ -75,7 +80,9 @@ def equality(recording: Recording, finding: Finding) -> None:
         for name, text in texts.items():
             if text != common:
                 here, there = (str(value or "nothing")[:120] for value in (text, common))
-                words = f"{what} different: this node has {here}, but most nodes have {there}"
+                words = (
+                    f"At the end, {what} different: {name} has {here}, but most nodes have {there}"
+                )
                 finding.violated(final.t, words, name)
 
 
@@ -101,7 +108,7 @@ def keeping(recording: Recording, finding: Finding) -> None:
         for name, seen in recording.final.nodes.items():
             finding.examined += 1
             for tree in seen.kept:
-                words = f"restarts alone caused changes to be discarded; they are kept in {tree}"
+                words = f"Restarts alone caused changes to be discarded; they are kept in {tree}"
                 finding.violated(recording.final.t, words, name)
     for span in (span for span in recording.spans if span.kind == "edit_alone"):
         node, count = str(span.fault["node"]), int(span.fault["files"])
@@ -134,8 +141,8 @@ CRASH_MESSAGE = re.compile(
     r"Traceback \(most recent call last\)|Segmentation fault|core dumped|[Aa]ssertion .*failed"
     r"|AddressSanitizer|double free|corrupted size|stack smashing|MemoryError"
 )
-ERROR_PREFIX = re.compile(r"^\[[\w-]+\] (?:error|crit): ")
-"""Matches the prefix of the daemon's log lines with the level error or crit."""
+ERROR_PREFIX = re.compile(r"^(?:[^\[]*\[\d+\]: )?\[[\w-]+\] (?:error|crit): ")
+"""Matches the prefix of a log line with the level error or crit, also in a journal."""
 
 _HANGING = re.compile(r"hang|stop|storm|slow|disk|freeze|cold")
 _DISKS = re.compile(r"disk|io_|torn|flip|power")
@@ -167,15 +174,20 @@ def crashes(recording: Recording, finding: Finding) -> None:
     """No daemon crashes or logs an unexpected error, and daemons only exit because of a fault."""
     kinds = " ".join(span.kind for span in recording.spans)
     expected = tuple(beginning for beginning, faults in EXPECTED.items() if faults.search(kinds))
+    c_daemons = LossRules(recording).c_daemons
     for node, logs in recording.logs.items():
-        is_this_release = recording.run.binaries.get(node) is None
+        is_this_release = recording.run.binaries.get(node) is None and node not in c_daemons
         for name, text in logs.items():
-            for line in text.splitlines():
+            for line in without_stamps(text).splitlines():
                 finding.examined += 1
                 prefix = ERROR_PREFIX.match(line) if is_this_release else None
                 is_serious = prefix and not line.startswith(expected, prefix.end())
                 if is_serious or CRASH_MESSAGE.search(line):
-                    finding.violated(recording.final.t, f"{name}: {line[:300]}", node)
+                    finding.violated(
+                        recording.final.t,
+                        f"{node} logged an unexpected error in {name}: {line[:300]}",
+                        node,
+                    )
     for exit_ in recording.final.exits:
         by_fault = any(
             (span.affects(exit_.node) or span.kind == "stale_winner")
@@ -183,5 +195,8 @@ def crashes(recording: Recording, finding: Finding) -> None:
             for span in recording.spans
         )
         if exit_.status in CRASH_STATUSES or not by_fault:
-            words = f"{exit_.service} exited with status {exit_.status}"
+            words = (
+                f"On {exit_.node}, {exit_.service} exited with status {exit_.status}, "
+                "which no fault explains"
+            )
             finding.violated(exit_.t, words, exit_.node)

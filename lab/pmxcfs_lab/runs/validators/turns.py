@@ -26,7 +26,9 @@ def turns(recording: Recording, finding: Finding) -> None:
 
     for call in recording.calls_named("turn-look", "turn-change", "turn-peek"):
         if call.errno == "ESTALE" and _runs_this_release(recording, call):
-            finding.violated_by(call, f"{call.client} got ESTALE in {call.path}")
+            finding.violated_by(
+                call, f"{call.node} got ESTALE (stale file handle) in /etc/pve/{call.path}"
+            )
     for calls in grouped(
         recording.calls_named("turn-look", "turn-change"), attrgetter("path")
     ).values():
@@ -47,7 +49,10 @@ def turns(recording: Recording, finding: Finding) -> None:
                 continue
             finding.examined += 1
             if look.value != last.value:
-                words = f"{look.client} did not see the changes of {last.client} in {look.path}"
+                words = (
+                    f"The client {look.client} held the lock of /etc/pve/{look.path}, but "
+                    f"did not see the changes of {last.client}, which held it before"
+                )
                 finding.violated_by(look, words)
 
 

@@ -17,7 +17,7 @@ def test_sequential_create_migrate_and_destroy_is_valid(story):
 def test_vmid_created_twice_is_a_violation(story):
     story.call("create", ONE, 1.0, 1.1)
     story.call("create", TWO, 2.0, 2.1, client="c2")
-    assert "create of nodes/node2" in story.complaint("guests")
+    assert "could create the guest 100 at /etc/pve/nodes/node2" in story.complaint("guests")
 
 
 def test_two_successful_concurrent_creates_are_a_violation(story):

@@ -26,7 +26,10 @@ def test_sequential_holders_are_valid(story):
 def test_two_holders_at_once_are_found(story):
     hold(story, "a", 1.0, 3.0)
     hold(story, "b", 2.0, 4.0)
-    assert story.complaint("holders") == f"{LOCK}: b acquired the lock while a held it"
+    assert (
+        story.complaint("holders")
+        == f"Two clients held /etc/pve/{LOCK} at once: b acquired the lock while a held it"
+    )
 
 
 def test_short_hold_within_a_long_one_does_not_mask_later_violations(story):

@@ -16,7 +16,10 @@ def test_reading_older_content_than_before_is_a_violation(story):
     first, second = story.update(1, 1.0), story.update(2, 2.0)
     story.read(second, 3.0)
     story.read(first, 4.0)
-    assert story.complaint("monotony") == "r1 read c1.1.3 in f after c1.2.3"
+    assert story.complaint("monotony") == (
+        "node2 read /etc/pve/f and got outdated content, from the write of node1 at 0:01.0, "
+        "after it had already seen the write of node1 at 0:02.0"
+    )
 
 
 def test_file_that_disappears_is_a_violation(story):

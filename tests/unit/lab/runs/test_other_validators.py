@@ -66,8 +66,8 @@ def test_last_acknowledged_write_of_either_side_must_survive_a_merge(story):
     story.fault(10.0, 20.0, "forced_quorum", groups=[["node1"]])
     assert story.finding("merging").examined == 1
     assert story.violations("merging") == []
-    lost = story.update(2, 12.0)
-    assert f"{lost} was acknowledged" in story.complaint("merging")
+    story.update(2, 12.0)
+    assert "at 0:12.0 to /etc/pve/f was acknowledged" in story.complaint("merging")
 
 
 def test_identical_nodes_pass_the_equality_check(story):
@@ -189,3 +189,11 @@ def test_service_may_exit_through_a_fault_on_its_node_but_never_crash(
     story.fault(10.0, 20.0, "kill", **fields)
     story.exits.append(Exit(10.5, "node1", "pmxcfs", status))
     assert bool(story.violations("crashes")) is is_found
+
+
+@pytest.mark.parametrize(
+    "time", ["2026-05-04T13:02:59.120+02:00", "May 04 13:02:59 node2 pmxcfs[81]:"]
+)
+def test_an_error_is_found_behind_the_time_of_its_line(story, time):
+    story.logs["node2"]["pmxcfs.log"] = f"{time} [main] crit: out of order\n"
+    assert "out of order" in story.complaint("crashes")

@@ -8,6 +8,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.runs.report import write_report
 from pmxcfs_lab.runs.run_format import (
     CallEvent,
+    InvariantResult,
     Observation,
     Run,
     RunWriter,
@@ -43,7 +44,7 @@ def test_page_loads_no_external_resources(page):
 
 
 def test_violations_come_first_and_link_to_their_time(page):
-    assert page.index("2 violations") < page.index('class="tiles"') < page.index('class="plots"')
+    assert page.index("2 violations") < page.index('class="plots"') < page.index('class="tiles"')
     assert 'href="#t=36.400"' in page
     assert "survival" in page
 
@@ -99,3 +100,12 @@ def test_time_without_an_answer_does_not_count_as_in_sync(tmp_path):
         writer.finish("ok", 20.0)
     page = write_report(tmp_path).read_text()
     assert re.findall(r"(?:no answer in )?\d+\.\d %", page) == ["10.0 %", "no answer in 90.0 %"]
+
+
+def test_the_page_names_the_scenario_and_counts_only_invariants_that_examined_something(tmp_path):
+    results = tuple(InvariantResult(name, "", n) for name, n in {"a": 3, "b": 0, "c": 1}.items())
+    with RunWriter(tmp_path, replace(RUN, scenario="a-cut", about="Node 3 is cut off.")) as writer:
+        writer.finish("ok", 2.0, (), results)
+    page = write_report(tmp_path).read_text()
+    for words in ("<h1>a-cut", "Node 3 is cut off.", "2 invariants were checked", "examine: b."):
+        assert words in page

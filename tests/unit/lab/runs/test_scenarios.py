@@ -1,6 +1,7 @@
 """Scenarios: seeded fault schedules, scenario files, and clients."""
 
 import re
+import sys
 import textwrap
 from itertools import pairwise
 from pathlib import Path
@@ -126,7 +127,7 @@ def test_documented_scenario_is_valid():
         (TEN_LINES.replace("(5,", '("5s",'), "line 9: During: at_s must be a number"),
         (TEN_LINES.replace('"),),', '")),'), "faults must be a tuple.*needs a comma"),
         (TEN_LINES.replace("Reads()", "Reads"), "in traffic is not a Traffic object"),
-        (TEN_LINES.replace("Reads()", 'Reads(on="x")'), '"x" is not a node'),
+        (TEN_LINES.replace("Reads()", 'Reads(on="99")'), '"99" is not a node'),
     ],
 )
 def test_file_without_a_valid_scenario_is_refused(tmp_path, text, complaint):
@@ -156,3 +157,11 @@ def test_each_fault_of_a_sick_node_is_paired_with_restarts_that_need_no_sick_dis
             assert began_s < stopped_s < started_s < ended_s - 20
             assert restart.name in ("stop", "kill")
             assert restart.service == "corosync" or restart.node not in fault.touched(PLAN)
+
+
+def test_a_scenario_imports_the_file_beside_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.path", [*sys.path])
+    (tmp_path / "beside_it.py").write_text("NAME = 'found'")
+    text = "import beside_it, pmxcfs_lab\nscenario = pmxcfs_lab.Scenario(beside_it.NAME, '')"
+    (tmp_path / "own.py").write_text(text)
+    assert find_scenario(str(tmp_path / "own.py")).name == "found"

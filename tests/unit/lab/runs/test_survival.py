@@ -13,7 +13,7 @@ def test_last_acknowledged_write_must_survive(story):
     assert story.finding("survival").examined == 1
     assert story.violations("survival") == []
     story.ends_with(first)
-    assert "c1.2.3 was acknowledged" in story.complaint("survival")
+    assert "at 0:02.0 to /etc/pve/f was acknowledged" in story.complaint("survival")
 
 
 def test_write_missing_on_one_node_is_a_violation_that_names_the_node(story):
@@ -42,7 +42,7 @@ def test_write_acknowledged_while_isolated_may_be_lost_unless_fsynced(story):
     assert story.violations("survival") == []
     assert story.finding("survival").excused == 1
     story.call("fsync", "folder", 10.7, 10.8)
-    assert "c1.2.3 was fsynced" in story.complaint("survival")
+    assert "at 0:10.5 to /etc/pve/f was fsynced" in story.complaint("survival")
 
 
 def test_fsync_after_rejoin_does_not_cover_dropped_writes(story):
@@ -162,4 +162,4 @@ def test_loss_after_restarts_is_a_violation_even_if_the_tree_is_kept(story):
     story.keeps(story.update(1, 10.5))
     story.fault(10.0, 20.0, "restart_all", seed=1)
     assert len(story.violations("survival")) == 1
-    assert "restarts alone caused" in story.complaint("keeping")
+    assert "Restarts alone caused" in story.complaint("keeping")

@@ -15,7 +15,10 @@ def test_lock_holder_that_sees_stale_state_is_a_violation(story):
     turn(story, "node1", 1, "a", "b")
     turn(story, "node2", 2, "b", "c")
     turn(story, "node1", 3, "b", "d")
-    assert story.complaint("turns") == f"node1 did not see the changes of node2 in {FOLDER}"
+    assert story.complaint("turns") == (
+        f"The client node1 held the lock of /etc/pve/{FOLDER}, "
+        "but did not see the changes of node2, which held it before"
+    )
     assert story.finding("turns").examined == 2
 
 
@@ -32,4 +35,6 @@ def test_stale_state_is_excused_where_consistency_is_not_guaranteed(story, why):
 
 def test_estale_is_a_violation_even_without_the_lock(story):
     story.call("turn-peek", f"{FOLDER}/a", 1, 2, outcome="unknown", errno="ESTALE")
-    assert story.complaint("turns") == f"c1 got ESTALE in {FOLDER}/a"
+    assert (
+        story.complaint("turns") == f"node1 got ESTALE (stale file handle) in /etc/pve/{FOLDER}/a"
+    )

@@ -1,6 +1,7 @@
 """Saves diagnostics for a failed test: the nodes' logs, databases and status."""
 
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -8,8 +9,9 @@ from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.faults.applying import Active
+from pmxcfs_lab.faults.applying import Active, describe
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.provider import on_all
 from pmxcfs_lab.runs.collecting import save_files
 
@@ -23,25 +25,39 @@ COMMANDS = {
 }
 COMMAND_WITHIN_S = 5.0 * PATIENCE
 NAME_CHARACTERS_MAX = 100
+EVENTS_MAX = 30
 
 
-def save_evidence(lab: Lab, parent: Path, test: str) -> str:
-    """Save diagnostics in a new folder named after the test, and return text for its report."""
+def save_evidence(lab: Lab, parent: Path, test: str, earlier: Path | None = None) -> str:
+    """Save diagnostics in a new folder named after the test, and return text for its report.
+
+    `earlier` is a folder from `export`, to be used instead of the lab's present state.
+    """
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", test).strip("-.")[:NAME_CHARACTERS_MAX]
     folders = (parent / (f"{name}-{number}" if number > 1 else name) for number in count(1))
     try:
         folder = next(folder for folder in folders if not folder.exists())
-        folder.mkdir(parents=True)
-        status = _status(lab)
-        (folder / "status").write_text(f"{status}\n")
-        on_all(lab.plan.names, lambda node: _save_node(lab, node, folder / node))
+        if earlier:
+            shutil.copytree(earlier, folder)
+        else:
+            export(lab, folder)
+        return f"{(folder / 'status').read_text()}Logs and databases are in {folder}"
     except (LabError, OSError) as error:
         return f"Logs and databases could not be saved: {error}"
-    return f"{status}\nLogs and databases are in {folder}"
+
+
+def export(lab: Lab, folder: Path) -> None:
+    """Save a lab's status, its events, and the logs and databases of all nodes in a folder."""
+    status = _status(lab)
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "status").write_text(f"{status}\n")
+    for log in (*lab.folder.glob("*.log"), *lab.layout.run.glob("*.log")):
+        shutil.copy(log, folder)
+    on_all(lab.plan.hosts, lambda node: _save_node(lab, node, folder / node))
 
 
 def _status(lab: Lab) -> str:
-    """Return a status line for each node, and one for the network partition if there is one."""
+    """Return a status line for each node, then the partition, the faults and their times."""
     quorum = {True: "quorate", False: "not quorate", None: "quorum unknown"}
     lines = [
         f"{row.name}: corosync {row.corosync}, pmxcfs {row.pmxcfs}, {quorum[row.quorate]}, "
@@ -51,7 +67,11 @@ def _status(lab: Lab) -> str:
     ]
     if len(groups := lab.groups()) > 1:
         lines.append(f"The network is partitioned: {' | '.join(map(', '.join, groups))}")
+    lines += [f"active fault: {describe(fault)}" for fault in Active(lab).faults()]
     lines += [f"NO LONGER IN FORCE: {lapse}" for lapse in Active(lab).lapses()]
+    if events := lab.events():
+        omitted = ["(events.log has the earlier events)"] if len(events) > EVENTS_MAX else []
+        lines += [*omitted, *events[-EVENTS_MAX:], f"{now()} this state was recorded"]
     return "\n".join(lines)
 
 

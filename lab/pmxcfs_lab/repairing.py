@@ -47,7 +47,7 @@ def snapshot_of(lab: Lab) -> Snapshot:
         node: {path: entry.get("sha256") for path, entry in tree.items()}
         for node, tree in lab.trees().items()
     }
-    return Snapshot(lab.plan, _node_states(lab), files)
+    return Snapshot(lab.plan, node_states(lab), files)
 
 
 def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
@@ -70,6 +70,8 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     if Capability.WATCHDOG in lab.provider.capabilities:
         lab.fenced(clear=True)
     lab.mark_logs()
+    lab.layout.events.unlink(missing_ok=True)
+    lab.layout.timetable.unlink(missing_ok=True)
 
 
 def restore(lab: Lab, initial_state: Snapshot) -> None:
@@ -80,7 +82,7 @@ def restore(lab: Lab, initial_state: Snapshot) -> None:
     if lab.plan != initial_state.plan:
         raise LabError("A test has added nodes to the cluster or removed nodes from it.")
     repair(lab, RESTORED_WITHIN_S)
-    if _node_states(lab) != initial_state.hosts:
+    if node_states(lab) != initial_state.hosts:
         raise LabError(
             "A node's configuration has changed during the test, or pmxcfs has replaced a node's "
             "database and left a kept tree (config.db.lost-DATE)."
@@ -94,5 +96,6 @@ def restore(lab: Lab, initial_state: Snapshot) -> None:
         raise LabError("The cluster's initial files in /etc/pve were changed.")
 
 
-def _node_states(lab: Lab) -> dict[str, bytes]:
+def node_states(lab: Lab) -> dict[str, bytes]:
+    """Return the output of SHOW_NODE_STATE, by node."""
     return on_all(lab.plan.names, lambda name: lab.exec(name, "sh", "-c", SHOW_NODE_STATE).stdout)

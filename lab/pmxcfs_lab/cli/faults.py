@@ -1,0 +1,193 @@
+"""The subcommands that list, inject and heal faults."""
+
+from collections.abc import Sequence
+from dataclasses import asdict
+from random import Random
+from typing import Annotated
+
+import typer
+
+from pmxcfs.tools.output import notes
+from pmxcfs_lab.cli import view
+from pmxcfs_lab.cli.nodes import wait_for_mount
+from pmxcfs_lab.cli.view import (
+    AsJson,
+    answer,
+    make_table,
+    open_selected_lab,
+    show,
+)
+from pmxcfs_lab.cluster.cluster import PARTITION
+from pmxcfs_lab.cluster.status import EXITED
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.faults import catalogue
+from pmxcfs_lab.faults.applying import Active, describe, settle
+from pmxcfs_lab.faults.clients import HeldLock, PortFault
+from pmxcfs_lab.faults.fault import Fault, resolved
+from pmxcfs_lab.faults.links import LinkQuality
+from pmxcfs_lab.faults.services import OtherBinary
+from pmxcfs_lab.lab import Lab
+
+
+def partition(
+    context: typer.Context,
+    groups: Annotated[
+        list[str], typer.Argument(metavar="GROUP...", help="Comma-separated nodes, such as 1,2.")
+    ],
+    as_json: AsJson = False,
+) -> None:
+    """Partition the network into groups of nodes.
+
+    Any nodes that you do not list form one more group. To reconnect the groups, run `heal`.
+    """
+    opened = open_selected_lab(context)
+    asked = opened.partition(*groups)
+    # An active fault can split these groups further.
+    sides = max(asked, opened.groups(), key=len)
+    answer(as_json, {"groups": sides}, view.partition_text(sides))
+
+
+def fault(
+    context: typer.Context,
+    kind: Annotated[
+        str, typer.Argument(metavar="KIND", help="A kind that `faults` lists, or FILE.py:NAME.")
+    ],
+    values: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[FIELD=VALUE]...", help="The fault's settings, such as node=2."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Inject a fault, which lasts until you run `heal`."""
+    chosen = catalogue.from_words(*_kind_and_fields([kind, *(values or ())]))
+    lab = open_selected_lab(context)
+    chosen, active = resolved(chosen, lab.plan), Active(lab)
+    if is_possible := chosen.available(lab) is None:
+        settle(lab)
+    try:
+        active.inject(chosen, waits=False)
+    except LabError:
+        if is_possible and isinstance(chosen, HeldLock):  # somebody else has the lock
+            active.heal(chosen, waits=False)
+        raise
+    if isinstance(chosen, OtherBinary):
+        wait_for_mount(lab, chosen.node)
+        if (state := lab.quick_statuses(chosen.node)[0].pmxcfs) != "up":
+            notes.print(
+                f"note: {chosen.program} is not serving ({state}): see `logs {chosen.node}`"
+            )
+    text = f"Fault injected: {describe(chosen)}. `heal` ends it."
+    answer(as_json, {"fault": view.fault_json(lab, chosen)}, text)
+
+
+def faults(context: typer.Context, as_json: AsJson = False) -> None:
+    """List the kinds of faults with what each does, and the active faults.
+
+    If the lab exists, the list also says which kinds it cannot have.
+    """
+    lab = open_selected_lab(context)
+    exists, kinds = lab.layout.record.exists(), []
+    table = make_table("kind and fields", "what it does", *(["supported here"] if exists else []))
+    for kind in catalogue.CATALOGUE.values():
+        usage, about = catalogue.usage(kind), catalogue.about(kind)
+        reason = _why_unsupported(lab, kind) if exists else None
+        support = {"supported": reason is None if exists else None, "reason": reason}
+        kinds.append({"name": kind.name, "usage": usage, "about": about, **support})
+        table.add_row(usage, f"{about}\n", *([reason or "yes"] if exists else []))
+    if not as_json:
+        show(table)
+    active = [view.fault_json(lab, each) for each in Active(lab).faults()]
+    lines = [f"active fault: {each['words']}" for each in active]
+    answer(as_json, {"kinds": kinds, "faults": active}, *lines)
+
+
+def heal(
+    context: typer.Context,
+    which: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[KIND [FIELD=VALUE]...]", help="One fault. Default: all."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """End one fault, or end all faults and reconnect the network.
+
+    Name one fault by its kind, and by enough fields to tell it from the others. Otherwise the
+    newest fault is ended first, and a forced quorum last. Services that you ended with the
+    subcommands `kill` or `stop` are listed, but stay down until you run `start`.
+    """
+    lab, words = open_selected_lab(context), which or []
+    active, is_partitioned = Active(lab), PARTITION in lab.links().shapes()
+    if not words:
+        healed = active.heal_all(waits=False)
+    elif words == [PARTITION] and is_partitioned:  # by the subcommand
+        lab.links().shape(PARTITION, ())
+        lab.note("healed the partition")
+        healed = []
+    else:
+        healed = [_active_fault(lab, words)]
+        active.heal(healed[0], waits=False)
+    if healed:
+        settle(lab)
+    stopped, groups = _stopped_services(lab), lab.groups()
+    lines = [*(f"{describe(each)}: healed" for each in healed), view.partition_text(groups)]
+    lines += [f"still active: {describe(each)}" for each in active.faults()]
+    lines += [
+        f"{node} is still without {' and '.join(services)}: "
+        f"run `{f'start {node}' if node in lab.running() else 'up'}`."
+        for node, services in stopped.items()
+    ]
+    result = {
+        "healed": [view.fault_json(lab, each) for each in healed],
+        "faults": [view.fault_json(lab, each) for each in active.faults()],
+        "groups": groups,
+        "stopped": stopped,
+    }
+    answer(as_json, result, *lines)
+
+
+def _kind_and_fields(words: Sequence[str]) -> tuple[str, list[str]]:
+    """Accept a fault as one argument too, as in the `words` of its JSON."""
+    kind, *fields = words[0].split() if len(words) == 1 and "=" in words[0] else words
+    return kind, fields
+
+
+def _active_fault(lab: Lab, words: Sequence[str]) -> Fault:
+    """Return the only active fault of a kind that has these values."""
+    active = Active(lab).faults()
+    name, fields = _kind_and_fields(words)
+    kind = catalogue.kind_named(name)
+    given = catalogue.settings_in(kind, fields)
+    found = [
+        each
+        for each in active
+        if each.name == kind.name
+        and each == resolved(catalogue.from_settings(type(each), asdict(each) | given), lab.plan)
+    ]
+    found = [each for each in found if describe(each) == " ".join(words)] or found
+    if len(set(map(describe, found))) != 1:
+        how_many = "Several active faults match" if found else "No active fault matches"
+        hint = f"Active: {'; '.join(map(describe, active)) or 'none'}."
+        raise LabError(f'{how_many} "{" ".join(words)}".', hint)
+    return found[0]
+
+
+def _stopped_services(lab: Lab) -> dict[str, list[str]]:
+    """Return the services that should run but do not, by node."""
+    plan, running = lab.plan, lab.running()
+    stopped: dict[str, list[str]] = {}
+    for row in () if plan.options.bare else lab.quick_statuses():
+        for service, state in row.services.items():
+            is_down = state == "down" or state.startswith(EXITED) or row.name not in running
+            if is_down and not (plan.local and service == "corosync"):
+                stopped.setdefault(row.name, []).append(service)
+    return stopped
+
+
+def _why_unsupported(lab: Lab, kind: type[Fault]) -> str | None:
+    if reason := kind.lacks(lab.plan):
+        return reason
+    if issubclass(kind, PortFault):  # a random node may have no ports
+        return None
+    late = LinkQuality(delay_ms=50)  # needs netem, unlike packet loss
+    example = late if kind is LinkQuality else kind.draw(Random(0), lab.plan)
+    return example.available(lab) if example else None

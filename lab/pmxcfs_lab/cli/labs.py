@@ -1,0 +1,346 @@
+"""The subcommands that create, describe, reset and remove a lab."""
+
+import json
+import os
+import re
+import secrets
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pmxcfs.tools.output import notes
+from pmxcfs_lab.cli import resetting, view
+from pmxcfs_lab.cli.view import (
+    AsJson,
+    FileOption,
+    NodeArgument,
+    WithinOption,
+    answer,
+    open_selected_lab,
+    say,
+    show_status,
+)
+from pmxcfs_lab.cluster.log_reader import StoredLogReader
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import SETTLED_WITHIN_S
+from pmxcfs_lab.evidence import save_evidence
+from pmxcfs_lab.host.processes import guard_lab
+from pmxcfs_lab.host.record import existing_labs
+from pmxcfs_lab.lab import Lab, open_lab
+from pmxcfs_lab.labfile import model, starting
+from pmxcfs_lab.labfile.loading import LabFile, daemon_options
+from pmxcfs_lab.node.host import shareable
+from pmxcfs_lab.plan import TOKEN_MS, parse_assignments
+
+NOT_SETTINGS = ("within", "as_json")
+NOT_FOUND, NOT_EXECUTABLE = 127, 126
+ENDED_WITHIN_S = 10.0
+
+
+def up(
+    context: typer.Context,
+    file: FileOption = None,
+    nodes: Annotated[
+        int, typer.Option("--nodes", "-n", metavar="COUNT", help="The number of nodes, 1 to 32.")
+    ] = 3,
+    binary: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NODE=PATH", help="Run this pmxcfs executable on a node. Repeatable."),
+    ] = None,
+    database: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[NODE=]FILE",
+            help="Start node 1 (or NODE) from a copy of this config.db. Repeatable.",
+        ),
+    ] = None,
+    local: Annotated[
+        bool, typer.Option("--local", help="Run each node standalone: pmxcfs -l without corosync.")
+    ] = False,
+    crypto: Annotated[
+        bool, typer.Option("--crypto", help="Encrypt and sign corosync's messages.")
+    ] = False,
+    token: Annotated[
+        int, typer.Option(metavar="MS", help="The token timeout of corosync.")
+    ] = TOKEN_MS,
+    links: Annotated[
+        int, typer.Option(metavar="COUNT", help="The number of networks between the nodes, 1 or 2.")
+    ] = 1,
+    qdevice: Annotated[
+        bool, typer.Option("--qdevice", help="Add a quorum device (corosync-qnetd) with one vote.")
+    ] = False,
+    sample: Annotated[
+        bool,
+        typer.Option(
+            "--sample",
+            help="Start each node with Debian's sample corosync.conf, and do not form a cluster.",
+        ),
+    ] = False,
+    switch: Annotated[
+        bool,
+        typer.Option(
+            "--switch",
+            help="Connect the nodes through a userspace Ethernet switch that can delay and "
+            "corrupt frames.",
+        ),
+    ] = False,
+    disk: Annotated[
+        bool,
+        typer.Option(
+            "--disk", help="Store the databases on a simulated disk, to allow disk faults."
+        ),
+    ] = False,
+    image: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME|FOLDER",
+            help="Boot each node as a machine with systemd from this image: debian (built on "
+            "first use), a name from `images`, or a root directory.",
+        ),
+    ] = None,
+    bare: Annotated[
+        bool,
+        typer.Option(
+            "--bare", help="With --image: only boot the nodes, and do not form a cluster."
+        ),
+    ] = False,
+    root_disk: Annotated[
+        bool,
+        typer.Option("--root-disk", help="Give each machine a root disk that faults can stall."),
+    ] = False,
+    folders: Annotated[
+        bool,
+        typer.Option("--folders", help="Create the standard folders of Proxmox VE in /etc/pve."),
+    ] = False,
+    strict: Annotated[
+        bool,
+        typer.Option("--strict", help="Refuse the calls that the C daemon refuses, as chmod 644."),
+    ] = False,
+    within: WithinOption = SETTLED_WITHIN_S,
+    as_json: AsJson = False,
+) -> None:
+    """Start a lab, or repair an existing one.
+
+    The command returns when all nodes are in sync. Options that are not listed here are passed to
+    pmxcfs, as in `up --history 64`, except on nodes with a --binary. Without options, an existing
+    lab keeps its settings.
+    """
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    # An option counts even if the user set it to its default value.
+    given = {
+        name: context.params[name]
+        for name, source in sources.items()
+        if source and source.name != "DEFAULT" and name not in NOT_SETTINGS
+    }
+    described = LabFile.read(file)
+    lab = open_selected_lab(context, described.spec.provider)
+    overrides = {key: given[key] for key in (*model.FLAGS, *model.COROSYNC_OPTIONS) if key in given}
+    options = described.options(
+        **overrides,
+        token_ms=given.get("token", described.spec.corosync.token_ms),
+        image=image or described.spec.image,
+        daemon=(*described.options().daemon, *daemon_options(context.args)),
+    )
+    binaries = parse_assignments(binary or [], "PATH")
+    plan = described.plan(
+        lab.name, given.get("nodes"), binaries, local=local or None, options=options
+    )
+    texts = [
+        text
+        if re.match(r"[\w-]+=", text) and not Path(text).exists()
+        else f"{plan.names[0]}={text}"
+        for text in database or []
+    ]
+    databases = {node: Path(path) for node, path in parse_assignments(texts, "FILE").items()}
+    if not (given or context.args) and (existing := lab.existing_plan()):
+        with starting.sharing(*starting.origin_of(lab).spec.mounts):
+            lab.up(existing, within_s=within)
+    else:
+        starting.start(lab, described, plan, databases, within_s=within)
+    _mark(lab)
+    show_status(lab, as_json)
+    if not as_json:
+        say(view.suggested_commands(sys.argv[0], lab.name, lab.provider.capabilities))
+
+
+def list_labs(as_json: AsJson = False) -> None:
+    """List all labs on this host."""
+    names = existing_labs()
+    answer(as_json, {"labs": names}, *names)
+
+
+def down(context: typer.Context, as_json: AsJson = False) -> None:
+    """Remove a lab and all its data."""
+    opened = open_selected_lab(context)
+    existed = opened.down()
+    text = f'Lab "{opened.name}" {"is removed" if existed else "does not exist"}.'
+    answer(as_json, {"lab": opened.name, "removed": existed}, text)
+
+
+def join(context: typer.Context, node: NodeArgument, as_json: AsJson = False) -> None:
+    """Add a node to the running cluster.
+
+    The lab adds the node to /etc/pve/corosync.conf, as an operator would.
+    """
+    opened = open_selected_lab(context)
+    opened.join(node)
+    show_status(opened, as_json)
+
+
+def remove(context: typer.Context, node: NodeArgument, as_json: AsJson = False) -> None:
+    """Remove a node and its data from the running cluster."""
+    opened = open_selected_lab(context)
+    opened.remove(node)
+    show_status(opened, as_json)
+
+
+def reset(
+    context: typer.Context, within: WithinOption = SETTLED_WITHIN_S, as_json: AsJson = False
+) -> None:
+    """Return a lab to the state after its first `up`, for the next test.
+
+    All faults are healed, all services run, and /etc/pve has its first content. If the members or
+    their configuration have changed, the lab is created anew.
+    """
+    lab = open_selected_lab(context)
+    is_new = resetting.reset(lab, view.progress_printer(), within)
+    StoredLogReader(lab.layout).mark(lab.provider)
+    answer(as_json, {"lab": lab.name, "recreated": is_new}, f'Lab "{lab.name}" is reset.')
+
+
+def with_lab(
+    context: typer.Context,
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
+    ],
+    file: FileOption = None,
+    nodes: Annotated[
+        int | None, typer.Option("--nodes", "-n", metavar="COUNT", help="The number of nodes.")
+    ] = None,
+    image: Annotated[
+        str | None, typer.Option(metavar="NAME|FOLDER", help="Boot machines from this image.")
+    ] = None,
+    evidence: Annotated[
+        Path, typer.Option(metavar="FOLDER", help="Where to save the logs after a failure.")
+    ] = Path("build/evidence"),
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the lab after a failure.")] = False,
+) -> None:
+    """Start a lab, run a command on this host, and remove the lab.
+
+    The command gets the lab's name in $LAB, so its calls of pmxcfs-lab use that lab. The nodes see
+    the current folder. The exit status is the command's, or 125 if the lab has failed.
+    """
+    described, chosen = LabFile.read(file), context.find_root().params
+    name = f"with-{secrets.token_hex(4)}" if chosen["lab"] == "lab" else chosen["lab"]
+    if name in existing_labs():
+        message = f'Lab "{name}" already exists. `with` needs a new lab, which it removes.'
+        raise LabError(message, "Choose another name with --lab, or leave the name unset.")
+    lab = open_lab(
+        name,
+        view.progress_printer(),
+        view.chosen_provider(chosen["provider"], described.spec.provider),
+    )
+    plan = described.plan(
+        name, nodes, options=described.options(image=image or described.spec.image)
+    )
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    status = None
+    with guard_lab(name, lab.provider.name) as guard:
+        try:
+            with starting.sharing(*shareable([str(Path.cwd())])):
+                starting.start(lab, described, plan, is_owned=True)
+            _mark(lab)
+            status = _call(command, lab)
+        except LabError as error:
+            error.drop_commands()
+            raise
+        finally:
+            has_failed = status != 0 and lab.layout.record.exists()
+            if has_failed:
+                notes.print(save_evidence(lab, evidence, name))
+            if has_failed and keep:
+                lab.disown()
+                notes.print(f"The lab is kept. To remove it: pmxcfs-lab --lab {name} down")
+            else:
+                lab.down()
+            guard.kill()
+    raise typer.Exit(status)
+
+
+def save(
+    context: typer.Context,
+    file: Annotated[
+        Path | None, typer.Argument(metavar="[FILE]", help="Default: standard output.")
+    ] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Write the lab file of a running lab.
+
+    It has the present nodes and settings, and the files and guests that the lab has started with.
+    `snapshot` saves the present /etc/pve.
+    """
+    content = starting.describe(open_selected_lab(context), file.parent if file else Path())
+    if file is None:
+        print(json.dumps(content) + "\n" if as_json else starting.to_yaml(content), end="")
+        return
+    if file.is_file() and file.stat().st_size and not force:
+        raise LabError(f"{file} already exists.", "To overwrite it, add --force.")
+    file.write_text(starting.to_yaml(content), encoding="utf-8")
+    answer(as_json, {"file": file}, f"`pmxcfs-lab up -f {file}` starts a lab like this one.")
+
+
+def check(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A lab file.")],
+    as_json: AsJson = False,
+) -> None:
+    """Check a lab file, without starting anything."""
+    described = LabFile.read(file)
+    plan = described.plan("lab")
+    with described.document.at("provider"):
+        open_lab(f"check-{secrets.token_hex(4)}", provider=described.spec.provider).require_support(
+            plan
+        )
+    files = sorted(path for path, text in described.contents(plan).items() if text is not None)
+    result = {"nodes": plan.names, "files": files, "notes": plan.unused_settings()}
+    summary = f"{file} is valid. Nodes: {', '.join(plan.names)}. Files and guests: {len(files)}."
+    answer(as_json, result, summary, *(f"note: {line}" for line in result["notes"]))
+
+
+def schema(as_json: AsJson = False) -> None:
+    """Print the JSON Schema of lab files, for editors."""
+    print(json.dumps(model.schema(), indent=None if as_json else 2))
+
+
+def _mark(lab: Lab) -> None:
+    """Record what `reset` returns to, and which lines `wait-for-log` ignores."""
+    try:
+        resetting.remember(lab)
+    except LabError as error:
+        notes.print(f"note: `reset` will not work, since /etc/pve could not be copied: {error}")
+    StoredLogReader(lab.layout).mark(lab.provider)
+
+
+def _call(command: Sequence[str], lab: Lab) -> int:
+    """Run a command on the host, and return its exit status as a shell does."""
+    path = f"{os.environ.get('PATH', os.defpath)}:{Path(sys.executable).parent}"
+    variables = {"LAB": lab.name, "PROVIDER": lab.provider.name, "PATH": path}
+    try:
+        process = subprocess.Popen(command, env=os.environ | variables)
+    except OSError as error:
+        notes.print(f"pmxcfs-lab: {command[0]}: {error.strerror}")
+        return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+    try:
+        status = process.wait()
+    finally:
+        process.terminate()
+        try:
+            process.wait(ENDED_WITHIN_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+    return status if status >= 0 else 128 - status

@@ -1,0 +1,255 @@
+"""The subcommands that show nodes, wait for them, and control their services and databases."""
+
+import os
+import re
+import time
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from pmxcfs_lab.cli import view
+from pmxcfs_lab.cli.view import (
+    AsJson,
+    NodeArgument,
+    NodesArgument,
+    WithinOption,
+    answer,
+    done,
+    open_selected_lab,
+    say,
+    show_status,
+)
+from pmxcfs_lab.cluster.log_reader import StoredLogReader
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
+from pmxcfs_lab.evidence import export
+from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.provider import on_all, services_named
+from pmxcfs_lab.remote_access import require_running
+
+MOUNTED_WITHIN_S = 10.0 * PATIENCE
+
+
+class ServiceChoice(StrEnum):
+    """The services that a command acts on."""
+
+    PMXCFS = "pmxcfs"
+    COROSYNC = "corosync"
+    ALL = "all"
+
+
+ServiceOption = Annotated[ServiceChoice, typer.Option(help="The service to act on.")]
+
+
+def status(context: typer.Context, as_json: AsJson = False) -> None:
+    """Show the state of all nodes.
+
+    For each node, the table shows its services, its quorum, the cluster members that it sees, and
+    whether its /etc/pve matches that of most nodes.
+    """
+    show_status(open_selected_lab(context), as_json)
+
+
+def execute(
+    context: typer.Context,
+    node: NodeArgument,
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
+    ],
+) -> None:
+    """Run a command on a node.
+
+    The command runs as root in this terminal, and pmxcfs-lab exits with its status. If the lab
+    cannot run it, as on an unknown node, the status is 125.
+    """
+    lab = open_selected_lab(context)
+    argv = lab.attach_argv(node, command)
+    require_running(lab, node)
+    os.execvp(argv[0], argv)
+
+
+def kill(
+    context: typer.Context,
+    node: NodesArgument,
+    service: ServiceOption = ServiceChoice.ALL,
+    as_json: AsJson = False,
+) -> None:
+    """Kill a node's services with SIGKILL.
+
+    During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
+    """
+    lab = open_selected_lab(context)
+    lab.kill(node, services_named(service))
+    done(lab, as_json)
+
+
+def stop(
+    context: typer.Context,
+    node: NodesArgument,
+    service: ServiceOption = ServiceChoice.ALL,
+    as_json: AsJson = False,
+) -> None:
+    """Stop a node's services cleanly."""
+    lab = open_selected_lab(context)
+    lab.stop(node, services_named(service))
+    done(lab, as_json)
+
+
+def start(
+    context: typer.Context,
+    node: NodesArgument,
+    service: ServiceOption = ServiceChoice.ALL,
+    local: Annotated[
+        bool, typer.Option("--local", help="Start pmxcfs standalone, with -l.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Start the stopped services of a node.
+
+    The command waits up to ten seconds for the mount, but not for quorum.
+    """
+    opened = open_selected_lab(context)
+    opened.start(node, services_named(service), local=local)
+    wait_for_mount(opened, node)
+    done(opened, as_json)
+
+
+def wait_for_mount(opened: Lab, node: str) -> None:
+    """Give a pmxcfs that was just started some time to mount /etc/pve, or to exit."""
+    give_up_s = time.monotonic() + MOUNTED_WITHIN_S
+    while time.monotonic() < give_up_s and any(
+        row.pmxcfs == "no mount" for row in opened.quick_statuses(node)
+    ):
+        time.sleep(0.1)
+
+
+def wait(
+    context: typer.Context,
+    nodes: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[NODE]...", parser=view.nodes_text, help="Default: all nodes."),
+    ] = None,
+    within: WithinOption = SETTLED_WITHIN_S,
+    as_json: AsJson = False,
+) -> None:
+    """Wait until nodes are in sync.
+
+    Nodes are in sync when exactly these nodes form a quorate cluster, and /etc/pve is identical on
+    all of them. The command fails at once if the lab has partitioned them.
+    """
+    lab = open_selected_lab(context)
+    lab.wait(nodes or None, within_s=within)
+    done(lab, as_json)
+
+
+def wait_for_quorum_loss(
+    context: typer.Context,
+    nodes: Annotated[
+        list[str], typer.Argument(metavar="NODE...", parser=view.nodes_text, help="The nodes.")
+    ],
+    within: WithinOption = SETTLED_WITHIN_S,
+    as_json: AsJson = False,
+) -> None:
+    """Wait until nodes have noticed that they have no quorum."""
+    lab = open_selected_lab(context)
+    lab.wait_for_quorum_loss(nodes, within_s=within)
+    done(lab, as_json)
+
+
+def wait_for_log(
+    context: typer.Context,
+    node: NodesArgument,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="A part of the line.")],
+    regex: Annotated[bool, typer.Option("--regex", help="TEXT is a regular expression.")] = False,
+    within: WithinOption = SETTLED_WITHIN_S,
+    as_json: AsJson = False,
+) -> None:
+    """Wait until pmxcfs or corosync has logged a line, and print it.
+
+    Only lines since `up` or `reset` count. A second wait for the same text needs a newer line.
+    """
+    lab = open_selected_lab(context)
+    try:
+        wanted = re.compile(text) if regex else text
+    except re.error as error:
+        raise LabError(f'"{text}" is not a regular expression: {error}.') from None
+    wait_on = partial(StoredLogReader(lab.layout).wait, lab.provider, text=wanted, within_s=within)
+    lines = on_all(lab.plan.select(node), wait_on)
+    answer(as_json, {"lines": lines}, *lines.values())
+
+
+def export_logs(
+    context: typer.Context,
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new or empty folder.")],
+    as_json: AsJson = False,
+) -> None:
+    """Save the logs, databases and state of all nodes, and the times of all faults."""
+    if folder.is_dir() and any(folder.iterdir()):
+        raise LabError(f"{folder} is not empty.", "Choose a new folder.")
+    export(open_selected_lab(context), folder)
+    files = sorted(path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
+    answer(as_json, {"folder": folder, "files": files}, f"Logs and databases are in {folder}")
+
+
+def logs(
+    context: typer.Context,
+    node: NodeArgument,
+    service: ServiceOption = ServiceChoice.ALL,
+    lines: Annotated[
+        int,
+        typer.Option("--lines", "-n", metavar="COUNT", help="The number of lines to show per log."),
+    ] = 40,
+    as_json: AsJson = False,
+) -> None:
+    """Show the end of a node's logs, and their paths."""
+    found = {
+        title: (path, path.read_text(errors="replace").splitlines()[-lines:])
+        for title, path in open_selected_lab(context).logs(node).items()
+        if service is ServiceChoice.ALL or title.startswith(service.value)
+    }
+    answer(
+        as_json,
+        {"logs": {title: {"path": path, "lines": tail} for title, (path, tail) in found.items()}},
+    )
+    for title, (path, tail) in () if as_json else found.items():
+        say(f"==> {title}: {path} <==", style="bold")
+        say("\n".join(tail))
+
+
+def snapshot(
+    context: typer.Context,
+    node: NodeArgument,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The copy, on this host.")],
+    as_json: AsJson = False,
+) -> None:
+    """Copy a node's database, for `recover` or `up --database`."""
+    open_selected_lab(context).snapshot(node, file)
+    answer(as_json, {"file": file}, f"{file} is a copy of the database of {node}.")
+
+
+def recover(
+    context: typer.Context,
+    node: NodesArgument,
+    database: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Restore this copy. Default: copy the peers' tree."),
+    ] = None,
+    within: WithinOption = SETTLED_WITHIN_S,
+    as_json: AsJson = False,
+) -> None:
+    """Recover a node whose database is damaged or lost.
+
+    The old files are moved to /var/lib/pve-cluster/damaged. In a cluster the highest version wins,
+    so to roll back to a copy, name all nodes.
+
+    \b
+    Example:
+      pmxcfs-lab fault damaged_database node=3 how=bad_page
+      pmxcfs-lab recover 3
+    """
+    opened = open_selected_lab(context)
+    opened.recover(node, database, within_s=within)
+    show_status(opened, as_json)

@@ -1,0 +1,335 @@
+"""Turns a lab file into a plan, the first contents of /etc/pve, and a scenario."""
+
+import io
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from dataclasses import dataclass, field, replace
+from itertools import chain, cycle, islice
+from pathlib import Path, PurePosixPath
+from typing import Any, Self
+
+from msgspec import structs
+
+from pmxcfs.options import command_line as pmxcfs_command_line
+from pmxcfs_lab.cluster.contents import Contents
+from pmxcfs_lab.errors import LabError, did_you_mean
+from pmxcfs_lab.faults import catalogue
+from pmxcfs_lab.faults.fault import nodes_in, resolved
+from pmxcfs_lab.faults.links import LinkFault
+from pmxcfs_lab.labfile import model
+from pmxcfs_lab.labfile.model import Copy, GuestsSpec, LabSpec, NodeSpec, RunSpec
+from pmxcfs_lab.labfile.reading import Document, Place
+from pmxcfs_lab.node.host import shareable
+from pmxcfs_lab.node.probe import NOT_REPLICATED
+from pmxcfs_lab.plan import NodePlan, Options, Plan, make_plan, named_node, port_number
+from pmxcfs_lab.runs.scenario import Chaos, During, Scenario
+from pmxcfs_lab.runs.traffic import EVERYDAY, Command, Traffic
+
+FILE_BYTES_MAX, TREE_BYTES_MAX, NAME_BYTES_MAX = 1 << 20, 128 << 20, 255
+
+GUEST_FOLDERS = {"qemu": "qemu-server", "lxc": "lxc"}
+GUEST_TEXTS = {
+    "qemu": "cores: 1\nmemory: 512\nname: vm{vmid}\nostype: l26\n",
+    "lxc": "arch: amd64\nhostname: ct{vmid}\nmemory: 512\nostype: debian\n",
+}
+GUEST_PATH = re.compile(r"nodes/[^/]+/(?:qemu-server|lxc)/(\d+)\.conf")
+
+FAULT_S_MIN = 0.1
+
+CALM_END_S, RUN_S = 10.0, 60.0
+"""By default, a run ends this long after its last fault. Without a timetable it lasts RUN_S."""
+
+
+@dataclass(frozen=True, slots=True)
+class LabFile:
+    """A lab file whose keys and types are valid. Without arguments, it has only the defaults."""
+
+    spec: LabSpec = field(default_factory=LabSpec)
+    document: Document = field(default_factory=lambda: Document(Path()), compare=False)
+
+    @classmethod
+    def read(cls, path: str | os.PathLike[str] | None) -> Self:
+        """Read and check a file; LabError with the line of its first mistake."""
+        if path is None:
+            return cls()
+        document = Document(Path(path))
+        spec: LabSpec = document.read(LabSpec)
+        if spec.image and "/" in spec.image:
+            with document.at("image"):
+                layers = map(document.host_path, re.split(":(?!-)", spec.image))
+                spec = structs.replace(spec, image=":".join(layers))
+        for at, folder in enumerate(spec.mounts):
+            with document.at("mounts", at):
+                if ":" in folder or not shareable([folder]):
+                    raise LabError(
+                        f"{folder} cannot be shared: it is a system folder, or has a colon."
+                    )
+        file = cls(spec, document)
+        plan = file.plan("lab")
+        file.contents(plan)
+        if spec.run:
+            file.scenario(plan)
+        return file
+
+    def options(self, **overrides: Any) -> Options:  # noqa: ANN401  # fields of `Options`
+        """Return the file's options, with some of them replaced."""
+        spec, corosync = self.spec, structs.asdict(self.spec.corosync)
+        own = {key: getattr(spec, key) for key in (*model.FLAGS, "image")}
+        own |= {key: corosync.pop(key) for key in model.COROSYNC_OPTIONS}
+        own["corosync"] = tuple(
+            (
+                f"{'quorum' if key in model.QUORUM_KEYS else 'totem'}.{key}",
+                str(value if isinstance(value, str) else int(value)),
+            )
+            for key, value in corosync.items()
+            if value is not None
+        )
+        with self.document.at("daemon"):
+            own["daemon"] = daemon_options(_words(spec.daemon))
+        with self.document.at(next(filter(own.get, ("root_disk", "bare")), "strict")):
+            Options(**own)
+        return Options(**own | overrides)
+
+    def plan(
+        self,
+        lab: str,
+        count: int | None = None,
+        binaries: Mapping[str, str] | None = None,
+        *,
+        local: bool | None = None,
+        options: Options | None = None,
+    ) -> Plan:
+        """Return the plan of the lab with this name. The other arguments override the file."""
+        if isinstance(self.spec.nodes, int):
+            nodes = make_plan(lab, self.spec.nodes if count is None else count).nodes
+        else:
+            nodes = self._nodes()
+            if count not in (None, len(nodes)):
+                raise LabError(f"{self.document.path} lists {len(nodes)} nodes, not {count}.")
+        plan = Plan(
+            lab, nodes, self.spec.local if local is None else local, options or self.options()
+        )
+        with self.document.at("corosync", "two_node"):
+            if self.spec.corosync.two_node and (len(nodes) != 2 or plan.options.qdevice):
+                raise LabError("corosync only applies two_node to two nodes without a qdevice.")
+        paths = {plan.node(name).name: path for name, path in (binaries or {}).items()}
+        return replace(
+            plan,
+            nodes=tuple(replace(node, binary=paths.get(node.name, node.binary)) for node in nodes),
+        )
+
+    def databases(self) -> dict[str, Path]:
+        """Return the files that nodes start from."""
+        return {str(node.name): Path(node.database) for node in self._listed() if node.database}
+
+    def contents(self, plan: Plan) -> Contents:
+        """Return the files, guests and folders that /etc/pve starts with."""
+        found: dict[str, bytes | None] = {}
+        vmids: dict[str, str] = {}
+        size_bytes = 0
+        for place, path, content in chain(self._files(), self._guests(plan)):
+            with self.document.at(*place):
+                size_bytes += len(content or b"")
+                if plan.options.bare:
+                    raise LabError("A bare lab has no /etc/pve to put files in.")
+                if len(content or b"") > FILE_BYTES_MAX or size_bytes > TREE_BYTES_MAX:
+                    raise LabError(f"{path} exceeds the limit of 1 MiB a file, or 128 MiB in all.")
+                if guest := GUEST_PATH.fullmatch(path):
+                    if guest[1] in vmids:
+                        raise LabError(f"The VMID {guest[1]} is taken by {vmids[guest[1]]}.")
+                    vmids[guest[1]] = path
+                parents = dict.fromkeys(map(str, PurePosixPath(path).parents[:-1]))
+                for name, value in {**parents, path: content}.items():
+                    if found.setdefault(name, value) != value:
+                        raise LabError(f"{name} is given twice, or as both a file and a folder.")
+        return found
+
+    def scenario(self, plan: Plan) -> Scenario:
+        """Return the run that the file describes."""
+        run = self.spec.run or RunSpec()
+        timetable = tuple(self._during(at, run, plan) for at in range(len(run.faults)))
+        kinds = [type(during.resolved()[2]) for during in timetable]
+        faults: tuple[During, ...] | Chaos = timetable
+        if run.chaos:
+            with self.document.at("run", "chaos"):
+                if timetable:
+                    raise LabError('A run has either "faults" or "chaos".')
+                faults = Chaos(**structs.asdict(run.chaos))
+                kinds = [*map(catalogue.kind_named, run.chaos.kinds)] or [*catalogue.KINDS]
+        ends_s = [during.at_s + during.for_s + CALM_END_S for during in timetable]
+        return Scenario(
+            run.name or self.document.path.stem,
+            run.about,
+            self._traffic(run, plan),
+            faults,
+            len(plan.nodes),
+            max(ends_s, default=RUN_S) if run.seconds is None else run.seconds,
+            run.invariants,
+            disk=any(kind.needs_disk for kind in kinds),
+            root_disk=any(kind.needs_root_disk for kind in kinds),
+        )
+
+    def _listed(self) -> Iterator[NodeSpec]:
+        """Yield the nodes of the file's list, each with a name and a number."""
+        for at, item in enumerate(() if isinstance(self.spec.nodes, int) else self.spec.nodes, 1):
+            node = NodeSpec(item) if isinstance(item, str) else item
+            usual = re.fullmatch(r"node([1-9][0-9]?)", node.name or "")
+            number = node.id or (int(usual[1]) if usual else at)
+            yield structs.replace(
+                node, id=number, name=f"node{number}" if node.name is None else node.name
+            )
+
+    def _nodes(self) -> tuple[NodePlan, ...]:
+        nodes, taken = [], set[str]()
+
+        def take(what: str) -> None:
+            if what.lower() in taken:
+                raise LabError(f"The {what} is used twice.")
+            taken.add(what.lower())
+
+        for at, spec in enumerate(self._listed()):
+            with self.document.at("nodes", at, "name"):
+                node = named_node(spec.id or 0, str(spec.name))
+                take(f"name {node.name}")
+                take(f"node number {node.node_id}")
+            with self.document.at("nodes", at, "binary"):
+                if spec.binary and not shutil.which(spec.binary):
+                    raise LabError(f"{spec.binary} is not executable.")
+            with self.document.at("nodes", at, "daemon"):
+                words = _words(spec.daemon) if spec.binary else daemon_options(_words(spec.daemon))
+            for port, outer in spec.ports.items():
+                with self.document.at("nodes", at, "ports", port):
+                    take(f"port {port_number(port)} of {node.name}")
+                    if outer:
+                        take(f"host port {outer}")
+            ports = tuple(sorted((port_number(port), outer) for port, outer in spec.ports.items()))
+            nodes.append(
+                replace(node, binary=spec.binary, daemon=words, votes=spec.votes, ports=ports)
+            )
+        return tuple(sorted(nodes, key=lambda node: node.node_id))
+
+    def _files(self) -> Iterator[tuple[Place, str, bytes | None]]:
+        for name, given in self.spec.files.items():
+            with self.document.at("files", name):
+                path, content = _path_in_tree(name), _content_of(given)
+                if name.endswith("/") and content:
+                    raise LabError(f"{name} is a folder, so it cannot have a content.")
+            yield ("files", name), path, None if name.endswith("/") else content
+
+    def _guests(self, plan: Plan) -> Iterator[tuple[Place, str, bytes | None]]:
+        given = self.spec.guests
+        groups = GuestsSpec(given) if isinstance(given, int) else given
+        vmid, total = 100, 0
+        for at, group in enumerate(groups if isinstance(groups, tuple) else [groups]):
+            place: Place = ("guests", at) if isinstance(groups, tuple) else ("guests",)
+            vmid, total = group.first_vmid or vmid, total + group.count
+            with self.document.at(*place, "on"):
+                nodes = plan.select(group.on) or plan.names
+            with self.document.at(*place):
+                if total > model.GUESTS_MAX or vmid + group.count - 1 > model.VMID_MAX:
+                    raise LabError(
+                        f"The limits are {model.GUESTS_MAX} guests, and the VMID {model.VMID_MAX}."
+                    )
+            template = GUEST_TEXTS[group.type] if group.config is None else group.config
+            for node in islice(cycle(nodes), group.count):
+                text = template.replace("{vmid}", str(vmid)).replace("{node}", node)
+                yield place, f"nodes/{node}/{GUEST_FOLDERS[group.type]}/{vmid}.conf", text.encode()
+                vmid += 1
+
+    def _during(self, at: int, run: RunSpec, plan: Plan) -> During:
+        timed = run.faults[at]
+        with self.document.at("run", "faults", at, "at_s"):
+            if run.seconds is not None and timed.at_s + timed.for_s > run.seconds:
+                end_s = timed.at_s + timed.for_s
+                raise LabError(f"This fault ends at {end_s:g} s, but the run at {run.seconds:g} s.")
+        with self.document.at("run", "faults", at, "for_s"):
+            if timed.for_s < FAULT_S_MIN:
+                raise LabError(f"A fault must last at least {FAULT_S_MIN} s.")
+        with self.document.at("run", "faults", at, "fault"):
+            name, *words = timed.fault.split() or [""]
+            if ".py:" in name:
+                file, _, name = name.rpartition(":")
+                name = f"{self.document.host_path(file)}:{name}"
+            fault = resolved(catalogue.from_words(name, words), plan)
+            plan.select(sorted(nodes_in(catalogue.to_json(fault))))
+            if isinstance(fault, LinkFault):
+                fault.rules(plan)
+        return During(timed.at_s, timed.for_s, fault)
+
+    def _traffic(self, run: RunSpec, plan: Plan) -> tuple[Traffic, ...]:
+        if run.traffic is None:
+            return tuple(
+                kind for kind in EVERYDAY if set(map(plan.resolve, kind.on)) <= set(plan.names)
+            )
+        found: dict[str, Traffic] = {}
+        for at, item in enumerate(run.traffic):
+            with self.document.at("run", "traffic", at, "on"):
+                if isinstance(item, str):
+                    kind = model.WORKLOADS[item]
+                else:
+                    kind = replace(model.WORKLOADS[type(item).__name__], **structs.asdict(item))
+                plan.select(kind.on)
+                if isinstance(kind, Command) and not kind.line.strip():
+                    raise LabError("A command needs a line.", "Write {kind: command, line: ...}.")
+            if kind.title in found:  # two clients of one name would share their files
+                kind = replace(kind, name=f"{kind.title}.{at + 1}")
+            found[kind.title] = kind
+        return tuple(found.values())
+
+
+def daemon_options(words: Sequence[str]) -> tuple[str, ...]:
+    """Validate the options that `up` passes on to pmxcfs, and return them."""
+    parser, said = pmxcfs_command_line(), io.StringIO()
+    try:
+        with redirect_stderr(said), redirect_stdout(said):
+            options, unknown = parser.parse_known_args(words)
+    except SystemExit as ended:
+        error = LabError(said.getvalue().strip().rpartition("\n")[2])
+        raise error from ended
+    if unknown:
+        advice = "To list the options, run `pmxcfs-lab up --help` and `pmxcfs --help`."
+        guess = did_you_mean(unknown[0], re.findall(r"--[a-z-]+", parser.format_help()))
+        raise LabError(f"Neither `up` nor pmxcfs has the option {unknown[0]}.{guess}", advice)
+    if options.is_local:
+        raise LabError(
+            "The option -l cannot be passed to pmxcfs: local mode needs a node without corosync, "
+            "but the lab would still start corosync.",
+            "Use `up --local`.",
+        )
+    return tuple(words)
+
+
+def _words(given: model.Arguments) -> tuple[str, ...]:
+    try:
+        return tuple(shlex.split(given)) if isinstance(given, str) else given
+    except ValueError as error:
+        raise LabError(f"These options cannot be split into words: {error}.") from None
+
+
+def _path_in_tree(name: str) -> str:
+    path = PurePosixPath(name.removeprefix("/etc/pve/"))
+    if path.is_absolute() or not path.parts or ".." in path.parts or not name.isprintable():
+        raise LabError(f'"{name}" is not a path below /etc/pve.', "`mounts` shares other files.")
+    if any(len(part.encode()) > NAME_BYTES_MAX for part in path.parts):
+        raise LabError(f"A name can have at most {NAME_BYTES_MAX} bytes.")
+    if path.parts[0] == "corosync.conf":
+        raise LabError("The lab writes corosync.conf itself.", 'Its settings go under "corosync".')
+    if path.parts[0] in NOT_REPLICATED:
+        raise LabError(
+            f"{path.parts[0]} is a link or a status file of pmxcfs.",
+            "A node's files are in nodes/NAME.",
+        )
+    return str(path)
+
+
+def _content_of(given: str | Copy) -> bytes:
+    if isinstance(given, str):
+        return given.encode()
+    if not (Path(given.source).is_file() and os.access(given.source, os.R_OK)):
+        raise LabError(f"{given.source} is not a readable file.")
+    with Path(given.source).open("rb") as file:
+        return file.read(FILE_BYTES_MAX + 1)

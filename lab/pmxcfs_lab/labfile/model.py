@@ -1,0 +1,227 @@
+"""The keys of a lab file, with their types and the descriptions that editors show."""
+
+import dataclasses
+import operator
+from functools import reduce
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
+
+import msgspec
+from msgspec import Meta, Struct, field
+
+from pmxcfs_lab.faults.catalogue import CATALOGUE, FaultKind
+from pmxcfs_lab.plan import HOST_NAME, LINKS_MAX, NODES_MAX, TOKEN_MS
+from pmxcfs_lab.providers.registry import NAMES
+from pmxcfs_lab.runs import traffic
+from pmxcfs_lab.runs.validators.catalogue import BY_NAME
+
+GUESTS_MAX = 20_000
+VMID_MAX = 999_999_999
+
+HostPath = Annotated[str, Meta(extra={"is_path": True})]
+Seconds = Annotated[float, Meta(ge=0, le=1_000_000)]
+Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+NodeNumber = Annotated[int, Meta(ge=1, le=NODES_MAX)]
+GuestCount = Annotated[int, Meta(ge=0, le=GUESTS_MAX)]
+Vmid = Annotated[int, Meta(ge=100, le=VMID_MAX)]
+HostPort = Annotated[int, Meta(ge=0, le=65535)]
+HostName = Annotated[str, Meta(extra_json_schema={"pattern": f"^{HOST_NAME}$"})]
+Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$")]
+SomeNodes = int | str | tuple[int | str, ...]
+Arguments = str | tuple[str, ...]
+Span = Annotated[tuple[Seconds, ...], Meta(min_length=2, max_length=2)]
+
+FAULT_LINE = {"pattern": rf"^({'|'.join(CATALOGUE)}|\S+\.py:\w+)(\s|$)", "examples": [*CATALOGUE]}
+
+WORKLOADS: dict[str, traffic.Traffic] = {
+    "updates": traffic.Updates(),
+    "deposits": traffic.deposits(),
+    "big_files": traffic.big_files(),
+    "reads": traffic.Reads(),
+    "locks": traffic.Locks(),
+    "turns": traffic.Turns(),
+    "guests": traffic.Guests(),
+    "claims": traffic.Claims(),
+    "status": traffic.Status(),
+    "asks": traffic.Asks(),
+    "renewals": traffic.Renewals(),
+    "command": traffic.Command("", every_s=0.5),
+}
+"""The kinds of traffic, each with its defaults."""
+
+WORKLOAD_TYPES: dict[str, object] = {
+    "on": SomeNodes,
+    "name": Word,
+    "vmids": Annotated[tuple[Vmid, ...], Meta(min_length=1)],
+    "names": Annotated[tuple[Word, ...], Meta(min_length=1)],
+    **dict.fromkeys(("every_s", "hold_s"), Seconds),
+    **dict.fromkeys(("files", "sync_one_in"), Annotated[int, Meta(ge=0, le=100)]),
+    **dict.fromkeys(("lines", "held"), Annotated[int, Meta(ge=1, le=40_000)]),
+    "era_s": Annotated[float, Meta(ge=0.1, le=1_000_000)],
+}
+"""The fields of workloads whose values are more limited than their Python types say."""
+
+
+class Section(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A mapping in a lab file."""
+
+
+def _workload(kind: str, usual: traffic.Traffic) -> type[Struct]:
+    types = get_type_hints(type(usual)) | WORKLOAD_TYPES
+    keys: list[Any] = [
+        (key, types[key]) if key == "line" else (key, types[key], default)
+        for key, default in dataclasses.asdict(usual).items()
+    ]
+    about = {"__doc__": str(usual.__doc__).partition("\n")[0]}
+    return msgspec.defstruct(
+        kind, keys, bases=(Section,), namespace=about, tag_field="kind", tag=kind, kw_only=True
+    )
+
+
+if TYPE_CHECKING:
+    ProviderName = str
+    Invariant = str
+    Workload = str | Section
+else:
+    ProviderName = Literal[NAMES]
+    Invariant = Literal[tuple(BY_NAME)]
+    Workload = reduce(
+        operator.or_, map(_workload, WORKLOADS, WORKLOADS.values()), Literal[tuple(WORKLOADS)]
+    )
+
+
+class NodeSpec(Section, frozen=True):
+    """One node."""
+
+    name: Annotated[HostName | None, Meta(description="Its host name.")] = None
+    id: Annotated[
+        NodeNumber | None, Meta(description="Its number. Default: its place in the list.")
+    ] = None
+    binary: Annotated[HostPath | None, Meta(description="Another pmxcfs executable.")] = None
+    daemon: Annotated[Arguments, Meta(description="Options for this node's daemon.")] = ()
+    database: Annotated[HostPath | None, Meta(description="A config.db to start from.")] = None
+    votes: Annotated[int, Meta(description="Its votes.", ge=0, le=100)] = 1
+    ports: Annotated[
+        dict[str, HostPort], Meta(description="The host's port (0: any) for ssh, api or a number.")
+    ] = {}
+
+
+class CorosyncSpec(Section, frozen=True):
+    """The settings of corosync. Those without a description are in its manual pages."""
+
+    token_ms: Annotated[int, Meta(description="The token timeout.", ge=100, le=60_000)] = TOKEN_MS
+    links: Annotated[int, Meta(description="The number of networks.", ge=1, le=LINKS_MAX)] = 1
+    crypto: Annotated[bool, Meta(description="Encrypt and sign all messages.")] = False
+    qdevice: Annotated[bool, Meta(description="Add a quorum device with one vote.")] = False
+    cluster_name: Word | None = None
+    token_coefficient: Count | None = None
+    token_retransmits_before_loss_const: Count | None = None
+    consensus: Count | None = None
+    join: Count | None = None
+    link_mode: Literal["passive", "active", "rr"] | None = None
+    two_node: bool | None = None
+    wait_for_all: bool | None = None
+    auto_tie_breaker: bool | None = None
+    last_man_standing: bool | None = None
+    last_man_standing_window: Count | None = None
+
+
+COROSYNC_OPTIONS = ("token_ms", "links", "crypto", "qdevice")
+QUORUM_KEYS = (
+    "two_node",
+    "wait_for_all",
+    "auto_tie_breaker",
+    "last_man_standing",
+    "last_man_standing_window",
+)
+"""The keys that are fields of `Options`, and those of the section quorum. The rest is totem's."""
+
+
+class Copy(Section, frozen=True):
+    """The content of a file on the host."""
+
+    source: HostPath = field(name="from")
+
+
+class GuestsSpec(Section, frozen=True):
+    """Generated guest configurations with consecutive VMIDs."""
+
+    count: GuestCount = 1
+    type: Literal["qemu", "lxc"] = "qemu"
+    on: Annotated[SomeNodes, Meta(description="Their nodes, in turns. Default: all.")] = ()
+    first_vmid: Annotated[Vmid | None, Meta(description="Default: the next one.")] = None
+    config: Annotated[str | None, Meta(description="Their text, with {vmid} and {node}.")] = None
+
+
+class TimedFault(Section, frozen=True):
+    """A fault in the timetable of a run."""
+
+    at_s: Annotated[Seconds, Meta(description="When it begins.")]
+    for_s: Annotated[Seconds, Meta(description="How long it lasts.")]
+    fault: Annotated[str, Meta(description="As in: isolate node=3", extra_json_schema=FAULT_LINE)]
+
+
+class ChaosSpec(Section, frozen=True):
+    """Random faults, chosen by the seed."""
+
+    kinds: tuple[FaultKind, ...] = ()
+    lasts_s: Annotated[Span, Meta(description="The least and most duration.")] = (3.0, 12.0)
+    pause_s: Annotated[Span, Meta(description="The least and most pause.")] = (5.0, 15.0)
+    restarts: Annotated[
+        int, Meta(description="Restarts of daemons in each fault.", ge=0, le=20)
+    ] = 0
+
+
+class RunSpec(Section, frozen=True):
+    """What `pmxcfs-lab run -f` does in this lab."""
+
+    name: Annotated[str, Meta(description="The report's title. Default: the file's name.")] = ""
+    about: Annotated[str, Meta(description="What happens, in a sentence.")] = ""
+    seconds: Annotated[Seconds | None, Meta(description="How long the traffic lasts.")] = None
+    seed: Annotated[int | None, Meta(description="Default: random.")] = None
+    traffic: Annotated[tuple[Workload, ...] | None, Meta(description="Default: a mixture.")] = None
+    faults: tuple[TimedFault, ...] = ()
+    chaos: ChaosSpec | None = None
+    invariants: Annotated[tuple[Invariant, ...], Meta(description="Default: all.")] = ()
+
+
+class LabSpec(Section, frozen=True):
+    """A lab of pmxcfs-lab: a test cluster of corosync and pmxcfs."""
+
+    provider: Annotated[ProviderName | None, Meta(description="What creates the nodes.")] = None
+    image: Annotated[str | None, Meta(description="Boot machines from this image or folder.")] = (
+        None
+    )
+    nodes: Annotated[
+        NodeNumber
+        | Annotated[tuple[HostName | NodeSpec, ...], Meta(min_length=1, max_length=NODES_MAX)],
+        Meta(description="Their number, or a list of names or nodes."),
+    ] = 3
+    daemon: Annotated[Arguments, Meta(description="Options for nodes without a binary.")] = ()
+    corosync: CorosyncSpec = CorosyncSpec()
+    strict: Annotated[bool, Meta(description="Refuse the calls that the C daemon refuses.")] = False
+    folders: Annotated[bool, Meta(description="Create the folders of Proxmox VE.")] = False
+    local: Annotated[bool, Meta(description="Run each node standalone.")] = False
+    sample: Annotated[bool, Meta(description="Start with Debian's sample corosync.conf.")] = False
+    bare: Annotated[bool, Meta(description="Only boot the machines.")] = False
+    disk: Annotated[bool, Meta(description="Simulated disks, for disk faults.")] = False
+    root_disk: Annotated[bool, Meta(description="Root disks for machines.")] = False
+    switch: Annotated[bool, Meta(description="Use the lab's own Ethernet switch.")] = False
+    mounts: Annotated[
+        tuple[HostPath, ...], Meta(description="Host folders that all nodes see.")
+    ] = ()
+    files: Annotated[dict[str, str | Copy], Meta(description="By path in /etc/pve.")] = {}
+    guests: Annotated[
+        GuestCount | GuestsSpec | tuple[GuestsSpec, ...],
+        Meta(description="Guest configurations to generate."),
+    ] = 0
+    run: RunSpec | None = None
+
+
+FLAGS = ("strict", "folders", "sample", "bare", "disk", "root_disk", "switch")
+"""The keys of `LabSpec` that are also fields of `Options`."""
+
+
+def schema() -> dict[str, Any]:
+    """Return the JSON Schema of a lab file."""
+    dialect = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
+    return dialect | msgspec.json.schema(LabSpec)

@@ -1,0 +1,38 @@
+"""Checks that a run has tested something. Without calls, every invariant would hold."""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from operator import attrgetter
+
+from pmxcfs_lab.runs.run_data import Call, Recording, grouped
+from pmxcfs_lab.runs.run_format import Violation
+
+TRAFFIC = "traffic"
+"""The validator name for violations that are failures of the clients themselves."""
+
+
+def idle_clients(recording: Recording, crashed: Collection[str] = ()) -> Iterator[Violation]:
+    """Yield a violation for each client that achieved nothing, other than the `crashed` ones."""
+    t, calls_of = recording.final.t, grouped(recording.calls, attrgetter("client"))
+    if not calls_of and not crashed:
+        yield Violation(TRAFFIC, t, "No client made a single call, so the run has tested nothing.")
+        return
+    for client, node in recording.run.clients.items():
+        if client not in calls_of and client not in crashed:
+            text = f"The client {client} made no call, so it has tested nothing."
+            yield Violation(TRAFFIC, t, text, node)
+    for client, calls in calls_of.items():
+        if client not in crashed and not any(map(_has_worked, calls)):
+            [(error, _)] = Counter(call.errno or "no answer" for call in calls).most_common(1)
+            how = (
+                "with a non-zero exit status"
+                if calls[0].name == "command"
+                else f"mostly with {error}"
+            )
+            text = f"All {len(calls)} calls of the client {client} failed, {how}."
+            yield Violation(TRAFFIC, t, text, calls[0].node)
+
+
+def _has_worked(call: Call) -> bool:
+    """Whether a call has succeeded, or has lost a race for a lock or a VMID, as one side must."""
+    return call.is_ok or (call.name in ("lock", "create") and call.errno == "EEXIST")
