@@ -30,6 +30,39 @@ FREED_BYTES = 16 * 2**20
 
 NAMESPACES = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--mount-proc")
 
+NAMES = ("a", "b", "c", "d")
+
+_REPAIRS = {
+    "update": "UPDATE tree SET data = '{value}' WHERE name = '{name}'",
+    "delete": "DELETE FROM tree WHERE name = '{name}'",
+    "rename": "UPDATE tree SET name = '{value}' WHERE name = '{name}'",
+    "rmdir": "DELETE FROM tree WHERE name IN ('old', 'late')",
+    "unlock": "DELETE FROM tree WHERE name = 'ha_lock'",
+    "spare": "CREATE TABLE IF NOT EXISTS tree_bak AS SELECT * FROM tree; "
+    "CREATE INDEX IF NOT EXISTS names ON tree (name)",
+}
+
+
+class ViolationError(AssertionError):
+    """A promise is broken. The first argument names it."""
+
+
+def compare(promise, what, found, served):
+    for name in NAMES:
+        if found.get(name) != served.get(name):
+            contents = f"{brief(found.get(name))} instead of {brief(served.get(name))}"
+            raise ViolationError(promise, f"{what} differs in {name}: {contents}")
+
+
+def brief(content):
+    return "no file" if content is None else repr(content[: content.find(b">") + 1])
+
+
+def run_sql(verb, name, value, database=DATABASE):
+    """Repair a database with the sqlite3 shell."""
+    statement = _REPAIRS[verb].format(name=name, value=value)
+    shell('sqlite3 -cmd ".timeout 60000" "$1" "$2"', database, statement)
+
 
 def source_of(release):
     """Return the directory with a release's package. An earlier one is built from git, once."""
@@ -62,14 +95,15 @@ def shell(script, *arguments, **options):
 
 
 def read_with_sqlite(database, *, with_wal=True):
-    """Return the files and the journal mark of a database, without any code of pmxcfs."""
+    """Return the files and the mark of a database, without any code of pmxcfs."""
     with tempfile.TemporaryDirectory() as directory:
         copy = Path(directory, "copy")
         for suffix in ("", "-wal") if with_wal else ("",):
             with suppress(FileNotFoundError):
                 shutil.copyfile(f"{database}{suffix}", f"{copy}{suffix}")
         with closing(sqlite3.connect(copy)) as connection, suppress(sqlite3.OperationalError):
-            rows = connection.execute("SELECT name, data FROM tree WHERE inode AND type = 8")
+            query = "SELECT name, CAST(data AS BLOB) FROM tree WHERE inode AND type = 8"
+            rows = connection.execute(query)
             files = {name: data or b"" for name, data in rows}
             return files, connection.execute("PRAGMA user_version").fetchone()[0]
     return {}, 0

@@ -9,7 +9,8 @@ After each start of the release under test, the model checks:
 2. A backup that was put back is served exactly.
 3. The daemon, ``settle``, ``snapshot`` and ``extract`` give the same tree.
 
-Each exception to these is a sentence in docs/guarantees.md.
+Each exception to these is a sentence in docs/guarantees.md. The rounds with an even seed are those
+of ``operator_repairs``.
 """
 
 import argparse
@@ -29,20 +30,25 @@ from textwrap import indent
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR
 from pmxcfs.storage.journal import halves_in
 from pmxcfs.storage.writer import QUIET_S
+from tests.fuse import operator_repairs
 from tests.fuse.operator_host import (
     DATABASE,
+    NAMES,
     NAMESPACES,
     RELEASES,
     WITHIN_S,
+    ViolationError,
+    brief,
+    compare,
     files_in,
     private_host,
     read_with_sqlite,
+    run_sql,
     shell,
     source_of,
 )
 from tests.support.polling import until
 
-NAMES = ("a", "b", "c", "d")
 TEMPORARY = ".new"
 WAL = Path(f"{DATABASE}-wal")
 SPOOLING = ("this", "0.3.0")
@@ -60,10 +66,6 @@ STORIES = {
     "upgrade after a stall": "start 0.3.0, stall, write a, kill",
     "restore after an upgrade": "start 0.3.0, write a, copy cp, write b, kill, put-back restore",
 }
-
-
-class ViolationError(AssertionError):
-    """A promise is broken. The first argument names it."""
 
 
 @dataclass
@@ -282,7 +284,7 @@ class Operator:
             if host.tool("db", "snapshot", DATABASE, path).returncode not in (0, 1):
                 raise ViolationError("tools", "snapshot fails")
             if host.release == host.subject:
-                _compare("tools", "a snapshot", read_with_sqlite(path)[0], files_in(MOUNTPOINT))
+                compare("tools", "a snapshot", read_with_sqlite(path)[0], files_in(MOUNTPOINT))
         elif WAL.exists() and WAL.stat().st_size:
             return  # a plain copy would be damaged, and sqlite3 would checkpoint
         elif how == "cp" or host.is_full:
@@ -327,6 +329,16 @@ class Operator:
                         change.places.clear()
             changes.insert(0, Change(remaining.get(name), set()))
 
+    def sql(self, verb, name):
+        """Repair a file with sqlite3. Only this release notices that, so no other may have run."""
+        self._host.free()
+        if not self._may_leave_out and name in read_with_sqlite(DATABASE)[0]:
+            self._forget_database({})
+            run_sql(verb, name, self._new_content().decode())
+            self._may_leave_out, self._put_back = True, read_with_sqlite(DATABASE)[0]
+            for each, changes in self._changes.items():
+                changes.insert(0, Change(self._put_back.get(each), set()))
+
     def settle(self):
         host = self._host
         extracted = host.extract(DATABASE)
@@ -337,7 +349,7 @@ class Operator:
             status = host.tool("db", "settle", DATABASE).returncode
         if status == 0:
             alone = read_with_sqlite(DATABASE, with_wal=False)[0]
-            _compare("tools", "config.db after settle", alone, extracted)
+            compare("tools", "config.db after settle", alone, extracted)
         elif not host.is_full and host.subject == "this":
             raise ViolationError("tools", "settle fails on a healthy disk")
 
@@ -351,9 +363,9 @@ class Operator:
         if logs and not is_failing:
             raise ViolationError("unreported", f"status does not fail because of {logs}")
         if self._put_back is not None:
-            _compare("backup", "the backup", self._put_back, served)
+            compare("backup", "the backup", self._put_back, served)
         if extracted is not None:
-            _compare("tools", "extract", extracted, served)
+            compare("tools", "extract", extracted, served)
         if others := served.keys() - {*NAMES}:
             raise ViolationError("wrong tree", f"{others} were never written to this database")
         for name, changes in self._changes.items():
@@ -367,13 +379,13 @@ class Operator:
     def _check_file(self, name, content, changes, logs):
         contents = [change.content for change in changes]
         if content not in contents:
-            raise ViolationError("wrong tree", f"{name} has {_brief(content)}")
+            raise ViolationError("wrong tree", f"{name} has {brief(content)}")
         last = len(contents) - contents[::-1].index(content)
         promised = [at for at, change in enumerate(changes) if change.places and at >= last]
         if promised and not self._is_kept(name, contents[promised[-1] :], logs):
             lost = changes[promised[-1]]
             raise ViolationError(
-                "lost", f"{name} lacks {_brief(lost.content)}, which was in {sorted(lost.places)}"
+                "lost", f"{name} lacks {brief(lost.content)}, which was in {sorted(lost.places)}"
             )
         places = changes[last - 1].places if self._host.is_full else {"database"}
         changes[:] = [*(changes[: last - 1] if self._host.is_full else ()), Change(content, places)]
@@ -394,17 +406,6 @@ WHILE_RUNNING |= {"stop", "kill"}
 ANY_TIME = {"thaw", "fill", "free", "remove-run", "remove-spool", "remove", "reboot", "copy"}
 
 
-def _compare(promise, what, found, served):
-    for name in NAMES:
-        if found.get(name) != served.get(name):
-            contents = f"{_brief(found.get(name))} instead of {_brief(served.get(name))}"
-            raise ViolationError(promise, f"{what} differs in {name}: {contents}")
-
-
-def _brief(content):
-    return "no file" if content is None else repr(content[: content.find(b">") + 1])
-
-
 def random_steps(rng, releases):
     """Return a few lives of a daemon, each followed by an operator's actions."""
 
@@ -423,6 +424,7 @@ def random_steps(rng, releases):
     put_backs = ("put-back cp", "put-back mv", "put-back restore")
     actions = ("settle", "look-at-copy stop", "look-at-copy kill", "remove-run", "fill", "free")
     actions += (*actions[:3], *put_backs, *copies[:2], *removals)
+    actions += tuple(f"sql {verb} {name}" for verb in ("update", "delete") for name in NAMES)
     steps = []
     for life in range(rng.randint(1, 3)):
         release = rng.choice(("this", *releases)) if life or rng.random() < 0.3 else "this"
@@ -443,7 +445,10 @@ def random_steps(rng, releases):
 def violation_of(host, steps):
     """Run steps; return the violation, or None."""
     try:
-        Operator(host).run(steps)
+        if steps[:1] == ["repairs"]:
+            operator_repairs.run(host, steps[1:])
+        else:
+            Operator(host).run(steps)
     except ViolationError as violation:
         return violation
     return None
@@ -453,7 +458,7 @@ def shrink(host, steps, violation):
     """Remove steps as long as the same promise is broken."""
     size = len(steps) // 2
     while size:
-        for at in reversed(range(0, len(steps), size)):
+        for at in reversed(range(steps[0] == "repairs", len(steps), size)):
             fewer = steps[:at] + steps[at + size :]
             found = violation_of(host, fewer)
             if found is not None and found.args[0] == violation.args[0]:
@@ -490,9 +495,15 @@ def main(arguments):
         return subprocess.call([*NAMESPACES, *module, f"--seed={options.seed}", *arguments])
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a frozen disk must be thawed
     seeds = range(options.seed, options.seed + options.rounds)
-    rounds = {f"seed {seed}": random_steps(random.Random(seed), releases) for seed in seeds}
+    rounds = {
+        f"seed {seed}": random_steps(random.Random(seed), releases)
+        if seed % 2
+        else operator_repairs.random_steps(random.Random(seed))
+        for seed in seeds
+    }
     if options.stories:
-        rounds = {name: text.split(", ") for name, text in STORIES.items()} | rounds
+        stories = STORIES | operator_repairs.STORIES
+        rounds = {name: text.split(", ") for name, text in stories.items()} | rounds
     if options.steps:
         rounds = {f"steps {at}": text.split(", ") for at, text in enumerate(options.steps, 1)}
     status = 0
