@@ -15,7 +15,7 @@ from itertools import takewhile
 from math import inf
 from pathlib import Path
 
-from pmxcfs.errors import ProtocolError
+from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.replication.events import Commit, Effect
@@ -66,7 +66,7 @@ def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recover
     own = [each for each in logs if _is_of_last_writer(each, journal, mark, root)]
     source = max(own, key=lambda each: (_reach(each.replays[mark]), each.is_spool), default=None)
     records = [] if source is None else source.replays[mark]
-    effects, done = _replay(records, memdb, now_s)
+    effects, done = replay(records, memdb, now_s)
     count = sum(map(spool.is_change, records[:done]))
 
     left_out: dict[Log, Records] = {}
@@ -155,8 +155,23 @@ def _root_after(change: AppliedMessage) -> tuple[int, int, int]:
     return 0, 0, 0
 
 
-def _replay(records: Records, memdb: Memdb, now_s: int) -> tuple[list[Effect], int]:
-    """Apply records as long as they fit; return their effects, and how many have fitted."""
+def replay(records: Records, memdb: Memdb, now_s: int) -> tuple[list[Effect], int]:
+    """Apply records as long as they fit; return their effects, and how many have fitted.
+
+    None fits if the result is a tree with which no daemon would start.
+    """
+    before = tuple(memdb.tree.entries()) if any(map(spool.is_change, records)) else ()
+    try:
+        result = _apply(records, memdb, now_s)
+        if before:
+            Memdb(Tree.from_entries(memdb.tree.entries()), now_s)
+    except (StorageError, KeyError):  # an invalid tree can lack what a later record refers to
+        memdb.replace(Tree.from_entries(before), now_s)
+        return [], 0
+    return result
+
+
+def _apply(records: Records, memdb: Memdb, now_s: int) -> tuple[list[Effect], int]:
     effects: list[Effect] = []
     for done, record in enumerate(records):
         if record.version == memdb.tree.root.version == 1:
