@@ -30,6 +30,7 @@ from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
+from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.join_placeholder import has_corosync_conf, reset_for_join
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.operations import Create, Write
@@ -142,7 +143,7 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
         StorageError: the database is damaged, or a log that it cannot take cannot be set aside.
     """
     path, kept_trees, memdb = options.database, KeptTrees(options.database), load(database, options)
-    backlog = Backlog(database.mark, memdb.tree.root)
+    backlog = Backlog(database.mark, memdb.tree.root, fingerprint_of(memdb.tree.entries()))
     recovery = recover(found, database.mark, memdb, now_s())
     keep_left_out(path, recovery.left_out, now_s())
     backlog.add(recovery.effects)

@@ -7,6 +7,7 @@ from pmxcfs.storage import journal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.past_file import PastFile
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
+from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.state import AppliedMessage
 
 
@@ -26,7 +27,8 @@ class Backlog:
             leave a lineage with changes that the stored tree never had.
     """
 
-    def __init__(self, mark: int, root: Entry) -> None:
+    def __init__(self, mark: int, root: Entry, fingerprint: int) -> None:
+        self.fingerprint = fingerprint
         self.mark = mark
         self.root = root
         self.messages: list[AppliedMessage] = []
@@ -66,12 +68,14 @@ class Backlog:
 
     def successor(self, mark: int) -> "Backlog":
         """Return an empty backlog for the changes after this one."""
-        root = self.root
+        root, fingerprint = self.root, self.fingerprint
         for stage in self._stages:
+            fingerprint ^= fingerprint_of([each.before for each in stage.values()])
+            fingerprint ^= fingerprint_of([each.after for each in stage.values()])
             change = stage.get(ROOT_INODE)
             if change is not None and change.after is not None:
                 root = change.after
-        return Backlog(mark, root)
+        return Backlog(mark, root, fingerprint)
 
     def coalesced(self) -> list[Effect]:
         """Return the shortest list of effects that has the same result as all added ones."""

@@ -23,6 +23,7 @@ from pmxcfs.storage import spool, wal
 from pmxcfs.storage.logs import Log, read_logs, set_aside
 from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Change, Entry
+from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.operations import Create, Mkdir, Rename, SetMtime, Write, decode_operation
 from pmxcfs.tree.state import AppliedMessage, Memdb
 from pmxcfs.tree.tree import Tree
@@ -64,6 +65,9 @@ def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recover
     root = memdb.tree.root
     journal = next((each for each in logs if not each.is_spool and mark in each.replays), None)
     own = [each for each in logs if _is_of_last_writer(each, journal, mark, root)]
+    expected = {spool.fingerprint_in(each.replays[mark]) for each in own} - {0}
+    if expected and fingerprint_of(memdb.tree.entries()) not in expected:
+        own = []  # another program has edited rows
     source = max(own, key=lambda each: (_reach(each.replays[mark]), each.is_spool), default=None)
     records = [] if source is None else source.replays[mark]
     effects, done = replay(records, memdb, now_s)

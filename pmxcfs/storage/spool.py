@@ -49,10 +49,11 @@ _ENTRY: Final = Struct("<QI")
 
 @value(frozen=True, slots=True)
 class Mark(Effect):
-    """The place at which replay begins for a database with this journal mark and this root."""
+    """The place at which replay begins for a database with this fingerprint."""
 
     number: int
     root: Entry
+    fingerprint: int
 
 
 class Spool:
@@ -168,7 +169,8 @@ def _encode(effects: Sequence[Effect]) -> list[bytes]:
             parts += _record(KEEP, [encode_keeping(effect)])
         elif isinstance(effect, Mark):
             root, number = effect.root, effect.number.to_bytes(4, "little", signed=True)
-            mark = AppliedMessage(root.version, root.writer, root.mtime, 0, 0, MARK, number)
+            high, low = divmod(effect.fingerprint, 2**32)
+            mark = AppliedMessage(root.version, root.writer, root.mtime, low, high, MARK, number)
             parts += _checksummed(mark)
     return parts
 
@@ -217,6 +219,11 @@ def replays_of(records: Sequence[AppliedMessage]) -> dict[int, list[AppliedMessa
             mark = int.from_bytes(record.payload, "little", signed=True)
             replays.setdefault(mark, [record, *lineage, *records[index + 1 :]])
     return replays
+
+
+def fingerprint_in(replay: Sequence[AppliedMessage]) -> int:
+    """Return the fingerprint of the tree that these records continue; 0 if they name none."""
+    return replay[0].time << 32 | replay[0].writer if replay and replay[0].subtype == MARK else 0
 
 
 def is_change(record: AppliedMessage) -> bool:

@@ -419,7 +419,7 @@ class Writer:
         self._sealed_batch = self.progress.take()
         self._backlog = backlog = sealed.successor(self.journal.number + 1)
         self._first_s = self._last_s = inf
-        self._spool.append_mark(Mark(backlog.mark, backlog.root))
+        self._spool.append_mark(Mark(backlog.mark, backlog.root, backlog.fingerprint))
         return sealed
 
     async def _checkpoint(self) -> None:
@@ -450,5 +450,8 @@ class Writer:
         effects: list[Effect] = []
         for backlog in (self._sealed, self._backlog):
             if backlog is not None:
-                effects += [Mark(backlog.mark, backlog.root), *backlog.coalesced()]
+                effects += [
+                    Mark(backlog.mark, backlog.root, backlog.fingerprint),
+                    *backlog.coalesced(),
+                ]
         self._spool.rewrite(effects)

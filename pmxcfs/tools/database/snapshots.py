@@ -42,6 +42,7 @@ from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.tools.database.page_recovery import MAGIC
+from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.tree import Tree
 
 LOGS = ("-wal", "-journal")
@@ -197,7 +198,7 @@ def settle(database: Path) -> int:
             return 0
         with closing(Database.open(database, now_s)) as opened:
             memdb = opened.load_memdb(now_s)
-            backlog = Backlog(opened.mark, memdb.tree.root)
+            backlog = Backlog(opened.mark, memdb.tree.root, fingerprint_of(memdb.tree.entries()))
             recovery = recover(found, opened.mark, memdb, now_s)
             kept = keep_left_out(database, recovery.left_out, now_s)
             if any(path.parent != database.parent for path in kept):

@@ -372,7 +372,7 @@ class Node:
 
     def commit(self, effects, is_only_copy=False):
         """Store a batch in the order of the real write path (the driver's storage interface)."""
-        backlog = Backlog(0, None)
+        backlog = Backlog(0, None, 0)
         backlog.add(effects)
         for losing in backlog.kept:
             self.keep(losing)

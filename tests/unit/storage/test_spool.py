@@ -1,6 +1,7 @@
 """What only the spool has survives a crash, and is applied to no other database."""
 
 import shutil
+import subprocess
 from errno import ENOSPC
 
 import pytest
@@ -16,7 +17,8 @@ from pmxcfs.storage.logs import left_out_logs, parse_log, spool_of
 from pmxcfs.storage.wal import mark_in
 from pmxcfs.tools.database.left_out import tree_of_log
 from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
-from pmxcfs.tree.operations import Create
+from pmxcfs.tree.index import fingerprint_of
+from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import crash_after, options_for, started
@@ -153,7 +155,9 @@ def test_the_journal_of_a_later_writer_wins_even_if_the_spool_has_its_mark(datab
     changes = [change for name in (b"x", b"y") for change in do(memdb, Create(name)).changes]
     mark = mark_in(database)
     earlier = spool.Spool(path, database, b"an older")
-    earlier.rewrite([spool.Mark(mark - 1, root), spool.Mark(mark, root), Commit(tuple(changes))])
+    earlier.rewrite(
+        [spool.Mark(mark - 1, root, 0), spool.Mark(mark, root, 0), Commit(tuple(changes))]
+    )
     earlier.close(is_needed=True)
     assert served(database) == {"stored", "later"}
     (left_out,) = left_out_logs(database)
@@ -168,7 +172,7 @@ def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_i
     copy = Commit(do(memdb, Create(b"theirs")).changes, is_copy=True)
     effects = [StorePast(b"ours"), KeepTree(entries, 5, loss), copy, StorePast(b"theirs")]
     written = spool.Spool(path, tmp_path, bytes(8))
-    written.rewrite([spool.Mark(7, root), *effects])
+    written.rewrite([spool.Mark(7, root, fingerprint_of(entries)), *effects])
     written.close(is_needed=True)
     content = path.read_bytes()
     for size_bytes in range(len(content) + 1):
@@ -184,9 +188,34 @@ def test_recovery_keeps_a_replaced_tree_exactly_once(database, start, was_saved)
     written = spool.Spool(
         spool_of(database, options_for(database.parent).run_dir), database, bytes(8)
     )
-    written.rewrite([spool.Mark(mark_in(database), entries[0]), KeepTree(entries, 5)])
+    written.rewrite(
+        [spool.Mark(mark_in(database), entries[0], fingerprint_of(entries)), KeepTree(entries, 5)]
+    )
     written.close(is_needed=True)
     if was_saved:
         kept_trees.keep(KeepTree(entries, 5))
     start(database)
     assert [read_database(path) for path in kept_trees.kept()] == [entries]
+
+
+@pytest.mark.parametrize("edit", ["data = 'x'", "mtime = 5", "name = 'other'", "writer = 9"])
+def test_an_edit_by_sqlite3_is_served_and_the_spool_is_kept(database, edit):
+    subprocess.run(["sqlite3", database, f"UPDATE tree SET {edit} WHERE inode"], check=True)
+    edited = read_database(database)
+    served(database)
+    assert read_database(database) == edited
+    (left_out,) = left_out_logs(database)
+    assert names(tree_of_log(left_out).entries()) == {"spooled"}
+
+
+def test_a_replay_that_gives_an_invalid_tree_is_left_out(tmp_path):
+    memdb, other, path = a_memdb("ours"), a_memdb("ours"), tmp_path / spool.NAME
+    entries = tuple(memdb.tree.entries())
+    do(other, Mkdir(b"gone"))
+    orphan = Commit(do(other, Create(b"gone/file")).changes)
+    written = spool.Spool(path, tmp_path, bytes(8))
+    written.rewrite([spool.Mark(7, entries[0], fingerprint_of(entries)), orphan])
+    written.close(is_needed=True)
+    recovery = recover([parse_log(path, path.read_bytes())], 7, memdb, 0)
+    assert (recovery.effects, len(recovery.left_out)) == ([], 1)
+    assert tuple(memdb.tree.entries()) == entries
