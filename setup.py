@@ -51,8 +51,7 @@ COMPILED = """
     replication/fsync/protocol
     rrd/files rrd/writer
     status/cluster_log status/log_entry status/state status/values
-    storage/backlog storage/disk_health storage/disk_space storage/journal
-    storage/spool storage/writer
+    storage/backlog storage/disk_health storage/disk_space storage/spool storage/writer
     storage/kept/encoding storage/kept/jobs
     tree/apply tree/entry tree/guest_config tree/guests tree/index tree/join_placeholder tree/limits
     tree/locks tree/operations tree/paths tree/state tree/tree

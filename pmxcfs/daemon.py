@@ -129,7 +129,7 @@ async def _build_and_serve(
     """Open the database, build all components on top of it, and run them until shutdown."""
     with open_storage(options) as stored:
         replica = _replica(options, stored)
-        syncs = SharedSync(stored.storage.journal.sync, stored.storage.flush)
+        syncs = SharedSync(stored.storage.database.sync, stored.storage.flush)
         is_alone = replica.is_standalone and not options.is_local
         validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
         validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())

@@ -32,6 +32,10 @@ class ProtocolError(Exception):
     """A message from another node or process is malformed, or violates the protocol."""
 
 
+class InvalidTreeError(ProtocolError):
+    """The entries that a synchronisation's leader has sent do not form a tree."""
+
+
 class CommandError(Exception):
     """An operator's command cannot be carried out; the message says why, and what to do."""
 

@@ -156,7 +156,7 @@ _FLAGS = (
 )
 _PATHS = (
     ("--mountpoint", MOUNTPOINT, "where to mount the file system"),
-    ("--state-dir", STATE_DIR, "directory for config.db, its journal and the change history"),
+    ("--state-dir", STATE_DIR, "directory for config.db and the change history"),
     (
         "--run-dir",
         RUN_DIR,

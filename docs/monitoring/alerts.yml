@@ -100,7 +100,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "the database on {{ $labels.instance }} cannot be written: writes fail once its journal is full"
+          summary: "the database on {{ $labels.instance }} cannot be written: writes fail within a minute"
       - alert: PmxcfsDiskBehind
         expr: pmxcfs_disk_behind_seconds > 20
         labels: {severity: critical}

@@ -1,5 +1,5 @@
 # shellcheck shell=dash
-# Our daemon's last changes are in its journal and spool, which the C daemon and earlier releases may not read.
+# Our daemon's last changes can be in its spool, which the C daemon and earlier releases may not read.
 # So no other daemon may start before config.db has them, and ours must not be stopped if it cannot write them.
 
 DATA=/var/lib/pve-cluster

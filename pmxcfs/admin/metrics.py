@@ -113,12 +113,12 @@ def _health(state: NodeReport) -> Families:
     database = state["database"]
     yield Gauge(
         "pmxcfs_database_writable",
-        "Whether changes can be stored, either in config.db or in its redo journal.",
+        "Whether changes can be stored.",
         database["state"] == "writable",
     )
     yield Gauge(
         "pmxcfs_database_behind",
-        "Whether changes are held in the redo journal because config.db cannot be written.",
+        "Whether changes are held in the spool because config.db cannot be written.",
         database.get("behind_because") is not None,
     )
     yield Gauge(
@@ -269,23 +269,23 @@ def _database(components: Components) -> Families:
     )
     yield histogram(
         "pmxcfs_database_sync_duration_seconds",
-        "Time to sync the database's redo journal to disk.",
+        "Time to sync the database's write-ahead log to disk.",
         components.syncs.durations,
     )
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
-        "Time to checkpoint the changes in the redo journal into config.db.",
+        "Time to checkpoint the changes in the write-ahead log into config.db.",
         storage.durations,
     )
     yield Counter(
         "pmxcfs_database_log_written_bytes",
-        "Bytes written to the database's redo journal.",
-        storage.journal.written_bytes,
+        "Bytes written to the database's write-ahead log.",
+        storage.database.written_bytes,
     )
     yield Gauge(
         "pmxcfs_database_log_bytes",
-        "Size of the changes in the redo journal that may not be in config.db yet.",
-        storage.journal.size_bytes,
+        "Size of the changes in the write-ahead log that may not be in config.db yet.",
+        storage.database.log_bytes,
     )
 
 

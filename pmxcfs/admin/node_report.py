@@ -205,7 +205,7 @@ class DatabaseReport(TypedDict):
             although kept trees were in the same directory.
         free_bytes_needed: the free space needed to resume writing after the disk was full.
         behind_because: why the database lags behind /etc/pve: the error with which writes to it
-            keep failing. Meanwhile, the changes wait in a log file, ``config.db-redo``.
+            keep failing. Meanwhile, the changes wait in the spool.
         behind_s: the age of the oldest change that is only in memory.
         silent_s: for how long the daemon has been waiting for the disk to respond.
         timeout_s: the value of ``silent_s`` at which changes are refused (``--disk-timeout``).
@@ -391,6 +391,7 @@ class NodeReport(TypedDict):
     lost_trees: NotRequired[Sequence[KeptTreeReport]]
     unmerged_elsewhere: NotRequired[Sequence[str]]
     disk_troubles_elsewhere: NotRequired[Mapping[str, Sequence[str]]]
+    invalid_leader: NotRequired[str | None]
     left_out_journals: NotRequired[Sequence[str]]
     found_below_mount: NotRequired[Sequence[str]]
     unshared_since: int | None

@@ -71,7 +71,7 @@ class DiskSnapshot:
             saves one, for example, when its database fails.
         lost_trees: details of those that hold local changes which were lost when this node
             synchronised with the cluster.
-        left_out_journals: the paths of redo journals that a crashed daemon left behind, and that
+        left_out_journals: the paths of logs that a crashed daemon left behind, and that
             were not replayed because they did not match the database.
         found_below_mount: the directories to which the daemon has moved files that had been written
             into the mount point while nothing was mounted.
@@ -148,6 +148,7 @@ def status_report(
         },
         "flow_control": _flow_control(components),
         "kept_trees": files.kept_trees,
+        "invalid_leader": _invalid_leader(replica, membership),
         "left_out_journals": files.left_out_journals,
         "found_below_mount": files.found_below_mount,
         "lost_trees": files.lost_trees,
@@ -354,9 +355,9 @@ def _database(components: Components, files: DiskSnapshot, now_s: int) -> Databa
         "is_final": disk is DiskState.FAILED,
         "answers": files.answers,
         "size_bytes": files.size_bytes,
-        "wal_bytes": storage.journal.size_bytes,
+        "wal_bytes": storage.database.log_bytes,
         "free_bytes": files.free_bytes,
-        "free_bytes_needed": FREE_BYTES_MIN + 2 * storage.journal.size_bytes,
+        "free_bytes_needed": FREE_BYTES_MIN + 2 * storage.pending_bytes,
         "rescued": None
         if components.kept_trees.rescued is None
         else str(components.kept_trees.rescued),
@@ -387,6 +388,11 @@ def _lock(path: bytes, age_s: int, components: Components) -> LockReport:
     if taker is not None and writer == (replica.node_id or LOCAL_NODE_ID):
         process = {"program": taker.program, "pid": taker.pid, "is_running": taker.is_running}
     return {"path": text, "holder": holder, "node_id": writer, "age_s": age_s, "process": process}
+
+
+def _invalid_leader(replica: Replica, membership: ClusterMembers) -> str | None:
+    node_id = replica.application.invalid_leader
+    return None if node_id is None else membership.name_of(node_id) or f"node {node_id}"
 
 
 def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers) -> str | None:

@@ -66,7 +66,7 @@ class Committer:
         """Release the answers whose changes are stored, and begin or end refusing changes."""
         progress, disk = self._storage.progress, self._replica.disk
         effects: list[Effect] = []
-        while self.held and self.held[0][0] <= progress.stored:
+        while self.held and min(self.held[0][0], self._storage.awaited) <= progress.stored:
             effects.append(self.held.popleft()[1])
         refusal = progress.refusal
         if refusal is not None and disk is DiskState.WRITABLE:

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import trio
@@ -12,6 +12,7 @@ from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
+from pmxcfs.migration import recover
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.timer import now_s
@@ -21,12 +22,10 @@ from pmxcfs.process.instance import StartError
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage import logs
 from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.crash_recovery import keep_left_out, recover
+from pmxcfs.storage.crash_recovery import keep_left_out
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.disk_health import DiskProgress
-from pmxcfs.storage.journal import SUFFIX, Journal
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
@@ -39,13 +38,16 @@ from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
 
+CHECK_DELAY_S = 0.1
+"""Lets a program finish overwriting the files. SQLite crashes if it meets a truncated ``-shm``."""
+
 RETRY_PERIOD_S = 60.0
 """The interval between attempts to save the in-memory tree after the database has failed."""
 
 
 @value(frozen=True, slots=True)
 class OpenStorage:
-    """The open database, its writer, and the in-memory tree after replaying the journal."""
+    """The open database, its writer, and the in-memory tree after replaying the spool."""
 
     database: Database
     storage: Writer
@@ -71,6 +73,8 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
         stored = _recover(database, found, options)
         del found  # megabytes that would stay in memory
         try:
+            for spare in database.spare_objects():
+                log.warning(f"{spare}, which pmxcfs does not use")
             if database.was_new:
                 if had_file and len(stored.memdb.tree) == 1:  # an unused node has no files either
                     log.info(
@@ -83,8 +87,6 @@ def open_storage(options: Options) -> Iterator[OpenStorage]:
             yield stored
         finally:
             if stored.storage.close():
-                with suppress(OSError):
-                    Path(f"{path}{BASE_SUFFIX}").unlink()
                 logs.remove_pointer(path)
 
 
@@ -149,7 +151,7 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
     backlog.add(recovery.effects)
     if recovery.count:
         log.warning(
-            "recovered changes from the journal, because the daemon was not stopped cleanly",
+            "recovered changes from a log, because the daemon was not stopped cleanly",
             changes=memdb.tree.root.version - backlog.root.version,
             version=memdb.tree.root.version,
         )
@@ -161,13 +163,21 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
         backlog.past_before = backlog.past_after = b""
     stored_record = kept_trees.past.read()
     past_record = backlog.past_after or backlog.past_before or stored_record
-    journal = Journal(logs.journal_of(path), recovery.last_mark)
-    spools = [each for each in found if each.path != logs.journal_of(path)]
-    spools = [each for each in spools if each not in recovery.left_out]
+    used = [each for each in found if each not in recovery.left_out]
+    spools = [each for each in used if each.path != logs.redo_of(path)]
     spool_path = logs.take_over(path, options.run_dir, spools, recovery.source)
-    spool = Spool(spool_path, path.resolve(), journal.writer)
+    spool = Spool(spool_path, path.resolve())
     progress = DiskProgress(options.disk_timeout_s)
-    storage = Writer(database, journal, spool, kept_trees, backlog, progress)
+    storage = Writer(
+        database,
+        memdb,
+        spool,
+        kept_trees,
+        backlog,
+        progress,
+        last_mark=recovery.last_mark,
+        has_log_beside=spools != used,
+    )
     return OpenStorage(database, storage, memdb, kept_trees, path, past_record)
 
 
@@ -175,7 +185,7 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
 async def run_storage(
     stored: OpenStorage, driver: Driver, syncs: SharedSync
 ) -> AsyncIterator[None]:
-    """Context manager: run the tasks that write ``config.db`` and sync the daemon's redo log.
+    """Context manager: run the tasks that write and sync ``config.db``.
 
     If the database fails or its file is removed, the in-memory /etc/pve is saved to a rescue file.
 
@@ -209,14 +219,14 @@ async def run_storage(
 async def _watch(
     stored: OpenStorage, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Watch ``config.db`` and its redo log, to notice quickly if another program touches them.
+    """Watch ``config.db`` and its WAL, to notice quickly if another program touches them.
 
     On each inotify event for these files, ask the database writer to check whether another program
     has removed, replaced or modified them.
     """
     path = stored.path
     try:
-        watch = DirectoryWatch(path.parent, [path.name, path.name + SUFFIX])
+        watch = DirectoryWatch(path.parent, [path.name, f"{path.name}-wal"])
     except OSError as error:
         log.warning(
             "cannot watch the database file for changes: if the file is removed or replaced, the "
@@ -229,6 +239,7 @@ async def _watch(
     try:
         while True:
             await watch.wait()
+            await trio.sleep(CHECK_DELAY_S)
             stored.storage.schedule_check()
     finally:
         watch.close()

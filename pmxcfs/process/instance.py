@@ -289,6 +289,8 @@ def prepare_directories(options: Options, gid: int) -> None:
             with _unless_full(path):
                 if (path.stat().st_uid, path.stat().st_gid) != (0, group):
                     os.chown(path, 0, group)
+                if path.stat().st_mode & 0o022:
+                    log.warning("other users could write to this directory until now", path=path)
                 _restrict(path, _DIRECTORY_MODE)
     except OSError as error:
         raise StartError(f"cannot prepare {error.filename}: {error.strerror}") from error
@@ -298,22 +300,19 @@ def make_files_private(state_dir: Path) -> None:
     """Make all files in the daemon's state directory readable only by root.
 
     Call this after locking the directory against other daemons, and before opening the database.
-
-    Raises:
-        StartError: a mode cannot be changed.
     """
     # SQLite later creates its -wal and -shm files with the mode of the database file.
-    try:
-        for path in state_dir.iterdir():
-            if path.is_file() and not path.is_symlink():
-                with _unless_full(path):
-                    if path.stat().st_uid != os.geteuid():
-                        os.chown(path, os.geteuid(), -1)
-                    is_corrected = _restrict(path, _FILE_MODE)
-                    if is_corrected and path.name.endswith(_SHARED_MEMORY_SUFFIX):
-                        path.unlink()  # SQLite creates a new one, which no other user has open
-    except OSError as error:
-        raise StartError(f"cannot prepare {error.filename}: {error.strerror}") from error
+    for path in state_dir.iterdir():
+        try:
+            if stat.S_ISREG((found := path.lstat()).st_mode):
+                if found.st_uid != os.geteuid():
+                    os.chown(path, os.geteuid(), -1)
+                if _restrict(path, _FILE_MODE) and path.name.endswith(_SHARED_MEMORY_SUFFIX):
+                    path.unlink()  # SQLite creates a new one, which no other user has open
+        except OSError as error:  # the directory's own mode still keeps other users out
+            log.warning(
+                "cannot check or restrict a file's permissions", path=path, error=error.strerror
+            )
 
 
 @contextmanager

@@ -32,6 +32,7 @@ ANSWER_S_MAX = 5.0
 """How long a startup check waits for a mount or a name server to respond."""
 
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
+_SHARED_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 
 
 def raise_first(obstacles: Iterable[Advice]) -> None:
@@ -162,17 +163,22 @@ def no_address(name: str) -> Advice:
 
 
 def _check_directory(directory: Path) -> Iterator[Advice]:
-    """Yield a problem if users other than root can write to a directory."""
+    """Yield a problem if users other than root may have put files into a directory."""
     place = shlex.quote(str(directory))
     try:
         found = directory.stat()
+        # Startup corrects the mode, such as a tmpfs has by default, if nobody else has used it.
+        is_shared = found.st_mode & _WRITABLE_BY_OTHERS and (
+            str(directory.resolve()) in _SHARED_DIRECTORIES
+            or any(each.lstat().st_uid for each in directory.iterdir())
+        )
     except FileNotFoundError:
         return  # startup creates it
     except OSError as error:
         sentence = f"cannot use {directory}: {error.strerror}"
         yield Advice("directory", sentence, (), (f"ls -ld {place}", "dmesg | tail -n 30"))
         return
-    if found.st_uid != 0 or found.st_mode & _WRITABLE_BY_OTHERS:
+    if found.st_uid != 0 or is_shared:
         sentence = f"users other than root can write to {directory}"
         yield Advice("directory", sentence, fix=f"chown root {place} && chmod go-w {place}")
 

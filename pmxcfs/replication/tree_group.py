@@ -8,7 +8,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from errno import EFBIG, EIO
 
-from pmxcfs.errors import ProtocolError, StorageError
+from pmxcfs.errors import InvalidTreeError, ProtocolError, StorageError
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
 from pmxcfs.replication import wire
@@ -77,6 +77,7 @@ class TreeApplication(Application):
         claims: the local lock and VMID acquisitions that other nodes may not have received yet.
         extension_senders: the ``members`` that have sent an extension message, and so are not C
             daemons.
+        invalid_leader: the node whose invalid tree keeps this one from getting in sync.
         applied: how many operations have been applied to the tree, from any node.
         applied_bytes: how many bytes those operations wrote.
     """
@@ -99,6 +100,7 @@ class TreeApplication(Application):
         self.disk = DiskState.WRITABLE
         self.me: Member | None = None
         self.leader: Member | None = None
+        self.invalid_leader: NodeId | None = None
         self._winners: frozenset[NodeId] = frozenset()
         self.members: frozenset[Member] = frozenset()
         self.extension_senders: set[Member] = set()
@@ -310,7 +312,11 @@ class TreeApplication(Application):
             raise ProtocolError(
                 "received UPDATE_COMPLETE, but this node is not copying the leader's tree"
             )
-        tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
+        try:
+            tree, changes = catch_up(self.memdb.tree, self._leader_index, self._updates.entries)
+        except InvalidTreeError as error:
+            node_id = self.invalid_leader = None if self.leader is None else self.leader.node_id
+            raise ProtocolError(f"{error}. Stop pmxcfs on the node with id {node_id}") from error
         ours = self.memdb.tree
         log.info(
             "copied the contents of /etc/pve from another node",
@@ -396,6 +402,7 @@ class TreeApplication(Application):
         saved, and this node then writes the content back. If a membership change has interrupted
         that, these writes restart it.
         """
+        self.invalid_leader = None
         self.unapplied.is_in_doubt = False
         writes = self.reverted.unfinished(self.memdb.tree) if self.is_quorate else []
         return [Send(*encode_operation(write)) for write in writes]

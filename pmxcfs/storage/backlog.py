@@ -1,26 +1,41 @@
 """The changes that wait in memory for one database transaction."""
 
 from collections.abc import Sequence
+from random import randrange
+from typing import Final
 
 from pmxcfs.replication.events import Commit, Effect, KeepTree, StorePast
-from pmxcfs.storage import journal
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.kept.past_file import PastFile
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.index import fingerprint_of
-from pmxcfs.tree.state import AppliedMessage
+from pmxcfs.tree.paths import is_recorded
+from pmxcfs.tree.tree import Tree
+
+_ROW_BYTES: Final = 2048
+"""Half of a page. A change counts it for its old row and for its new one."""
+
+
+def may_wait(entry: Entry | None, tree: Tree) -> bool:
+    """Whether an entry is nothing that a person has saved: the root, a lock, or HA's status."""
+    if entry is None or entry.inode == ROOT_INODE:
+        return True
+    if tree.get(entry.parent) is None:
+        return False
+    return not is_recorded(tree.path_of(entry.parent) + b"/" + entry.name)
+
+
+def _size_bytes(entry: Entry | None) -> int:
+    return 0 if entry is None else _ROW_BYTES + entry.size
 
 
 class Backlog:
-    """Everything that the database lacks at the journal mark ``mark``, where its root is ``root``.
+    """Everything that the database lacks while it has this ``mark``, ``root`` and ``fingerprint``.
 
     Changes are coalesced by inode, so they need no more memory than the tree itself.
 
     Attributes:
-        messages: the messages that have yet to be appended to the journal.
-        journal_bytes: the size of all its journal records, appended or not.
-        has_gap: whether the journal lacks a change, such as a copied tree. It then cannot take
-            later ones either, and only the transaction stores them.
+        size_bytes: roughly what the transaction writes.
         kept: the trees that must be on disk before the transaction replaces them.
         past_before: the record for ``config.db.past`` that must precede the changes; empty if none.
         past_after: the record of a copied tree, which must follow them. Otherwise a crash could
@@ -31,9 +46,7 @@ class Backlog:
         self.fingerprint = fingerprint
         self.mark = mark
         self.root = root
-        self.messages: list[AppliedMessage] = []
-        self.journal_bytes = journal.HALF_HEADER_BYTES
-        self.has_gap = False
+        self.size_bytes = 0
         self.kept: list[KeepTree] = []
         self.past_before = self.past_after = b""
         self._has_copy = False
@@ -46,7 +59,6 @@ class Backlog:
             if isinstance(effect, Commit):
                 self._has_copy |= effect.is_copy
                 self._coalesce(effect.changes)
-                self._queue_for_journal(effect.message)
             elif isinstance(effect, StorePast):
                 if self._has_copy:
                     self.past_after = effect.record
@@ -61,13 +73,9 @@ class Backlog:
         """Whether any entry differs from the database."""
         return any(self._stages)
 
-    @property
-    def is_urgent(self) -> bool:
-        """Whether the journal cannot take further changes, or soon will not."""
-        return self.has_gap or self.journal_bytes > journal.HALF_BYTES // 2
-
-    def successor(self, mark: int) -> "Backlog":
-        """Return an empty backlog for the changes after this one."""
+    def successor(self, last_mark: int) -> "Backlog":
+        """Return an empty backlog for later changes. After the mark 0 comes a random one."""
+        mark = last_mark + 1 if 0 < last_mark < 2**31 - 1 else randrange(1, 2**30)
         root, fingerprint = self.root, self.fingerprint
         for stage in self._stages:
             fingerprint ^= fingerprint_of([each.before for each in stage.values()])
@@ -86,10 +94,15 @@ class Backlog:
             effects += self.kept[index : index + 1]
         return [*effects, StorePast(self.past_after)] if self.past_after else effects
 
-    def write(self, database: Database, past: PastFile, mark: int) -> None:
-        """Run the transaction, which sets ``mark``. This blocks. Save the ``kept`` trees first."""
+    def write(self, database: Database, past: PastFile, successor: "Backlog") -> None:
+        """Run the transaction. This blocks. Save the ``kept`` trees first."""
+        database.check()
         past.store(self.past_before)
-        database.commit([change for stage in self._stages for change in stage.values()], mark)
+        changes = [change for stage in self._stages for change in stage.values()]
+        database.commit(changes, successor.mark)
+        database.fingerprint = successor.fingerprint
+        if self._has_copy:
+            database.sync()
         past.store(self.past_after)
 
     def _coalesce(self, changes: Sequence[Change]) -> None:
@@ -97,18 +110,13 @@ class Backlog:
         for change in changes:
             inode = change.inode
             earlier = stage.get(inode)
+            self.size_bytes += _size_bytes(change.after)
             if earlier is None:
+                self.size_bytes += _size_bytes(change.before)
                 stage[inode] = change
-            elif earlier.before is None and change.after is None:  # created, and removed again
+                continue
+            self.size_bytes -= _size_bytes(earlier.after)
+            if earlier.before is None and change.after is None:  # created, and removed again
                 del stage[inode]
             else:
                 stage[inode] = Change(earlier.before, change.after)
-
-    def _queue_for_journal(self, message: AppliedMessage | None) -> None:
-        if message is not None and not self.has_gap:
-            size_bytes = self.journal_bytes + journal.RECORD_HEADER_BYTES + len(message.payload)
-            if size_bytes <= journal.HALF_BYTES:
-                self.journal_bytes = size_bytes
-                self.messages.append(message)
-                return
-        self.has_gap = True

@@ -1,8 +1,7 @@
-"""Decides which log to replay after a crash. The daemon and ``pmxcfs-db`` both use ``recover``.
+"""Decides what to replay after a crash, for the daemon and for ``pmxcfs-db``.
 
-A log is replayed only if the database's last writer wrote it. Any other log with changes is kept,
-and reported. Only content is compared, never timestamps or inodes, so an exact copy of
-``config.db`` is as good as the original.
+A spool is replayed only onto exactly the rows that it continues, and only if the result is a valid
+tree. Otherwise the database is served as it is, and the spool is kept and reported.
 
 Source: docs/protocol/filesystem.md, "Crash recovery".
 """
@@ -11,20 +10,20 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
-from math import inf
 from pathlib import Path
 
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.replication.events import Commit, Effect
-from pmxcfs.storage import spool, wal
-from pmxcfs.storage.logs import Log, read_logs, set_aside
+from pmxcfs.storage import spool
+from pmxcfs.storage.backlog import may_wait
+from pmxcfs.storage.logs import Log, set_aside
 from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Change, Entry
 from pmxcfs.tree.index import fingerprint_of
-from pmxcfs.tree.operations import Create, Mkdir, Rename, SetMtime, Write, decode_operation
+from pmxcfs.tree.operations import Rename, SetMtime, decode_operation
+from pmxcfs.tree.paths import is_recorded
 from pmxcfs.tree.state import AppliedMessage, Memdb
 from pmxcfs.tree.tree import Tree
 
@@ -44,14 +43,14 @@ class Recovery:
         effects: what has to be stored again.
         count: the number of changes that were replayed.
         left_out: the logs that must be kept, each with the changes that the tree may lack.
-        last_mark: the highest mark that the database and its logs have used; 0 if it has no logs.
+        last_mark: the mark after which the next writer must continue; 0 if any will do.
     """
 
     source: Log | None
     effects: list[Effect]
     count: int
     left_out: dict[Log, Records]
-    last_mark: int
+    last_mark: int = 0
 
     @property
     def changes(self) -> list[Change]:
@@ -62,91 +61,50 @@ class Recovery:
 
 def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recovery:
     """Replay the right log into ``memdb``, the tree of a database with this mark. Touch no file."""
-    root = memdb.tree.root
-    journal = next((each for each in logs if not each.is_spool and mark in each.replays), None)
-    own = [each for each in logs if _is_of_last_writer(each, journal, mark, root)]
-    expected = {spool.fingerprint_in(each.replays[mark]) for each in own} - {0}
-    if expected and fingerprint_of(memdb.tree.entries()) not in expected:
-        own = []  # another program has edited rows
-    source = max(own, key=lambda each: (_reach(each.replays[mark]), each.is_spool), default=None)
-    records = [] if source is None else source.replays[mark]
+    fingerprint = fingerprint_of(memdb.tree.entries()) if logs else 0
+    fitting = [
+        (start == mark, each, records)
+        for each in logs
+        for start, records in each.replays.items()
+        if spool.fingerprint_in(records) == fingerprint
+    ]
+    _, source, records = max(
+        fitting, key=lambda fit: (fit[0], len(fit[2])), default=(False, None, [])
+    )
     effects, done = replay(records, memdb, now_s)
-    count = sum(map(spool.is_change, records[:done]))
 
     left_out: dict[Log, Records] = {}
-    accounted_for = set(records[:done])
     for each in logs:
-        # A writer's journal and spool have the same changes, up to the end of the shorter one.
-        is_twin = source is not None and each in own and each.is_spool != source.is_spool
-        is_stored = mark not in each.replays and _has_last_entry(memdb.tree, each.changes)
-        is_covered = is_stored or (is_twin and done == len(records))
-        lacking = [] if is_covered else _lacking(each, mark, root)
-        lacking = [change for change in lacking if change not in accounted_for]
-        if each.is_damaged or (lacking and not (count and _has_led_to(lacking, memdb.tree.root))):
+        lacking: Records = each.changes
+        if each is source:
+            lacking = records[done:]
+        elif mark and mark in each.replays:  # the rows were edited, after the earlier changes
+            lacking = each.replays[mark]
+        elif lacking and has_led_to(lacking, memdb.tree.root):
+            lacking = []
+        lacking = list(filter(spool.is_change, lacking))
+        if each.is_damaged or is_worth_keeping(lacking, memdb.tree):
             left_out[each] = lacking
-            accounted_for.update(lacking)
-    ends = [max(mark, each.end) for each in logs if each.covers(mark) or each in own]
-    return Recovery(source, effects, count, left_out, max(ends, default=0))
+    return Recovery(source, effects, sum(map(spool.is_change, records[:done])), left_out)
 
 
-def _is_of_last_writer(each: Log, journal: Log | None, mark: int, root: Entry) -> bool:
-    """Whether a log was written by the last program that has changed the database."""
-    records = each.replays.get(mark)
-    if records is None:
-        return False  # the database was replaced, or a later daemon has written it
-    if records and not (records[0].follows(root) or records[0].version == root.version == 1):
-        return False  # a program that sets no marks has changed it, such as the C daemon
-    if journal is None or each is journal:
+def is_worth_keeping(changes: Records, tree: Tree) -> bool:
+    """Whether changes that a tree lacks may concern more than locks and HA's status."""
+    try:
+        coalesced = [spool.entries_in(each) for each in changes if not spool.is_message(each)]
+    except ProtocolError:
         return True
-    # A spool announces a mark before its writer stores it. A later daemon, of a release that does
-    # not read this spool, may have stored the same mark instead. The journal is then that daemon's.
-    if each.writer != journal.writer and mark != next(iter(each.replays)):
-        return False
-    # Earlier releases have no ids, but their messages tell them apart.
-    messages = takewhile(spool.is_message, filter(spool.is_change, records))
-    return all(
-        ours == theirs for ours, theirs in zip(messages, journal.replays[mark], strict=False)
-    )
+    states = (one for each in coalesced for inode, new in each for one in (tree.get(inode), new))
+    paths = _names_in(filter(spool.is_message, changes))
+    return any(map(is_recorded, paths)) or not all(may_wait(each, tree) for each in states)
 
 
-def _reach(records: Records) -> float:
-    """Return how far records bring a tree, for comparison with another log of the same writer."""
-    changes = list(filter(spool.is_change, records))
-    if any(change.subtype == spool.COPY for change in changes):
-        return inf  # a copied tree can have a lower version, but the journal ends before it
-    return _root_after(changes[-1])[0] if changes else 0
+def has_led_to(changes: Records, root: Entry) -> bool:
+    """Whether the last of these changes is the last one that a tree with this root has had."""
+    return root_after(changes[-1]) == (root.version, root.writer, root.mtime)
 
 
-def _lacking(each: Log, mark: int, root: Entry) -> Records:
-    """Return the changes of a log that a database may lack."""
-    if mark and mark in each.replays:
-        return list(filter(spool.is_change, each.replays[mark]))
-    if not each.changes or _has_led_to(each.changes, root):
-        return []
-    # Every release replays the journal before it stores a later mark. Not so the spool.
-    if each.is_spool or not each.covers(mark) or mark <= each.end:
-        return each.changes
-    replayed = each.replays[min(each.replays)]  # up to any gap that a power failure has left
-    return each.changes if replayed and replayed[-1].version >= root.version else []
-
-
-def _has_led_to(changes: Records, root: Entry) -> bool:
-    return _root_after(changes[-1]) == (root.version, root.writer, root.mtime)
-
-
-def _has_last_entry(tree: Tree, changes: Records) -> bool:
-    """Whether a tree still has the entry that the last change left, and so descends from it."""
-    if not (changes and all(map(spool.is_message, changes))):
-        return False  # a copied tree may have replaced the earlier changes
-    with suppress(ProtocolError):
-        match decode_operation(changes[-1].subtype, changes[-1].payload):
-            case Create(path=path) | Mkdir(path=path) | Write(path=path) | Rename(target=path):
-                if (entry := tree.find(path)) is not None:
-                    return _root_after(changes[-1]) == (entry.version, entry.writer, entry.mtime)
-    return False
-
-
-def _root_after(change: AppliedMessage) -> tuple[int, int, int]:
+def root_after(change: AppliedMessage) -> tuple[int, int, int]:
     """Return the version, writer and mtime of the root after a change; zeros if it is malformed."""
     with suppress(ProtocolError):
         if spool.is_message(change):
@@ -244,10 +202,3 @@ def _names_in(changes: Iterable[AppliedMessage]) -> list[bytes]:
             if isinstance(operation, Rename):
                 names.append(operation.target)
     return list(filter(None, dict.fromkeys(names)))
-
-
-def has_foreign_log(database: Path) -> bool:
-    """Whether a database file is not the one for which a log with changes was written."""
-    logs = [each for each in read_logs(database) if each.changes and 0 not in each.replays]
-    mark = wal.mark_in(database)  # afterwards, since a running daemon moves on
-    return wal.is_foreign(database) or not all(each.covers(mark) for each in logs)

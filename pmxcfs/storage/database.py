@@ -1,17 +1,15 @@
 """The SQLite database: one table with a row per file or directory, in the C daemon's format.
 
-The daemon writes to it only from a worker thread, some time after the changes (see ``writer``).
+The daemon writes to it only from a worker thread (see ``writer``).
 Only modules of this package may open the file. If any other code in the process opens and closes
 the file or its ``-shm``, the POSIX locks are lost, and another process that reads the database may
 delete the write-ahead log.
 """
 
 import os
-import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from io import FileIO
 from pathlib import Path
 
 import apsw
@@ -23,21 +21,32 @@ from pmxcfs.errors import (
     StorageError,
     TemporaryStorageError,
 )
+from pmxcfs.log import get_logger
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema, wal
-from pmxcfs.storage.disk_space import check_free_space, guard_against_sigbus
+from pmxcfs.storage.disk_space import (
+    FREE_BYTES_MIN,
+    check_free_space,
+    free_bytes,
+    guard_against_sigbus,
+)
+from pmxcfs.storage.open_files import OpenFiles, make_private, wal_bytes
 from pmxcfs.storage.schema import (
     ROOT_NAME,
     Row,
-    columns_of,
     examine,
-    signed,
     storage_error_class,
     tree_of,
 )
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType
+from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+
+log = get_logger("database")
+
+RESERVED_BYTES = 768 * 1024
+"""The disk space that a daemon allocates for its write-ahead log in advance."""
 
 ROW_BYTES = 512
 """A generous estimate of the bytes that a row needs apart from its content."""
@@ -63,8 +72,12 @@ class Database:
     read-only, and reopened for writing by the first transaction that finds enough space.
 
     Attributes:
-        mark: the position in the journal (the daemon's redo log) at which crash recovery starts.
-            The database has all earlier changes. It is 0 in a new or cleanly closed database.
+        mark: the number of the last transaction; 0 in a new or cleanly closed database.
+        fingerprint: that of the rows as the daemon has stored them; None if it is not tracked.
+        is_edited: whether another program has changed rows since the daemon loaded them.
+        log_bytes: the size of the pages that await a checkpoint, as of the last commit.
+        written_bytes: the size of all pages that were written to the write-ahead log.
+        room_bytes: how much more that log can take on a full disk.
         was_new: whether the tree had never been changed when the database was opened.
 
     Source: docs/protocol/filesystem.md, "Database".
@@ -74,13 +87,17 @@ class Database:
         self, connection: apsw.Connection, now_s: int, path: Path = Path(":memory:")
     ) -> None:
         self._connection = connection
-        self._path = path
-        self._file: FileIO | None = None  # closing it before the connection would drop the locks
-        self._last_stat: os.stat_result | None = None
+        self.path = path
+        self._files: OpenFiles | None = None
+        self._is_abandoned = self._has_reserve = self.is_edited = False
+        self.fingerprint: int | None = None
+        self.log_bytes = self.written_bytes = self.room_bytes = 0
+        self._data_version: int | None = None
+        self._page_bytes = int(connection.pragma("page_size"))
+        connection.set_wal_hook(self._on_commit)
         self._preloaded: Tree | None = None
         self._has_cluster = False
         self._is_writable = True
-        # The sequence number of the first journal buffer whose changes the database lacks.
         self.mark = int(connection.pragma("user_version"))
         self._execute(schema.CREATE_TABLE)
         rows = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
@@ -103,7 +120,7 @@ class Database:
             StorageError: the database is unusable; the message says how to check and repair it.
         """
         try:
-            _make_private(path)
+            make_private(path)
             wal.set_aside_if_foreign(path, now_s)
             is_new = not path.stat().st_size
         except OSError as error:
@@ -124,19 +141,21 @@ class Database:
     def _open(cls, path: Path, now_s: int, has_cluster: bool, *, is_writable: bool) -> "Database":
         connect = _connect if is_writable else schema.connect_without_writing
         with _connection_to(path, connect) as connection:
+            connection.set_busy_timeout(schema.BUSY_TIMEOUT_MS)
+            schema.harden(connection)
+            data_version = connection.pragma("data_version")  # before the rows are read
             found = examine(connection, partial(connect, path))
             if is_writable:
                 prepare(connection)
             database = cls(connection, now_s, path)
             database._preloaded, database._has_cluster = found, has_cluster
             database._is_writable = is_writable
-            database._last_stat, database._file = path.stat(), FileIO(path)
+            database._data_version, database._files = data_version, OpenFiles(path)
         return database
 
-    @property
-    def has_log(self) -> bool:
-        """Whether the write-ahead log has any content."""
-        return _wal_bytes(self._path) > 0
+    def spare_objects(self) -> list[str]:
+        """Describe what another program has added to the schema."""
+        return schema.spare_objects(self._connection)
 
     def load(self) -> Tree:
         """Return the tree. The first call uses the rows that were read when the file was opened.
@@ -150,7 +169,7 @@ class Database:
         try:
             tree = tree_of(self._connection)
         except StorageError as error:
-            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self.path, error, has_cluster=self._has_cluster) from error
         if self._is_pristine:
             tree.put(tree.root.touched(0))  # as the C daemon does until the first change
         return tree
@@ -161,26 +180,26 @@ class Database:
         try:
             return Memdb(tree, now_s)
         except StorageError as error:
-            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self.path, error, has_cluster=self._has_cluster) from error
 
     def commit(self, changes: Iterable[Change], mark: int | None = None) -> None:
-        """Write all changes in one transaction, or none if it fails.
+        """Write all changes in one transaction, or none if it fails. It is not synced.
 
         Args:
             changes: in the order in which they were made; an inode may occur several times.
-            mark: the journal position that these changes reach; None keeps the stored one.
+            mark: the number of this transaction; None keeps the stored one.
 
         Raises:
             TemporaryStorageError: the database is locked or the disk full; nothing was written.
-            StorageError: the database is damaged; nothing was written.
+            StorageError: it is damaged, or the changes don't fit an edit; nothing was written.
         """
         self._preloaded = None
         pending = list(changes)
         self._prepare_write(2 * sum(map(_size_bytes, pending)))  # for the WAL and the database
+        statements = list(schema.statements_for(pending))
         try:
             self._execute("BEGIN IMMEDIATE")
-            for change in pending:
-                self._write(change)
+            self._write(statements)
             if mark is not None:
                 # The file's own mark lets the next start check that a log belongs to this file.
                 self._execute(f"PRAGMA application_id = {self._mark_in_file() if mark else 0}")
@@ -194,15 +213,25 @@ class Database:
                     self.checkpoint()
             if isinstance(error, TemporaryStorageError):
                 raise
-            raise _damaged_error(self._path, error, has_cluster=self._has_cluster) from error
+            raise _damaged_error(self.path, error, has_cluster=self._has_cluster) from error
         self._is_pristine = False
         self.mark = self.mark if mark is None else mark
+        # A retry would repeat the transaction. The next one makes up for these steps.
+        with suppress(TemporaryStorageError):
+            self._note_write()
+            self._save_lost_log()
+
+    def sync(self) -> None:
+        """Make all commits survive a power failure. Any thread may call this, at any time."""
+        if self._files is not None:
+            self._files.sync()
 
     def fill(self, entries: Iterable[Entry]) -> None:
         """Write a tree into a new database, bypassing the write-ahead log to write it only once.
 
         A crash may leave a damaged file, so use this for temporary files only.
         """
+        self._is_abandoned = True  # SQLite removes the log
         self._execute("PRAGMA journal_mode = memory")
         self.commit(Change(each if each.inode == ROOT_INODE else None, each) for each in entries)
         self._execute("PRAGMA journal_mode = wal")
@@ -214,143 +243,167 @@ class Database:
             TemporaryStorageError: another process is reading, or the disk is full.
             StorageError: the disk has failed, or the file was removed or replaced.
         """
-        self._prepare_write(_wal_bytes(self._path))
+        self.check()
+        size_bytes = wal_bytes(self.path)
+        self._prepare_write(size_bytes)
         try:
-            self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            self._connection.wal_checkpoint()  # the slow part, which locks nobody out
+            # A truncation gives up the reserve for an instant, in which a full disk would take it.
+            is_reserve = self._has_reserve and size_bytes <= RESERVED_BYTES
+            is_kept = is_reserve and free_bytes(self.path.parent) < FREE_BYTES_MIN
+            mode = apsw.SQLITE_CHECKPOINT_RESTART if is_kept else apsw.SQLITE_CHECKPOINT_TRUNCATE
+            self._connection.set_busy_timeout(0)  # a reader must not delay the next commit
+            self._connection.wal_checkpoint(mode=mode)
+            self.log_bytes = 0
         except apsw.Error as error:
             raise self._error_of(error) from error
-        if self._last_stat is not None:
-            self._last_stat = self._stat_in_place(self._last_stat)
+        finally:
+            self._connection.set_busy_timeout(BUSY_TIMEOUT_MS)
+            self._note_write(is_checkpoint=True)
 
     def check(self) -> None:
-        """Check that the database file is still in place, and was not overwritten.
+        """Check that the database's files are still in place, and were not overwritten.
 
         Raises:
             TemporaryStorageError: the file cannot be read now.
             ReplacedDatabaseError: another database has replaced the file.
             StorageError: the file was removed.
         """
-        if (before := self._last_stat) is None:
-            return
-        now = self._stat_in_place(before)
-        if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
-            self._check_content()
-            self._last_stat = now
+        if self._files is not None and not self._is_abandoned:
+            with self._storage_errors():
+                self._files.check(self.mark, self._check_pages)
 
-    def _stat_in_place(self, before: os.stat_result) -> os.stat_result:
-        try:
-            now = self._path.stat()
-        except OSError as error:
-            sentence = f"{self._path} disappeared while in use ({error.strerror})"
-            raise StorageError(sentence) from error
-        if not os.path.samestat(now, before):
-            raise ReplacedDatabaseError(f"{self._path} was replaced while in use")
-        return now
+    def follow_others(self) -> None:
+        """Like ``check``, and catch up with what other programs have done to the files."""
+        self.check()
+        if self._is_writable and not self._is_abandoned:
+            self._prepare_write(0)
+            self._notice_edits()
+            if not wal_bytes(self.path):  # its truncation has freed the reserve
+                self._reserve()
+            self._save_lost_log()
 
-    def _check_content(self) -> None:
-        """Raise ReplacedDatabaseError if another program has overwritten the database file.
-
-        The file counts as overwritten if it holds no valid tree, or if the ``user_version`` in its
-        header is not the one that this process expects.
-        """
+    def _check_pages(self) -> None:
         connect = _connect if self._is_writable else schema.connect_without_writing
         try:
             # Use a new connection: the open one does not notice that its file was overwritten.
-            with closing(connect(self._path)) as other:
-                found = examine(other, partial(connect, self._path))
-                if found is None or other.pragma("user_version") != self.mark:
-                    raise DamagedDatabaseError("it contains another tree")
+            with closing(connect(self.path)) as other:
+                examine(other, partial(connect, self.path))
         except _SIGNS_OF_ANOTHER_FILE as error:
-            reason = f"{self._path} was overwritten while in use: {error}"
+            reason = f"{self.path} was overwritten while in use: {error}"
             raise ReplacedDatabaseError(reason) from error
         except apsw.Error as error:
-            raise TemporaryStorageError(f"cannot read {self._path}: {error}") from error
+            raise TemporaryStorageError(f"cannot read {self.path}: {error}") from error
+
+    def _write(self, statements: list[tuple[str, Row]]) -> None:
+        self._notice_edits()
+        must_check = self.is_edited and self._fault() is None  # an edit may be unfinished
+        for statement, values in statements:
+            self._execute(statement, values)
+        if must_check and (fault := self._fault()):
+            raise StorageError(f"the last changes do not fit another program's edit: {fault}")
+
+    def _notice_edits(self) -> None:
+        if self.fingerprint is None or self.is_edited:
+            return
+        [(version,)] = self._execute("PRAGMA data_version")
+        if version != self._data_version:
+            self._data_version = version
+            with suppress(StorageError):
+                if fingerprint_of(tree_of(self._connection).entries()) == self.fingerprint:
+                    return
+            self.is_edited = True
+            log.warning("another program has edited the database: restart pmxcfs to serve the edit")
+
+    def _fault(self) -> StorageError | None:
+        """Return why no daemon would start with the rows; None if they are valid."""
+        try:
+            Memdb(tree_of(self._connection), 0)
+        except StorageError as error:
+            return error
+        return None
+
+    def _save_lost_log(self) -> None:
+        if self._files is not None and self._files.has_lost_log and self.log_bytes:
+            self.checkpoint()
+
+    def _on_commit(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
+        before, self.log_bytes = self.log_bytes, pages * self._page_bytes
+        self.written_bytes += self.log_bytes - (before if before < self.log_bytes else 0)
+        return apsw.SQLITE_OK
+
+    def _reserve(self) -> None:
+        if self._files is not None and self.fingerprint is not None:
+            self._has_reserve = self._files.reserve(RESERVED_BYTES)
+            self.room_bytes = RESERVED_BYTES - self.log_bytes if self._has_reserve else 0
+
+    def _note_write(self, *, is_checkpoint: bool = False) -> None:
+        self._reserve()
+        if self._files is not None:
+            with self._storage_errors():
+                self._files.note_write(is_checkpoint=is_checkpoint)
 
     def abandon_file(self) -> None:
         """Make ``close`` skip the checkpoint, e.g. because another program replaced the file."""
-        self._last_stat = None
+        self._is_abandoned = True
         if self._is_writable:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
     def close(self) -> None:
         """Close the database. SQLite removes its WAL files unless another process is reading it."""
-        if self._is_writable and self._last_stat is not None:
+        if self._is_writable and self._files is not None and not self._is_abandoned:
             try:
-                self._prepare_write(_wal_bytes(self._path))
+                self.check()
+                self._prepare_write(wal_bytes(self.path))
                 with suppress(apsw.Error):  # the WAL remains, and is checkpointed at the next start
                     self._connection.wal_checkpoint()
-            except FullDiskError:
+            except StorageError:
                 self.abandon_file()
         self._connection.close(True)
-        if self._file is not None:
-            self._file.close()
+        if self._files is not None:
+            self._files.close()
+            self._files = None
 
     def _mark_in_file(self) -> int:
         """Return the mark without the write-ahead log. A checkpoint by any process changes it."""
-        try:
-            return self.mark if self._file is None else wal.mark_in_open(self._file)
-        except OSError as error:
-            raise storage_error_class(error)(f"cannot read it: {error.strerror}") from error
+        with self._storage_errors():
+            return self.mark if self._files is None else wal.mark_in_open(self._files.main)
 
     def _prepare_write(self, size_bytes: int) -> None:
         """Check that the disk has room for a write, and reopen the database if it is read-only.
 
         Raise StorageError if either fails.
         """
-        if self._last_stat is not None:
-            guard_against_sigbus(self._path, size_bytes)
+        if self._files is not None:
+            guard_against_sigbus(self.path, size_bytes)
         if not self._is_writable:
-            check_free_space(self._path.parent)
+            check_free_space(self.path.parent)
             self._connection.close(True)  # first, since closing drops all locks of this process
-            with _connection_to(self._path, _connect) as connection:
+            with _connection_to(self.path, _connect) as connection:
                 schema.harden(connection)
                 prepare(connection)
-            self._connection, self._is_writable = connection, True
+            connection.set_wal_hook(self._on_commit)
+            self._connection, self._is_writable, self._data_version = connection, True, None
 
-    def _write(self, change: Change) -> None:
-        before, after = change.before, change.after
-        if after is None:
-            if before is not None:
-                self._change_row(schema.DELETE, (signed(change.inode),))
-        elif before is None:
-            self._execute(
-                schema.INSERT, (signed(after.inode), *columns_of(after), after.data or None)
-            )
-        else:
-            self._change_row(schema.UPDATE, (*columns_of(after), signed(after.inode)))
-            if before.data is not after.data and before.data != after.data:
-                self._change_row(schema.UPDATE_DATA, (after.data or None, signed(after.inode)))
-
-    def _change_row(self, statement: str, values: Row) -> None:
-        self._execute(statement, values)
-        if self._connection.changes() != 1:
-            raise StorageError(f"the row of inode {values[-1]} is missing")
-
-    def _execute(self, statement: str, values: Row = ()) -> None:
-        try:
+    def _execute(self, statement: str, values: Row = ()) -> list[Row]:
+        with self._storage_errors():
             # apsw would finish a statement with unread rows while it holds the GIL.
-            self._connection.execute(statement, values).fetchall()
+            return self._connection.execute(statement, values).fetchall()
+
+    @contextmanager
+    def _storage_errors(self) -> Iterator[None]:
+        try:
+            yield
         except apsw.Error as error:
             raise self._error_of(error) from error
+        except OSError as error:
+            raise storage_error_class(error)(f"cannot read {self.path}: {error}") from error
 
     def _error_of(self, error: apsw.Error) -> StorageError:
         kind = storage_error_class(error, self._connection.system_errno)
         if kind is FullDiskError and isinstance(error, apsw.IOError):  # as SQLite reports a quota
             return kind(f"the disk is full ({os.strerror(self._connection.system_errno)})")
         return kind(f"{type(error).__name__}: {error}")
-
-
-def _make_private(path: Path) -> None:
-    """Create the file if it is missing, and make it readable only by its owner."""
-    try:
-        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-    except FileExistsError:
-        try:
-            if stat.S_IMODE(path.stat().st_mode) != 0o600:
-                path.chmod(0o600)
-        except OSError as error:
-            if storage_error_class(error) is not FullDiskError:  # a full ZFS refuses even this
-                raise
 
 
 def _connect(path: Path) -> apsw.Connection:
@@ -377,20 +430,13 @@ def _connection_to(
         if connection is not None:
             system_errno = connection.system_errno
             # The damage may be in the WAL. A checkpoint would copy it into an intact database.
-            if is_damaged and _wal_bytes(path):
+            if is_damaged and wal_bytes(path):
                 connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             connection.close(True)
         if is_damaged:
             raise DamagedDatabaseError(str(error)) from error
         check_free_space(path.parent)  # a full disk causes many different SQLite errors
         raise storage_error_class(error, system_errno)(str(error)) from error
-
-
-def _wal_bytes(path: Path) -> int:
-    try:
-        return Path(f"{path}-wal").stat().st_size
-    except OSError:
-        return 0
 
 
 def _size_bytes(change: Change) -> int:
@@ -413,12 +459,12 @@ def _open_briefly(path: Path) -> Iterator[Database]:
     database = Database.open(path, now_s=0)
     try:
         yield database
-        if _wal_bytes(path):
+        if wal_bytes(path):
             database.checkpoint()
     finally:
         database.abandon_file()
         database.close()
-        if not _wal_bytes(path):
+        if not wal_bytes(path):
             for suffix in ("-wal", "-shm"):
                 with suppress(OSError):
                     Path(f"{path}{suffix}").unlink()
@@ -457,7 +503,7 @@ def prepare(connection: apsw.Connection) -> None:
         raise StorageError(
             f"the database cannot use a write-ahead log: its SQLite journal mode is {mode!r}"
         )
-    connection.pragma("synchronous", "full")  # the journal drops changes once they are committed
+    connection.pragma("synchronous", "normal")  # only checkpoints and ``Database.sync`` sync
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("cache_size", -CACHE_KIB)
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)

@@ -20,12 +20,12 @@ CHECK_PERIOD_S = 1.0
 
 
 class DiskProgress:
-    """Numbers the batches of changes, and follows them to the journal or the database.
+    """Numbers the batches of changes, and follows them to the database.
 
     Attributes:
         added: the number of the newest batch.
         taken: the newest batch that the writer has begun to store.
-        stored: the newest batch that is in the state directory, with all before it.
+        stored: the newest batch that is committed, with all before it.
         trouble: why the last update of the database has failed; None if it has succeeded.
         timeout_s: how long the disk may be silent before changes are refused.
         checked: set and replaced every second while the writer is busy, and once afterwards.
@@ -40,9 +40,9 @@ class DiskProgress:
         self._firsts: deque[tuple[int, float]] = deque()
         self._failures = 0
         self._has_grace = True
-        # The checks that each worker's call has outlasted. A clock would also count the time in
+        # The checks that the running call has outlasted. A clock would also count the time in
         # which this process was suspended.
-        self._checks_of: dict[object, int] = {}
+        self._checks: int | None = None
         self._call_began = trio.Event()
 
     def add(self) -> None:
@@ -57,18 +57,16 @@ class DiskProgress:
         return self.taken
 
     def note_stored(self, number: int) -> None:
-        """Record that the journal or the database has all batches up to a number from ``take``."""
+        """Record that the database has all batches up to a number from ``take``."""
         self.stored = max(self.stored, number)
         while self._firsts and self._firsts[0][0] <= number:
             self._firsts.popleft()
 
-    def note_call(self, worker: object, *, is_running: bool) -> None:
-        """Record the beginning or the end of a worker's call that can block on the disk."""
+    def note_call(self, *, is_running: bool) -> None:
+        """Record the beginning or the end of a call that can block on the disk."""
+        self._checks = 0 if is_running else None
         if is_running:
-            self._checks_of[worker] = 0
             self._call_began.set()
-        else:
-            self._checks_of.pop(worker, None)
 
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
@@ -77,7 +75,7 @@ class DiskProgress:
         self._failures += 1
         if self._failures == FAILURES_UNLOGGED_MAX + 1:
             log.warning(
-                "cannot write to the database: changes stay in the journal until the database is "
+                "cannot write to the database: changes stay in the spool until the database is "
                 "writable again",
                 error=str(error),
             )
@@ -96,7 +94,7 @@ class DiskProgress:
     @property
     def silent_s(self) -> float:
         """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
-        return (max([1, *self._checks_of.values()]) - 1) * CHECK_PERIOD_S
+        return ((self._checks or 1) - 1) * CHECK_PERIOD_S
 
     @property
     def persistent_error(self) -> str | None:
@@ -115,12 +113,12 @@ class DiskProgress:
         """Warn of a silent disk, and call ``on_check`` every second while the writer is busy."""
         is_silent = False
         while True:
-            if not self._checks_of:
+            if self._checks is None:
                 await self._call_began.wait()
             self._call_began = trio.Event()
             await trio.sleep(CHECK_PERIOD_S)
-            for worker in self._checks_of:
-                self._checks_of[worker] += 1
+            if self._checks is not None:
+                self._checks += 1
             was_silent, is_silent = is_silent, self.silent_s >= DISK_DELAY_S_NORMAL
             if was_silent and not is_silent:
                 log.info("the disk is responding again")

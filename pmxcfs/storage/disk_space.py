@@ -18,7 +18,7 @@ from pmxcfs.errors import FullDiskError
 FREE_BYTES_MIN = 4 * 1024 * 1024
 """A disk with less free space counts as full. It is twice the largest file, plus overhead."""
 
-_PLENTY_BYTES = 256 * 1024 * 1024
+_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 _BTRFS, _ZFS, _BCACHEFS = 0x9123683E, 0x2FC12FC1, 0xCA451A4E
 _COPY_ON_WRITE = (_BTRFS, _ZFS, _BCACHEFS)
 _PAGE_BYTES = 4096
@@ -43,25 +43,25 @@ def check_free_space(directory: Path, size_bytes: int = 0) -> None:
             raise FullDiskError(f"the disk is full ({error.strerror})") from error
 
 
-def can_reserve(descriptor: int) -> bool:
-    """Whether the allocated part of a file can still be overwritten when the disk is full.
-
-    A copy-on-write file system needs new blocks for each write. It reports success for a
-    preallocation all the same.
-    """
-    facts = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
-    return _libc.fstatfs(descriptor, facts) == 0 and facts[0] not in _COPY_ON_WRITE
+def free_bytes(directory: Path) -> int:
+    """Return the free space that a file system reports; 0 if it reports none."""
+    try:
+        space = os.statvfs(directory)
+    except OSError:
+        return 0
+    return space.f_bavail * space.f_frsize
 
 
 def try_to_reserve(descriptor: int, size_bytes: int) -> bool:
-    """Allocate the beginning of a file, if that is quick and the disk has plenty of free space."""
-    with suppress(OSError):
-        space = os.fstatvfs(descriptor)
-        if space.f_bavail * space.f_frsize >= _PLENTY_BYTES and can_reserve(descriptor):
-            # Where the file system lacks this call, posix_fallocate would write to every block.
-            start, length = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
-            return bool(_libc.fallocate64(descriptor, 0, start, length) == 0)
-    return False
+    """Allocate the beginning of a file, and keep its size; return whether SQLite can rely on that.
+
+    A copy-on-write file system needs new blocks for each write, though it reports success.
+    """
+    facts = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
+    if _libc.fstatfs(descriptor, facts) or facts[0] in _COPY_ON_WRITE or facts[1] < _PAGE_BYTES:
+        return False
+    start, length = ctypes.c_int64(0), ctypes.c_int64(size_bytes)
+    return bool(_libc.fallocate64(descriptor, _KEEP_SIZE, start, length) == 0)
 
 
 def guard_against_sigbus(database: Path, size_bytes: int = 0) -> None:

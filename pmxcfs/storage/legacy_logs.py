@@ -1,15 +1,17 @@
 """Reads the logs that a crash of an earlier release has left in a format of its own.
 
-0.3.0 had a spool without checksums. The first releases had another ``config.db-redo``, and
+Up to 0.4.0, the latest changes were in a journal, ``config.db-redo``. 0.3.0 had a spool without
+checksums. The first releases had another format of ``config.db-redo``, and
 ``config.db-base`` with checksums of ``config.db``, which reveal whether that was replaced.
 """
 
 import struct
 from array import array
+from collections.abc import Iterable
 from pathlib import Path
 from zlib import crc32
 
-from pmxcfs.storage.journal import RECORD, records_in
+from pmxcfs.storage.spool import RECORD, records_in
 from pmxcfs.tree.state import AppliedMessage
 
 BASE_SUFFIX = "-base"
@@ -26,10 +28,35 @@ is followed by a checksum for each database sector, and a checksum of the ``-bas
 _SECTOR_BYTES = 512
 _EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
 
-_SALT = slice(16, 24)
-_LOG_HEADER_BYTES = 32
-_FRAME = struct.Struct(">II8s8x")
-"""The layout of a write-ahead log. Source: SQLite's file format, "WAL File Format"."""
+_HALF_BYTES = 8 * 1024 * 1024
+_HALF = struct.Struct("<8sIIQ8s16xI")
+"""Source: docs/protocol/filesystem.md, "Logs of earlier releases"."""
+
+Messages = list[AppliedMessage]
+
+
+def journal_in(content: bytes) -> tuple[dict[int, Messages], Messages, bytes] | None:
+    """Return a journal's ``replays``, ``changes`` and ``writer`` (see ``Log``), if it is one."""
+    halves = {}
+    for at in (0, _HALF_BYTES):
+        half = memoryview(content)[at : at + _HALF_BYTES]
+        if len(half) >= _HALF.size:
+            magic, number, *fields, checksum = _HALF.unpack_from(half)
+            if magic == b"pmxjrnl1" and crc32(half[: _HALF.size - 4]) == checksum:
+                halves[number] = fields, list(records_in(half[_HALF.size :], number))
+    if not halves:
+        return None
+    first, last = min(halves), max(halves)
+    (follows, has_caught_up, writer), records = halves[last]
+    changes = [message for message, _ in records]
+    replays = {last: changes} if has_caught_up else {last - 1: [], last: changes}
+    if first != last and not has_caught_up:
+        _, records = halves[first]
+        earlier = [message for message, _ in records]
+        changes = earlier + changes
+        # A power failure can lose the end of the earlier half.
+        replays[first] = changes if follows == (records[-1][1] if records else first) else earlier
+    return dict(sorted(replays.items())), changes, writer if any(writer) else b""
 
 
 def spool_records_in(content: bytes) -> list[AppliedMessage]:
@@ -63,7 +90,7 @@ def messages_in(content: bytes) -> list[AppliedMessage]:
     return messages[: min(ends, default=len(messages))]
 
 
-def has_foreign_log(path: Path) -> bool:
+def has_foreign_log(path: Path, salt: bytes, frames: Iterable[tuple[int, int, bytes]]) -> bool:
     """Whether the write-ahead log beside a database was written for a different database.
 
     When an earlier release began a log, it stored checksums of the database in ``config.db-base``.
@@ -71,39 +98,25 @@ def has_foreign_log(path: Path) -> bool:
     Return false if ``config.db-base`` is missing or damaged, or was written for another log.
     """
     try:
-        base, log = Path(f"{path}{BASE_SUFFIX}").read_bytes(), Path(f"{path}-wal").read_bytes()
-    except FileNotFoundError:
+        base = Path(f"{path}{BASE_SUFFIX}").read_bytes()
+    except OSError:
         return False
     content, checksum = base[:-4], base[-4:]
     is_valid = crc32(content).to_bytes(4, "little") == checksum
-    if not is_valid or content[:16] != _BASE_MAGIC + log[_SALT]:
+    if not is_valid or content[:16] != _BASE_MAGIC + salt:
         return False
     # Each sector must match either its checksum or its copy in the log: a crash during a checkpoint
     # leaves some of each. Only content is compared, so a copy of the directory works on any host.
-    return not _wal_explains_changes(
-        log, array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes())
-    )
-
-
-def _wal_explains_changes(log: bytes, before: "array[int]", now: "array[int]") -> bool:
-    """Whether a write-ahead log accounts for all differences between two states of a database.
-
-    ``before`` and ``now`` are the checksums of the database's sectors in the two states.
-    """
+    before, now = array("I", content[_BASE_HEADER_BYTES:]), _sums_of(path.read_bytes())
     written, sizes = dict[int, set[int]](), set[int]()
-    page_bytes = int.from_bytes(log[8:12]) or 1
-    sectors, frame_bytes = page_bytes // _SECTOR_BYTES, _FRAME.size + page_bytes
-    for at in range(_LOG_HEADER_BYTES, len(log) - frame_bytes + 1, frame_bytes):
-        number, size, salt = _FRAME.unpack_from(log, at)
-        if salt != log[_SALT]:
-            break
-        sizes.add(size * sectors)
-        page = _sums_of(log[at + _FRAME.size : at + frame_bytes])
-        for each, checksum in enumerate(page, (number - 1) * sectors):
-            written.setdefault(each, set()).add(checksum)
+    for number, page_count, page in frames:
+        sums = _sums_of(page)
+        sizes.add(page_count * len(sums))
+        for each, crc in enumerate(sums, (number - 1) * len(sums)):
+            written.setdefault(each, set()).add(crc)
     if len(now) < len(before) and len(now) not in sizes:
-        return False
-    return all(
+        return True
+    return not all(
         (at < len(before) and each == before[at])
         or each in written.get(at, ())
         or (at >= len(before) and each == _EMPTY_SECTOR)

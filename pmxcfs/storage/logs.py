@@ -1,8 +1,9 @@
-"""Finds a database's journal and spools, reads each format, and keeps the logs that are left out.
+"""Finds a database's logs, tells their formats apart, and keeps those that are left out.
 
 Source: docs/protocol/filesystem.md, "Crash recovery".
 """
 
+import errno
 import hashlib
 import itertools
 import os
@@ -12,20 +13,25 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, RUN_DIR, STATE_DIR
-from pmxcfs.process.files import write_atomically
-from pmxcfs.storage import journal, legacy_logs, spool, wal
+from pmxcfs.process.files import sync, write_atomically
+from pmxcfs.storage import legacy_logs, spool, wal
 from pmxcfs.tree.state import AppliedMessage
 
 POINTER_NAME = ".pmxcfs.spool"
 """A file beside the database that tells tools of a run directory other than the default."""
 
+REDO_SUFFIX = "-redo"
+"""A log beside its database: an earlier release's journal, or the spool in a backup."""
+
 _HEAD_BYTES = 8192
+_DAMAGE = (errno.EIO, errno.EUCLEAN, errno.EBADMSG, errno.ESTALE, errno.EISDIR, errno.ELOOP)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Log:
-    """A journal or a spool, of any release.
+    """A spool, or a log of an earlier release.
 
     Attributes:
         replays: for each mark that its database can have, oldest first, the records to replay.
@@ -44,15 +50,6 @@ class Log:
     is_damaged: bool = False
     is_borrowed: bool = False
 
-    def covers(self, mark: int) -> bool:
-        """Whether a database with this mark is at a place in this log, or shortly after its end."""
-        return bool(self.replays) and 0 < min(self.replays) <= mark < self.end + journal.AHEAD_MAX
-
-    @property
-    def end(self) -> int:
-        """The highest mark in it."""
-        return max(self.replays, default=0)
-
 
 def parse_log(path: Path, content: bytes) -> Log:
     """Read a log. This is the only place that tells the formats apart."""
@@ -60,10 +57,8 @@ def parse_log(path: Path, content: bytes) -> Log:
         writer, _, records, is_damaged = spool.parse(content)
     elif content.startswith(legacy_logs.SPOOL_MAGIC):
         writer, records, is_damaged = b"", legacy_logs.spool_records_in(content), False
-    elif halves := journal.halves_in(content):
-        replays = {mark: journal.messages_after(halves, mark) for mark in journal.marks_of(halves)}
-        changes = [each for half in halves if half.number in replays for each in half.messages]
-        return Log(path, content, replays, changes, halves[-1].writer)
+    elif journal := legacy_logs.journal_in(content):
+        return Log(path, content, *journal)
     else:
         # The first releases had no marks, and their old records can reappear after a power failure.
         messages = legacy_logs.messages_in(content)
@@ -75,19 +70,32 @@ def parse_log(path: Path, content: bytes) -> Log:
 
 
 def read_logs(database: Path, run_dir: Path | None = None) -> list[Log]:
-    """Return a database's logs, the journal first. A daemon names its run directory."""
+    """Return a database's logs, the one beside it first. A daemon names its run directory."""
     logs, spools = [], _spools_near(database, run_dir or RUN_DIR)
-    for path, is_own in [(journal_of(database), True), *spools]:
-        with suppress(FileNotFoundError):
+    for path, is_own in [(redo_of(database), True), *spools]:
+        try:
             log = parse_log(path, path.read_bytes())
-            if is_own or log.replays.keys() & {wal.mark_in(database)} - {0}:
+            if is_own or log.replays.keys() & _marks_of(database):
                 logs.append(replace(log, is_borrowed=not is_own))
+        except OSError as error:
+            if error.errno in _DAMAGE:
+                get_logger("database").warning(
+                    "ignored an unreadable log: check the file system, and remove that file",
+                    path=str(path),
+                    error=error.strerror,
+                )
+            elif error.errno != errno.ENOENT:
+                raise
     return logs
 
 
-def journal_of(database: Path) -> Path:
-    """Return the path of a database's journal."""
-    return Path(f"{database}{journal.SUFFIX}")
+def _marks_of(database: Path) -> set[int]:
+    return {wal.mark_in(database), *wal.marks_in(wal.content_of(database))} - {0}
+
+
+def redo_of(database: Path) -> Path:
+    """Return the path of the log beside a database."""
+    return Path(f"{database}{REDO_SUFFIX}")
 
 
 def spool_of(database: Path, run_dir: Path) -> Path:
@@ -166,6 +174,14 @@ def take_over(database: Path, run_dir: Path, spools: Sequence[Log], source: Log 
     return path
 
 
+def remove_beside(database: Path) -> None:
+    """Remove the log beside a database for good, once the database has synced its changes."""
+    with suppress(OSError):  # the next recovery judges a leftover again
+        Path(f"{database}{legacy_logs.BASE_SUFFIX}").unlink(missing_ok=True)
+        redo_of(database).unlink()
+        sync(database.parent)
+
+
 def remove_pointer(database: Path) -> None:
     """Remove the pointer to the run directory, unless that still has a log of the database."""
     with suppress(OSError):
@@ -184,8 +200,8 @@ def set_aside(database: Path, log: Log, now_s: int) -> Path:
 
     On a full disk, a spool stays in the run directory. The next recovery tries again.
     """
-    kept = _unused(journal_of(database), now_s)
-    if log.path == journal_of(database):
+    kept = _unused(redo_of(database), now_s)
+    if log.path == redo_of(database):
         return log.path.rename(kept)
     try:
         write_atomically(kept, log.content)
@@ -206,7 +222,7 @@ def discard(log: Log) -> None:
 def left_out_logs(database: Path, run_dir: Path | None = None) -> list[Path]:
     """Return the logs that were set aside, and that no operator has removed yet."""
     spools = [spool_of(database, each) for each in _run_dirs(database, run_dir)]
-    logs = (Path(f"{database}-wal"), journal_of(database), *spools)
+    logs = (Path(f"{database}-wal"), redo_of(database), *spools)
     return [kept for each in logs for kept in sorted(each.parent.glob(f"{each.name}.*[0-9]"))]
 
 

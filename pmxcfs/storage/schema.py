@@ -7,10 +7,11 @@ Source: docs/protocol/filesystem.md, "Database".
 """
 
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from errno import EDQUOT, EMFILE, ENFILE, ENOMEM, ENOSPC
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeAlias
 from urllib.parse import quote_from_bytes
@@ -18,7 +19,7 @@ from urllib.parse import quote_from_bytes
 import apsw
 
 from pmxcfs.errors import DamagedDatabaseError, FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, combine_changes
 from pmxcfs.tree.tree import Tree
 
 Row: TypeAlias = tuple[Any, ...]
@@ -42,13 +43,13 @@ SELECT = """
 SELECT inode, parent, version, writer, mtime, type, CAST(name AS BLOB), CAST(data AS BLOB)
 FROM tree ORDER BY inode
 """
-INSERT = "INSERT INTO tree VALUES (?, ?, ?, ?, ?, ?, CAST(? AS TEXT), ?)"
-UPDATE = """
-UPDATE tree SET parent = ?, version = ?, writer = ?, mtime = ?, type = ?, name = CAST(? AS TEXT)
-WHERE inode = ?
+_VALUES = "(?, ?, ?, ?, ?, ?, CAST(? AS TEXT), ?)"
+INSERT = f"INSERT INTO tree VALUES {_VALUES}"
+_OR_UPDATE = """
+ON CONFLICT (inode) DO UPDATE SET parent = excluded.parent, version = excluded.version,
+writer = excluded.writer, mtime = excluded.mtime, type = excluded.type, name = excluded.name
 """
-UPDATE_DATA = "UPDATE tree SET data = ? WHERE inode = ?"
-DELETE = "DELETE FROM tree WHERE inode = ?"
+_STATEMENT_ROWS_MAX = 64
 
 _U32 = 2**32 - 1
 _U64 = 2**64 - 1
@@ -93,6 +94,31 @@ def columns_of(entry: Entry) -> tuple[int | bytes, ...]:
         EntryType.FILE if is_root else entry.type,
         ROOT_NAME if is_root else entry.name,
     )
+
+
+def statements_for(changes: Iterable[Change]) -> Iterator[tuple[str, Row]]:
+    """Yield the SQL that stores changes, with its values.
+
+    A statement has many rows: after each, the thread waits for the GIL while it has the write lock.
+    """
+    removed, stamped, written, created = (list[Row]() for _ in range(4))
+    for change in combine_changes(changes):
+        before, after = change.before, change.after
+        if after is None:
+            removed.append((signed(change.inode),))
+        else:
+            rows = created if before is None else stamped if before.data == after.data else written
+            rows.append((signed(after.inode), *columns_of(after), after.data or None))
+    for statement, values, rows in (
+        ("DELETE FROM tree WHERE inode IN (?{})", "?", removed),
+        (INSERT + "{}" + _OR_UPDATE, _VALUES, stamped),
+        (INSERT + "{}" + _OR_UPDATE + ", data = excluded.data", _VALUES, written),
+        (INSERT + "{}", _VALUES, created),
+    ):
+        while rows:  # powers of two, so that SQLite's cache has few statements
+            count = min(_STATEMENT_ROWS_MAX, 1 << len(rows).bit_length() - 1)
+            yield statement.format(f", {values}" * (count - 1)), tuple(chain(*rows[:count]))
+            del rows[:count]
 
 
 def signed(number: int) -> int:
@@ -180,8 +206,7 @@ def harden(connection: apsw.Connection) -> None:
 def schema_faults(connection: apsw.Connection) -> list[str]:
     """Return the problems in a database's schema, without reading any row.
 
-    A zero-byte file is a new database, and has no problems. Any other must have the table ``tree``,
-    and nothing else except SQLite's statistics tables.
+    A zero-byte file is a new database, and has no problems. Any other must have the table ``tree``.
     """
     if not connection.pragma("page_count"):
         # SQLite treats a file of one byte as empty.
@@ -189,25 +214,23 @@ def schema_faults(connection: apsw.Connection) -> list[str]:
         return ["the file is only one byte long"] if path and Path(path).stat().st_size else []
     if (encoding := connection.pragma("encoding")) != "UTF-8":
         return [f"the database's text encoding is {encoding} instead of UTF-8"]
-    objects = [
-        (_text(kind), _text(name), root, _text(sql))
-        for kind, name, root, sql in connection.execute(_SCHEMA)
+    for kind, name, root, sql in list(connection.execute(_SCHEMA)):
+        if (_text(kind), _text(name)) == ("table", TABLE):
+            return _declaration_faults(connection, root, _text(sql))
+    return [
+        f"the database has no table {TABLE!r}; it may have been copied without its -wal file",
+        *spare_objects(connection),
     ]
-    faults = [
-        f"the database contains an unexpected {kind} {name!r}"
-        for kind, name, _, _ in objects
-        if kind != "table" or not (name == TABLE or name.startswith(_STATISTICS))
+
+
+def spare_objects(connection: apsw.Connection) -> list[str]:
+    """Describe the other tables, indexes, views and triggers. The last two are never executed."""
+    return [
+        f"the database contains an unexpected {_text(kind)} {_text(name)!r}"
+        for kind, name, _, _ in connection.execute(_SCHEMA)
+        if (_text(kind), _text(name)) != ("table", TABLE)
+        and not _text(name).startswith(_STATISTICS)
     ]
-    declarations = [
-        (root, sql) for kind, name, root, sql in objects if (kind, name) == ("table", TABLE)
-    ]
-    if not declarations:
-        return [
-            f"the database has no table {TABLE!r}; it may have been copied without its -wal file",
-            *faults,
-        ]
-    ((root, sql),) = declarations
-    return _declaration_faults(connection, root, sql) + faults
 
 
 def page_faults(connection: apsw.Connection, at_most: int = 1) -> list[str]:

@@ -1,14 +1,13 @@
 """The spool: a redo log in the run directory, with everything that the database lacks.
 
 The run directory is in memory, so the event loop can write to it. The spool survives a crash of the
-daemon, but not a reboot. It has the journal's records, and further ones for what no message can
-replay.
+daemon, but not a reboot. Most records are the messages that made the changes.
 
 Source: docs/protocol/filesystem.md, "Spool".
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -19,7 +18,6 @@ from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.replication.events import Commit, Effect, KeepTree, StorePast
-from pmxcfs.storage import journal
 from pmxcfs.storage.kept.encoding import decode_keeping, encode_keeping
 from pmxcfs.tree.entry import Change, Entry, Inode
 from pmxcfs.tree.operations import decode_update, encode_update
@@ -43,6 +41,12 @@ ENTRIES: Final = 0x10003
 COPY: Final = 0x10004
 OWNER: Final = 0x10005
 
+RECORD: Final = Struct("<IQ5I")
+"""A record's header: the payload size, then the other fields of ``AppliedMessage`` in order."""
+
+_CHECKED_HEADER_BYTES: Final = RECORD.size + 4
+_WRITER_BYTES: Final = 8
+
 _ENTRY: Final = Struct("<QI")
 """An inode, and the size of the encoded entry that follows; 0 if it was removed."""
 
@@ -65,13 +69,13 @@ class Spool:
         last_mark: the number of the last ``Mark`` that it has taken; None if there is none.
     """
 
-    def __init__(self, path: Path, database: Path, writer: bytes) -> None:
+    def __init__(self, path: Path, database: Path) -> None:
         self.is_intact = False
         self.error: str | None = None
         self.last_mark: int | None = None
         self._path = path
         self._name = os.fspath(path)
-        self._header = [MAGIC, *_record(OWNER, [writer, bytes(database)])]
+        self._header = [MAGIC, *_record(OWNER, [os.urandom(_WRITER_BYTES), bytes(database)])]
         self._descriptor = self._inode = -1
         self._size_bytes = self._size_bytes_max = 0
 
@@ -180,7 +184,15 @@ def _record(subtype: int, payload: list[bytes]) -> list[bytes]:
 
 
 def _checksummed(record: AppliedMessage) -> list[bytes]:
-    header = journal.header_of(record)
+    header = RECORD.pack(
+        len(record.payload),
+        record.version,
+        record.root_writer,
+        record.root_mtime,
+        record.writer,
+        record.time,
+        record.subtype,
+    )
     return [header, crc32(record.payload, crc32(header)).to_bytes(4, "little"), record.payload]
 
 
@@ -192,18 +204,37 @@ def _encode_changes(commit: Commit) -> list[bytes]:
     return parts
 
 
+def records_in(
+    content: memoryview, chain: int | None = None
+) -> Iterator[tuple[AppliedMessage, int]]:
+    """Yield records with their checksums, up to the first invalid one.
+
+    With ``chain``, each checksum is seeded with the previous one, and the first with ``chain``.
+    """
+    at = 0
+    while at + _CHECKED_HEADER_BYTES <= len(content):
+        size_bytes, *fields = RECORD.unpack_from(content, at)
+        header_end, at = at + RECORD.size, at + _CHECKED_HEADER_BYTES
+        payload = bytes(content[at : at + size_bytes])
+        checksum = crc32(payload, crc32(content[header_end - RECORD.size : header_end], chain or 0))
+        if len(payload) < size_bytes or content[header_end:at] != checksum.to_bytes(4, "little"):
+            return  # the record is incomplete, or left over from an earlier use of the file
+        yield AppliedMessage(*fields, *[payload]), checksum
+        chain, at = None if chain is None else checksum, at + size_bytes
+
+
 def parse(content: bytes) -> tuple[bytes, Path | None, list[AppliedMessage], bool]:
     """Return a spool's writer, its database, its valid records, and whether it is damaged.
 
     A last record that a crash has left incomplete is no damage.
     """
-    records = [record for record, _ in journal.records_in(memoryview(content)[len(MAGIC) :])]
-    end = len(MAGIC) + sum(journal.RECORD_HEADER_BYTES + len(each.payload) for each in records)
-    next_bytes = journal.RECORD_HEADER_BYTES + int.from_bytes(content[end : end + 4], "little")
+    records = [record for record, _ in records_in(memoryview(content)[len(MAGIC) :])]
+    end = len(MAGIC) + sum(_CHECKED_HEADER_BYTES + len(each.payload) for each in records)
+    next_bytes = _CHECKED_HEADER_BYTES + int.from_bytes(content[end : end + 4], "little")
     is_damaged = end + next_bytes <= len(content)
     if not records or records[0].subtype != OWNER:
         return b"", None, [], True
-    owner, size_bytes = records[0].payload, journal.WRITER_BYTES
+    owner, size_bytes = records[0].payload, _WRITER_BYTES
     return owner[:size_bytes], Path(os.fsdecode(owner[size_bytes:])), records[1:], is_damaged
 
 
@@ -227,12 +258,12 @@ def fingerprint_in(replay: Sequence[AppliedMessage]) -> int:
 
 
 def is_change(record: AppliedMessage) -> bool:
-    """Whether a record of the spool or the journal changes the tree."""
+    """Whether a record changes the tree."""
     return record.subtype not in (MARK, PAST, KEEP)
 
 
 def is_message(record: AppliedMessage) -> bool:
-    """Whether a record is of the kind that the journal has too."""
+    """Whether a record is the message that made a change."""
     return record.subtype < MARK
 
 

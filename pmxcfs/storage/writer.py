@@ -1,15 +1,14 @@
 """The write path: one ordered queue from the event loop to the disk (write-behind).
 
 ``commit`` never waits for the disk. It appends the changes to the spool, and adds them to a
-backlog. Two loops then store that: one appends to the journal, and one updates the database. All
-code here runs in the event loop, except for the calls that are passed to ``_call``.
+backlog. A loop then stores that in the database. All code here runs in the event loop, except
+for the calls that are passed to a thread.
 """
 
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from time import monotonic, perf_counter_ns
-from typing import TypeVar
 
 import trio
 
@@ -26,27 +25,33 @@ from pmxcfs.replication.events import (
     StoreCommonTree,
     StorePast,
 )
-from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.backlog import Backlog, may_wait
 from pmxcfs.storage.database import Database
 from pmxcfs.storage.disk_health import DiskProgress
-from pmxcfs.storage.journal import Journal
+from pmxcfs.storage.disk_space import free_bytes
 from pmxcfs.storage.kept.jobs import MergeJobs, do_job
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.storage.logs import remove_beside
 from pmxcfs.storage.spool import Mark, Spool
-from pmxcfs.tree.state import AppliedMessage
+from pmxcfs.tree.state import Memdb
 
 log = get_logger("database")
 
-JOURNAL_DELAY_S = 0.05
-"""How long changes are collected for the journal, so that the thread wakes once for many."""
+COMMIT_DELAY_S = 0.05
+"""How long changes are collected, so that one transaction stores many."""
+
+STATUS_DELAY_S = 30.0
+"""How long locks and HA's status may wait. They change every few seconds, and would wear an SSD."""
 
 QUIET_S = 8.0
-"""The idle time after the last change before the database is updated. Each transaction writes
-several pages and syncs the disk several times, so it should batch many changes.
-"""
+CHECKPOINT_DELAY_S_MAX = 60.0
+LOG_BYTES_MAX = 4 * 1024 * 1024
+"""A checkpoint makes ``config.db`` alone complete, and syncs several times. It follows when changes
+pause, when they have gone on for this long, or when the write-ahead log has this size."""
 
-WRITE_DELAY_S_MAX = 60.0
-"""The longest delay until a change reaches the database, even if changes never pause."""
+PLENTY_BYTES = 128 * 1024 * 1024
+MEASUREMENT_AGE_S_MAX = 0.1
+"""With this much space to spare, measured this recently, a change need not wait for its commit."""
 
 START_WAIT_S = 3.0
 """How long a start waits for the first update of the database, which syncs the disk many times.
@@ -54,8 +59,6 @@ On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 """
 
 RETRY_S = 1.0
-
-Result = TypeVar("Result")
 
 
 class Writer:
@@ -65,52 +68,57 @@ class Writer:
 
     Args:
         recovered: what the database lacks at startup.
+        last_mark: the mark after which to continue; 0 for any.
+        has_log_beside: whether recovery has used up a log beside the database.
 
     Attributes:
         awaited: the last batch that must not be acknowledged before it is stored (see
-            ``DiskProgress``), since it may not fit into the spool or on the disk.
+            ``DiskProgress``), since it may not fit into the spool or on the disk. It goes back
+            if the disk turns out to have room.
         commit_durations: how long it took to spool each batch of changes.
-        durations: how long each update of the database took.
+        durations: how long each checkpoint took.
     """
 
     def __init__(
         self,
         database: Database,
-        journal: Journal,
+        memdb: Memdb,
         spool: Spool,
         kept_trees: KeptTrees,
         recovered: Backlog,
         progress: DiskProgress,
+        *,
+        last_mark: int,
+        has_log_beside: bool,
     ) -> None:
         self.awaited = 0
         self.commit_durations = Durations()
         self.durations = Durations()
-        self.journal = journal
         self.merge_jobs = MergeJobs()
         self.progress = progress
-        self._database = database
+        self.database = database
+        self._memdb = memdb
+        self._last_mark, self._has_log_beside = last_mark, has_log_beside
         self._spool = spool
         self._kept_trees = kept_trees
         # New changes go to ``_backlog``. ``_sealed`` is its predecessor, until that is committed.
         self._backlog = recovered
         self._sealed: Backlog | None = None
-        self._needs_checkpoint = self._needs_check = False
-        self._sealed_batch = self._due_batch = 0
-        self._first_s = self._last_s = inf
-        self._retry_s = -inf
+        self._sealed_batch = self._unspooled_batch = 0
+        self._has_deferred = False  # changes that may wait only count as a batch once they are due
+        self._commit_due_s = self._retry_s = self._checkpoint_retry_s = -inf
+        self._first_s = self._last_s = -inf  # of the changes since the last checkpoint
+        self._spare_bytes, self._measured_s = 0, -inf
         self._failure: StorageError | None = None
-        self._needs_logs = True
-        self._journal_lock = trio.Lock()
-        self._reserved_bytes = 0  # a copy of the journal's, which a thread may be changing
-        self._journal_thread, self._database_thread = ReserveThread(), ReserveThread()
+        self._needs_check, self._needs_spool = False, True
+        self._thread, self._space_thread = ReserveThread(), ReserveThread()
         self._changed, self._has_tried = trio.Event(), trio.Event()
+        self._measurement_wanted = trio.Event()
         self._scheduler: CallbackScheduler | None = None
-        self._is_timer_set = False
         self._on_progress: Callable[[], None] = lambda: None
-        recovered.has_gap = True  # the journal opens after the first transaction
-        # A killed daemon may not have synced its last transaction. The next one syncs both.
-        if recovered.has_changes or database.has_log:
-            progress.add()
+        self._measure()
+        database.fingerprint = recovered.fingerprint
+        progress.add()  # even without changes, the first transaction stores a new mark
         for tree in recovered.kept:
             if not kept_trees.is_saved(tree):
                 self.merge_jobs.put(tree)
@@ -121,11 +129,16 @@ class Writer:
         """Why the spool cannot be written; None if it can."""
         return self._spool.error
 
+    @property
+    def pending_bytes(self) -> int:
+        """Roughly how much has yet to be committed."""
+        return self._backlog.size_bytes + (0 if self._sealed is None else self._sealed.size_bytes)
+
     def commit(self, effects: Sequence[Effect], is_only_copy: bool = False) -> None:
         """Queue the effects that concern the storage, as one batch.
 
         With ``is_only_copy``, no other node has the changes. They are then ``awaited`` unless the
-        journal has disk space reserved for them.
+        disk is known to have room for them.
         """
         has_changes = has_past = False
         for effect in effects:
@@ -138,34 +151,50 @@ class Writer:
                 self._wake()
         if not (has_changes or has_past):
             return
-        began_ns, backlog, spool = perf_counter_ns(), self._backlog, self._spool
-        was_urgent = backlog.is_urgent
-        spool.append(effects)
-        backlog.add(effects)
+        began_ns, now_s = perf_counter_ns(), monotonic()
+        self._spool.append(effects)
+        self._backlog.add(effects)
         self.check_spool()
-        backlog.has_gap |= not spool.is_intact  # only a transaction brings the spool back
-        self.progress.add()
-        is_reserved = not backlog.has_gap and backlog.journal_bytes <= self._reserved_bytes
-        if not spool.is_intact or (is_only_copy and not is_reserved):
-            self.awaited = self.progress.added
-            self._hurry()
-        elif backlog.is_urgent and not was_urgent:
-            self._hurry()
-        elif self._scheduler is not None and not self._is_timer_set:
-            self._is_timer_set = True  # waking a task now would delay the acknowledgement
-            self._scheduler.call_later(JOURNAL_DELAY_S, self._on_timer)
+        self._first_s, self._last_s = min(self._first_s, now_s), now_s
+        batch, due_s = self.progress.added + 1, now_s + COMMIT_DELAY_S
+        self._has_deferred = due_s < self._commit_due_s and self._may_wait(effects)
+        if self._has_deferred:
+            due_s = now_s + STATUS_DELAY_S
+        else:
+            self.progress.add()
+        if due_s < self._commit_due_s:
+            self._commit_due_s = due_s
+            if self._scheduler is not None:  # waking a task now would delay the acknowledgement
+                self._scheduler.call_later(COMMIT_DELAY_S, self._wake)
+        # The spool cannot be replayed onto an edited database.
+        is_exposed = is_only_copy and self.database.is_edited and not self._has_deferred
+        if is_exposed or not self._spool.is_intact:
+            self.awaited = self._unspooled_batch = self.request_commit()
+        elif is_only_copy and not self._has_room(now_s):
+            self.awaited = batch
+            self._measurement_wanted.set()
         if has_changes:
-            self._last_s = monotonic()
-            self._first_s = min(self._first_s, self._last_s)
             self.commit_durations.note(perf_counter_ns() - began_ns)
 
-    async def flush(self) -> None:
-        """Wait until the journal or the database has all batches so far; raise StorageError if not.
+    def request_commit(self) -> int:
+        """Have all changes so far committed now, and return the number of their last batch.
 
-        After ``journal.sync``, they then survive a power failure.
+        ``on_progress`` is called when ``progress.stored`` has reached that number.
         """
-        batch = self.progress.added
-        self._hurry()
+        if self._has_deferred:
+            self._has_deferred = False
+            self.progress.add()
+        if self.progress.taken < self.progress.added:
+            self._commit_due_s = -inf
+            self._wake()
+        return self.progress.added
+
+    async def flush(self) -> None:
+        """Wait until the database has all changes so far; raise StorageError if it cannot.
+
+        After ``database.sync``, they then survive a power failure.
+        """
+        batch = self.request_commit()
         while self.progress.stored < batch:
             error = self._failure or self.progress.refusal
             if error is not None:
@@ -178,17 +207,20 @@ class Writer:
             self._rewrite_spool()
 
     def schedule_check(self) -> None:
-        """Schedule a check that the database and journal files were not removed or replaced."""
+        """Schedule a check of what another program has done to the database's files."""
         self._needs_check = True
-        self._hurry()  # a backup may be about to copy the journal
-
-    def _on_timer(self) -> None:
-        self._is_timer_set = False
-        self._hurry()
-
-    def _hurry(self) -> None:
-        self._due_batch = self.progress.added
         self._wake()
+
+    def _may_wait(self, effects: Sequence[Effect]) -> bool:
+        tree = self._memdb.tree
+        for effect in effects:
+            if isinstance(effect, StorePast) or (isinstance(effect, Commit) and effect.is_copy):
+                return False
+            if isinstance(effect, Commit):
+                for change in effect.changes:
+                    if not (may_wait(change.before, tree) and may_wait(change.after, tree)):
+                        return False
+        return True
 
     def _wake(self) -> None:
         self._changed.set()
@@ -211,10 +243,9 @@ class Writer:
             StorageError: the disk has failed permanently before that.
         """
         self._scheduler, self._on_progress = callback_scheduler(), on_progress
-        self._hurry()
         try:
             async with trio.open_nursery() as loops:
-                loops.start_soon(self._keep_appending, on_failure)
+                loops.start_soon(self._keep_measuring)
                 loops.start_soon(self._keep_updating, on_failure)
                 with trio.move_on_after(START_WAIT_S):
                     await self._has_tried.wait()
@@ -227,93 +258,81 @@ class Writer:
 
     async def write_all(self) -> None:
         """Write everything to the database now, unless ``run`` is active; raise StorageError."""
-        await self._append(self._backlog)
-        await self._check_files()
-        while self._sealed is not None or self._backlog.has_changes or self._is_journal_stuck():
+        batch = self.request_commit()
+        while self.progress.stored < batch:
             await self._transact()
-        if self._needs_checkpoint:
-            await self._checkpoint()
         while self.merge_jobs.queue:
             await self._do_merge_job()
+        await self._checkpoint()
 
     async def stop(self) -> None:
-        """Write all changes to the database. If that fails, the next start replays the logs."""
-        if not self._needs_logs:
+        """Write all changes to the database. If that fails, the next start replays the spool."""
+        if not self._needs_spool:
             return
         try:
             try:
                 await self.write_all()
+                # A WAL with the mark 0 would fit any backup, so this must follow a checkpoint.
+                await self._call(partial(self.database.commit, (), 0))
             except TemporaryStorageError:
-                if self._sealed is not None or self._backlog.has_changes:
+                if self.pending_bytes or self.merge_jobs.unsaved_trees:
                     raise
-                # Another process is reading, which only delays the checkpoint.
-            # Otherwise a power failure could bring back records that the database has.
-            await self._call(self._journal_thread, self.journal.sync)
-            # Every cleanly closed database has the mark 0, so a WAL with it would fit any backup.
-            if not self._needs_checkpoint:
-                await self._call(self._database_thread, partial(self._database.commit, (), 0))
-            self._needs_logs = False
+            await self._call(self.database.sync)  # a reader or a full disk makes the WAL stay
+            self._needs_spool = False
         except StorageError as error:
             log.warning(
-                "cannot write the last changes to the database: they will be recovered from the "
-                "journal at the next start"
-                if self.progress.stored == self.progress.added and self.journal.was_in_place
-                else "cannot write the last changes to the disk: repair it, and start pmxcfs "
+                "cannot write the last changes to the disk: repair it, and start pmxcfs "
                 "before the next reboot, or this node loses them",
                 error=str(error),
             )
 
     def abandon_file(self) -> None:
         """Leave a removed or replaced database alone, once the tree is saved in another file."""
-        self._needs_logs = False
-        self._database.abandon_file()
+        self._needs_spool = False
+        self.database.abandon_file()
 
     def close(self) -> bool:
-        """Close the logs, and remove them if their changes are stored; return whether they are."""
-        self._journal_thread.close()
-        self._database_thread.close()
-        self.journal.close(is_needed=self._needs_logs)
-        self._spool.close(is_needed=self._needs_logs)
-        return not self._needs_logs
+        """Close the spool, and remove it if its changes are stored; return whether they are."""
+        self._thread.close()
+        self._space_thread.close()
+        self._spool.close(is_needed=self._needs_spool)
+        return not self._needs_spool
 
-    # The journal's loop.
+    # Disk space for changes that only this node has.
 
-    async def _keep_appending(self, on_failure: Callable[[StorageError], None]) -> None:
+    def _has_room(self, now_s: float) -> bool:
+        if isinstance(self.progress.trouble, FullDiskError):
+            return False
+        is_fresh = now_s <= self._measured_s + MEASUREMENT_AGE_S_MAX
+        spare_bytes = self._spare_bytes if is_fresh else 0
+        return 2 * self.pending_bytes < max(self.database.room_bytes, spare_bytes)
+
+    async def _keep_measuring(self) -> None:
         while self._failure is None:
-            if self.progress.taken >= self._due_batch or not self._can_append(self._backlog):
-                await self._changed.wait()
-                continue
-            try:
-                async with self._journal_lock:
-                    await self._append(self._backlog)
-            except StorageError as error:
-                self._failure = error
-                on_failure(error)
-            self._announce()
+            await self._measurement_wanted.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._decide_during_stall)
+                await in_thread(self._measure, thread=self._space_thread)
+                nursery.cancel_scope.cancel()
+            self._decide()
 
-    def _can_append(self, backlog: Backlog) -> bool:
-        """Whether the journal's current half belongs to a backlog, and lacks some of it."""
-        is_whole = not backlog.has_gap and self.progress.stored < self.progress.added
-        is_current = self.journal.is_open and self.journal.number == backlog.mark
-        return is_current and (is_whole or bool(backlog.messages))
+    def _measure(self) -> None:
+        self._spare_bytes = free_bytes(self.database.path.parent) - PLENTY_BYTES
 
-    async def _append(self, backlog: Backlog) -> None:
-        """Append a backlog's messages to the journal, as far as it can take them."""
-        if not self._can_append(backlog):
-            return
-        batch = self._sealed_batch if backlog is self._sealed else self.progress.take()
-        messages, is_whole = backlog.messages[:], not backlog.has_gap
-        write = partial(self._write_journal, backlog.past_before, messages)
-        if not await self._call(self._journal_thread, write):  # the disk is full
-            backlog.has_gap, backlog.messages = True, []
-            return
-        del backlog.messages[: len(messages)]
-        if is_whole:
-            self.progress.note_stored(batch)
+    async def _decide_during_stall(self) -> None:
+        """Go by the last measurement: a disk that does not respond does not fill up either."""
+        await trio.sleep(RETRY_S)
+        while True:
+            self._decide()
+            await self._measurement_wanted.wait()
 
-    def _write_journal(self, past_record: bytes, messages: list[AppliedMessage]) -> bool:
-        self._kept_trees.past.store(past_record)
-        return self.journal.append(messages)
+    def _decide(self) -> None:
+        self._measurement_wanted, self._measured_s = trio.Event(), monotonic()
+        if self._has_room(self._measured_s):
+            self.awaited = self._unspooled_batch
+            self._on_progress()
+        else:
+            self.request_commit()
 
     # The database's loop.
 
@@ -340,107 +359,89 @@ class Writer:
                 self._retry_s = monotonic() + (RETRY_S if is_full else RETRY_S / 10)
             except StorageError as error:
                 self._failure = error
+                self._measurement_wanted.set()  # ends the other loop
                 on_failure(error)
             self._has_tried.set()
             self._announce()
 
     def _update_due_s(self) -> float:
-        is_unfinished = self._sealed is not None or self._needs_checkpoint
-        if is_unfinished or self.progress.trouble or self._needs_check or self.merge_jobs.queue:
+        if self.progress.trouble or self._needs_check or self.merge_jobs.queue:
             return self._retry_s
-        return max(self._retry_s, self._transaction_due_s())
+        return -inf if self._sealed else min(self._commit_due_s, self._checkpoint_due_s())
 
-    def _transaction_due_s(self) -> float:
-        if self._is_journal_stuck():
-            return -inf
-        if self._needs_checkpoint:
-            return inf  # the journal's other half is still in use
-        if self._backlog.is_urgent:
-            return -inf
-        return min(self._last_s + QUIET_S, self._first_s + WRITE_DELAY_S_MAX)
-
-    def _is_journal_stuck(self) -> bool:
-        """Whether only a transaction can store the backlog."""
-        is_behind = self.progress.stored < self.progress.added
-        return self._backlog.has_gap or (is_behind and not self.journal.is_open)
+    def _checkpoint_due_s(self) -> float:
+        if self.database.log_bytes > LOG_BYTES_MAX:
+            return self._checkpoint_retry_s
+        due_s = min(self._last_s + QUIET_S, self._first_s + CHECKPOINT_DELAY_S_MAX)
+        return max(due_s, self._checkpoint_retry_s)
 
     async def _update(self) -> None:
         if self.merge_jobs.queue:
             await self._do_merge_job()
-        await self._check_files()
-        began_ns = perf_counter_ns()
-        if self._sealed is not None or self._transaction_due_s() <= monotonic():
+        if self._needs_check:
+            self._needs_check = False
+            await self._call(self.database.follow_others)
+        is_checkpoint_due = self._checkpoint_due_s() <= monotonic()
+        is_first_try = is_checkpoint_due and self._checkpoint_retry_s == -inf
+        is_due = self._sealed is not None or is_first_try or self._commit_due_s <= monotonic()
+        if is_due and self.progress.stored < self.request_commit():
             await self._transact()
-        if self._needs_checkpoint:
-            await self._checkpoint()
-            self.durations.note(perf_counter_ns() - began_ns)
         self.progress.note_success()
+        if is_checkpoint_due:
+            self._announce()
+            try:
+                await self._checkpoint()
+            except TemporaryStorageError:  # a reader or a full disk; the WAL has the changes
+                self._checkpoint_retry_s = monotonic() + RETRY_S
 
     async def _do_merge_job(self) -> None:
-        job = self.merge_jobs.queue[0]
-        await self._call(self._database_thread, partial(do_job, job, self._kept_trees))
+        await self._call(partial(do_job, self.merge_jobs.queue[0], self._kept_trees))
         self.merge_jobs.finish_first()
-
-    async def _check_files(self) -> None:
-        self._needs_check = False
-        await self._call(self._database_thread, self._database.check)
-        async with self._journal_lock:
-            await self._call(self._journal_thread, self.journal.check)
-            if self.journal.is_open and not self.journal.was_in_place:
-                log.warning("the journal was removed: creating a new one")
-                self.journal.is_open = False
-                self._backlog.has_gap, self._backlog.messages = True, []
 
     async def _transact(self) -> None:
         """Commit the backlog of an earlier attempt, or else seal the current one and commit it."""
-        async with self._journal_lock:
-            sealed = self._sealed or self._seal()
-            mark = self._backlog.mark
-            if self.journal.number != mark:
-                await self._append(sealed)
-                self.journal.is_open &= not sealed.has_gap  # no later record may follow a gap
-                if self.journal.is_open:
-                    sealed.past_before = b""  # it is stored, and must not overwrite a newer one
-                await self._call(self._journal_thread, self.journal.turn)
-        self._announce()  # appending, and so fsync, goes on during the transaction
+        sealed = self._sealed or self._seal()
         while sealed.kept and self.merge_jobs.unsaved_trees:
             await self._do_merge_job()
-        write = partial(sealed.write, self._database, self._kept_trees.past, mark)
-        await self._call(self._database_thread, write)
-        self._sealed, self._needs_checkpoint = None, True
+        await self._call(partial(self._write, sealed))
+        self._sealed = None
         self.progress.note_stored(self._sealed_batch)
-        if self._spool.last_mark != mark:  # it is full, and has nothing that is still needed
+        if self._spool.last_mark != self._backlog.mark:  # it is full, and no longer needed
             self._spool.close(is_needed=False)
         self._rewrite_spool()
-        self._announce()
 
     def _seal(self) -> Backlog:
+        self.request_commit()
         sealed = self._sealed = self._backlog
-        self._sealed_batch = self.progress.take()
-        self._backlog = backlog = sealed.successor(self.journal.number + 1)
-        self._first_s = self._last_s = inf
+        self._sealed_batch, self._commit_due_s = self.progress.take(), inf
+        self._backlog = backlog = sealed.successor(self._last_mark)
+        self._last_mark = backlog.mark
         self._spool.append_mark(Mark(backlog.mark, backlog.root, backlog.fingerprint))
         return sealed
 
+    def _write(self, sealed: Backlog) -> None:
+        sealed.write(self.database, self._kept_trees.past, self._backlog)
+        if self._has_log_beside:
+            self.database.sync()
+            remove_beside(self.database.path)
+            self._has_log_beside = False
+
     async def _checkpoint(self) -> None:
-        """Finish an update: let the journal drop the changes that the database now has."""
-        await self._call(self._database_thread, self._database.checkpoint)
-        async with self._journal_lock:
-            await self._call(self._journal_thread, self.journal.prepare)
-            await self._call(self._journal_thread, self.journal.release)
-        self._needs_checkpoint = False
+        began_ns = perf_counter_ns()
+        await self._call(self.database.checkpoint)
+        self.durations.note(perf_counter_ns() - began_ns)
+        self._checkpoint_retry_s = -inf
+        if self._commit_due_s == inf:
+            self._last_s = inf
+        self._first_s = self._last_s
 
-    # Both loops.
-
-    async def _call(self, thread: ReserveThread, call: Callable[[], Result]) -> Result:
+    async def _call(self, call: Callable[[], None]) -> None:
         """Make a call that can block on the disk. Once it has begun, it cannot be cancelled."""
-        self.progress.note_call(thread, is_running=True)
+        self.progress.note_call(is_running=True)
         try:
-            return await in_thread(call, thread=thread)
+            await in_thread(call, thread=self._thread)
         finally:
-            self.progress.note_call(thread, is_running=False)
-            if thread is self._journal_thread:
-                self._reserved_bytes = self.journal.reserved_bytes if self.journal.is_open else 0
+            self.progress.note_call(is_running=False)
 
     def _announce(self) -> None:
         self._wake()

@@ -10,7 +10,7 @@ from struct import Struct
 from typing import TypeAlias
 from zlib import crc32
 
-from pmxcfs.errors import ProtocolError, StorageError
+from pmxcfs.errors import InvalidTreeError, ProtocolError, StorageError
 from pmxcfs.ids import value
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX
@@ -221,7 +221,7 @@ def catch_up(
     try:
         result = Tree.from_entries(_entries_of(tree, leader, updates))
     except StorageError as error:
-        raise ProtocolError(f"the leader's tree is invalid: {error}") from error
+        raise InvalidTreeError(f"the leader's tree is invalid: {error}") from error
     result.digests = tree.digests
     result.stale_digests = tree.stale_digests.union([entry.inode for entry in updates])
     if index_of(result) != leader:

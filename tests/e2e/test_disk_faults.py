@@ -129,7 +129,7 @@ def test_disk_write_errors_affect_only_their_node(lab):
     active = Active(lab)
     assert write(lab, "node3", 600, "not").exit_status == 0
     active.inject(DiskErrors("node3", ("write", "fsync")))
-    time.sleep(1.2 * QUIET_S)  # the database takes the changes now
+    time.sleep(1.2 * QUIET_S)  # a checkpoint is due now
     assert read(lab, "node3", 600) == ["whole"] * COUNT
 
     def is_felt():

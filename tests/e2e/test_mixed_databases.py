@@ -1,7 +1,7 @@
 """Databases of many shapes, written by one implementation, load identically in the other.
 
 Each is left by a clean stop or by kill -9, with its write-ahead log beside it. The C daemon does
-not read our journal, so the last changes are written to the database first.
+not read our spool, so the last changes are written to the database first.
 """
 
 import os

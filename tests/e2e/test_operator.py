@@ -212,7 +212,7 @@ def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
         lab.start("node3", [Service.PMXCFS])
         lab.wait()
         victim.run(f"dd if=/dev/zero of={STATE}/filler bs=4k")
-        # This exceeds the space that the journal has reserved.
+        # This exceeds the space that the write-ahead log has reserved.
         run(nodes["node1"], "head -c 1048576 /dev/zero > /etc/pve/large")
         [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "full" in cause["details"][0]

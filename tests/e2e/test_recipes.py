@@ -85,7 +85,7 @@ def die(cook, lab):
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
     disk = f"{OTHER_DISK}/var/lib/pve-cluster"
     lab.exec("node1", "mkdir", "-p", disk)
-    for name in ("config.db", "config.db-wal", "config.db-redo"):
+    for name in ("config.db", "config.db-wal"):
         content = lab.exec("node3", "cat", f"/var/lib/pve-cluster/{name}").stdout
         lab.write("node1", f"{disk}/{name}", content)
 

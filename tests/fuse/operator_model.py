@@ -28,8 +28,12 @@ from pathlib import Path
 from textwrap import indent
 
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR
-from pmxcfs.storage.journal import halves_in
+from pmxcfs.storage.database import read_database
+from pmxcfs.storage.logs import read_logs
+from pmxcfs.storage.spool import fingerprint_in
+from pmxcfs.storage.wal import content_of, marks_in
 from pmxcfs.storage.writer import QUIET_S
+from pmxcfs.tree.index import fingerprint_of
 from tests.fuse import operator_repairs
 from tests.fuse.operator_host import (
     DATABASE,
@@ -51,14 +55,15 @@ from tests.support.polling import until
 
 TEMPORARY = ".new"
 WAL = Path(f"{DATABASE}-wal")
-SPOOLING = ("this", "0.3.0")
+SPOOLING = ("this", "0.4.0", "0.3.0")
 """The releases that have a spool, and so go on working while the disk is stalled or full."""
 
 STORIES = {
     "settle on a backup": "start this, write a, copy backup, delete a, write b, burst, write c, "
     "kill, put-back cp, settle",
-    "journal deleted on a full disk": "start this, fill, write a, fsync, remove config.db-redo, "
-    "stop, free",
+    "reboot on a full disk": "start this, fill, write a, stop, reboot, free",
+    "upgrade after a crash": "start 0.4.0, write a, fsync, stall, write b, kill",
+    "a repair after a stall": "start this, write a, fsync, stall, write b, kill, sql update a",
     "an earlier release in between": "start 0.3.0, write c, fsync, stall, idle, write a, kill, "
     "start 0.2.0, write b, fsync, kill",
     "a look at a copy": "start this, stall, write a, kill, look-at-copy stop",
@@ -126,7 +131,7 @@ class Operator:
                 os.fsync(file.fileno())
                 for change in self._all_changes():
                     if self._host.release in change.places:
-                        change.places.add("journal")
+                        change.places.add("database" if self._host.release == "this" else "journal")
 
     def burst(self):
         """Write so much that the daemon updates the database."""
@@ -136,6 +141,7 @@ class Operator:
         before = DATABASE.stat().st_mtime_ns
         with suppress(OSError):
             for _ in range(5):
+                time.sleep(0.1)
                 (MOUNTPOINT / ".large").write_bytes(bytes(2**20))
             (MOUNTPOINT / ".large").unlink()
         if not (host.is_stalled or host.is_full or host.release == "C"):
@@ -235,10 +241,8 @@ class Operator:
         self._host.free_run()
         self._has_lost_journal = self._writes_to_no_spool = False
         self._crash_marks |= {read_with_sqlite(DATABASE, with_wal=wal)[1] for wal in (False, True)}
-        # Until the journal says that a transaction is on disk, a power failure can still undo it.
-        with suppress(FileNotFoundError):
-            halves = halves_in(Path(f"{DATABASE}-redo").read_bytes())
-            self._crash_marks |= {half.number - 1 for half in halves[-1:] if not half.is_first}
+        self._crash_marks |= {*marks_in(content_of(DATABASE))}
+        self._crash_marks |= {mark for log in read_logs(DATABASE) for mark in log.replays}
 
     def start(self, release):
         host = self._host
@@ -285,7 +289,7 @@ class Operator:
                 raise ViolationError("tools", "snapshot fails")
             if host.release == host.subject:
                 compare("tools", "a snapshot", read_with_sqlite(path)[0], files_in(MOUNTPOINT))
-        elif WAL.exists() and WAL.stat().st_size:
+        elif content_of(DATABASE) and (how == "cp" or host.is_full or host.release != "this"):
             return  # a plain copy would be damaged, and sqlite3 would checkpoint
         elif how == "cp" or host.is_full:
             shutil.copyfile(DATABASE, path)
@@ -313,6 +317,8 @@ class Operator:
             shell(f'cp "$1" "$1.copy" && {how} "$1.copy" "$2"', self._backup, DATABASE)
         # A copy from the moment of a crash cannot be told from the crashed database.
         is_exact = how == "restore" or not mark or mark not in self._crash_marks
+        if how != "restore":
+            is_exact &= not _is_continued_by_a_spool(self._backup)
         self._may_leave_out, self._put_back = True, files if is_exact else None
         for name, changes in self._changes.items():
             changes.insert(0, Change(files.get(name), set()))
@@ -404,6 +410,11 @@ class Operator:
 WHILE_RUNNING = {"write", "replace", "delete", "fsync", "burst", "idle", "stall", "fill-run"}
 WHILE_RUNNING |= {"stop", "kill"}
 ANY_TIME = {"thaw", "fill", "free", "remove-run", "remove-spool", "remove", "reboot", "copy"}
+
+
+def _is_continued_by_a_spool(backup):
+    starts = {fingerprint_in(each) for log in read_logs(DATABASE) for each in log.replays.values()}
+    return fingerprint_of(read_database(backup)) in starts
 
 
 def random_steps(rng, releases):

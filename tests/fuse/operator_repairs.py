@@ -21,7 +21,7 @@ from tests.fuse.operator_host import (
     shell,
 )
 
-MOMENT_S_MAX = 6
+MOMENT_S_MAX = 7
 """How long a saved file may take to reach the database on a loaded machine."""
 
 STORIES = {

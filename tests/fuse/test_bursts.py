@@ -5,8 +5,6 @@ import subprocess
 
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.storage.journal import SUFFIX
-
 FILES = 100
 KILLS = 5
 
@@ -23,18 +21,15 @@ def test_kill_during_write_burst_loses_no_change(
     binding,
 ):
     texts = {}
-    log = []
     for round_ in range(KILLS):
         daemon = new_daemon()
         daemon.start("-l")
         texts |= write_files(daemon, round_)
         daemon.kill()
         daemon.detach()
-        log += daemon.log
     daemon = new_daemon()
     daemon.start("-l")
     assert {path: path.read_text() for path in texts} == texts
-    assert any("recovered changes from the journal" in line for line in [*log, *daemon.log])
 
 
 def test_clean_stop_writes_all_changes_and_leaves_only_the_database(
@@ -44,7 +39,7 @@ def test_clean_stop_writes_all_changes_and_leaves_only_the_database(
     daemon = new_daemon()
     daemon.start("-l")
     texts = write_files(daemon, 0)
-    assert (daemon.state_dir / f"config.db{SUFFIX}").exists()
+    assert (daemon.state_dir / "config.db-wal").exists()
     assert daemon.stop() == 0
     assert [path.name for path in daemon.state_dir.iterdir() if path.name.startswith("config")] == [
         "config.db"
@@ -52,22 +47,27 @@ def test_clean_stop_writes_all_changes_and_leaves_only_the_database(
     daemon = new_daemon()
     daemon.start("-l")
     assert {path: path.read_text() for path in texts} == texts
-    assert not any("journal" in line for line in daemon.log)
+    assert not any("recovered" in line for line in daemon.log)
 
 
-def test_backup_by_sqlite3_with_the_other_files_has_the_latest_changes(new_daemon, tmp_path):
+def test_backup_by_sqlite3_has_the_latest_changes(new_daemon, tmp_path):
     daemon, backup = new_daemon(), tmp_path / "backup"
     daemon.start("-l")
     texts = write_files(daemon, 0)
     backup.mkdir(0o750)
-    command = ["sqlite3", daemon.state_dir / "config.db", f".backup {backup}/config.db"]
-    subprocess.run(command, check=True)
+    command = [
+        "sqlite3",
+        "-cmd",
+        ".timeout 9000",
+        daemon.state_dir / "config.db",
+        f".backup {backup}/config.db",
+    ]
 
-    def is_journalled():
-        assert b"text %d" % (FILES - 1) in (daemon.state_dir / f"config.db{SUFFIX}").read_bytes()
+    def is_complete():
+        subprocess.run(command, check=True)
+        assert b"text %d" % (FILES - 1) in (backup / "config.db").read_bytes()
 
-    eventually(is_journalled, within_s=5)
-    shutil.copy(daemon.state_dir / f"config.db{SUFFIX}", backup)
+    eventually(is_complete, within_s=7)
     assert daemon.stop() == 0
     shutil.rmtree(daemon.state_dir)
     backup.rename(daemon.state_dir)

@@ -27,7 +27,6 @@ FOR_GOOD = {
     "rrd/pve-vm-9.0/100": (0o644, ROOT),
 }
 WHILE_IT_RUNS = FOR_GOOD | {
-    "state/config.db-redo": (0o600, ROOT),
     "state/.pmxcfs.spool": (0o600, ROOT),
     "run/config.db-spool": (0o600, ROOT),
     "state/config.db-shm": (0o600, ROOT),

@@ -88,7 +88,7 @@ def disk(request, tmp_path):
 
 @pytest.fixture
 def daemon(disk, new_daemon):
-    """A daemon that has one file in its database, and one in its journal only."""
+    """A daemon that has one file in its database, and one in a log only."""
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "old").write_text("old")
@@ -158,9 +158,10 @@ def test_start_on_full_disk_after_clean_stop_serves_reads_and_refuses_changes(di
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[-1:], indirect=True)
 def test_daemon_survives_database_write_on_full_btrfs(disk, daemon):
     disk.fill()
+    assert refusal(os.utime, daemon.mountpoint / "old") == errno.EIO
 
     def has_tried():
-        assert not daemon.is_running or any("stay in the journal" in line for line in daemon.log)
+        assert not daemon.is_running or any("stay in the spool" in line for line in daemon.log)
 
     eventually(has_tried, within_s=WITHIN_S)
     daemon.assert_alive()

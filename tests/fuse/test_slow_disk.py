@@ -64,8 +64,8 @@ def longest_s(tmp_path_factory):
         disk.take(SYNC_MS)
         for other in others:
             other.start()
-        for _ in range(5):  # half of the journal, so that the database is updated at once
-            (daemon.mountpoint / "large").write_bytes(bytes(900_000))
+        for number in range(5):  # enough for a checkpoint
+            (daemon.mountpoint / f"large{number}").write_bytes(bytes(900_000))
         time.sleep(PAUSE_S)
         longest["change"] = seconds_of(lambda: file.write_text("new"))
         time.sleep(PAUSE_S)

@@ -49,7 +49,7 @@ main()
 
 
 class FaultyDaemon(Daemon):
-    """A daemon with injectable sync failures, and a short delay before database updates."""
+    """A daemon with injectable sync failures, and a short delay before checkpoints."""
 
     def __init__(self, directory):
         super().__init__(directory)
@@ -170,11 +170,10 @@ def rows(database):
 # A locked database
 
 
-def test_locked_database_does_not_affect_callers(daemon):
+def test_locked_database_does_not_delay_changes(daemon):
     with locked(daemon.database):
         start_s = time.monotonic()
         (daemon.mountpoint / "new").write_text("new")
-        sync_file(daemon.mountpoint / "new")
         look_around(daemon, {"kept", "new"})
         assert time.monotonic() - start_s < PROMPT_S
         assert "new" not in rows(daemon.database)
@@ -186,7 +185,7 @@ def test_locked_database_does_not_block_shutdown(daemon):
     with locked(daemon.database):
         (daemon.mountpoint / "new").write_text("new")
         assert daemon.stop() == 0
-        assert daemon.said("recovered from the journal at the next start")
+        assert daemon.said("start pmxcfs before the next reboot")
     daemon.start("-l")
     look_around(daemon, {"kept", "new"})
 
@@ -210,7 +209,8 @@ def test_plain_copy_of_an_idle_database_is_a_valid_backup(daemon, tmp_path):
     (daemon.mountpoint / "new").unlink()
     until(lambda: "new" not in rows(daemon.database), "the database has moved on")
     (daemon.mountpoint / "later").touch()
-    until(lambda: "later" in rows(daemon.database), "the journal has nothing of the copy")
+    until(lambda: "later" in rows(daemon.database), "the database has it")
+    until(lambda: not Path(f"{daemon.database}-wal").stat().st_size, "no log continues the copy")
     daemon.kill()
     daemon.detach()
     shutil.copy(copy, daemon.database)
@@ -360,7 +360,7 @@ def sync_file(path):
         os.close(descriptor)
 
 
-def test_fsync_of_files_and_directories_syncs_the_journal(daemon):
+def test_fsync_of_files_and_directories_syncs_the_write_ahead_log(daemon):
     (daemon.mountpoint / "d").mkdir()
     assert daemon.synced == []
     for path in ("kept", "d", "."):
@@ -369,7 +369,7 @@ def test_fsync_of_files_and_directories_syncs_the_journal(daemon):
     os.write(descriptor, b"text")
     os.fdatasync(descriptor)
     os.close(descriptor)
-    assert daemon.synced == ["config.db-redo"] * 4
+    assert daemon.synced == ["config.db-wal"] * 4
 
 
 def test_fsync_of_a_status_file_is_no_error(daemon):

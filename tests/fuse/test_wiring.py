@@ -99,7 +99,7 @@ def test_the_history_has_the_last_changes_before_a_stop(daemon):
     assert [json.loads(line)["action"] for line in lines] == ["mkdir"] * 3
 
 
-def test_journal_recovery_memory_is_returned_to_the_system(daemon):
+def test_crash_recovery_memory_is_returned_to_the_system(daemon):
     daemon.start("-l", "--history=0")
     empty_kib = resident_kib_of(daemon.pid)
     for _ in range(8):

@@ -204,7 +204,7 @@ def run(monkeypatch, capsys):
     return CommandLine(monkeypatch, capsys)
 
 
-CHOSEN = ("text as mtime", "ring of three", "cut in half", "a trigger", "file over 1 MiB")
+CHOSEN = ("text as mtime", "ring of three", "cut in half", "a column more", "file over 1 MiB")
 
 
 @pytest.fixture(params=CHOSEN)

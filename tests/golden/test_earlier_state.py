@@ -2,14 +2,17 @@
 
 import hashlib
 import json
+import shutil
 from pathlib import Path
 
 import pytest
 
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.legacy_logs import boot_id
 from pmxcfs.storage.logs import left_out_logs
 from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.database.snapshots import settle, take_snapshot
 from pmxcfs.tools.merge.merger import Merger
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import options_for, started
@@ -27,6 +30,7 @@ STATES = Path(__file__).parent / "vectors/state"
         "176eca4-crashed",
         "692f45e-crashed",
         "4b10c5eb-crashed",
+        "92b55ec8-crashed",
     ],
 )
 def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
@@ -38,6 +42,7 @@ def test_writes_acknowledged_before_a_crash_are_recovered(tmp_path, state):
     for _ in range(2):
         with started(options) as stored:
             assert contents_of(stored.memdb.tree) == texts
+            assert not list(options.state_dir.glob("config.db-[rb]*"))
 
 
 @pytest.mark.parametrize("is_same_boot", [True, False])
@@ -62,6 +67,21 @@ def test_wal_of_earlier_release_is_not_applied_to_a_replaced_database(tmp_path):
     with started(options) as stored:
         assert contents_of(stored.memdb.tree) == {}
     assert list(options.state_dir.glob("config.db-wal.*"))
+
+
+def test_journal_is_read_by_a_snapshot_and_stays_until_the_database_has_it(tmp_path):
+    unpack(STATES / "92b55ec8-crashed.tar.xz", tmp_path)
+    options = options_for(tmp_path / "state")
+    copied = contents_of(tree_in(take_snapshot(options.database, tmp_path / "copy.db")))
+    assert copied.keys() == json.loads((tmp_path / "manifest.json").read_text()).keys()
+    for is_rebooted in (False, True, False):
+        with open_storage(options) as stored:  # ends before its first transaction
+            assert contents_of(stored.memdb.tree) == copied
+        if is_rebooted:
+            shutil.rmtree(options.run_dir)
+    assert settle(options.database)
+    assert contents_of(tree_in(options.database)) == copied
+    assert not list(options.state_dir.glob("config.db-redo*"))
 
 
 def contents_of(tree):

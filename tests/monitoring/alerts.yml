@@ -196,7 +196,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a1, severity: critical}
             exp_annotations:
-              summary: "the database on a1 cannot be written: writes fail once its journal is full"
+              summary: "the database on a1 cannot be written: writes fail within a minute"
       - eval_time: 8m
         alertname: PmxcfsReadOnly
         exp_alerts:

@@ -20,6 +20,8 @@ APT = "apt-get -q -y --allow-downgrades --no-install-recommends"
 REMOVE, DOWNGRADE = f"{APT} remove pmxcfs", f"{APT} install /root/earlier.deb"
 WRITE = "for i in 1 2 3 4 5; do seq $i 4000 >/etc/pve/f$i && sync /etc/pve/f$i || exit; done"
 COMPARE = "for i in 1 2 3 4 5; do seq $i 4000 | cmp - /etc/pve/f$i || exit; done"
+LARGE = "seq 140000"  # more than the write-ahead log has reserved
+SAVE = "dd of=/etc/pve/late bs=1M iflag=fullblock"
 LOCK = "import sqlite3, sys, time; c = sqlite3.connect(sys.argv[1]); c.execute('BEGIN IMMEDIATE')"
 
 
@@ -144,9 +146,9 @@ def test_a_stall_that_begins_with_the_stop_loses_nothing(host, release, action, 
 def test_our_daemon_returns_if_the_disk_fills_up_during_its_stop(host):
     SmallDisk(host)
     host.run(WRITE)
-    at_next_stop(host, f"{SmallDisk.FILL}; seq 50000 >/etc/pve/late; {SmallDisk.FILL}")
+    at_next_stop(host, f"{SmallDisk.FILL}; {LARGE} | {SAVE}; {SmallDisk.FILL}")
     assert "config.db lacks the last changes" in refusal_of(host, REMOVE)
-    host.run(f"{COMPARE} && seq 50000 | cmp - /etc/pve/late")
+    host.run(f"{COMPARE} && {LARGE} | cmp - /etc/pve/late")
     assert "WAS STOPPED" in host.run(f"systemctl stop pve-cluster && ! {REMOVE} 2>&1")
     host.run(COMPARE)
 
@@ -156,7 +158,7 @@ def test_removal_stops_while_another_program_locks_the_database(host):
     python = "/usr/lib/pmxcfs/bin/python"
     host.run(f'systemd-run -q -u locker {python} -c "{program}" {DATA}/config.db')
     host.until("test -e /run/locked")
-    host.run(WRITE)
+    host.run(WRITE.replace("sync", "test -s"))  # fsync would wait for the lock
     refusal_of(host, REMOVE)
     host.run(f"{COMPARE} && systemctl stop locker")
 

@@ -1,4 +1,4 @@
-"""A truncated or damaged journal or spool gives a tree that has existed, and never an exception."""
+"""A truncated or damaged spool gives a tree that has existed, and never an exception."""
 
 import random
 from pathlib import Path
@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 import trio
 
+from pmxcfs.migration import recover
 from pmxcfs.replication.events import Commit, KeepTree, StorePast
-from pmxcfs.storage import journal, legacy_logs
-from pmxcfs.storage.crash_recovery import recover
+from pmxcfs.storage import legacy_logs
 from pmxcfs.storage.logs import parse_log, read_logs
 from pmxcfs.tools.database.left_out import LogContent
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.support.crashed_state import apply, flush, options_for, put, started
+from tests.support.crashed_state import apply, options_for, put, started
 from tests.support.recorded.recordings import tree_in, unpack
 from tests.support.seeding import SEED
 
@@ -37,10 +37,8 @@ def damaged(content, rng):
 
 
 @pytest.fixture
-def crashed(tmp_path, monkeypatch):
+def crashed(tmp_path):
     """Return a database's mark, all states of its tree from the stored one on, and its logs."""
-    monkeypatch.setattr(journal, "HALF_BYTES", 4096)
-    monkeypatch.setattr(journal, "RESERVED_BYTES", 1024)
     options = options_for(tmp_path)
     with started(options) as stored:
         storage, memdb = stored.storage, stored.memdb
@@ -50,7 +48,6 @@ def crashed(tmp_path, monkeypatch):
         for operation in OPERATIONS:
             put(storage, memdb, [operation])
             states.append(frozenset(memdb.tree.entries()))
-        trio.run(flush, storage)
         kept = KeepTree(tuple(memdb.tree.entries()), 5)
         copy = Commit(apply(memdb, Create(b"copied"))[0].changes, is_copy=True)
         storage.commit([StorePast(b"past"), kept, copy])
@@ -63,25 +60,15 @@ def recovered(logs, mark, entries):
     return recover(logs, mark, memdb, 0), frozenset(memdb.tree.entries())
 
 
-@pytest.mark.parametrize("victim", ["journal", "spool"])
-@pytest.mark.parametrize("is_alone", [True, False])
-def test_damage_gives_an_earlier_tree_and_spares_the_other_log(crashed, victim, is_alone):
-    mark, states, logs = crashed
-    log, other = logs if victim == "journal" else reversed(logs)
-    others = [] if is_alone else [other]
-    least = states.index(recovered(others, mark, states[0])[1])
-    assert least == (0 if is_alone else len(states) - 1 - (victim == "spool"))
-    contents, reached = damaged(log.content, random.Random(SEED)), set()
-    for _ in range(TRIES):
-        content = next(contents)
-        found = sorted([parse_log(log.path, content), *others], key=lambda each: each.is_spool)
-        reached.add(states.index(recovered(found, mark, states[0])[1]))
-    assert min(reached) == least
-    assert len(reached) >= len(OPERATIONS) or not is_alone
+def test_damage_gives_an_earlier_tree(crashed):
+    mark, states, (log,) = crashed
+    contents = damaged(log.content, random.Random(SEED))
+    logs = (parse_log(log.path, next(contents)) for _ in range(TRIES))
+    assert {recovered([each], mark, states[0])[1] for each in logs} == {*states}
 
 
 def test_a_spool_with_a_damaged_change_is_kept(crashed):
-    mark, states, (_, spool) = crashed
+    mark, states, (spool,) = crashed
     log = parse_log(spool.path, spool.content.replace(b"moremore", b"moremorf"))
     assert list(recovered([log], mark, states[0])[0].left_out) == [log]
 

@@ -20,9 +20,8 @@ from pmxcfs.replication.events import (
     KeepTree,
     StorePast,
 )
+from pmxcfs.storage import backlog, logs, spool, writer
 from pmxcfs.storage import disk_health as progress
-from pmxcfs.storage import logs, spool, writer
-from pmxcfs.storage.journal import Journal
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
     Create,
@@ -39,7 +38,7 @@ from tests.support.crashed_state import options_for
 State = frozenset[Entry]
 
 QUIET_S = 10.0
-"""After this long without a change, the database must be complete without the journal."""
+"""After this long without a change, the database must be complete without any log."""
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
 
@@ -73,9 +72,8 @@ class Daemon:
 
     It adds these marks to the record: ``begins 5`` before it stores state 5, ``has 5`` when that
     was acknowledged, ``synced 5`` when an fsync that began after that has returned, and ``quiet``
-    when the database should be complete without the journal. ``updating`` and ``updated`` enclose
-    each update of the database. ``spool 7`` says that the spool now has the content with that
-    number.
+    when the database should be complete without any log. ``spool 7`` says that the spool now has
+    the content with that number.
     """
 
     def __init__(self, directory, recorder, past, rng, steps):
@@ -99,6 +97,7 @@ class Daemon:
                 (writer, "START_WAIT_S", self._rng.choice((0, writer.START_WAIT_S))),
                 (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
                 (trio._core._run, "_r", self._rng),
+                (writer, "RETRY_S", 0.05),  # so that a locked database is complete when quiet
                 (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
                 (progress, "monotonic", trio.current_time),
@@ -107,19 +106,10 @@ class Daemon:
                 (spool.Spool, "append", self._recording(spool.Spool.append)),
                 (spool.Spool, "close", self._recording(spool.Spool.close)),
                 (storage_lifecycle, "now_s", lambda: self._time_s),
-                (Journal, "turn", self._marking(Journal.turn, "updating")),
-                (Journal, "release", self._marking(Journal.release, "updated")),
+                (backlog, "is_recorded", lambda path: path not in (b"/e", b"/f")),  # these wait
             ):
                 stack.enter_context(patch.object(module, name, value))
             trio.run(self._live, clock=MockClock(autojump_threshold=0))
-
-    def _marking(self, method, mark):
-        def marked(journal):
-            result = method(journal)
-            self._recorder.mark(mark)
-            return result
-
-        return marked
 
     def _recording(self, method):
         def recorded(*arguments, **named):
@@ -217,7 +207,7 @@ class Daemon:
 
     async def _fsync(self, latest):
         await self._stored.storage.flush()
-        self._stored.storage.journal.sync()
+        self._stored.storage.database.sync()
         self._recorder.mark(f"synced {latest}")
 
     def _change(self, count):

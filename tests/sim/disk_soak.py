@@ -20,9 +20,11 @@ from unittest.mock import patch
 from zlib import crc32
 
 from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.storage import database, journal, logs, spool
+from pmxcfs.storage import database, logs, spool, wal, writer
 from pmxcfs.storage.database import Database
 from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tree.index import fingerprint_of
+from pmxcfs.tree.tree import Tree
 from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder, is_loaded, run_recorded
@@ -30,8 +32,8 @@ from tests.sim.progress import Progress
 from tests.support.crashed_state import IN_MEMORY, options_for, started
 from tests.support.log_capture import be_quiet, capture_logs
 
-HALF_BYTES = 64 * 1024
-"""The size of one half of the journal. It is small, so that the journal often fills up."""
+SMALL_BYTES = 16 * 1024
+"""Replaces the size limits of the logs, so that they are often reached."""
 
 LIVES = 4
 STEPS_MAX = 25
@@ -46,7 +48,7 @@ COPY_ALL = (
 )
 
 LOGS = {"config.db-journal", "config.db-wal", "config.db-shm", "config.db-redo"}
-EXPECTED_WARNINGS = ("recovered changes from the journal", "the database is new and empty")
+EXPECTED_WARNINGS = ("recovered changes", "the database is new and empty")
 WARNINGS_AFTER_A_COPY = ("the database was replaced after a crash", "changes from before a crash")
 
 
@@ -114,7 +116,7 @@ class World:
         self._disk = Disk()
         self._boot = 0
         self._expected = Expected()
-        self._is_ready = self._is_updating = False
+        self._is_ready = False
         self._dropped = 0
         self._copies = []
         self._spool = None
@@ -156,8 +158,6 @@ class World:
         self._is_ready |= mark.startswith("has")
         if mark.startswith("spool"):
             self._spool = self._past.spools[int(mark.split()[1])]
-        if mark in ("updating", "updated"):
-            self._is_updating = mark == "updating"
         if expected.has in self._past.dropped:
             self._dropped = expected.has
         if mark == "quiet":
@@ -191,7 +191,7 @@ class World:
         # The writes of a killed process can still be lost in a power failure.
         synced = self._expected.synced if cut.boot == self._boot else has
         self._disk, self._boot, self._spool = cut.disk, cut.boot, cut.spool
-        self._is_ready, self._is_updating, self._dropped = False, False, 0
+        self._is_ready, self._dropped = False, 0
         self._expected = Expected(synced, has, has)
         self._lay_out(cut)
 
@@ -256,13 +256,17 @@ class World:
                 # SQLite itself would write the log of an interrupted transaction into the copy.
                 if not is_writing and rng.random() < 0.5:
                     commands.append(LOOK)
-                # After a power failure, or a kill during an update of the database, a copy can get
-                # changes that were made after it.
-                is_killed = self._is_ready and cut.boot == self._boot
-                possible = {*self._past.states}
-                if is_killed and not (is_writing or self._is_updating):
-                    # Copying identical bytes over the database changes nothing.
-                    possible = {served if copy == cut.left["config.db"].content else state}
+                # A copy gets the later changes only from a log that continues it.
+                log = cut.left["config.db-wal"].content if is_writing else b""
+                replays = logs.parse_log(self._spool_path, cut.spool or b"").replays.values()
+                fingerprint = fingerprint_of(state or Tree.new().entries())
+                possible = {state}
+                if int.from_bytes(copy[60:64]) in wal.marks_in(log):
+                    possible = {*self._past.states}
+                elif fingerprint in map(spool.fingerprint_in, replays):
+                    possible = {self._past.states[number] for number in cut.possible}
+                    if cut.spool in self._past.full_spools:
+                        possible = {*self._past.states}
                 if not (is_writing and _fits_any_file(cut.left["config.db-wal"].content)):
                     self._do(cut, commands, possible, replaces=True)
             case "look":
@@ -336,12 +340,9 @@ def _fits_any_file(log):
 def _files_in(state):
     """Describe the files that a start will find."""
     found = [f"{path.name}: {path.stat().st_size} bytes" for path in sorted(state.glob("config*"))]
-    file, redo = state / "config.db", state / "config.db-redo"
+    file = state / "config.db"
     if file.exists():
         found.append(f"mark {int.from_bytes(file.read_bytes()[60:64])}")
-    if redo.exists():
-        halves = journal.halves_in(redo.read_bytes())
-        found += [f"{len(half.messages)} messages after {half.number}" for half in halves]
     return ", ".join(found)
 
 
@@ -351,12 +352,12 @@ def run(seed):
     Raises:
         DiskError: a start has failed, or served something wrong.
     """
-    random.seed(seed)  # for the journal's first number
+    random.seed(seed)  # for the first mark
     with (
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
-        patch.object(journal, "HALF_BYTES", HALF_BYTES),
-        patch.object(journal, "RESERVED_BYTES", HALF_BYTES // 16),
-        patch.object(spool, "SLACK_BYTES", HALF_BYTES // 4),
+        patch.object(writer, "LOG_BYTES_MAX", 4 * SMALL_BYTES),
+        patch.object(database, "RESERVED_BYTES", SMALL_BYTES),
+        patch.object(spool, "SLACK_BYTES", SMALL_BYTES),
     ):
         world = World(seed, Path(directory))
         for _ in range(LIVES):

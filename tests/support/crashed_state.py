@@ -36,24 +36,24 @@ def apply(memdb, operation):
     return [Commit(outcome.changes, message=message)]
 
 
-def crash_after(path, *operations, brought=(), is_journalled=True):
+def crash_after(path, *operations, brought=(), is_committed=False):
     """Run a daemon's storage, and kill it once it has acknowledged these operations.
 
-    The operations in ``brought`` are applied first, and are already in the database. Without
-    ``is_journalled``, the others are only in the spool.
+    The operations in ``brought`` are applied first, and are already in the database. The others are
+    only in the spool, or with ``is_committed`` in the write-ahead log.
     """
     if not (child := os.fork()):
-        _run_until_killed(path, brought, operations, is_journalled)
+        _run_until_killed(path, brought, operations, is_committed)
     assert os.WTERMSIG(os.waitpid(child, 0)[1]) == signal.SIGKILL
 
 
-def _run_until_killed(path, brought, operations, is_journalled):
+def _run_until_killed(path, brought, operations, is_committed):
     async def run(storage, memdb):
         await storage.write_all()
         put(storage, memdb, brought)
         await storage.write_all()
         put(storage, memdb, operations)
-        if is_journalled:
+        if is_committed:
             await flush(storage)
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -83,7 +83,7 @@ def put(storage, memdb, operations):
 
 
 async def flush(storage):
-    """Run the writer until all changes are in the state directory."""
+    """Run the writer until all changes are committed."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(storage.run, lambda: None, lambda error: None)
         await storage.flush()

@@ -7,7 +7,7 @@ Rows are corrupted with SQL, and files by overwriting bytes. Each case states wh
 import re
 import sqlite3
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pmxcfs.storage.database import Database
@@ -144,6 +144,8 @@ def damages_in(name):
         found.append(
             rows(title, ProblemKind[kind], *(said or [""]), *statements, wrong=bool(tolerated))
         )
+        if tolerated == "warning":
+            found[-1] = replace(found[-1], severity=Severity.WARNING)
     return found
 
 

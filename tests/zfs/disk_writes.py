@@ -22,7 +22,7 @@ NODES = ("node1", "node2", "node3")
 GUESTS = 67
 PERIOD_S = 5
 PERIODS = 36
-"""Three minutes: a multiple of the minute in which our daemon updates its database."""
+"""Three minutes: a multiple of the minute in which our daemon checkpoints its database."""
 
 
 def furnish(mount):

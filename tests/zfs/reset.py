@@ -9,7 +9,7 @@ from tests.zfs.pool import Pool, run
 
 SIZE_BYTES = 100_000
 SYNCED = 100
-"""More than the journal takes, so the first files are in the database and the last are not."""
+"""Enough for a checkpoint, so the first files are in config.db and the last in its WAL."""
 
 
 def write_and_reset(pool, daemon):

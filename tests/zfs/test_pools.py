@@ -163,10 +163,9 @@ def test_a_snapshot_of_a_running_daemon_has_the_synced_changes(pool, daemon, tmp
     finally:
         assert other.stop() == 0
 
-    # After a rollback, the spool of the killed daemon is ahead of the state directory.
+    # After a rollback, the spool of the killed daemon does not continue the database.
     save(daemon, 40)
     daemon.stop(signal.SIGKILL)
     run("zfs", "rollback", snapshot)
     daemon.start("-l")
-    assert count_saved(daemon) >= 5
-    assert count_saved(daemon) == 41 or "left-out-journal" in explain(daemon)
+    assert 5 <= count_saved(daemon) <= 41

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from pmxcfs.errors import StorageError
 from pmxcfs.options import resolve_link
+from pmxcfs.storage.wal import is_log
 from pmxcfs.tools.database import guests, sql_dump
 from pmxcfs.tools.database.archives import (
     MIB,
@@ -36,7 +37,7 @@ from pmxcfs.tools.database.archives import (
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.import_extract import FileCopy
-from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows, is_log
+from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
 from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX, build
 from pmxcfs.tools.output import notes, path_argument, printable
 
@@ -375,7 +376,8 @@ def _neighbours(file: Path) -> Iterator["os.DirEntry[str]"]:
         for number, entry in enumerate(entries):
             name = os.fsencode(entry.name)
             is_wanted = number < _NEIGHBOURS_MAX or any(suffix in name for suffix in _LOGS)
-            if is_wanted and not entry.is_symlink() and entry.is_file():
+            # Unlike ``entry.is_file``, this leaves out a damaged inode.
+            if is_wanted and not entry.is_symlink() and os.path.isfile(entry):  # noqa: PTH113
                 yield entry
 
 

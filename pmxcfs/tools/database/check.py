@@ -13,11 +13,10 @@ from pathlib import Path
 
 from pmxcfs.advice import Advice
 from pmxcfs.errors import ChangingDatabaseError, StorageError
+from pmxcfs.migration import has_foreign_log
 from pmxcfs.process.start_checks import repair_advice
 from pmxcfs.storage import schema
-from pmxcfs.storage.crash_recovery import has_foreign_log
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.wal import mark_in
 from pmxcfs.tools.database.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
 from pmxcfs.tools.database.guests import check_links
 from pmxcfs.tools.database.page_recovery import (
@@ -30,16 +29,12 @@ from pmxcfs.tools.database.page_recovery import (
 )
 from pmxcfs.tools.database.row_checks import check_rows
 from pmxcfs.tools.database.snapshots import private_connection, private_copy
-from pmxcfs.tools.output import format_time, plural
+from pmxcfs.tools.output import plural
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.tree.tree import Tree
 
 PAGE_FAULTS_MAX = 100
 PROBLEMS_SHOWN_MAX = 3
-
-_AT_LOG_MODE = 18
-_WITHOUT_LOG = b"\1"
-"""The byte at offset _AT_LOG_MODE of a database that is not in WAL mode (SQLite file format)."""
 
 
 def examine(database: Path, *, is_complete: bool = False) -> Examination:
@@ -59,17 +54,8 @@ def examine(database: Path, *, is_complete: bool = False) -> Examination:
             check_links(found)
         _check_limits(found)
         found.problems.sort(key=lambda problem: -1 if problem.inode is None else problem.inode)
-        origin = _incomplete_copy_warning(copy)  # before the daemon's code changes the copy
         if not found.is_refused:
             _load_like_the_daemon(found, copy)
-    if origin and len(found.tree) > 1 and found.is_sound:
-        sentence = (
-            f"{origin} may lack changes from the last minute before it was copied, even changes "
-            "that fsync had confirmed. Its last change was made at "
-            f"{format_time(found.tree.root.mtime)}. To make a complete copy, use pmxcfs-db "
-            "snapshot"
-        )
-        found.add_problem(ProblemKind.NO_JOURNAL, sentence, Severity.WARNING)
     _check_log(found, database, is_complete=is_complete)
     return found
 
@@ -118,6 +104,8 @@ def _read_rows(found: Examination, copy: Path) -> None:
                 kind, faults = ProblemKind.CORRUPT, schema.page_faults(connection, PAGE_FAULTS_MAX)
             for fault in faults:
                 found.add_problem(kind, fault)
+            for spare in () if faults else schema.spare_objects(connection):
+                found.add_problem(ProblemKind.SCHEMA, spare, Severity.WARNING)
             if not found.is_refused and (page_count := connection.pragma("page_count")):
                 rows = connection.execute(f"{schema.SELECT} LIMIT {ROWS_MAX + 1}")
                 found.rows = [Row(*values) for values in rows]
@@ -203,30 +191,6 @@ def _check_limits(found: Examination) -> None:
     if len(tree) > ENTRIES_MAX:
         sentence = f"there are {len(tree)} entries, more than the limit of {ENTRIES_MAX}"
         found.add_problem(ProblemKind.TOO_MUCH, sentence, Severity.WARNING)
-
-
-def _incomplete_copy_warning(copy: Path) -> str | None:
-    """Return why this copy of a database may lack the latest changes; None if nothing suggests it.
-
-    Two causes are detected. The database of a running or crashed daemon was copied without its
-    journal (config.db-redo). Or it was restored from an SQL dump, possibly of a running daemon.
-    The text is an unfinished sentence, which the caller completes with "may lack changes".
-    """
-    # A clean shutdown resets the journal position in the database header to 0.
-    if mark_in(copy):
-        return (
-            "the database was copied from a running or crashed daemon without its journal "
-            "(config.db-redo), so it"
-        )
-    # The daemon always uses WAL mode. A database that was restored from a dump does not.
-    with copy.open("rb") as file:
-        is_dump = file.read(_AT_LOG_MODE + 1)[_AT_LOG_MODE:] == _WITHOUT_LOG
-    return (
-        "the database was restored from an SQL dump; if the daemon was running during the dump, "
-        "the database"
-        if is_dump
-        else None
-    )
 
 
 def _load_like_the_daemon(found: Examination, copy: Path) -> None:

@@ -350,10 +350,10 @@ def _abbreviate_paths(paths: list[bytes]) -> str:
 def _size_bytes(path: Path) -> int:
     """Return the disk space allocated to a file or directory, as ``du`` counts it.
 
-    The apparent size would be misleading, because the journal is a sparse file.
+    The apparent size would be misleading, because a log can be a sparse file.
     """
     try:
         below = list(path.rglob("*")) if path.is_dir() and not path.is_symlink() else []
         return sum(each.lstat().st_blocks * 512 for each in (path, *below))
-    except FileNotFoundError:  # the daemon has just removed it
+    except OSError:  # the daemon has just removed it, or its inode is damaged
         return 0

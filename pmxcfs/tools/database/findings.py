@@ -37,7 +37,6 @@ class ProblemKind(StrEnum):
     FOREIGN_LOG = "foreign-log"
     STRAY_LOG = "stray-log"
     BACKUP = "backup"
-    NO_JOURNAL = "no-journal"
     SCHEMA = "schema"
     NO_ROWS = "no-rows"
     CUT_OFF = "cut-off"

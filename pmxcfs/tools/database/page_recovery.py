@@ -9,103 +9,14 @@ Source: https://www.sqlite.org/fileformat2.html.
 
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.schema import signed
+from pmxcfs.storage.wal import WriteAheadLog, is_page_size, read_log
 from pmxcfs.tools.database.findings import ROWS_MAX
-
-Checksum: TypeAlias = tuple[int, int]
-
-_HEADER = struct.Struct(">8I")  # magic, format, page size, checkpoint, two salts, checksum
-_FRAME = struct.Struct(">6I")  # page number, page count after a commit, two salts, checksum
-_MAGIC = {0x377F0682: "<", 0x377F0683: ">"}  # magic number: byte order of the checksum input
-_U32 = 0xFFFFFFFF
-
-
-@dataclass(frozen=True, slots=True)
-class WriteAheadLog:
-    """A parsed SQLite write-ahead log.
-
-    Attributes:
-        pages: the latest committed content of each page in the log, by page number.
-        page_count: the database's size in pages after the log's last commit; 0 if it has no commit.
-        ignored_frames: the number of frames after the last valid commit.
-        fault: why the whole log is unusable; None if its header is valid or the log is empty.
-    """
-
-    pages: dict[int, bytes] = field(default_factory=dict)
-    page_count: int = 0
-    ignored_frames: int = 0
-    fault: str | None = None
-
-
-def is_log(head: bytes) -> bool:
-    """Whether a file that begins with these bytes is a write-ahead log."""
-    return int.from_bytes(head[:4]) in _MAGIC
-
-
-def read_log(content: bytes) -> WriteAheadLog:
-    """Parse a write-ahead log up to its last valid commit, as SQLite does."""
-    if not content:
-        return WriteAheadLog()
-    if len(content) < _HEADER.size:
-        return WriteAheadLog(
-            fault=f"the write-ahead log is truncated: it has only {len(content)} bytes"
-        )
-    magic, _, page_size, _, salt1, salt2, *expected = _HEADER.unpack_from(content)
-    if magic not in _MAGIC or not is_page_size(page_size):
-        return WriteAheadLog(fault="the write-ahead log has no header, so the whole log is ignored")
-    order = _MAGIC[magic]
-    running = _checksum(order, (0, 0), content[: _HEADER.size - 8])
-    if running != tuple(expected):
-        return WriteAheadLog(
-            fault="the header of the write-ahead log is damaged, so the whole log is ignored"
-        )
-    return _read_frames(content, page_size, order, (salt1, salt2), running)
-
-
-def is_page_size(number: int) -> bool:
-    """Whether SQLite supports this page size."""
-    return 512 <= number <= 65536 and not number & (number - 1)
-
-
-def _read_frames(
-    content: bytes, page_size: int, order: str, salts: tuple[int, int], running: Checksum
-) -> WriteAheadLog:
-    committed: dict[int, bytes] = {}
-    waiting: dict[int, bytes] = {}
-    page_count = ignored = 0
-    is_sound = True
-    for start in range(_HEADER.size, len(content) - page_size, _FRAME.size + page_size):
-        head = content[start : start + _FRAME.size]
-        page = content[start + _FRAME.size : start + _FRAME.size + page_size]
-        number, size_after, salt1, salt2, *expected = _FRAME.unpack(head)
-        if (salt1, salt2) != salts or len(page) < page_size:
-            break  # left over from an earlier use of the file
-        ignored += 1
-        if not is_sound:
-            continue
-        running = _checksum(order, _checksum(order, running, head[:8]), page)
-        is_sound = running == tuple(expected) and number > 0
-        if is_sound:
-            waiting[number] = page
-        if is_sound and size_after:
-            committed |= waiting
-            waiting, page_count, ignored = {}, size_after, 0
-    return WriteAheadLog(committed, page_count, ignored)
-
-
-def _checksum(order: str, start: Checksum, content: bytes) -> Checksum:
-    first, second = start
-    words = struct.unpack(f"{order}{len(content) // 4}I", content)
-    for even, odd in zip(words[::2], words[1::2], strict=True):
-        first = (first + even + second) & _U32
-        second = (second + odd + first) & _U32
-    return first, second
-
 
 MAGIC = b"SQLite format 3\0"
 PAGE_SIZES = (1024, 4096, 512, 2048, 8192, 16384, 32768, 65536)

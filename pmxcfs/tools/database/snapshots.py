@@ -31,16 +31,17 @@ from pmxcfs.errors import (
     StorageError,
     TemporaryStorageError,
 )
+from pmxcfs.migration import recover
 from pmxcfs.options import resolve_link
 from pmxcfs.process.files import rename_durably, sync, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
 from pmxcfs.storage import logs, schema, wal
 from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out, recover
+from pmxcfs.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out
 from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.journal import SUFFIX
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.legacy_logs import BASE_SUFFIX
+from pmxcfs.storage.logs import REDO_SUFFIX
 from pmxcfs.tools.database.page_recovery import MAGIC
 from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.tree import Tree
@@ -48,7 +49,7 @@ from pmxcfs.tree.tree import Tree
 LOGS = ("-wal", "-journal")
 """The suffixes of SQLite's log files, which must be copied together with the database file."""
 
-LOGS_AND_INDEX = (*LOGS, "-shm", SUFFIX, BASE_SUFFIX)
+LOGS_AND_INDEX = (*LOGS, "-shm", REDO_SUFFIX, BASE_SUFFIX)
 """The suffixes of all files that SQLite and the daemon keep beside a database."""
 
 TRIES = 100
@@ -86,7 +87,7 @@ def private_copy(original: Path) -> Iterator[Path]:
 def copy_database(original: Path, copy: Path, *, not_borrowed: Collection[Path] = ()) -> None:
     """Copy a database with all acknowledged changes, even while its daemon runs.
 
-    Recent changes are in the daemon's journal or spool, which is replayed into the copy. These are
+    Recent changes are in the daemon's spool, which is replayed into the copy. It is
     read first, so that no change is missed if the daemon moves it into the database
     meanwhile. The copy may have its own SQLite write-ahead log (``-wal``).
 
@@ -137,11 +138,11 @@ def restore(snapshot: Path, database: Path) -> Path | None:
     """Replace a database with a snapshot, and keep the old database as a backup.
 
     Return the backup's path, or None if there was no old database. The backup includes the
-    write-ahead log and the redo journal.
+    write-ahead log and the spool.
 
     Logs that neither database can take are left out, as by the daemon.
 
-    The log and the journal are deleted just before the database is replaced. A crash at that moment
+    These logs are deleted just before the database is replaced. A crash at that moment
     leaves the old database in place, but its latest changes may then exist only in the backup.
     """
     # A daemon's lock is in its state directory, even if the database there is only a link.
@@ -157,8 +158,8 @@ def restore(snapshot: Path, database: Path) -> Path | None:
             kept = _back_up(database, replayed)
             # Remove the old logs first. The old database then briefly lacks them, but the other
             # order is worse: SQLite would replay an old log into the new database.
-            for ending in (*LOGS_AND_INDEX, *_SIDECARS):
-                _sidecar(database, ending).unlink(missing_ok=True)
+            for ending in _readable(database, (*LOGS_AND_INDEX, *_SIDECARS)):
+                _sidecar(database, ending).unlink()
             _discard(database, [log for log in found if log not in left_out])
             rename_durably(temporary, database)
         except OSError as error:
@@ -174,7 +175,10 @@ def _recover_for_restore(
         return None, {}
     with closing(Database.open(new, now_s=0)) as opened:
         no_mark = -1
-        lacking = recover(found, no_mark, opened.load_memdb(now_s=0), now_s=0).left_out
+        trial = recover(found, no_mark, opened.load_memdb(now_s=0), now_s=0)
+    lacking = trial.left_out
+    if trial.source and trial.count:  # it fits, but a restore must not replay it
+        lacking[trial.source] = trial.source.changes
     with suppress(StorageError):
         if old := _copy_and_recover(database, new.with_name("old.db")):
             paths = {log.path for log in old.left_out}
@@ -204,7 +208,7 @@ def settle(database: Path) -> int:
             if any(path.parent != database.parent for path in kept):
                 raise StorageError(f"cannot save {kept[-1]} beside {database}: free some space")
             backlog.add(recovery.effects)
-            _store(backlog, opened, KeptTrees(database), recovery.last_mark + 1)
+            _store(backlog, opened, KeptTrees(database), recovery.last_mark)
             if _has_wal(database):
                 opened.checkpoint()
             _discard(database, [log for log in found if log not in recovery.left_out])
@@ -220,13 +224,13 @@ def settle(database: Path) -> int:
     return recovery.count
 
 
-def _store(backlog: Backlog, database: Database, kept_trees: KeptTrees, mark: int) -> None:
+def _store(backlog: Backlog, database: Database, kept_trees: KeptTrees, last_mark: int) -> None:
     kept_trees.past.read()
     for tree in backlog.kept:
         if not kept_trees.is_saved(tree):
             kept_trees.keep(tree)
     if backlog.has_changes:
-        backlog.write(database, kept_trees.past, mark)
+        backlog.write(database, kept_trees.past, backlog.successor(last_mark))
     else:  # a full disk may refuse even an empty transaction
         kept_trees.past.store(backlog.past_after or backlog.past_before)
 
@@ -373,7 +377,7 @@ def _copy_as_one_file(original: Path, copy: Path, *, not_borrowed: Collection[Pa
     copy_database(original, copy, not_borrowed=not_borrowed)
     try:
         with private_connection(copy) as connection:
-            if connection.pragma("user_version"):  # the journal mark: a reference to a journal
+            if connection.pragma("user_version"):  # with a mark, the original's WAL could match it
                 connection.pragma("user_version", 0)
                 connection.pragma("application_id", 0)
                 _merge_log(connection)
@@ -391,7 +395,7 @@ def _recover_copy(found: Sequence[logs.Log], copy: Path) -> Recovery | None:
         return None
     with suppress(DamagedDatabaseError), closing(Database.open(copy, now_s=0)) as database:
         recovery = recover(found, database.mark, database.load_memdb(now_s=0), now_s=0)
-        if recovery.source or recovery.last_mark:  # otherwise its own journal is missing
+        if recovery.count:
             database.commit(recovery.changes, mark=0)
         return recovery
     return None
@@ -416,12 +420,12 @@ def _back_up(database: Path, replayed: logs.Log | None) -> Path | None:
     Returns the backup's path, DATABASE.TIME; None if none of these files exists.
     """
     kept = database.with_name(f"{database.name}.{_timestamp()}")
-    endings = ("", *LOGS, SUFFIX, *_SIDECARS)
-    present = [ending for ending in endings if _sidecar(database, ending).exists()]
+    endings = ("", *LOGS, REDO_SUFFIX, *_SIDECARS)
+    present = _readable(database, endings)
     for ending in present:
         os.link(_sidecar(database, ending), _sidecar(kept, ending))
     if replayed is not None and replayed.is_spool:
-        write_atomically(_sidecar(kept, SUFFIX), replayed.content)  # it has more than the journal
+        write_atomically(_sidecar(kept, REDO_SUFFIX), replayed.content)
     return kept if present else None
 
 
@@ -473,6 +477,11 @@ def _is_in_use(original: Path) -> bool:
 
 def _sidecar(database: Path, suffix: str) -> Path:
     return database.with_name(database.name + suffix)
+
+
+def _readable(database: Path, endings: Sequence[str]) -> list[str]:
+    """Return the endings of the files that exist. ``Path.is_file`` raises for a damaged inode."""
+    return [each for each in endings if os.path.isfile(_sidecar(database, each))]  # noqa: PTH113
 
 
 def _timestamp() -> str:

@@ -120,8 +120,7 @@ def short_of_space(facts: Facts) -> Iterator[Advice]:
     if behind := database.get("behind_because"):
         yield Advice(
             "database-behind",
-            "the database cannot be written: small writes to /etc/pve still succeed until the "
-            "journal is full",
+            "the database cannot be written: writes to /etc/pve will fail within a minute",
             (behind, *_free_space(facts), _remedy(facts)),
             _space_checks(facts),
         )

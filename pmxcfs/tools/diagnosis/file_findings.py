@@ -84,7 +84,7 @@ def left_out_journals(facts: Facts) -> Iterator[Advice]:
     """Report logs whose changes were not replayed into the database."""
     if journals := facts.status.get("left_out_journals"):
         sentence = (
-            "changes from before a crash may be missing from /etc/pve, because their journal does "
+            "changes from before a crash may be missing from /etc/pve, because their log does "
             "not match the database: that was replaced, or changed by another program"
         )
         hints = (

@@ -60,6 +60,15 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
     mode, database = status["sync"]["mode"], status["database"]["state"]
     waited = () if wait is None else (_describe(wait),)
     has_ring = status["quorum"]["quorate"] and facts.corosync.state not in ("dead", "hangs")
+    if has_ring and mode != "error" and (leader := status.get("invalid_leader")):
+        yield Advice(
+            "invalid-leader",
+            f"{leader} offers an invalid /etc/pve, so writes fail: stop pmxcfs on {leader}",
+            (f"this node then rejoins by itself. Follow the recipe on {leader} only",),
+            (LOGS,),
+            recipe=Recipe.TAKE_OTHERS_COPY,
+        )
+        return
     if not facts.is_clustered:
         return
     if wait is not None and wait["kind"] == "backlog":

@@ -284,9 +284,7 @@ def _tree(status: NodeReport) -> Text:
 def _database(status: NodeReport) -> Text:
     database = status["database"]
     is_behind = database["state"] == "writable" and database.get("behind_because")
-    text = (
-        f"{'BEHIND its journal' if is_behind else database['state']}; {_escaped(database['path'])}"
-    )
+    text = f"{'BEHIND /etc/pve' if is_behind else database['state']}; {_escaped(database['path'])}"
     for size, form in (
         (database["size_bytes"], "{}"),
         (database["wal_bytes"], "log {}"),

@@ -19,8 +19,8 @@ SLOW_SYNC_S = 15.0
 FAULTS = ("stalled", "slow", "full", "locked")
 
 _CALLS = {
-    os: "open stat read write pwrite ftruncate posix_fallocate fsync fdatasync rename replace "
-    "unlink mkdir listdir scandir",
+    os: "open stat statvfs read write pwrite ftruncate posix_fallocate fsync fdatasync rename "
+    "replace unlink mkdir listdir scandir",
     io: "open",
     Database: "commit checkpoint",
 }
@@ -108,7 +108,7 @@ def intercept(patch, current_disk):
 def _path_of(target):
     if isinstance(target, int):
         return str(Path(f"/proc/self/fd/{target}").readlink())
-    return os.fsdecode(target._path if isinstance(target, Database) else target)
+    return os.fsdecode(target.path if isinstance(target, Database) else target)
 
 
 def _needs_space(name, target, arguments):

@@ -143,7 +143,7 @@ class Host:
         replica = Replica(
             stored.memdb, node_name=name, standalone=False, past_record=stored.past_record
         )
-        syncs = SharedSync(storage.journal.sync, storage.flush)
+        syncs = SharedSync(storage.database.sync, storage.flush)
         driver = Driver(replica, storage, now_s, trio.current_time, sync_disk=syncs.wait)
         status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
         cluster = ClusterConnection(

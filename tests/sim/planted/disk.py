@@ -9,9 +9,8 @@ import pytest
 import trio
 
 from pmxcfs.replication.events import KeepTree
-from pmxcfs.storage import journal, logs, spool, wal
+from pmxcfs.storage import logs, spool, wal
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.journal import Journal
 from pmxcfs.storage.writer import Writer
 from tests.sim.disk_recorder import is_loaded, run_recorded
 from tests.sim.disk_soak import DiskError, run
@@ -19,15 +18,12 @@ from tests.support.log_capture import be_quiet
 
 WORLDS_MAX = 200
 
-LUCKY_WORLDS = {"apply_logs_of_another_database": 7, "write_the_mark_later": 2}
-"""The first world to try for each rare bug."""
-
 
 def find(plant):
     """Plant a bug, and run worlds until a start fails; return the error, or None."""
     with pytest.MonkeyPatch.context() as patch:
         plant(patch)
-        for number in range(LUCKY_WORLDS.get(plant.__name__, 0), WORLDS_MAX):
+        for number in range(WORLDS_MAX):
             try:
                 run(f"planted/{number}")
             except DiskError as error:
@@ -35,46 +31,27 @@ def find(plant):
     return None
 
 
-def sync_no_journal(patch):
-    patch.setattr(Journal, "sync", lambda self: None)
+def sync_no_log(patch):
+    patch.setattr(Database, "sync", lambda self: None)
 
 
 def apply_logs_of_another_database(patch):
     patch.setattr(wal, "is_foreign", lambda database: False)
-    patch.setattr(journal, "marks_of", lambda halves: [half.number for half in halves])
 
 
-def drop_a_half_before_the_commit(patch):
-    commit, init = Database.commit, Writer.__init__
-
-    def init_and_know(self, database, journal, *rest):
-        init(self, database, journal, *rest)
-        database.journal = journal
-
-    def drop_first(self, changes, mark=None):
-        if mark and hasattr(self, "journal"):
-            self.journal.release()
-        return commit(self, changes, mark)
-
-    patch.setattr(Writer, "__init__", init_and_know)
-    patch.setattr(Database, "commit", drop_first)
+def drop_the_spool_before_the_commit(patch):
+    patch.setattr(spool.Spool, "append_mark", lambda self, mark: self.rewrite([mark]))
 
 
-def write_the_mark_later(patch):
-    commit = Database.commit
-
-    def commit_twice(self, changes, mark=None):
-        commit(self, changes)
-        commit(self, (), mark)
-
-    patch.setattr(Database, "commit", commit_twice)
+def never_update_the_fingerprint(patch):
+    patch.setattr("pmxcfs.storage.backlog.fingerprint_of", lambda entries: 0)
 
 
 def ignore_the_spool(patch):
     patch.setattr(logs, "_spools_near", lambda database, run_dir: ())
 
 
-def sync_before_the_journal_is_written(patch):
+def sync_before_the_commit(patch):
     patch.setattr(Writer, "flush", staticmethod(trio.lowlevel.checkpoint))
 
 
@@ -98,12 +75,12 @@ def never_write_the_database(patch):
 BUGS = {
     plant.__name__: plant
     for plant in (
-        sync_no_journal,
+        sync_no_log,
         apply_logs_of_another_database,
-        drop_a_half_before_the_commit,
-        write_the_mark_later,
+        drop_the_spool_before_the_commit,
+        never_update_the_fingerprint,
         ignore_the_spool,
-        sync_before_the_journal_is_written,
+        sync_before_the_commit,
         spool_no_kept_tree,
         never_write_the_database,
     )

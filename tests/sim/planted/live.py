@@ -27,11 +27,11 @@ SCRIPTS = {
 """Node counts and scripts that pass without a planted bug."""
 
 
-def check_the_journal_in_the_event_loop(patch):
+def check_the_database_in_the_event_loop(patch):
     commit = Writer.commit
 
     def check_first(self, *arguments):
-        self.journal.check()
+        self.database.check()
         commit(self, *arguments)
 
     patch.setattr(Writer, "commit", check_first)
@@ -76,7 +76,7 @@ def spool_nothing(patch):
 
 
 BUGS = [
-    (check_the_journal_in_the_event_loop, "stalled disk", "the event loop waits"),
+    (check_the_database_in_the_event_loop, "stalled disk", "the event loop waits"),
     (follow_the_group_only_with_a_working_disk, "full disk", "could not renew"),
     (follow_the_group_only_with_a_working_disk, "slow disk", "could not renew"),
     (double_the_pause_after_each_leave, "flapping link", "could not renew"),

@@ -56,7 +56,7 @@ class Node:
 
     def __init__(self, directory, history=None):
         self.disk = Disk()
-        self.disk.journal = SimpleNamespace(size_bytes=0)
+        self.disk.database, self.disk.pending_bytes = SimpleNamespace(log_bytes=0), 0
         replica = Replica(Memdb(Tree.new(), NOW_S), node_name="node1", standalone=True)
         self.driver = Driver(replica, self.disk, lambda: NOW_S, lambda: NOW_S)
         self.feed = ChangeFeed(lambda: replica.memdb.tree, lambda: NOW_S, None)

@@ -41,7 +41,7 @@ class Scene:
         with trio.fail_after(WITHIN_S), open_storage(options) as parts:
             storage, memdb, self.kept_trees = parts.storage, parts.memdb, parts.kept_trees
             replica = Replica(memdb, node_name="a", standalone=True)
-            syncs = SharedSync(storage.journal.sync, storage.flush)
+            syncs = SharedSync(storage.database.sync, storage.flush)
             driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
             driver.start_standalone(ALONE.pid)
             self.storage = storage
@@ -64,7 +64,9 @@ class Scene:
 def scene(tmp_path, monkeypatch):
     """Return a scene without timed database updates, which would also detect external changes."""
     monkeypatch.setattr(writer, "QUIET_S", 3600)
-    monkeypatch.setattr(writer, "WRITE_DELAY_S_MAX", 3600)
+    monkeypatch.setattr(writer, "CHECKPOINT_DELAY_S_MAX", 3600)
+    monkeypatch.setattr(writer, "COMMIT_DELAY_S", 3600)
+    monkeypatch.setattr(writer, "START_WAIT_S", 3600)
     return Scene(tmp_path / "config.db")
 
 
@@ -95,28 +97,23 @@ async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scen
             assert name in scene.saved()
 
 
-async def test_change_beyond_the_journal_fails_until_the_database_is_writable_again(scene):
+async def test_without_room_a_change_fails_until_the_database_is_writable(scene, monkeypatch):
+    monkeypatch.setattr(writer, "free_bytes", lambda directory: 0)
     async with scene.running(disk_timeout_s=1.5) as driver:
         await driver.submit(Create(b"a"))
-
-        async def fill_journal():
-            for _ in range(20):
-                await driver.submit(Write(b"a", 0, bytes(2**20)))
-
         with locked(scene.path), pytest.raises(OperationError, match="EIO"):
-            await fill_journal()
+            await driver.submit(Write(b"a", 0, bytes(2**20)))
         await driver.committer.accepting.wait()
         await driver.submit(Create(b"b"))
     assert scene.saved() == {"a", "b"}
 
 
-async def test_a_removed_journal_is_created_again(scene):
-    journal = scene.path.with_name("config.db-redo")
+async def test_without_its_write_ahead_log_the_database_itself_gets_each_change(scene):
     async with scene.running() as driver:
-        await driver.submit(Create(b"a"))
-        journal.unlink()
-        await until_async(journal.exists, every_s=0.001)
-        assert scene.saved() == {"a"}
+        scene.path.with_name("config.db-wal").unlink()
+        await driver.submit(Create(b"precious"))
+        await scene.storage.flush()
+        assert b"precious" in scene.path.read_bytes()
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
@@ -131,7 +128,6 @@ async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path
             await until_async(lambda: scene.kept_trees.rescued is not None, every_s=0.001)
     assert scene.kept() == {"a"}
     assert scene.saved() == set()
-    assert not scene.path.with_name("config.db-redo").exists()
 
 
 async def test_rescued_tree_is_written_once_space_is_available(scene, monkeypatch):

@@ -100,12 +100,12 @@ def test_a_purge_removes_no_data(host):
 
 
 @pytest.mark.needs("root")
-def test_removal_restores_c_daemon_files_and_flushes_the_journal(host):
-    crash_after(host.state / "config.db", Create(b"a"))
+def test_removal_restores_c_daemon_files_and_settles_the_database(host):
+    crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
     host.c_daemon.parent.mkdir(parents=True)
     host.c_daemon.with_suffix(".pve-cluster").write_text("the C daemon")
     host.run("prerm", "remove")
-    assert not (host.state / "config.db-redo").exists()
+    assert not (host.state / "config.db-wal").exists()
     assert host.c_daemon.read_text() == "the C daemon"
     assert any(call.endswith(" start pve-cluster.service") for call in host.calls)
 
@@ -131,12 +131,12 @@ def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
     [("0.1.0.post1700000000", True), ("0.1.0.post1798282294", False), ("0.11", False)],
 )
 def test_only_a_downgrade_to_the_first_releases_stops_the_daemon_early(host, new, is_earlier):
-    """Those releases cannot read the journal, so its changes are stored in the database first."""
+    """Those releases cannot read the spool, so its changes are stored in the database first."""
     host.pretend_to_have("0.10")
-    crash_after(host.state / "config.db", Create(b"a"))
+    crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
     host.run("prerm", "upgrade", new)
     assert ("deb-systemd-invoke stop pve-cluster.service" in host.calls) is is_earlier
-    assert (host.state / "config.db-redo").exists() is not is_earlier
+    assert (host.state / "config.db-wal").exists() is not is_earlier
 
 
 def test_uninstall_keeps_only_a_modified_options_file(tmp_path):

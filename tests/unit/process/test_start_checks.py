@@ -38,10 +38,12 @@ def test_non_root_user_is_refused(monkeypatch):
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("which", ["state_dir", "run_dir"])
 @pytest.mark.parametrize(("owner", "mode"), [(33, 0o750), (0, 0o770), (0, 0o1777)])
-def test_a_directory_that_others_can_write_to_is_refused(tmp_path, which, owner, mode):
+def test_a_directory_that_others_have_written_to_is_refused(tmp_path, which, owner, mode):
     directory = tmp_path / which
     directory.mkdir()
     directory.chmod(mode)
+    (directory / "planted").touch()
+    os.chown(directory / "planted", 33, 33)
     os.chown(directory, owner, 33)
     options = Options("node1", state_dir=tmp_path / "state_dir", run_dir=tmp_path / "run_dir")
     with pytest.raises(StartError, match=rf"other than root can write to .*{which}: chown root"):

@@ -1,4 +1,4 @@
-"""Crash recovery applies a journal or WAL only to its own database, even if files are swapped."""
+"""Crash recovery applies a spool or WAL only to its own database, even if files are swapped."""
 
 import os
 import shutil
@@ -13,7 +13,7 @@ from pmxcfs.storage.database import PAGE_BYTES, Database
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import take_snapshot
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.state import Memdb
 from tests.support.crashed_state import crash_after, options_for, put, started
 from tests.support.log_capture import capture_logs
@@ -72,7 +72,7 @@ def test_wal_held_open_by_a_reader_is_not_applied_to_a_restored_backup(path, tmp
 def test_plain_copy_of_an_idle_database_is_a_valid_backup(path, tmp_path):
     crash_after(path, brought=[Create(b"a")])
     shutil.copy(path, tmp_path / "copy.db")
-    crash_after(path, Delete(b"a"))
+    crash_after(path, Delete(b"a"), is_committed=True)
     shutil.copy(tmp_path / "copy.db", path)
     assert files_in(path) == {"a"}
 
@@ -81,7 +81,6 @@ def test_plain_copy_of_an_idle_database_is_a_valid_backup(path, tmp_path):
 def test_a_copy_of_the_crashed_database_itself_loses_no_change(path, tmp_path, recipe):
     crash_after(path, Create(b"b"), brought=[Create(b"a")])
     shutil.copy(path, tmp_path / "copy.db")
-    os.utime(path.with_name("config.db-redo"), (0, 0))
     subprocess.run([*recipe.split(), tmp_path / "copy.db", path], check=True)
     assert files_in(path) == {"a", "b"}
 
@@ -96,7 +95,7 @@ def test_empty_rollback_journal_is_removed(path):
 @pytest.mark.parametrize("recipe", ["cp -a", "cp -r"])
 def test_copy_of_the_whole_directory_has_all_changes(path, recipe):
     """Examples are a snapshot of a virtual machine's disk, or a copy on another host."""
-    crash_after(path, Create(b"b"), brought=[Create(b"a")])
+    crash_after(path, Create(b"b"), brought=[Create(b"a")], is_committed=True)
     elsewhere = path.parent.with_name("elsewhere")
     subprocess.run([*recipe.split(), path.parent, elsewhere], check=True)
     assert files_in(elsewhere / path.name) == {"a", "b"}
@@ -106,7 +105,7 @@ def test_check_and_snapshot_see_the_same_tree_as_the_next_start(path, tmp_path):
     crash_after(path, Create(b"a"))
     assert examine(path).problems == []
     night = take_snapshot(path, tmp_path / "night.db")
-    crash_after(path, Create(b"b"))
+    crash_after(path, Create(b"b"), brought=[Create(b"c")])
     shutil.copy(night, path)
     examination = examine(path)
     assert [problem.kind for problem in examination.problems] == ["foreign-log"]
@@ -142,8 +141,8 @@ def test_an_incomplete_transaction_does_not_make_the_log_of_a_stop_foreign(path)
         assert found.mark == 0, "the next daemon's spool begins at this mark"
 
 
-def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
-    """One such program is the C daemon, which does not know the journal."""
+def test_spool_is_not_applied_to_a_database_changed_by_another_program(path):
+    """One such program is the C daemon, which does not know the spool."""
     crash_after(path, Create(b"lost"), Rename(b"lost", b"gone"), brought=[Create(b"a")])
     other = Database.open(path, 3)
     memdb = Memdb(other.load(), 3)
@@ -157,10 +156,10 @@ def test_journal_is_not_applied_to_a_database_changed_by_another_program(path):
     assert warning["command"].startswith(f"pmxcfs-db extract {warning['kept']} /root/")
 
 
-def test_changes_of_the_c_daemon_on_a_backup_survive_beside_an_old_journal(path, tmp_path):
+def test_changes_of_the_c_daemon_on_a_backup_survive_beside_an_old_spool(path, tmp_path):
     crash_after(path, Create(b"a"))
     night = take_snapshot(path, tmp_path / "night.db")
-    crash_after(path, Create(b"b"))
+    crash_after(path, Create(b"b"), brought=[Create(b"c")])
     shutil.copy(night, path)
     program = (
         "import os, sqlite3, sys; connection = sqlite3.connect(sys.argv[1], isolation_level=None); "
@@ -185,41 +184,25 @@ def test_external_connection_keeps_working_after_the_next_start(path):
             assert other.communicate("\n")[0] == "(3,)\n"
 
 
-def test_journal_without_its_database_is_kept(path):
-    crash_after(path, Create(b"a"))
+def test_spool_without_its_database_is_kept(path):
+    crash_after(path, Create(b"a"), brought=[Create(b"b")])
     path.unlink()
     assert files_in(path) == set()
     assert list(path.parent.glob("config.db-redo.*"))
 
 
 @pytest.mark.parametrize("recipe", ["cp", "mv"])
-def test_journal_that_replaces_a_running_daemons_survives_its_stop(path, tmp_path, recipe):
+def test_files_that_replace_a_running_daemons_survive_its_stop(path, tmp_path, recipe):
     crashed = tmp_path / "crashed" / path.name
     crashed.parent.mkdir()
-    crash_after(crashed, Create(b"a"))
-    with started(options_for(path.parent)) as stored:
+    crash_after(crashed, Create(b"a"), is_committed=True)
+    with started(options_for(path.parent)):
         subprocess.run([recipe, *crashed.parent.glob("config.db*"), path.parent], check=True)
-        stored.storage.abandon_file()
     assert files_in(path) == {"a"}
 
 
-@pytest.mark.parametrize("is_journalled", [True, False])
-@pytest.mark.parametrize("last", [Write(b"a", 0, b"x"), Rename(b"a", b"b"), Mkdir(b"d")])
-def test_spool_is_only_reported_if_a_daemon_without_it_has_missed_changes(
-    path, tmp_path, last, *, is_journalled
-):
-    """An earlier release, or a daemon on a copy, replays the journal and goes on from there."""
-    crash_after(path, Create(b"a"), last, is_journalled=is_journalled)
-    copy = shutil.copytree(path.parent, tmp_path / "copy")
-    with started(options_for(copy)) as stored:
-        put(stored.storage, stored.memdb, [Create(b"x"), Create(b"y"), Create(b"z")])
-    shutil.copy(copy / path.name, path)
-    assert files_in(path) >= {"x", "y", "z"}
-    assert bool(list(path.parent.glob("config.db-redo.*"))) != is_journalled
-
-
 def test_all_tools_find_the_spool_of_a_moved_directory(path, tmp_path, monkeypatch):
-    crash_after(path, Create(b"a"), is_journalled=False)
+    crash_after(path, Create(b"a"))
     monkeypatch.setattr("pmxcfs.storage.logs.RUN_DIR", options_for(path.parent).run_dir)
     moved = path.parent.rename(tmp_path / "moved") / path.name
     (tmp_path / "copy").mkdir()

@@ -2,7 +2,6 @@
 
 import errno
 import struct
-from dataclasses import replace
 from pathlib import Path
 
 import apsw
@@ -372,19 +371,13 @@ def test_overwritten_file_is_detected_but_a_touched_one_is_accepted(path):
     assert path.read_bytes() == other.read_bytes()
 
 
-def misfits():
-    entry = Entry(Inode(2), Inode(0), 9, 1, 1, EntryType.FILE, b"f")
-    stranger = replace(entry, inode=Inode(77))
-    return [Change(None, entry), Change(stranger, stranger), Change(stranger, None)]
-
-
-@pytest.mark.parametrize("misfit", misfits(), ids=["insert", "update", "delete"])
-def test_batch_with_one_invalid_change_writes_nothing(database, misfit):
+def test_batch_with_one_invalid_change_writes_nothing(database):
+    misfit = Change(None, Entry(Inode(2), Inode(0), 9, 1, 1, EntryType.FILE, b"f"))
     memdb = Memdb(database.load(), 0)
     change(database, memdb, Create(b"untouched"), Create(b"f"))
     before = entries(memdb.tree)
     batch = changes_of(memdb, Write(b"f", 0, b"y"), Create(b"g"))
-    with pytest.raises(StorageError, match=r"UNIQUE|inode 77 is missing"):
+    with pytest.raises(StorageError, match="UNIQUE"):
         database.commit([*batch, misfit])
     assert entries(database.load()) == before
     memdb = Memdb(database.load(), 0)

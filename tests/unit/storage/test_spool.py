@@ -18,9 +18,7 @@ from pmxcfs.storage.wal import mark_in
 from pmxcfs.tools.database.left_out import tree_of_log
 from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
 from pmxcfs.tree.index import fingerprint_of
-from pmxcfs.tree.operations import Create, Mkdir
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.tree.operations import Create, Mkdir, SetMtime
 from tests.support.crashed_state import crash_after, options_for, started
 from tests.support.scenes.tree import a_memdb, do
 
@@ -32,7 +30,7 @@ def database(tmp_path):
     path = tmp_path / "state" / "config.db"
     crash_after(path, brought=[Create(b"stored")])
     take_snapshot(path, tmp_path / "backup.db")
-    crash_after(path, Create(b"spooled"), is_journalled=False)
+    crash_after(path, Create(b"spooled"), brought=[SetMtime(b"stored", 5)])
     return path
 
 
@@ -107,8 +105,9 @@ def test_restore_of_a_database_onto_itself_includes_it(database):
 
 
 @pytest.mark.parametrize("start", [served, settle])
-def test_it_is_replayed_without_the_journal(database, start):
-    database.with_name("config.db-redo").unlink()
+def test_it_is_replayed_onto_a_reloaded_dump(database, start):
+    script = 'sqlite3 "$0" .dump | sqlite3 "$0.new" && mv "$0.new" "$0"'
+    subprocess.run(["sh", "-c", script, database], check=True)
     start(database)
     assert "spooled" in names(read_database(database))
 
@@ -146,22 +145,10 @@ def test_on_a_full_disk_it_is_kept_in_the_run_directory_until_there_is_space(
     assert names(tree_of_log(left_out).entries()) == {"spooled"}
 
 
-def test_the_journal_of_a_later_writer_wins_even_if_the_spool_has_its_mark(database):
-    path = spool_of(database, options_for(database.parent).run_dir)
-    path.unlink()
-    crash_after(database, Create(b"later"))
-    root = read_database(database)[0]
-    memdb = Memdb(Tree.from_entries(read_database(database)), 0)
-    changes = [change for name in (b"x", b"y") for change in do(memdb, Create(name)).changes]
-    mark = mark_in(database)
-    earlier = spool.Spool(path, database, b"an older")
-    earlier.rewrite(
-        [spool.Mark(mark - 1, root, 0), spool.Mark(mark, root, 0), Commit(tuple(changes))]
-    )
-    earlier.close(is_needed=True)
-    assert served(database) == {"stored", "later"}
-    (left_out,) = left_out_logs(database)
-    assert names(tree_of_log(left_out).entries()) == {"x", "y"}
+def test_locks_that_no_longer_fit_are_not_reported(database):
+    crash_after(database, Mkdir(b"priv/lock/a"), brought=[Mkdir(b"priv"), Mkdir(b"priv/lock")])
+    subprocess.run(["sqlite3", database, "DELETE FROM tree WHERE name = 'stored'"], check=True)
+    assert (served(database), left_out_logs(database)) == ({"spooled", "priv", "lock"}, [])
 
 
 def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_it(tmp_path):
@@ -171,7 +158,7 @@ def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_i
     loss = Loss(frozenset([2]), 9, Fork(1, 2), undos, eras, (b"\xffours",), b"12345678")
     copy = Commit(do(memdb, Create(b"theirs")).changes, is_copy=True)
     effects = [StorePast(b"ours"), KeepTree(entries, 5, loss), copy, StorePast(b"theirs")]
-    written = spool.Spool(path, tmp_path, bytes(8))
+    written = spool.Spool(path, tmp_path)
     written.rewrite([spool.Mark(7, root, fingerprint_of(entries)), *effects])
     written.close(is_needed=True)
     content = path.read_bytes()
@@ -185,9 +172,7 @@ def test_replay_reproduces_a_synchronisation_with_its_kept_tree_or_a_prefix_of_i
 @pytest.mark.parametrize("start", [served, settle])
 def test_recovery_keeps_a_replaced_tree_exactly_once(database, start, was_saved):
     entries, kept_trees = read_database(database), KeptTrees(database)
-    written = spool.Spool(
-        spool_of(database, options_for(database.parent).run_dir), database, bytes(8)
-    )
+    written = spool.Spool(spool_of(database, options_for(database.parent).run_dir), database)
     written.rewrite(
         [spool.Mark(mark_in(database), entries[0], fingerprint_of(entries)), KeepTree(entries, 5)]
     )
@@ -198,7 +183,7 @@ def test_recovery_keeps_a_replaced_tree_exactly_once(database, start, was_saved)
     assert [read_database(path) for path in kept_trees.kept()] == [entries]
 
 
-@pytest.mark.parametrize("edit", ["data = 'x'", "mtime = 5", "name = 'other'", "writer = 9"])
+@pytest.mark.parametrize("edit", ["data = 'x'", "mtime = 6", "name = 'other'", "writer = 9"])
 def test_an_edit_by_sqlite3_is_served_and_the_spool_is_kept(database, edit):
     subprocess.run(["sqlite3", database, f"UPDATE tree SET {edit} WHERE inode"], check=True)
     edited = read_database(database)
@@ -213,7 +198,7 @@ def test_a_replay_that_gives_an_invalid_tree_is_left_out(tmp_path):
     entries = tuple(memdb.tree.entries())
     do(other, Mkdir(b"gone"))
     orphan = Commit(do(other, Create(b"gone/file")).changes)
-    written = spool.Spool(path, tmp_path, bytes(8))
+    written = spool.Spool(path, tmp_path)
     written.rewrite([spool.Mark(7, entries[0], fingerprint_of(entries)), orphan])
     written.close(is_needed=True)
     recovery = recover([parse_log(path, path.read_bytes())], 7, memdb, 0)

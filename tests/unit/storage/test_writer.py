@@ -1,10 +1,7 @@
 """The write path with a disk that stalls or fails."""
 
-import os
-import threading
+import subprocess
 import tracemalloc
-from contextlib import closing
-from errno import EIO
 from math import inf
 
 import pytest
@@ -14,11 +11,10 @@ from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.logs import journal_of, spool_of
+from pmxcfs.storage.logs import left_out_logs, spool_of
 from pmxcfs.tools.database.check import examine
-from pmxcfs.tree.operations import Create, Delete, Write
-from tests.support.crashed_state import flush, options_for, put, started
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Write
+from tests.support.crashed_state import apply, options_for, put, started
 
 MIB = 2**20
 
@@ -29,10 +25,10 @@ def options(tmp_path):
 
 
 def fail(*arguments):
-    raise OSError(EIO, "Input/output error")
+    raise StorageError("Input/output error")
 
 
-async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, monkeypatch):
+async def test_write_failure_stops_changes_but_not_the_daemon(options, monkeypatch):
     failures = []
     with open_storage(options) as stored:
         monkeypatch.setattr(writer, "START_WAIT_S", inf)
@@ -40,10 +36,8 @@ async def test_journal_write_failure_stops_changes_but_not_the_daemon(options, m
             async with trio.open_nursery() as nursery:
                 await nursery.start(stored.storage.run, lambda: None, failures.append)
                 put(stored.storage, stored.memdb, [Create(b"a")])
-                broken.setattr(os, "pwrite", fail)
-    assert [str(error) for error in failures] == [
-        f"cannot write {options.database}-redo: Input/output error"
-    ]
+                broken.setattr(stored.database, "commit", fail)
+    assert [str(error) for error in failures] == ["Input/output error"]
 
 
 async def test_a_permanent_failure_of_the_first_update_ends_the_start(options, monkeypatch):
@@ -98,37 +92,77 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
             nursery.cancel_scope.cancel()
 
 
-async def test_fsync_waits_until_the_transaction_of_a_killed_daemon_is_synced(options):
-    with closing(Database.open(options.database, 0)) as killed:
-        killed.commit(killed.load_memdb(0).apply(Create(b"a"), 1, 0, 0).changes, mark=7)
-        killed.abandon_file()
+@pytest.fixture
+async def running(options, monkeypatch, autojump_clock, nursery):
+    """Return a storage whose writer runs without threads, on a simulated clock."""
+
+    async def in_thread(call, thread):
+        await trio.lowlevel.checkpoint()
+        return call()
+
+    monkeypatch.setattr(writer, "in_thread", in_thread)
+    for module in (writer, progress):
+        monkeypatch.setattr(module, "monotonic", trio.current_time)
     with open_storage(options) as stored:
-        await flush(stored.storage)
-        assert stored.database.mark != 7, "only another transaction syncs the write-ahead log"
+        put(stored.storage, stored.memdb, [Mkdir(b"priv"), Mkdir(b"priv/lock")])
+        await nursery.start(stored.storage.run, lambda: None, pytest.fail)
+        yield stored
+        nursery.cancel_scope.cancel()
 
 
-async def test_fsync_does_not_wait_for_a_long_update_of_the_database(options, monkeypatch):
-    monkeypatch.setattr(writer, "QUIET_S", 0)
-    began, may_end = threading.Event(), threading.Event()
-    with open_storage(options) as stored:
-        storage, commit = stored.storage, stored.database.commit
-        await storage.write_all()
+def sql(options, statement):
+    return subprocess.check_output(["sqlite3", options.database, statement], text=True).split()
 
-        def commit_slowly(changes, mark):
-            began.set()
-            assert may_end.wait(20)
-            commit(changes, mark)
 
-        monkeypatch.setattr(stored.database, "commit", commit_slowly)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(storage.run, lambda: None, pytest.fail)
-            put(storage, stored.memdb, [Create(b"early")])
-            await trio.to_thread.run_sync(began.wait)
-            put(storage, stored.memdb, [Create(b"synced")])
-            await storage.flush()
-            assert b"synced" in journal_of(options.database).read_bytes()
-            may_end.set()
-            nursery.cancel_scope.cancel()
+def stored_names(options):
+    return {*sql(options, "SELECT name FROM tree WHERE inode")} - {"priv", "lock"}
+
+
+async def test_locks_wait_for_half_a_minute_or_for_a_saved_file(options, running, autojump_clock):
+    for number in range(5):
+        assert (stored_names(options), running.storage.progress.behind_s) == (set(), 0)
+        put(running.storage, running.memdb, [Mkdir(b"priv/lock/%d" % number)])
+        await trio.sleep(6.1)
+    assert stored_names(options) == {*"01234"}
+    put(running.storage, running.memdb, [Mkdir(b"priv/lock/5"), Create(b"a")])
+    await trio.sleep(0.1)
+    assert stored_names(options) == {*"012345a"}
+
+
+async def test_a_requested_commit_does_not_wait(options, running, autojump_clock):
+    put(running.storage, running.memdb, [Mkdir(b"priv/lock/a")])
+    batch = running.storage.request_commit()
+    assert running.storage.progress.stored < batch
+    await trio.sleep(0.001)
+    assert (running.storage.progress.stored, stored_names(options)) == (batch, {"a"})
+
+
+@pytest.mark.parametrize(("free_mib", "committed"), [(1000, set()), (10, {"a"})])
+async def test_without_a_reserve_the_only_copy_awaits_its_commit_only_if_space_is_short(
+    options, running, autojump_clock, monkeypatch, free_mib, committed
+):
+    monkeypatch.setattr(writer, "free_bytes", lambda directory: free_mib * MIB)
+    storage, running.database.room_bytes = running.storage, 0
+    storage.commit(apply(running.memdb, Create(b"a")), is_only_copy=True)
+    assert storage.awaited > storage.progress.stored
+    await trio.sleep(0.001)
+    assert storage.awaited <= storage.progress.stored
+    assert stored_names(options) == committed
+
+
+def test_a_change_that_would_make_an_edited_database_invalid_is_kept_instead(options):
+    with started(options) as stored:
+        put(stored.storage, stored.memdb, [Mkdir(b"old")])
+        trio.run(stored.storage.write_all)
+        sql(options, "DELETE FROM tree WHERE name = 'old'")
+        put(stored.storage, stored.memdb, [Create(b"fits")])
+        trio.run(stored.storage.write_all)
+        put(stored.storage, stored.memdb, [Create(b"old/orphan")])
+        with pytest.raises(StorageError, match="do not fit another program's edit"):
+            trio.run(stored.storage.write_all)
+    with started(options):
+        assert stored_names(options) == {"fits"}
+    assert len(left_out_logs(options.database)) == 1
 
 
 @pytest.mark.parametrize("what", ["spool", "directory"])

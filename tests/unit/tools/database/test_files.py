@@ -89,7 +89,7 @@ def leave_out(database, *operations):
     """Crash after operations, and start on a backup from before them; return the kept log."""
     crash_after(database, brought=[Mkdir(b"d"), Create(b"d/old"), Write(b"d/old", 0, b"old text")])
     backup = take_snapshot(database, database.with_name("backup.db"))
-    crash_after(database, *operations)
+    crash_after(database, *operations, brought=[Create(b"later")])
     backup.rename(database)
     crash_after(database)
     return left_out_logs(database)[0]
@@ -126,9 +126,8 @@ def test_files_are_extracted_from_a_left_out_write_ahead_log(run, database, tmp_
 
 
 @pytest.mark.parametrize("how", ["backup", "dump"])
-def test_check_warns_that_a_copy_by_sqlite_lacks_the_journal(run, database, how):
+def test_check_accepts_a_copy_by_sqlite(run, database, how):
     crash_after(database, Create(b"a"))
-    assert "no-journal" not in run("check", database).out
     with (
         closing(sqlite3.connect(database)) as source,
         closing(sqlite3.connect(copy := database.with_name("copy.db"))) as target,
@@ -142,8 +141,7 @@ def test_check_warns_that_a_copy_by_sqlite_lacks_the_journal(run, database, how)
             target.executescript("\n".join(source.iterdump()))
     result = run("check", copy)
     assert result.status == 0
-    assert "no-journal: " in result.out
-    assert "Its last change was made at 2023-11-1" in result.out
+    assert "warning" not in result.out
 
 
 @pytest.mark.parametrize(

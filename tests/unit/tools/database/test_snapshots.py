@@ -9,7 +9,7 @@ import pytest
 
 from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.journal import SUFFIX
+from pmxcfs.storage.logs import REDO_SUFFIX
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import copy_database, private_copy, restore, take_snapshot
@@ -231,9 +231,9 @@ def test_a_snapshot_without_room_for_the_last_changes_is_an_error(tmp_path, monk
 def test_old_journal_is_not_applied_to_a_restored_database(tmp_path):
     for name in ("old.db", "new.db"):
         Database.open(tmp_path / name, 5).close()
-    journal = tmp_path / f"old.db{SUFFIX}"
+    journal = tmp_path / f"old.db{REDO_SUFFIX}"
     journal.write_bytes(b"changes")
     kept = restore(tmp_path / "new.db", tmp_path / "old.db")
     assert kept is not None
     assert not journal.exists()
-    assert kept.with_name(kept.name + SUFFIX).read_bytes() == b"changes"
+    assert kept.with_name(kept.name + REDO_SUFFIX).read_bytes() == b"changes"

@@ -1,17 +1,18 @@
-"""The journal of a crashed daemon is written into its database, for use by another program."""
+"""The spool of a crashed daemon is written into its database, for use by another program."""
 
 import pytest
 
 from pmxcfs.errors import StorageError
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.logs import spool_of
 from pmxcfs.tools.database.snapshots import settle
 from pmxcfs.tree.operations import Create, Delete
-from tests.support.crashed_state import crash_after
+from tests.support.crashed_state import crash_after, options_for
 
 
 @pytest.fixture
 def path(tmp_path):
-    """Return the database of a crashed daemon. The creation of "a" is only in the journal."""
+    """Return the database of a crashed daemon. The creation of "a" is only in the spool."""
     path = tmp_path / "config.db"
     crash_after(path, Create(b"a"), brought=[Create(b"z"), Delete(b"z")])
     return path
@@ -24,16 +25,16 @@ def names_in(path):
     return names
 
 
-def test_settle_writes_the_journal_into_the_database(path):
+def test_settle_writes_the_spool_into_the_database(path):
     assert settle(path) == 1
     assert names_in(path) == {b"a"}
     assert [file.name for file in path.parent.glob("config.db*")] == ["config.db"]
     assert settle(path) == 0
 
 
-def test_journal_without_its_database_is_left_in_place(path):
+def test_spool_without_its_database_is_left_in_place(path):
     path.unlink()
     with pytest.raises(StorageError, match="there is no "):
         settle(path)
-    assert path.with_name("config.db-redo").exists()
+    assert spool_of(path, options_for(path.parent).run_dir).exists()
     assert not path.exists()

@@ -2,6 +2,7 @@
 
 import fcntl
 import json
+import os
 
 import pytest
 
@@ -90,7 +91,7 @@ def _no_device(host):
 
 
 def _open_directory(host):
-    host.state_dir.chmod(0o777)
+    os.chown(host.state_dir, os.getuid() or 33, -1)
 
 
 @pytest.mark.parametrize(

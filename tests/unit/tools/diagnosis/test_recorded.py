@@ -124,6 +124,7 @@ ALTERED = [
     ("disk-inodes", reporting(lacks_inodes=True)),
     ("unmerged-elsewhere", reporting(unmerged_elsewhere=["node2"])),
     ("unsaved-elsewhere", reporting(disk_troubles_elsewhere={"node2": ["unsaved"]})),
+    ("invalid-leader", reporting(invalid_leader="node2")),
     ("spool", reporting(database=logging().status["database"] | {"spool_error": "full"})),
     ("larger-files", reporting(compatibility=REPORT | {"has_larger_files": True})),
     ("metrics-size", reporting(compatibility=REPORT | {"metrics_bytes": 2**20})),

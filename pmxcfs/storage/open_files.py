@@ -1,0 +1,121 @@
+"""The files of an open database, beside SQLite: syncs them, and notices if they are replaced."""
+
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+
+from pmxcfs.errors import FullDiskError, ReplacedDatabaseError, StorageError
+from pmxcfs.storage import wal
+from pmxcfs.storage.disk_space import try_to_reserve
+from pmxcfs.storage.schema import storage_error_class
+
+
+class OpenFiles:
+    """``config.db`` and its ``-wal``. Close it after the connection, whose locks it would drop.
+
+    Attributes:
+        has_lost_log: whether the write-ahead log was removed, so that a crash would lose it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.has_lost_log = False
+        self.main = FileIO(path)
+        self._path, self._log_path = path, Path(f"{path}-wal")
+        self._log: FileIO | None = None
+        self._stamps = [_stamp(self.main), None]
+        self.note_write()
+
+    def note_write(self, *, is_checkpoint: bool = False) -> None:
+        """Record that this process has written the log, and in a checkpoint the main file too."""
+        if self._log is None:
+            with suppress(FileNotFoundError):  # a read-only connection creates none
+                self._log = FileIO(self._log_path, "r+")
+        self._stamps = [_stamp(self.main) if is_checkpoint else self._stamps[0], _stamp(self._log)]
+
+    def check(self, mark: int, check_pages: Callable[[], None]) -> None:
+        """Raise StorageError unless the files are in place, and still lead to this mark.
+
+        ``check_pages`` is called if another program has written the main file.
+        """
+        try:
+            found = self._path.stat()
+        except OSError as error:
+            sentence = f"{self._path} disappeared while in use ({error.strerror})"
+            raise StorageError(sentence) from error
+        if not os.path.samestat(found, os.fstat(self.main.fileno())):
+            raise ReplacedDatabaseError(f"{self._path} was replaced while in use")
+        if self._log is not None:
+            self._check_log(self._log)
+        stamps = [_stamp(self.main), _stamp(self._log)]
+        if stamps != self._stamps and not self._leads_to(mark):
+            raise ReplacedDatabaseError(
+                f"{self._path} was overwritten while in use: it contains another tree"
+            )
+        if stamps[0] != self._stamps[0]:
+            check_pages()
+        self._stamps = stamps  # not newer ones: that program may still be writing
+
+    def _check_log(self, log: FileIO) -> None:
+        try:
+            found = self._log_path.stat()
+        except FileNotFoundError:
+            self.has_lost_log = True
+            return
+        self.has_lost_log = not os.path.samestat(found, os.fstat(log.fileno()))
+        if self.has_lost_log and found.st_size:
+            raise ReplacedDatabaseError(f"{self._log_path} was replaced while in use")
+
+    def _leads_to(self, mark: int) -> bool:
+        marks = []
+        if self._log is not None:
+            self._log.seek(0)
+            marks = list(wal.marks_in(self._log.readall()))
+        in_file = wal.mark_in_open(self.main)  # afterwards, since another program may checkpoint
+        return in_file == mark or (in_file in marks and marks[-1] == mark)
+
+    def reserve(self, size_bytes: int) -> bool:
+        """Try to allocate disk space for the beginning of the log."""
+        return self._log is not None and try_to_reserve(self._log.fileno(), size_bytes)
+
+    def sync(self) -> None:
+        """Sync the log, or raise StorageError."""
+        try:
+            if self._log is not None:
+                os.fdatasync(self._log.fileno())
+        except OSError as error:
+            raise StorageError(f"cannot sync {self._log_path}: {error.strerror}") from error
+
+    def close(self) -> None:
+        """Close both files."""
+        self.main.close()
+        if self._log is not None:
+            self._log.close()
+
+
+def make_private(path: Path) -> None:
+    """Create the file if it is missing, and make it readable only by its owner."""
+    try:
+        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
+    except FileExistsError:
+        try:
+            if stat.S_IMODE(path.stat().st_mode) != 0o600:
+                path.chmod(0o600)
+        except OSError as error:
+            if storage_error_class(error) is not FullDiskError:  # a full ZFS refuses even this
+                raise
+
+
+def wal_bytes(path: Path) -> int:
+    """Return the size of the write-ahead log beside a database."""
+    try:
+        return Path(f"{path}-wal").stat().st_size
+    except OSError:
+        return 0
+
+
+def _stamp(file: FileIO | None) -> tuple[int, int] | None:
+    found = None if file is None else os.fstat(file.fileno())
+    return None if found is None else (found.st_size, found.st_mtime_ns)
