@@ -6,6 +6,8 @@ People paste what a tool prints, without reading the sentence above it. So advic
 2. A *fix* changes only this host and can be taken back, or is one of our commands that checks its
    own conditions. It is only advised if its cause was observed.
 3. Anything else is never a line to paste. The advice names a *recipe* of the manual instead.
+   That is the next step only if its preconditions were observed. Otherwise it is a *choice*, which
+   is printed with the question that this node cannot answer.
 
 ``Advice`` refuses a command that is not in ``_CHECKS`` or ``_FIXES``. Before you add one, ask what
 it does on a healthy node, under HA, and beside a second fault.
@@ -13,7 +15,9 @@ it does on a healthy node, under HA, and beside a second fault.
 
 import enum
 import re
-from typing import Final
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final, Self
 
 from pmxcfs.ids import value
 
@@ -40,34 +44,87 @@ _QUOTED: Final = r"""'[^']*'|"'\""""
 _ELSEWHERE: Final = r"^(sudo|ssh -- \S+|ssh [^-\s]\S*) "
 
 
+class Condition(enum.Enum):
+    """What must be true before a recipe is followed, in the words that the operator is asked."""
+
+    OTHERS_HAVE_QUORUM = "the other nodes run, and have quorum without this one"
+    OTHERS_HAVE_TREE = "another node runs, and has the files of /etc/pve"
+    OTHERS_ARE_OFF = "the missing nodes are switched off, and stay off"
+    MAJORITY_RUNS = "most nodes of the cluster run"
+    NO_OTHER_NODE = "no other node is left"
+    PEER_IS_RIGHT = "corosync runs on another node, with the right key and configuration"
+    NO_COROSYNC_RUNS = "corosync runs on no node"
+    HAS_NEWEST_CONF = "this node is writable, and no other has a newer corosync.conf"
+    HAS_MOVED = "this host was given another address on purpose"
+    IS_UNLISTED = "the corosync.conf of the nodes with quorum does not list this host"
+    ONE_IS_LEFT_OUT = "a majority of the nodes has trouble with the same node"
+    HOLDER_IS_DEAD = "the program that took the lock has exited"
+    RUNS_ONLY_HERE = "the guest runs on no other node"
+
+
 class Recipe(enum.Enum):
-    """A section of the manual, given by its page and its heading."""
+    """A section of the manual. Its value is the page and the heading, and the rest it ``needs``.
+
+    A recipe without preconditions suits every finding that names it.
+    """
+
+    _value_: tuple[str, str]
+    needs: tuple[Condition, ...]
+
+    def __new__(cls, page: str, heading: str, *needs: Condition) -> Self:
+        """Keep the preconditions out of the value."""
+        recipe = object.__new__(cls)
+        recipe._value_, recipe.needs = (page, heading), needs
+        return recipe
 
     STOP_HA = "recovery.md", "Stop HA first"
-    TAKE_OTHERS_COPY = "recovery.md", "In a cluster: take the others' copy"
-    REPAIR_DATABASE = "recovery.md", "On a single host: repair it"
-    RESTORE_DATABASE = "recovery.md", "On a single host: restore a copy"
-    MOVE_GUESTS = "recovery.md", "Move its guests"
-    LAST_COPY = "recovery.md", "No other node is left"
-    END_FORCED_QUORUM = "recovery.md", "End a network partition after forced quorum"
-    END_LOCAL_MODE = "recovery.md", "End local mode"
+    TAKE_OTHERS_COPY = (
+        "recovery.md",
+        "In a cluster: take the others' copy",
+        Condition.OTHERS_HAVE_TREE,
+    )
+    REPAIR_DATABASE = "recovery.md", "On a single host: repair it", Condition.NO_OTHER_NODE
+    RESTORE_DATABASE = "recovery.md", "On a single host: restore a copy", Condition.NO_OTHER_NODE
+    MOVE_GUESTS = "recovery.md", "Move its guests", Condition.OTHERS_ARE_OFF
+    FETCH_GUEST = "recovery.md", "A guest runs on the wrong node", Condition.RUNS_ONLY_HERE
+    MAJORITY_DEAD = "recovery.md", "Too few nodes are left for quorum", Condition.OTHERS_ARE_OFF
+    END_FORCED_QUORUM = (
+        "recovery.md",
+        "End a network partition after forced quorum",
+        Condition.OTHERS_HAVE_QUORUM,
+    )
+    END_LOCAL_MODE = "recovery.md", "End local mode", Condition.MAJORITY_RUNS
     FORM_CLUSTER = "cluster.md", "Cluster"
     REPLACE_KEY = "cluster.md", "Replace the key"
-    TWO_NODES = "cluster.md", "Clusters of two nodes"
-    NEW_ADDRESS = "cluster.md", "One host has another address"
-    EDIT_HOST_CONF = "cluster.md", "corosync starts on no node"
-    COPY_COROSYNC_FILES = "cluster.md", "Copy corosync's files from another node"
-    RESTORE_CONF = "cluster.md", "Restore the cluster's corosync.conf"
+    NEW_ADDRESS = "cluster.md", "One host has another address", Condition.HAS_MOVED
+    EDIT_HOST_CONF = "cluster.md", "corosync starts on no node", Condition.NO_COROSYNC_RUNS
+    COPY_COROSYNC_FILES = (
+        "cluster.md",
+        "Copy corosync's files from another node",
+        Condition.PEER_IS_RIGHT,
+    )
+    NEW_COROSYNC_FILES = "cluster.md", "Recreate corosync's files", Condition.NO_OTHER_NODE
+    RESTORE_CONF = "cluster.md", "Restore the cluster's corosync.conf", Condition.HAS_NEWEST_CONF
     NOT_LOADED = "cluster.md", "corosync has not loaded a change"
     RESTORE_NAME = "cluster.md", "Restore a host's name"
-    REMOVED_HOST = "cluster.md", "A host was removed"
-    NO_STABLE_RING = "network.md", "No stable membership"
+    REMOVED_HOST = "cluster.md", "A host was removed", Condition.IS_UNLISTED
+    NO_STABLE_RING = "network.md", "No stable membership", Condition.ONE_IS_LEFT_OUT
     SWITCH_DAEMON = "upgrade.md", "Upgrade one node at a time"
-    FREE_LOCK = "administration.md", "Free a stuck lock"
+    FREE_LOCK = "administration.md", "Free a stuck lock", Condition.HOLDER_IS_DEAD
     UPGRADE = "upgrade.md", "From one release to another"
 
+    @property
+    def condition(self) -> str:
+        """The preconditions, as a clause."""
+        return ", and ".join(each.value for each in self.needs)
+
+    def as_json(self) -> dict[str, str]:
+        """Return the form that ``--json`` prints."""
+        page, heading = self._value_
+        return {"page": page, "title": heading}
+
     def __str__(self) -> str:
-        page, heading = self.value
+        page, heading = self._value_
         return f'"{heading}" in {MANUAL_DIR}/{page}'
 
 
@@ -102,6 +159,8 @@ class Advice:
         details: the evidence, and work that no command does. They contain no commands.
         checks: independent lines that change nothing. Quote values with ``shlex.quote``.
         fix: one line, whose commands are chained with ``&&``.
+        observed: the preconditions of ``recipe``, which this node has seen. Use ``leading_to``.
+        choices: recipes whose preconditions only the operator can check.
     """
 
     code: str
@@ -110,6 +169,8 @@ class Advice:
     checks: tuple[str, ...] = ()
     fix: str = ""
     recipe: Recipe | None = None
+    observed: tuple[Condition, ...] = ()
+    choices: tuple[Recipe, ...] = ()
 
     def __post_init__(self) -> None:
         for line in self.checks:
@@ -119,6 +180,22 @@ class Advice:
             raise ValueError(f"{self.code}: not known to be harmless, so name a recipe: {self.fix}")
         if self.fix and self.recipe:
             raise ValueError(f"{self.code}: there can only be one next step")
+        if self.recipe and not {*self.recipe.needs} <= {*self.observed}:
+            raise ValueError(f"{self.code}: it was not observed that {self.recipe.condition}")
+
+    def leading_to(self, *recipes: Recipe, seen: Mapping[Condition, bool]) -> "Advice":
+        """Add the first recipe whose preconditions were all seen, or else all as choices."""
+        for recipe in recipes:
+            if all(seen.get(each) for each in recipe.needs):
+                return replace(self, recipe=recipe, observed=recipe.needs)
+        return replace(self, choices=recipes)
+
+    @property
+    def directions(self) -> tuple[str, ...]:
+        """The sentences that name the recipe, or each choice with its preconditions."""
+        if self.recipe:
+            return (f"follow {self.recipe}",)
+        return tuple(f"only if {each.condition}: see {each}" for each in self.choices)
 
     @property
     def commands(self) -> tuple[str, ...]:
@@ -138,9 +215,10 @@ class Advice:
             "details": self.details,
             "commands": self.commands,
             "fix": self.fix or None,
-            "recipe": self.recipe and dict(zip(("page", "title"), self.recipe.value, strict=True)),
+            "recipe": self.recipe and self.recipe.as_json(),
+            "choices": [each.as_json() | {"if": each.condition} for each in self.choices],
         }
 
     def __str__(self) -> str:
-        step = f"follow {self.recipe}" if self.recipe else self.fix or "; ".join(self.checks)
+        step = "; ".join(self.directions) or self.fix or "; ".join(self.checks)
         return f"{self.sentence}: {step}" if step else self.sentence

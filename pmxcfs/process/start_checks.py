@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from pmxcfs.advice import Advice, Recipe
+from pmxcfs.advice import Advice, Condition, Recipe
 from pmxcfs.log import get_logger
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, Options
 from pmxcfs.process.files import mount_on
@@ -127,8 +127,7 @@ def repair_advice(database: Path, *, has_cluster: bool, is_readable: bool = True
         "database-damaged",
         f"the database {database} is damaged",
         checks=(f"pmxcfs-db check {shlex.quote(str(database))}",),
-        recipe=Recipe.TAKE_OTHERS_COPY if has_cluster else alone,
-    )
+    ).leading_to(Recipe.TAKE_OTHERS_COPY, alone, seen={Condition.NO_OTHER_NODE: not has_cluster})
 
 
 def group_id() -> int:

@@ -446,7 +446,7 @@ def _size_bytes(change: Change) -> int:
 def _damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
     advice = repair_advice(path, has_cluster=has_cluster)
     return DamagedDatabaseError(
-        f"cannot use {path}: {reason}. Run {advice.checks[0]}, and follow {advice.recipe}"
+        f"cannot use {path}: {reason}. Run {advice.checks[0]}, and {'; '.join(advice.directions)}"
     )
 
 

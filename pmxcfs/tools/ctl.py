@@ -16,11 +16,11 @@ from pmxcfs.tools.cluster import command_line as cluster
 from pmxcfs.tools.diagnosis import no_answer
 from pmxcfs.tools.diagnosis.explain import findings, gather, with_one_step
 from pmxcfs.tools.diagnosis.host_probes import last_reset
-from pmxcfs.tools.diagnosis.preflight import preflight
 from pmxcfs.tools.diagnosis.reset_findings import reset_advice
 from pmxcfs.tools.merge import command_line as merging
 from pmxcfs.tools.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
 from pmxcfs.tools.status import report as rendering
+from pmxcfs.tools.status.preflight import preflight
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.watch.command_line import WatchCommand, watch

@@ -14,6 +14,7 @@ from pathlib import Path
 from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.provider import on_all
 
+from pmxcfs.advice import Condition
 from tests.support.recipes import recipe_named
 
 from .nodes import PYTHON, REPOSITORY
@@ -23,6 +24,12 @@ READ_ONLY_ALERTS = {"PmxcfsReadOnly", "PmxcfsDown"}
 REFUSAL_ALERTS = {*READ_ONLY_ALERTS, "PmxcfsNotQuorate", "PmxcfsDatabaseRefuses"}
 SCRAPE_S, SCRAPES = 30, 40
 HEALTHY_WITHIN_S = 60.0 * PATIENCE
+
+TRUE_IN_LAB = {
+    each.value
+    for each in (Condition.OTHERS_HAVE_TREE, Condition.MAJORITY_RUNS, Condition.PEER_IS_RIGHT)
+}
+"""The operator's answers to the questions of `explain`, while only one node has a fault."""
 
 _GROWING = re.compile(r"\w+(_total|_sum|_count|_tree_version)\b")
 RECORDED = REPOSITORY / "tests/unit/tools/diagnosis/recorded"
@@ -120,8 +127,10 @@ def next_steps(cook, node):
         if each["code"] == "left-out-journal":  # its hint says to remove them afterwards
             logs = [Path(line).name for line in each["details"] if line.startswith("/")]
             lines += [f"pmxcfs-db files --remove {name}" for name in logs]
-    for recipe in (each["recipe"] for each in findings if each["recipe"]):
-        steps = recipe_named(**recipe).steps
+    recipes = [each["recipe"] for each in findings if each["recipe"]]
+    recipes += [one for each in findings for one in each["choices"] if one["if"] in TRUE_IN_LAB]
+    for recipe in recipes:
+        steps = recipe_named(recipe["page"], recipe["title"]).steps
         lines += [each.command for each in steps if each.node == "node3" and not each.only_looks]
     return lines
 

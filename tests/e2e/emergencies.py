@@ -41,8 +41,9 @@ def edit_conf(script):
 class Emergency:
     """Scripts that break node3, and a part of the first finding on some nodes.
 
-    After everything has been pasted, `recipes` are followed. The first is the one that the first
-    finding names, or None. `repair` stands for work that no command does, as on a cable.
+    After everything has been pasted, the recipes that `explain` names are followed, and then the
+    rest of `recipes`. The first is one that the first finding names or offers, or None.
+    `repair` stands for work that no command does, as on a cable.
     With `under_ha`, it is also staged on machines with HA, where that script runs last.
     """
 
@@ -72,6 +73,22 @@ EMERGENCIES = {
         {"node3": "different keys", "node1": "cannot decrypt the packets of node3"},
         recipes=(Recipe.COPY_COROSYNC_FILES,),
         under_ha="",
+    ),
+    "empty-key": Emergency(
+        [": >/etc/corosync/authkey; systemctl restart corosync || true"],
+        {"node3": "corosync is not running"},
+        recipes=(Recipe.COPY_COROSYNC_FILES,),
+    ),
+    "corosync-cannot-store-its-state": Emergency(
+        [
+            "systemctl stop corosync; mount -t tmpfs -o size=4k full /var/lib/corosync",
+            "cat /dev/zero >/var/lib/corosync/filler; systemctl start corosync || true",
+            # A container has a process of that name too.
+            "cp /bin/sleep /run/corosync; unshare -pf /run/corosync 600 >/dev/null 2>&1 &",
+        ],
+        {"node3": "it has exited with an error"},
+        detail="No space left on device",
+        repair="umount /var/lib/corosync; systemctl start corosync",
     ),
     "interface-down": Emergency(["ip link set eth0 down"], {"node3": "the interface eth0"}),
     "port-blocked": Emergency(
@@ -139,7 +156,7 @@ EMERGENCIES = {
     ),
     "host-conf-is-newer": Emergency(
         ["sed -i 's/config_version: /&1/' /etc/corosync/corosync.conf; systemctl restart corosync"],
-        {"node3": "this host has a newer corosync.conf"},
+        {"node3": "this host has a newer corosync.conf", "node1": "corosync on node3 runs with"},
         recipes=(Recipe.RESTORE_CONF,),
     ),
     "mtu-differs": Emergency(
@@ -257,7 +274,7 @@ EMERGENCIES = {
     "heavy-packet-loss": Emergency(
         [drop("ip protocol udp numgen random mod 5 0"), f"ssh 10.97.0.1 '{KEEP_WRITING}'"],
         {"node1": "loses packets, so that corosync keeps no stable membership"},
-        repair=MEND,
+        repair=f"{MEND}; systemctl start corosync",
         is_remembered=True,
     ),
     "database-edited-by-sql": Emergency(
@@ -313,6 +330,6 @@ EMERGENCIES = {
             "-pidfile /run/qemu-server/101.pid",
         ],
         {"node3": "guest 101 runs on this node, but its configuration is on node1"},
-        repair="cd /etc/pve/nodes; mkdir -p node3/qemu-server; mv node1/*/101.conf node3/qemu*",
+        recipes=(Recipe.FETCH_GUEST,),
     ),
 }

@@ -1,14 +1,19 @@
-"""Pastes every line that `explain` prints, on every node, and checks that this did no harm.
+"""Pastes every line and recipe that `explain` names, on every node, and checks for harm.
 
 Like a person at night, it reads no sentence and no comment, and goes on after a failure. With
 ADVISER, another release's pmxcfs-ctl gives the advice.
 """
 
+import json
 import os
 import re
 import shlex
 
+from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.provider import on_all
+
+from pmxcfs.advice import Recipe
+from tests.support.recipes import recipe_named
 
 ADVISER = os.environ.get("ADVISER", "pmxcfs-ctl")
 
@@ -25,6 +30,7 @@ MEMBERSHIP = {
     "has forced quorum": "timeout 2 corosync-quorumtool -s | grep 'Expected votes'",
 }
 IS_HEALTHY = "timeout 2 sh -c 'cd /etc/pve && grep -q nodelist .members && touch ha/resources.cfg'"
+GUESTS = "timeout 2 find /etc/pve/nodes -name '*.conf' -printf '%f ' 2>/dev/null"
 DAEMONS = "pgrep -x corosync; cat /run/pve-cluster.pid"
 
 
@@ -79,10 +85,45 @@ def paste_all_advice(lab, cook, clients):
     assert not any(unresolved.values()), f"Proxmox VE does not resolve these names: {unresolved}"
 
 
+def follow_named_recipes(cook, nodes, *, bystanders=()):
+    """Type the recipe that is the next step on each node, once each, and return those recipes.
+
+    Fail if a node loses a guest, or if a healthy one of the `bystanders` is stopped or separated.
+    """
+
+    def next_recipe(node):
+        said = json.loads(cook.shell(node, f"{ADVISER} explain --json").stdout)
+        findings = (*said.get("causes", ()), *said.get("concerns", ()))
+        return next((tuple(each["recipe"].values()) for each in findings if each["recipe"]), None)
+
+    named = on_all(nodes, next_recipe)
+    healthy = [node for node in bystanders if cook.shell(node, IS_HEALTHY).exit_status == 0]
+    daemons = [cook.run(node, DAEMONS) for node in healthy]
+    guests = {node: cook.shell(node, GUESTS).stdout.decode().split() for node in nodes}
+    followed = []
+    for node in nodes:
+        if named[node] and (recipe := Recipe(named[node])) not in followed:
+            followed.append(recipe)
+            steps = recipe_named(*recipe.value).steps
+            # A recipe is about the host of its last step. This one is about the node left out.
+            subject = node if recipe is Recipe.NO_STABLE_RING else steps[-1].node
+            for step in steps:
+                place = {subject: node, node: subject}.get(step.node, step.node)
+                said = cook.shell(place, f"EDITOR='cp /run/hosts'; {step.command}").stdout
+                print(f"{place}# {step.command}\n{said.decode()}")
+    for node in nodes if followed else ():
+        for name in guests[node]:
+            cook.until(node, f"ls /etc/pve/nodes/*/*/{name}", within_s=40 * PATIENCE)
+    for node in healthy if followed else ():
+        cook.until(node, IS_HEALTHY, within_s=40 * PATIENCE)
+    assert [cook.run(node, DAEMONS) for node in healthy] == daemons, "a healthy node was stopped"
+    return followed
+
+
 def _paste(cook, node, lines):
     """Run each line, and yield those that fail to resolve a name."""
     for line in lines:
-        seconds = 1 if re.fullmatch(r"ping .*|ssh \S+ pmxcfs-ctl (status|explain)", line) else 15
+        seconds = 1 if re.fullmatch(r"ping .*|ssh \S+ (pmxcfs-ctl|systemctl) .*", line) else 15
         shell = f"EDITOR=true timeout {seconds} sh -c {shlex.quote(line)} </dev/null >/run/pasted"
         said = cook.shell(node, f"{shell} 2>&1; cat /run/pasted").stdout.decode(errors="replace")
         print(f"{node}# {line}\n{said[-300:]}")

@@ -107,7 +107,7 @@ class Cook:
 
     def _scp(self, node, arguments):
         *sources, target = [word for word in arguments if not word.startswith("-")]
-        to, _, directory = target.rpartition(":")
+        to, _, directory = target.replace("10.97.0.", "node").rpartition(":")
         for source in sources:
             host, _, path = source.rpartition(":")
             content = self.shell(host or node, f"base64 {shlex.quote(path)}")

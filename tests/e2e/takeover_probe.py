@@ -3,8 +3,8 @@
 import json
 from dataclasses import asdict
 
-from pmxcfs.tools.diagnosis.preflight import inspect_takeover
 from pmxcfs.tools.diagnosis.takeover_findings import OPTIONS_FILE, takeover_advice
+from pmxcfs.tools.status.preflight import inspect_takeover
 
 facts = inspect_takeover(OPTIONS_FILE)
 codes = [each.code for rank in takeover_advice(facts) for each in rank]

@@ -24,7 +24,7 @@ from tests.support.recipes import recipe_named
 from .diagnosis import judge, record
 from .emergencies import EMERGENCIES
 from .ha_machines import HaMachines, image
-from .pasting import as_on_proxmox, paste_all_advice
+from .pasting import as_on_proxmox, follow_named_recipes, paste_all_advice
 from .recipes import Cook
 
 pytestmark = pytest.mark.lab_has("namespaces")
@@ -115,9 +115,14 @@ def handle(lab, cook, name, *, has_ha=False):
             assert judge(lab)[1][node] >= emergency.alerts
         paste_all_advice(lab, cook, None if emergency.is_remembered else clients)
     if emergency.recipes and emergency.recipes[0]:
-        assert tuple(finding["recipe"].values()) == emergency.recipes[0].value
-    for recipe in filter(None, emergency.recipes):
-        follow(cook, recipe, has_ha=has_ha)
+        offered = finding["choices"] or [finding["recipe"]]
+        assert emergency.recipes[0].value in [(each["page"], each["title"]) for each in offered]
+    # Under HA, the text of a recipe has steps of its own, which only `follow` knows.
+    bystanders = () if emergency.is_remembered else ("node1", "node2")
+    done = [] if has_ha else follow_named_recipes(cook, lab.plan.names, bystanders=bystanders)
+    for recipe in emergency.recipes:
+        if recipe and recipe not in done:
+            follow(cook, recipe, has_ha=has_ha)
     cook.run("node3", emergency.repair or "true")
 
 
@@ -154,6 +159,24 @@ def test_the_advice_for_two_faults_at_once_does_no_harm(start, name, second):
         cook.shell(Random(name + second).choice(["node2", "node3"]), SECOND_FAULTS[second])
         for _ in range(2):  # the first round may uncover the other fault
             paste_all_advice(lab, cook, None if emergency.is_remembered else clients)
+    follow_named_recipes(cook, lab.plan.names)
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(4, marks=pytest.mark.thorough)])
+def test_the_survivors_of_two_dead_hosts_become_writable_and_keep_their_guests(make_lab, count):
+    lab = make_lab(count)
+    cook = Cook(lab)
+    cook.run("node3", "mkdir -p /etc/pve/nodes/node3/lxc; : >/etc/pve/nodes/node3/lxc/100.conf")
+    for node in ("node1", "node2"):
+        cook.run(node, "systemctl stop pve-cluster corosync")
+    finding = first_finding(cook, "node3", "no quorum")
+    follow(cook, Recipe.MAJORITY_DEAD)
+    cook.until("node3", "touch /etc/pve/alone", within_s=WITHIN_S)
+    first_finding(cook, "node3", "quorum is forced")
+    assert follow_named_recipes(cook, ["node3"], bystanders=["node3"]) == []
+    assert [each["title"] for each in finding["choices"]] == [Recipe.MAJORITY_DEAD.value[1]]
+    assert finding["details"][-1].endswith(f"votes to expect is {count - 2}")
+    lab.down()
 
 
 @pytest.mark.thorough

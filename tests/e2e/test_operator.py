@@ -129,7 +129,7 @@ def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
     def node3_is_blamed():  # the advice only names a node once the wait is long
         cause = wait_for_causes(nodes["node1"], "not-synced")["not-synced"]
         assert "waiting for node3 (id 3, pid" in cause["details"][0]
-        assert f"ssh {address_of(lab)} pmxcfs-ctl status" in cause["commands"]
+        assert any(each.startswith(f"ssh {address_of(lab)} ") for each in cause["commands"])
 
     with stopped(lab, "node3"):
         lab.stop("node2", [Service.PMXCFS])

@@ -8,7 +8,7 @@ from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
 from pmxcfs.tools.cluster import editing
-from tests.support.recipes import for_node3, recipes_in
+from tests.support.recipes import after_rename, for_node3, recipes_in
 
 from .diagnosis import follow_advice, judge
 from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook
@@ -177,7 +177,7 @@ def test_documented_cluster_lifecycle_works(hosts):
     for number in (1, 2, 3):
         guests = f"/etc/pve/nodes/node{number}/lxc"
         cook.run(f"node{number}", f"mkdir -p {guests} && touch {guests}/{number}00.conf")
-    create, add, replace_it, rename, *rest, add_device = LIFE
+    create, add, replace_it, rename, remove, *rest, add_device = LIFE
     for recipe in (create, add, for_node3(add)):
         carry_out(cook, recipe)
     cook.run("node3", f"systemctl stop pve-cluster corosync && rm -r {DATABASE}* /etc/corosync/*")
@@ -186,7 +186,7 @@ def test_documented_cluster_lifecycle_works(hosts):
         carry_out(cook, recipe)
     nodes = cook.run("node1", "cd /etc/pve/nodes && echo */lxc/*.conf").split()
     assert nodes == [b"node1/lxc/100.conf", b"node2/lxc/200.conf", b"node4/lxc/300.conf"]
-    for recipe in rest:
+    for recipe in (after_rename(remove), *rest):
         carry_out(cook, recipe)
     cook.run("node2", "systemctl restart corosync")  # makes corosync read the key from disk
     eventually(lambda: has_both_votes(cook), within_s=SETTLED_WITHIN_S)

@@ -42,10 +42,12 @@ def test_the_recipe_that_explain_names_ends_the_split_brain(cluster):
     said = json.loads(cluster.lab.exec("node3", "pmxcfs-ctl", "explain", "--json").stdout)
     print(json.dumps(said, indent=1))
     assert said["concerns"][0]["code"] == "forced-quorum"
-    for step in recipe_named(**said["concerns"][0]["recipe"]).steps:
+    choice = said["concerns"][0]["choices"][-1]
+    assert "have quorum" in choice["if"]
+    for step in recipe_named(choice["page"], choice["title"]).steps:
         if step.command == "systemctl stop pve-cluster":
             cluster.run("node3", "kill $(cat /run/qemu-server/*.pid)")
-        cluster.run("node3", step.command)
+        cluster.run(step.node, step.command)
     cluster.lab.heal()
     cluster.lab.wait(busy=True)
     time.sleep(LONGER_THAN_THE_WATCHDOG_S)

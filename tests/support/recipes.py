@@ -99,6 +99,19 @@ def for_node3(recipe):
     return replace(recipe, steps=tuple(steps))
 
 
+def after_rename(recipe):
+    """Return a recipe for node3, rewritten for the same host under the name node4."""
+    steps = (
+        replace(
+            step,
+            command=step.command.replace("node3", "node4"),
+            expected=tuple(line.replace("node3", "node4") for line in step.expected),
+        )
+        for step in recipe.steps
+    )
+    return replace(recipe, steps=tuple(steps))
+
+
 def is_printed(printed, wanted):
     """Whether output matches a document's. Extra trailing output is only allowed after ``...``.
 

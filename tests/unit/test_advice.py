@@ -1,5 +1,6 @@
 """Advice cannot carry a line that may do harm, and its recipes exist."""
 
+import ast
 import re
 import shlex
 
@@ -60,3 +61,25 @@ def test_any_quoted_value_is_accepted(name):
 def test_each_recipe_is_a_heading_of_the_manual(recipe):
     page, title = recipe.value
     assert title in re.findall(r"(?m)^#+ (.*)", (DOCS / page).read_text())
+
+
+@pytest.mark.parametrize("recipe", [each for each in Recipe if each.needs])
+def test_a_recipe_is_only_the_next_step_if_its_preconditions_were_observed(recipe):
+    with pytest.raises(ValueError, match="not observed"):
+        Advice("code", "sentence", recipe=recipe)
+    for is_seen in (False, True):
+        advice = Advice("c", "s").leading_to(recipe, seen=dict.fromkeys(recipe.needs, is_seen))
+        assert (advice.recipe, advice.choices) == ((recipe, ()) if is_seen else (None, (recipe,)))
+
+
+def test_no_text_of_a_finding_contains_a_harmful_command():
+    """People also paste from sentences. These can quote logs, so the sources are checked."""
+    harmful = re.compile(
+        r"pvecm (e|delnode (?!does))|quorumtool -e|systemctl (stop|kill|restart corosync)|pmxcfs -l"
+        r"|\b(rm|rmdir|pkill|killall) [-/]|kill -9|corosync-keygen|cluster (leave|remove)|--force"
+    )
+    sources = [path.read_text() for path in (DOCS.parent / "pmxcfs").rglob("*.py")]
+    nodes = [node for text in sources if "Advice(" in text for node in ast.walk(ast.parse(text))]
+    texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant)]
+    assert len(texts) > 500
+    assert [*filter(harmful.search, texts)] == []

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from pmxcfs.advice import Advice, Recipe
 from pmxcfs.conf.parser import ConfProblem
+from pmxcfs.tools.diagnosis.cluster_view import is_only_invited
 from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, HOST_CONF, TREE_CONF, Facts
 from pmxcfs.tools.output import format_duration, join_words
-from pmxcfs.tools.status.cluster_view import is_only_invited
 
 EDIT = "pmxcfs-ctl cluster edit"
 
@@ -43,8 +43,7 @@ def copies_differ(facts: Facts) -> Iterator[Advice]:
                 "corosync-conf-missing",
                 "there is no corosync.conf in /etc/pve",
                 ("do not restart pmxcfs on any node: it would run standalone",),
-                recipe=Recipe.RESTORE_CONF,
-            )
+            ).leading_to(Recipe.RESTORE_CONF, seen=facts.seen)
     elif conf.get("is_sample"):
         if conf.get("tree_cluster") is None:  # else cluster mode will replace the sample
             yield _SAMPLE
@@ -62,7 +61,6 @@ def copies_differ(facts: Facts) -> Iterator[Advice]:
                 "corosync-conf-lack",
                 f"this host cannot use the cluster's corosync.conf: {conf['lack']}",
                 ("once that is fixed, pmxcfs copies the file to /etc/corosync within seconds",),
-                recipe=None if facts.has_key else Recipe.COPY_COROSYNC_FILES,
             )
     elif host and host > tree:
         yield Advice(
@@ -70,13 +68,29 @@ def copies_differ(facts: Facts) -> Iterator[Advice]:
             f"this host has a newer corosync.conf than the cluster: version {host} in "
             f"/etc/corosync, but version {tree} in /etc/pve",
             (*conf.get("differences", ()),),
-            recipe=Recipe.RESTORE_CONF,
-        )
+        ).leading_to(Recipe.RESTORE_CONF, seen=facts.seen)
     elif host and (tree != host or used not in (None, tree)):
         if used is not None and corosync.state != "dead":  # else corosync reads the file at startup
             yield _not_reloaded(facts)
     else:
         yield from _same_version(facts)
+
+
+def newer_elsewhere(facts: Facts) -> Iterator[Advice]:
+    """Report the nodes whose corosync runs with a configuration that this node has never seen."""
+    own = max(each or 0 for each in facts.conf_versions)
+    newer = {facts.name_of(node): version for node, version in facts.ring_versions if version > own}
+    if newer and facts.is_clustered:
+        yield Advice(
+            "corosync-conf-newer-elsewhere",
+            f"corosync on {join_words([*newer])} runs with a newer corosync.conf than the "
+            f"cluster's: version {max(newer.values())}, not {own}",
+            (
+                "do not restart corosync or reboot on the other nodes: it would exit at its start",
+                f"on the node with the newest file, see {Recipe.RESTORE_CONF}",
+            ),
+            facts.on(newer, f"diff {TREE_CONF} {HOST_CONF}"),
+        )
 
 
 def _not_reloaded(facts: Facts) -> Advice:

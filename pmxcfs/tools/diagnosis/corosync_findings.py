@@ -5,15 +5,19 @@ from collections.abc import Iterator
 from typing import Final
 
 from pmxcfs.admin.node_report import HA_RESET_S
-from pmxcfs.advice import Advice, Recipe
+from pmxcfs.advice import Advice, Condition, Recipe
+from pmxcfs.tools.diagnosis.cluster_view import format_since, node_label, vote_counts
 from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, HOST_CONF, TREE_CONF, Facts
 from pmxcfs.tools.diagnosis.network_findings import link_checks, link_evidence
 from pmxcfs.tools.diagnosis.replication_findings import startup_wait
 from pmxcfs.tools.output import join_words, plural
-from pmxcfs.tools.status.cluster_view import format_since, node_label, vote_counts
 
 START_S_MAX: Final = 15.0
 """The grace period after corosync's start, in which it is still discovering other nodes."""
+
+LAST_LINES: Final = 3
+
+_GET_FILES: Final = (Recipe.COPY_COROSYNC_FILES, Recipe.NEW_COROSYNC_FILES)
 
 
 def split_brain(facts: Facts) -> Iterator[Advice]:
@@ -28,20 +32,21 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
             "node's /etc/pve replaces theirs, they are fenced",
         )
     if facts.is_clustered:
-        _, needed, expected = vote_counts(status, facts.corosync)
+        present, _, expected = vote_counts(status, facts.corosync)
         total = sum(member["votes"] for member in status["members"])
-        is_lowered = facts.corosync.votes and expected < total and 2 * needed <= total
+        is_lowered = facts.corosync.votes and expected < total and 2 * present <= total
         if status["quorum"]["quorate"] and is_lowered:
+            how = "lowered by last_man_standing, or " * facts.corosync.lowers_votes + "forced"
             yield Advice(
                 "forced-quorum",
-                f"quorum is forced: corosync expects {plural(expected, 'vote')}, but the cluster "
+                f"quorum is {how}: corosync expects {plural(expected, 'vote')}, but the cluster "
                 f"has {total}",
                 (
                     *details,
                     "if the other nodes are off, this ends when they return or are removed. If "
                     "they run, change nothing here, and do not repair the network yet",
                 ),
-                recipe=Recipe.END_FORCED_QUORUM,
+                choices=(Recipe.MAJORITY_DEAD, Recipe.END_FORCED_QUORUM),
             )
         return
     if facts.uses_ha:  # outside of the cluster it has another id, and cannot renew its lock
@@ -50,14 +55,20 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
     if status["forced_local"]:
         if peers := conf.get("peers"):
             sentence = f"pmxcfs runs in local mode (-l), so it is cut off from {join_words(peers)}"
-            yield Advice("local", sentence, details, recipe=Recipe.END_LOCAL_MODE)
+            yield Advice("local", sentence, details).leading_to(
+                Recipe.END_LOCAL_MODE, seen=facts.seen
+            )
     elif is_member and facts.conf_versions[0] is None:
         sentence = "this node runs standalone, although its host has a corosync.conf"
         details = ("/etc/pve has none, so other nodes do not get this node's changes", *details)
-        yield Advice("corosync-conf-missing", sentence, details, recipe=Recipe.END_LOCAL_MODE)
+        yield Advice("corosync-conf-missing", sentence, details).leading_to(
+            Recipe.END_LOCAL_MODE, seen=facts.seen
+        )
     elif is_member and conf.get("peers"):
         sentence = "this node runs standalone, because pmxcfs started without a corosync.conf"
-        yield Advice("standalone", sentence, details, recipe=Recipe.END_LOCAL_MODE)
+        yield Advice("standalone", sentence, details).leading_to(
+            Recipe.END_LOCAL_MODE, seen=facts.seen
+        )
 
 
 def not_usable(facts: Facts) -> Iterator[Advice]:
@@ -88,33 +99,41 @@ def _local_obstacle(facts: Facts) -> Advice | None:
 
 
 def _not_running(facts: Facts) -> Advice:
-    conf, (tree, host, _) = facts.conf, facts.conf_versions
+    conf, (_, host, _) = facts.conf, facts.conf_versions
     code, sentence = "corosync-dead", "corosync is not running on this node"
     log = "\n".join(line.text for line in facts.network.log[-30:]).rpartition("starting up")[2]
-    copy = Recipe.COPY_COROSYNC_FILES if facts.peer_names else Recipe.LAST_COPY
     if line := re.search("Killed by node.*", log):
         sentence += ": another node has killed it, as pvecm delnode does when a host is removed"
-        return Advice(code, sentence, (line[0],), _node_lists(facts), recipe=Recipe.REMOVED_HOST)
+        return Advice(
+            code, sentence, (line[0],), _node_lists(facts), choices=(Recipe.REMOVED_HOST,)
+        )
     if line := re.search("Received config version.*Exiting", log):
         sentence += ": it has exited, because another node has a newer corosync.conf"
-        return Advice(code, sentence, (line[0],), recipe=copy)
+        hint = "copy from a node that has this version: with any other file it exits again"
+        checks = facts.on(facts.peer_names, f"grep config_version: {HOST_CONF}")
+        advice = Advice(code, sentence, (line[0], hint), checks)
+        return advice.leading_to(Recipe.COPY_COROSYNC_FILES, seen={Condition.PEER_IS_RIGHT: True})
     if facts.is_removed:
-        return Advice(
-            code, f"{sentence}, and {TREE_CONF} does not list it", recipe=Recipe.REMOVED_HOST
-        )
+        sentence += f", and {TREE_CONF} does not list it"
+        return Advice(code, sentence, (), _node_lists(facts), choices=(Recipe.REMOVED_HOST,))
+    checks = facts.on(facts.peer_names, "corosync-quorumtool -s")
     if conf and host is None:
-        return Advice(code, f"{sentence}: {HOST_CONF} is missing", recipe=copy)
+        advice = Advice(code, f"{sentence}: {HOST_CONF} is missing", (), checks)
+        return advice.leading_to(*_GET_FILES, seen=facts.seen)
     # Which values corosync accepts depends on its build, so our own check can miss a line.
     # An error before the last two lines of the log comes from a reload, which corosync survived.
     errors = re.findall(r"parser? error(?: in config)?: (.*)", "\n".join(log.split("\n")[-2:]))
     flaw = conf.get("host_flaw") or (errors and f'at its last start it logged "{errors[-1]}"')
     if reason := flaw or conf.get("lack"):
-        is_tree_better = (
-            tree and not conf.get("tree_flaw") and (tree != host or conf.get("differences"))
-        )
-        can_copy = (is_tree_better and facts.peer_names) if flaw else not facts.has_key
-        details = (f"corosync cannot use {HOST_CONF}: {reason}",)
-        return Advice(code, sentence, details, recipe=copy if can_copy else Recipe.EDIT_HOST_CONF)
+        advice = Advice(code, sentence, (f"corosync cannot use {HOST_CONF}: {reason}",), checks)
+        if conf.get("lack") and not facts.has_key:
+            return advice.leading_to(*_GET_FILES, seen=facts.seen)
+        return advice.leading_to(Recipe.COPY_COROSYNC_FILES, Recipe.EDIT_HOST_CONF, seen=facts.seen)
+    last_words = log.strip().splitlines()[-LAST_LINES:]
+    if facts.corosync.has_failed or "exiting with status" in "".join(last_words[-1:]):
+        hint = "it fails in the same way until the cause is removed. Then start it again"
+        sentence += ": it has exited with an error"
+        return Advice(code, sentence, (*last_words, hint), (COROSYNC_LOGS, "df -h /var/lib /run"))
     return Advice(
         code,
         f"{sentence}, so the node is cut off from its cluster",
@@ -137,8 +156,7 @@ def _other_cluster(facts: Facts) -> Advice:
         f"to {owner}",
         (*details, *filter(None, [conf.get("lack")])),
         () if is_listed else (f"grep -E 'name:|_addr:' {TREE_CONF}",),
-        recipe=Recipe.COPY_COROSYNC_FILES if is_listed else Recipe.REMOVED_HOST,
-    )
+    ).leading_to(*(_GET_FILES if is_listed else [Recipe.REMOVED_HOST]), seen=facts.seen)
 
 
 def _missing_address(facts: Facts) -> Advice:
@@ -146,9 +164,12 @@ def _missing_address(facts: Facts) -> Advice:
         "other-address",
         f"corosync.conf lists {join_words(facts.conf['absent_addresses'])} for this node, but no "
         "interface here has that address",
-        ("corosync cannot use that link. Restore the address, unless the host has moved",),
+        (
+            "corosync cannot use that link. Restore the address in /etc/network/interfaces: new "
+            "hardware or a new kernel may have renamed its interface",
+        ),
         ("ip -brief address",),
-        recipe=Recipe.NEW_ADDRESS,
+        choices=(Recipe.NEW_ADDRESS,),
     )
 
 
@@ -157,13 +178,13 @@ def _removed(facts: Facts) -> Advice:
     is_on_host = any(each.node_id == facts.status["node_id"] for each in facts.network.hosts)
     if is_on_host and (host or 0) > (tree or 0):
         sentence = f"{HOST_CONF} lists this host again, but corosync has not been restarted"
-        return Advice("not-in-the-cluster", sentence, recipe=Recipe.COPY_COROSYNC_FILES)
+        return Advice("not-in-the-cluster", sentence, choices=(Recipe.COPY_COROSYNC_FILES,))
     return Advice(
         "not-in-the-cluster",
         f"this host was removed in version {tree} of corosync.conf, the last that it has received",
         ("it cannot see whether it has been added again since: another node's file shows that",),
         _node_lists(facts),
-        recipe=Recipe.REMOVED_HOST,
+        choices=(Recipe.REMOVED_HOST,),
     )
 
 
@@ -228,7 +249,7 @@ def _newcomer(facts: Facts) -> Advice:
     listed = {member["name"] for member in facts.status["members"]}
     if not listed.issuperset([*names, facts.status["node"]]):
         running = f"corosync runs with another node list, of only {join_words(sorted(listed))}"
-        return Advice("newcomer", sentence, (running,), recipe=Recipe.COPY_COROSYNC_FILES)
+        return Advice("newcomer", sentence, (running,), choices=(Recipe.COPY_COROSYNC_FILES,))
     hint = (
         "it becomes writable as soon as it reaches a node that has them. If none has them any "
         "more, see the option --anew in the help of cluster create"
@@ -242,6 +263,7 @@ def _too_few_votes(facts: Facts) -> Advice:
     absent = [member for member in facts.peers if not member["in_ring"]]
     names = [member["name"] for member in absent]
     details = [f"no quorum {format_since(status['quorum']['since_s'], status)}"]
+    choices: tuple[Recipe, ...] = ()
     if not status["members"]:
         details.append("corosync's node list has not been read yet: try again in a few seconds")
     elif present >= needed:
@@ -257,16 +279,18 @@ def _too_few_votes(facts: Facts) -> Advice:
             *link_evidence(facts),
             f"the node becomes writable once it gets {plural(needed - present, 'more vote')} from "
             f"{join_words(names, 'or')}",
-            "the other nodes may be working without this node: do not force quorum here"
-            if total - present >= needed
-            else f"if {join_words(names)} cannot come back, see {Recipe.TWO_NODES}",
         ]
+        if total - present >= needed:
+            details.append("the other nodes may be working without this node: do not force quorum")
+        details.append(f"if they are off for good, the number of votes to expect is {present}")
+        choices = (Recipe.MAJORITY_DEAD,)
     links = [link for link in facts.network.links if facts.name_of(link.node_id) in names]
     return Advice(
         "no-quorum",
         f"no quorum: this node sees {present} of {plural(total, 'vote')} and needs {needed}",
         tuple(details),
         (*link_checks(facts, links), *facts.on(names[:1], "pmxcfs-ctl status")) or (COROSYNC_LOGS,),
+        choices=choices,
     )
 
 

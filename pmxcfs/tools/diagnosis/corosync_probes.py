@@ -1,17 +1,21 @@
 """Queries corosync directly, because an idle daemon does not notice that corosync hangs."""
 
+import os
+
 from pmxcfs.conf.parser import settings_of
+from pmxcfs.conf.rules import KEY_BYTES_MIN
 from pmxcfs.conf.this_host import text_in_use
 from pmxcfs.corosync import running
 from pmxcfs.options import COROSYNC_CONF
 from pmxcfs.process import procfs
 from pmxcfs.tools.cluster.impact import awaits_restart
-from pmxcfs.tools.diagnosis.facts import CorosyncState
+from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
+from pmxcfs.tools.diagnosis.no_answer import SYSTEMD
 
 
 def query_corosync() -> CorosyncState:
     """Query the state of this host's corosync; returns within seconds even if corosync hangs."""
-    processes = procfs.pids_named("corosync")
+    processes = [each for each in procfs.pids_named("corosync") if not _is_in_container(each)]
     pid = processes[0] if len(processes) == 1 else None
     if pid and procfs.state_of(pid) == "T":
         return CorosyncState("hangs", pid, is_stopped=True)
@@ -20,8 +24,34 @@ def query_corosync() -> CorosyncState:
         return CorosyncState("hangs", pid)
     if (votes := running.votes_in(text)) is None:
         is_hidden = not procfs.state_of(1)  # with hidepid, users only see their own processes
-        return CorosyncState("unknown" if processes or is_hidden else "dead", pid, age_s=age_s)
+        if processes or is_hidden:
+            return CorosyncState("unknown", pid, age_s=age_s)
+        show = ("systemctl", "show", "-P", "Result", "corosync")
+        has_failed = SYSTEMD.is_dir() and running.run_tool(*show) == "exit-code\n"
+        return CorosyncState("dead", has_failed=has_failed)
     used = running.settings("totem.", "system.")
-    pending = awaits_restart(settings_of(text_in_use(COROSYNC_CONF)), used) if used else ()
+    conf = settings_of(text_in_use(COROSYNC_CONF))
+    lowers = conf.value("quorum.last_man_standing") == "1"
+    pending = awaits_restart(conf, used) if used else ()
     device_votes = running.parse_device_votes(text)
-    return CorosyncState("works", pid, False, votes, device_votes, age_s, tuple(pending))
+    return CorosyncState("works", pid, False, votes, device_votes, age_s, tuple(pending), lowers)
+
+
+def ring_versions(facts: Facts) -> list[tuple[int, int]]:
+    """Return the id and config_version of the nodes that corosync reaches, also in local mode."""
+    is_member = facts.status["host_has_corosync_conf"] and not facts.conf.get("is_sample")
+    may_answer = facts.corosync.state == "works" if facts.is_clustered else is_member
+    return sorted(running.versions_of_nodes().items()) if may_answer else []
+
+
+def has_key() -> bool:
+    """Whether this host has an authkey that corosync accepts."""
+    try:
+        return COROSYNC_CONF.with_name("authkey").stat().st_size >= KEY_BYTES_MIN
+    except OSError:
+        return False
+
+
+def _is_in_container(pid: int) -> bool:
+    its, own = (procfs.status_of(each).get("NSpid", "").split() for each in (pid, os.getpid()))
+    return len(its) > len(own)

@@ -4,11 +4,11 @@ import shlex
 from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import DatabaseReport
-from pmxcfs.advice import Advice, Recipe
+from pmxcfs.advice import Advice, Condition, Recipe
 from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
+from pmxcfs.tools.diagnosis.cluster_view import format_since
 from pmxcfs.tools.diagnosis.facts import Facts
 from pmxcfs.tools.output import format_bytes, format_duration, join_words
-from pmxcfs.tools.status.cluster_view import format_since
 
 FREE_BYTES_MIN = 64 * 1024 * 1024
 DISK_CHECKS = ("dmesg | tail -n 30", "cat /proc/pressure/io")
@@ -56,24 +56,22 @@ def database_refuses(facts: Facts) -> Iterator[Advice]:
 
 def _failed_database(facts: Facts, began: str, details: tuple[str, ...]) -> Advice:
     """Say how to replace an unusable database. The latest changes may only be in memory."""
-    status, fix, recipe = facts.status, "", None
-    if any(each["in_status_group"] for each in facts.peers):
-        hint, recipe = "the other nodes have all files", Recipe.TAKE_OTHERS_COPY
+    status, fix, recipes = facts.status, "", [Recipe.TAKE_OTHERS_COPY, Recipe.RESTORE_DATABASE]
+    if facts.seen[Condition.OTHERS_HAVE_TREE]:
+        hint = "the other nodes have all files"
         if absent := [each["name"] for each in facts.peers if not each["in_ring"]]:
             hint = f"start {join_words(absent)} first: it may have changes that the others lack"
     elif rescued := status["database"].get("rescued"):
-        hint, recipe = (
-            f"the copy to restore is {rescued}, saved from memory",
-            Recipe.RESTORE_DATABASE,
-        )
+        hint = f"the copy to restore is {rescued}, saved from memory"
     else:
         hint = (
             "the contents of /etc/pve are in memory only: copy them before you stop pmxcfs. "
             f"Afterwards, see {Recipe.RESTORE_DATABASE}"
         )
-        fix = f"cp -r {shlex.quote(status['mountpoint'])} /root/pve-{status['now_s']}"
+        fix, recipes = f"cp -r {shlex.quote(status['mountpoint'])} /root/pve-{status['now_s']}", []
     sentence = f"the database has been unusable {began}: this node is read-only until it restarts"
-    return Advice("database-failed", sentence, (*details, hint), DISK_CHECKS[:1], fix, recipe)
+    advice = Advice("database-failed", sentence, (*details, hint), DISK_CHECKS[:1], fix)
+    return advice.leading_to(*recipes, seen=facts.seen)
 
 
 def falling_behind(facts: Facts) -> Iterator[Advice]:

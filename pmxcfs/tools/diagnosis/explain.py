@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from pmxcfs.advice import Advice
-from pmxcfs.options import COROSYNC_CONF, RRD_DIR
+from pmxcfs.options import RRD_DIR
 from pmxcfs.tools.client import status_of
 from pmxcfs.tools.diagnosis import conf_findings as conf
 from pmxcfs.tools.diagnosis import corosync_findings as corosync
@@ -19,7 +19,7 @@ from pmxcfs.tools.diagnosis import host_probes
 from pmxcfs.tools.diagnosis import network_findings as network
 from pmxcfs.tools.diagnosis import proxmox_findings as proxmox
 from pmxcfs.tools.diagnosis import replication_findings as replication
-from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
+from pmxcfs.tools.diagnosis.corosync_probes import has_key, query_corosync, ring_versions
 from pmxcfs.tools.diagnosis.facts import LOGS, CorosyncState, Facts
 from pmxcfs.tools.diagnosis.network_probes import inspect_network
 from pmxcfs.tools.diagnosis.reset_findings import unexpected_reset
@@ -57,6 +57,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, corosync.missing_address),
     (Rank.CONCERN, conf.likely_mistake),
     (Rank.CONCERN, conf.copies_differ),
+    (Rank.CONCERN, conf.newer_elsewhere),
     (Rank.CONCERN, network.unstable),
     (Rank.CONCERN, network.link_down),
     (Rank.CONCERN, network.retransmissions),
@@ -125,13 +126,14 @@ def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
         status,
         query_corosync() if status["mode"] == "cluster" else CorosyncState("unknown"),
         file_system=file_system,
-        has_key=os.access(COROSYNC_CONF.with_name("authkey"), os.F_OK),
+        has_key=has_key(),
         has_graphs_9=os.access(RRD_DIR / "pve-node-9.0", os.F_OK),
     )
     status["writable"] = facts.is_writable
     return replace(
         facts,
         network=inspect_network(facts, listens=is_thorough),
+        ring_versions=ring_versions(facts),
         guests=host_probes.inspect_guests(facts),
         dead_mounts=[*host_probes.dead_mounts(status["mountpoint"])] if is_thorough else (),
         reset=host_probes.last_reset(run_dir) if is_thorough else None,
@@ -155,12 +157,19 @@ def findings(facts: Facts) -> Findings:
 
 
 def with_one_step(*ranks: Sequence[Advice]) -> Findings:
-    """Keep the next step of the first cause. Without causes, keep the first of the highest rank."""
+    """Keep the next step of the first cause. Without causes, keep the first of the highest rank.
+
+    An open question counts as a step: nothing else is advised until it is answered.
+    """
     causes, concerns, notices = ranks
-    chosen = next((each for each in causes[:1] or concerns or notices if each.has_step), None)
+    first = causes[:1] or concerns or notices
+    chosen = next((each for each in first if each.has_step or each.choices), None)
     return Findings(
         *(
-            tuple(each if each is chosen else replace(each, fix="", recipe=None) for each in rank)
+            tuple(
+                each if each is chosen else replace(each, fix="", recipe=None, choices=())
+                for each in rank
+            )
             for rank in ranks
         )
     )

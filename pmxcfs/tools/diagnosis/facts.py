@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from pmxcfs.admin.node_report import ConfReport, MemberReport, NodeView
+from pmxcfs.advice import Condition
 from pmxcfs.conf.parser import Host
 from pmxcfs.corosync.statistics import Link, Statistics
 from pmxcfs.options import COROSYNC_CONF
@@ -18,6 +19,7 @@ HOST_CONF: Final = str(COROSYNC_CONF)
 TREE_CONF: Final = "/etc/pve/corosync.conf"
 LOGS: Final = "journalctl -u pve-cluster -n 50"
 COROSYNC_LOGS: Final = "journalctl -u corosync -n 50"
+SERVICES: Final = "systemctl status corosync pve-cluster"
 
 RECENT_S: Final = 3600
 PEERS_MAX: Final = 3
@@ -36,6 +38,8 @@ class CorosyncState:
         device_votes: the votes that the quorum device (QDevice) currently casts.
         age_s: how long the process has been running.
         awaits_restart: the changed settings that only take effect when corosync is restarted.
+        lowers_votes: whether it lowers the expected votes by itself (``last_man_standing``).
+        has_failed: whether systemd has seen it exit with an error.
     """
 
     state: str
@@ -45,6 +49,8 @@ class CorosyncState:
     device_votes: int = 0
     age_s: float | None = None
     awaits_restart: tuple[str, ...] = ()
+    lowers_votes: bool = False
+    has_failed: bool = False
 
 
 class LogLine(NamedTuple):
@@ -89,6 +95,7 @@ class Network:
         routes: by the peer's address, for the links that may be down.
         firewalls: the rules by the program that lists them, if a link may be down.
         full_queues: the kind of each send queue that overflows, by its interface.
+        resolved: the IP addresses of the peers that are listed by name, if a link may be down.
     """
 
     now_s: float = 0
@@ -102,6 +109,7 @@ class Network:
     routes: Mapping[str, Route] = field(default_factory=dict)
     firewalls: Mapping[str, str] = field(default_factory=dict)
     full_queues: Mapping[str, str] = field(default_factory=dict)
+    resolved: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
     def links(self) -> Sequence[Link]:
@@ -163,7 +171,8 @@ class Facts:
 
     Attributes:
         file_system: the type of the database's file system, such as "zfs".
-        has_key: whether /etc/corosync/authkey exists.
+        has_key: whether /etc/corosync/authkey is long enough for a key.
+        ring_versions: the id and the config_version of each node that corosync reaches.
         has_graphs_9: whether there are RRD folders in the format of Proxmox VE 9.
     """
 
@@ -176,6 +185,26 @@ class Facts:
     file_system: str = ""
     has_key: bool = True
     has_graphs_9: bool = False
+    ring_versions: Sequence[tuple[int, int]] = ()
+
+    @property
+    def seen(self) -> dict[Condition, bool]:
+        """Which preconditions of recipes this node has observed. Silence proves none of them."""
+        is_alone = not self.peer_names and len(self.network.hosts) <= 1
+        ring = dict(self.ring_versions)
+        is_newest = max(ring.values(), default=0) <= (self.conf_versions[1] or 0)
+        return {
+            Condition.NO_OTHER_NODE: is_alone,
+            Condition.NO_COROSYNC_RUNS: is_alone and self.corosync.state == "dead",
+            Condition.MAJORITY_RUNS: is_alone or self.is_majority(ring),
+            Condition.OTHERS_HAVE_TREE: any(each["in_status_group"] for each in self.peers),
+            Condition.HAS_NEWEST_CONF: self.is_writable and is_newest,
+        }
+
+    def is_majority(self, node_ids: Iterable[int]) -> bool:
+        """Whether these nodes have more than half of the votes in this host's corosync.conf."""
+        votes = {host.node_id: host.votes for host in self.network.hosts}
+        return 2 * sum(votes.get(each, 0) for each in {*node_ids}) > sum(votes.values())
 
     @property
     def is_writable(self) -> bool:
@@ -250,13 +279,20 @@ class Facts:
         return names.get(node_id, f"node {node_id}")
 
     def on(self, names: Iterable[str], check: str) -> tuple[str, ...]:
-        """Return the lines that run a check on some nodes, by address: names may not resolve."""
+        """Return the lines that run a check on some nodes, by address: names may not resolve.
+
+        A node that may run the C daemon has no pmxcfs-ctl, so systemd is asked there instead.
+        """
+        ours = {each["name"] for each in self.peers if each["answers"] is not None}
+        anywhere = SERVICES if check.startswith("pmxcfs-") else check
         places = {host.name: host.address for host in self.network.hosts}
         for member in self.status["members"]:
             if address := member["ip"] or next(iter(member.get("addresses", ())), ""):
                 places[member["name"]] = address
         return tuple(
-            check if name == self.status["node"] else f"ssh {quote_argument(place)} {check}"
+            check
+            if name == self.status["node"]
+            else f"ssh {quote_argument(place)} {check if name in ours else anywhere}"
             for name in [*names][:PEERS_MAX]
             for place in [places.get(name) or name]
         )

@@ -4,14 +4,25 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from pmxcfs.admin.node_report import LockReport
-from pmxcfs.advice import Advice, Recipe
+from pmxcfs.admin.node_report import LockReport, NodeReport
+from pmxcfs.advice import Advice, Condition, Recipe
 from pmxcfs.tools.diagnosis.facts import Facts
-from pmxcfs.tools.output import format_duration, format_period, percent, plural
+from pmxcfs.tools.output import format_bytes, format_duration, format_period, percent, plural
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
 
 NEAR_LIMIT_PERCENT = 80
 OLD_LOCK_AGE_S = 10
 """The age at which a lock is reported. Proxmox's tools time out after waiting this long."""
+
+
+def fullness(status: NodeReport) -> str:
+    """Return which saves fail because /etc/pve is at a limit; empty if none does."""
+    tree = status["tree"]
+    room_bytes = max(0, tree["bytes_max"] - tree["bytes"])
+    if tree["entries"] >= tree["entries_max"] or not room_bytes:
+        return "saves fail until files are removed"
+    is_tight = room_bytes < FILE_SIZE_BYTES_MAX
+    return f"saves of more than {format_bytes(room_bytes)} fail" if is_tight else ""
 
 
 def near_limit(facts: Facts) -> Iterator[Advice]:
@@ -23,6 +34,7 @@ def near_limit(facts: Facts) -> Iterator[Advice]:
     ):
         if percent(used, limit) >= NEAR_LIMIT_PERCENT:
             sentence = f"/etc/pve has reached {percent(used, limit)} % of its limit on {of}"
+            sentence += f": {effect}" if (effect := fullness(facts.status)) else ""
             yield Advice("near-limit", sentence, (), ("du -a /etc/pve | sort -n | tail -n 20",))
 
 
@@ -48,8 +60,7 @@ def new_database(facts: Facts) -> Iterator[Advice]:
             "pmxcfs started with a new database, but the earlier /etc/pve exists as a kept tree "
             "in the database's directory",
             (f"the tree to restore is {kept[-1]}",),
-            recipe=Recipe.RESTORE_DATABASE,
-        )
+        ).leading_to(Recipe.RESTORE_DATABASE, seen=facts.seen)
 
 
 def unmerged(facts: Facts) -> Iterator[Advice]:
@@ -184,11 +195,12 @@ def _locks(facts: Facts) -> Iterator[tuple[LockReport, int]]:
 
 def _lock_advice(code: str, lock: LockReport, left_s: int) -> Advice:
     # No rmdir is printed: by the time it is pasted, another program may hold the lock.
+    process = lock.get("process")
+    is_dead = process is not None and not process["is_running"]
     when = f"expires in {format_duration(left_s)}" if left_s >= 0 else "has expired"
     return Advice(
         code,
         f"the lock {lock['path']} is held by {holder_of(lock)}, and was last refreshed "
         f"{format_duration(lock['age_s'])} ago",
         (f"it {when}; an expired lock is taken over by the next Proxmox tool that needs it",),
-        recipe=Recipe.FREE_LOCK,
-    )
+    ).leading_to(Recipe.FREE_LOCK, seen={Condition.HOLDER_IS_DEAD: is_dead})

@@ -7,7 +7,7 @@ from functools import partial
 from ipaddress import ip_interface
 from typing import Final
 
-from pmxcfs.advice import Advice, Recipe
+from pmxcfs.advice import Advice, Condition, Recipe
 from pmxcfs.conf.parser import ip_of
 from pmxcfs.corosync.statistics import Link
 from pmxcfs.tools.diagnosis.facts import (
@@ -114,17 +114,20 @@ def wrong_key(facts: Facts) -> Iterator[Advice]:
     pattern = r"decrypt packet from \[?(\S+?)\]?:\d+ |Digest does not match"
     errors, down = facts.network.logged(pattern, ONGOING_S), facts.suspect_links
     senders = {match[1] for _, match in errors if match[1]}  # older versions of knet name none
+    senders |= {name for name, ips in facts.network.resolved.items() if senders & {*ips}}
     links = [link for link in down if facts.ends(link)[1] in senders]
     if not down or not errors or (senders and not links):
         return
     names = join_words(_peers(facts, links or down), "and" if links else "or")
-    odd = names if facts.status["quorum"]["quorate"] else "this node, if the others have quorum"
-    yield Advice(
+    is_quorate = facts.status["quorum"]["quorate"]
+    odd = names if is_quorate else "this node, if the others have quorum"
+    advice = Advice(
         "wrong-key",
         f"corosync cannot decrypt the packets of {names}: the nodes use different keys",
         (f"the key, or the crypto settings in {HOST_CONF}, must be corrected on {odd}",),
-        recipe=Recipe.COPY_COROSYNC_FILES,
     )
+    seen = {Condition.PEER_IS_RIGHT: facts.is_majority(link.node_id for link in links)}
+    yield advice if is_quorate else advice.leading_to(Recipe.COPY_COROSYNC_FILES, seen=seen)
 
 
 def firewall(facts: Facts) -> Iterator[Advice]:
@@ -225,15 +228,17 @@ def lost_messages(facts: Facts) -> Iterator[Advice]:
         return
     urgency = "this can block all nodes, so that HA resets them all: act at once"
     if outside := _left_out(facts):
+        is_majority = facts.is_majority({host.node_id for host in network.hosts} - outside)
+        names = join_words([*map(facts.name_of, sorted(outside))])
+        who = f"without {names}" if is_majority else "a minority: suspect this node first"
         yield Advice(
             "partial-connectivity",
-            f"corosync keeps forming the same membership, without {join_words(outside)}",
+            f"corosync keeps forming the same membership, {who}",
             (
                 "it does so if a node reaches only some of the others, or loses many packets",
                 urgency,
             ),
-            recipe=Recipe.NO_STABLE_RING,
-        )
+        ).leading_to(Recipe.NO_STABLE_RING, seen={Condition.ONE_IS_LEFT_OUT: is_majority})
     elif losses := _signs_of_loss(facts):
         every = network.links or links
         yield Advice(
@@ -241,7 +246,7 @@ def lost_messages(facts: Facts) -> Iterator[Advice]:
             "the cluster network loses packets, so that corosync keeps no stable membership",
             (f"within {STRUGGLE_S} s, {join_words(losses)}", *link_evidence(facts), urgency),
             (*_pings(facts, every), *_large_pings(facts, every)),
-            recipe=Recipe.NO_STABLE_RING,
+            choices=(Recipe.NO_STABLE_RING,),
         )
     elif is_stuck and network.statistics and network.statistics.token_age_s <= 1:
         yield Advice(
@@ -267,7 +272,7 @@ def _signs_of_loss(facts: Facts) -> list[str]:
     return [f"the token was late {len(late)} times", *signs] if signs and is_ongoing else []
 
 
-def _left_out(facts: Facts) -> list[str]:
+def _left_out(facts: Facts) -> set[int]:
     """Return the nodes outside of a membership that corosync has formed again unchanged."""
     formed = facts.network.logged(r"was formed\. Members(.*)", STRUGGLE_S)
     listed = facts.network.logged(r"Sync members\[\d+\]:(.*)", STRUGGLE_S / 2)
@@ -276,7 +281,7 @@ def _left_out(facts: Facts) -> list[str]:
     is_heard = any(link.is_up and link.node_id in outside for link in facts.network.links)
     count = 1 if is_heard else 2  # a lost token alone can cause one repetition
     is_repeated = [match[1].strip() for _, match in formed[-count:]] == [""] * count
-    return [*map(facts.name_of, sorted(outside))] if inside and is_repeated else []
+    return outside if inside and is_repeated else set()
 
 
 def mtu_differs(facts: Facts) -> Iterator[Advice]:

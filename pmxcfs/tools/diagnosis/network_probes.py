@@ -1,4 +1,4 @@
-"""Collects what this host knows about the cluster network, without sending a packet.
+"""Collects what this host knows about the cluster network, without sending a probe.
 
 corosync's statistics give the present state of each link. Its log gives the times, tells a failed
 node from one that left cleanly, and names packets that it could not decrypt.
@@ -8,6 +8,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -51,7 +52,10 @@ def inspect_network(facts: Facts, *, listens: bool) -> Network:
     flows = [facts.ends(link) for link in facts.suspect_links]
     if flows:
         listings = {command[0]: run_tool(*command) or "" for command in LISTINGS}
-        network = replace(network, firewalls=listings)
+        named = [peer for _, peer in flows if peer and not ip_of(peer)]
+        with ThreadPoolExecutor(len(flows)) as pool:
+            resolved = dict(zip(named, pool.map(_resolve, named), strict=True))
+        network = replace(network, firewalls=listings, resolved=resolved)
     with suppress(TimeoutError):  # which is no evidence of anything
         interfaces = _interfaces()
         network = replace(network, interfaces=interfaces)
@@ -63,6 +67,12 @@ def inspect_network(facts: Facts, *, listens: bool) -> Network:
             names = {interfaces[each].name for each in own if each in interfaces}
             network = replace(network, full_queues=_full_queues(names))
     return network
+
+
+def _resolve(name: str) -> list[str]:
+    """Look a name up in a child process, since DNS may hang."""
+    lines = (run_tool("getent", "ahosts", "--", name) or "").splitlines()
+    return sorted({line.partition(" ")[0] for line in lines})
 
 
 def _port(conf: Configuration, number: int) -> int:

@@ -30,7 +30,7 @@ def guests_without_conf(facts: Facts) -> Iterator[Advice]:
                 "Otherwise move its configuration to this node",
             ),
             facts.on([owner], f"{'qm' if kind == 'qemu' else 'pct'} status {vmid}"),
-            recipe=Recipe.MOVE_GUESTS,
+            choices=(Recipe.FETCH_GUEST,),
         )
     if missing := facts.guests.missing:
         patterns = (f"{facts.status['mountpoint']}/nodes/*/*/{vmid}.conf" for vmid in missing)

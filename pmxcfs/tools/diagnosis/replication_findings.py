@@ -4,11 +4,16 @@ from collections.abc import Iterator
 
 from pmxcfs.admin.node_report import WaitReport
 from pmxcfs.advice import Advice, Recipe
+from pmxcfs.tools.diagnosis.cluster_view import (
+    is_in_tree_group,
+    node_label,
+    problem_of,
+    vote_counts,
+)
 from pmxcfs.tools.diagnosis.disk_findings import safe_restart
 from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, LOGS, Facts
 from pmxcfs.tools.diagnosis.network_findings import link_checks, link_evidence
 from pmxcfs.tools.output import format_duration, join_words, plural
-from pmxcfs.tools.status.cluster_view import is_in_tree_group, node_label, problem_of, vote_counts
 
 WAIT_S_NORMAL = 2.0
 """A synchronisation step or a write is reported as slow if it takes this long."""

@@ -9,10 +9,18 @@ from rich.text import Text
 from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, MemberReport, NodeReport
 from pmxcfs.advice import Advice
 from pmxcfs.tools.client import JsonObject
+from pmxcfs.tools.diagnosis.cluster_view import (
+    addresses_of,
+    format_since,
+    is_in_tree_group,
+    is_only_invited,
+    problem_of,
+    vote_counts,
+)
 from pmxcfs.tools.diagnosis.disk_findings import is_lagging
 from pmxcfs.tools.diagnosis.explain import Findings
 from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
-from pmxcfs.tools.diagnosis.file_findings import holder_of
+from pmxcfs.tools.diagnosis.file_findings import fullness, holder_of
 from pmxcfs.tools.output import (
     format_bytes,
     format_duration,
@@ -23,14 +31,6 @@ from pmxcfs.tools.output import (
     print_sentence,
     print_table,
     printable,
-)
-from pmxcfs.tools.status.cluster_view import (
-    addresses_of,
-    format_since,
-    is_in_tree_group,
-    is_only_invited,
-    problem_of,
-    vote_counts,
 )
 
 GOOD, WARNING, BAD, QUIET = "green", "yellow", "bold red", "dim"
@@ -124,6 +124,8 @@ def show_findings(status: NodeReport, found: Findings) -> None:
     """Print whether a node is writable, and if not, why and what to do."""
     if found.causes:
         out.print(Text(f"{_escaped(status['node'])} is read-only.", BAD))
+    elif fullness(status):
+        out.print(Text(f"{_escaped(status['node'])} has a full /etc/pve.", BAD))
     else:
         out.print(Text(f"{_escaped(status['node'])} is writable.", GOOD))
     problems = [*found.causes, *found.concerns]
@@ -156,6 +158,10 @@ def show_advice(advice: Advice, style: str) -> None:
             out.print(Text(f"    {_escaped(line)}", "bold"))
     if advice.recipe:
         print_sentence(f"Next step: follow {advice.recipe}", "bold", indent="  ")
+    elif advice.choices:
+        print_sentence("This node cannot see what applies. Find out first:", "bold", indent="  ")
+        for line in advice.directions:
+            print_sentence(f"- {line}", indent="  ")
 
 
 def show_entry(entry: JsonObject) -> None:
@@ -190,6 +196,8 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
     if found.causes:
         sentences = "; ".join(advice.sentence for advice in found.causes)
         yield "state", Text(f"READ-ONLY: {_escaped(sentences)}", BAD)
+    elif effect := fullness(status):
+        yield "state", Text(f"FULL: {effect}", BAD)
     else:
         yield "state", Text("writable", GOOD)
     yield "mode", _mode(status)

@@ -38,7 +38,7 @@ def test_forcing_quorum_is_not_advised_if_other_nodes_may_be_quorate():
     state = status(members=two, writable=False, quorum__quorate=False, cluster__votes_needed=2)
     votes = {"expected": 2, "present": 1, "needed": 2}
     [cause] = findings(state, CorosyncState("works", 11, votes=votes)).causes
-    assert str(Recipe.TWO_NODES) in cause.details[-1]
+    assert (cause.recipe, cause.choices) == (None, (Recipe.MAJORITY_DEAD,))
 
 
 def test_a_corosync_that_has_just_started_is_waited_for():
@@ -81,9 +81,9 @@ def test_removed_temporary_file_is_not_mentioned():
     assert found(refused=refused).notices[0].details == ()
 
 
-def test_copying_is_not_advised_for_a_file_that_corosync_cannot_start_with():
+def test_a_node_without_corosync_asks_whether_the_others_run():
     [cause] = found(DEAD, absent=(1, 2, 3), host_flaw="line 3: no").causes
-    assert cause.recipe is Recipe.EDIT_HOST_CONF
+    assert cause.choices == (Recipe.COPY_COROSYNC_FILES, Recipe.EDIT_HOST_CONF)
 
 
 def test_unused_invitation_is_not_a_missing_node():
@@ -149,8 +149,8 @@ def test_corosync_that_never_ran_has_no_version_mismatch(host_version):
 @pytest.mark.parametrize(
     ("node_count", "host_version", "recipe"),
     [
-        (3, 1, Recipe.EDIT_HOST_CONF),
-        (3, 2, Recipe.COPY_COROSYNC_FILES),
+        (3, 1, None),
+        (3, 2, None),
         (1, 2, Recipe.EDIT_HOST_CONF),
     ],
 )
@@ -198,3 +198,10 @@ def test_missing_authkey_yields_advice_to_copy_it(tmp_path):
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
     assert "put the cluster's key there" in cause.details[0]
     assert "keygen" not in cause.details[0]
+
+
+def test_a_majority_that_expects_fewer_votes_has_no_forced_quorum():
+    members = [member(number, in_ring=number <= 3) for number in range(1, 6)]
+    assert [each.code for each in findings(status(members=members), WORKS).concerns] == [
+        "members-missing"
+    ]

@@ -6,8 +6,8 @@ import pytest
 
 from pmxcfs.advice import Recipe
 from pmxcfs.corosync.running import votes_in
+from pmxcfs.tools.diagnosis.cluster_view import problem_of, vote_counts
 from pmxcfs.tools.diagnosis.facts import CorosyncState
-from pmxcfs.tools.status.cluster_view import problem_of, vote_counts
 from tests.unit.tools.reports import (
     DEAD,
     HANGS,

@@ -57,7 +57,7 @@ def test_advice_for_damaged_database_is_repair_if_standalone_else_resync(host, d
     assert alone.recipe is Recipe.REPAIR_DATABASE
     host.corosync_conf.write_text(CLUSTER)
     in_cluster = next(each for each in startup_problems(host) if each.code == "database-damaged")
-    assert in_cluster.recipe is Recipe.TAKE_OTHERS_COPY
+    assert in_cluster.choices == (Recipe.TAKE_OTHERS_COPY, Recipe.REPAIR_DATABASE)
 
 
 @pytest.mark.parametrize(

@@ -109,6 +109,7 @@ ALTERED = [
     ("unstable", logging(*["host: 2 link: 0 is down", "was not scheduled"] * 4)),
     ("reset", replace(logging(), reset=Reset(9, [LogLine(1, "", "node lost quorum")], []))),
     ("guest-without-conf", replace(logging(), guests=Guests(missing=[100, 101]))),
+    ("corosync-conf-newer-elsewhere", replace(logging(), ring_versions=[(3, 99)])),
     ("hosts-address", reporting(foreign_address="10.97.0.33")),
     ("other-address", reporting({"absent_addresses": ["10.98.0.1"]})),
     ("other-cluster", reporting({"other_cluster": "debian", "lists_this_host": False})),
@@ -144,4 +145,35 @@ def test_one_changed_fact_leads_to_its_finding(code, facts):
 
 @pytest.mark.parametrize("rule", [rule for _, rule in RULES], ids=lambda rule: rule.__name__)
 def test_each_rule_is_triggered_by_a_recording(rule):
-    assert any(list(rule(facts)) for facts in FACTS.values())
+    assert any(list(rule(facts)) for facts in (*FACTS.values(), *dict(ALTERED).values()))
+
+
+@pytest.mark.parametrize(
+    "name", ["forced-quorum-node3", "wrong-key-node1", "heavy-packet-loss-node1"]
+)
+def test_no_recipe_is_the_next_step_where_it_could_harm_the_wrong_node(name):
+    assert not any(each.has_step for each in advice_for(FACTS[name]))
+
+
+def test_a_node_in_the_minority_names_itself():
+    first, *_ = advice_for(logging(*["[QUORUM] Sync members[1]: 1", SAME_RING[1]] * 2))
+    assert first.sentence.endswith("suspect this node first")
+    assert not first.has_step
+
+
+def test_a_wrong_key_is_found_if_links_use_names():
+    facts = FACTS["wrong-key-node3"]
+    hosts = [replace(host, addresses=(host.name,)) for host in facts.network.hosts]
+    resolved = {host.name: host.addresses for host in facts.network.hosts}
+    network = replace(facts.network, hosts=hosts, resolved=resolved)
+    assert advice_for(replace(facts, network=network))[0].code == "wrong-key"
+
+
+def test_a_peer_that_may_run_the_c_daemon_is_not_asked_with_our_tool():
+    first, *_ = advice_for(FACTS["peer-stopped-behind-a-set-node3"])
+    assert first.checks == ("ssh 10.97.0.2 systemctl status corosync pve-cluster",)
+
+
+def test_a_full_tree_is_said_to_refuse_saves():
+    first, *_ = advice_for(reporting(tree=logging().status["tree"] | {"bytes": 2**27 - 10}))
+    assert first.sentence.endswith("saves of more than 10 bytes fail")
