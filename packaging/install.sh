@@ -106,7 +106,7 @@ add_manual() {
 add_unit() {
     [ -n "$UNITDIR" ] || return 0
     local unit
-    for unit in pve-cluster.service pmxcfs-watch@.service; do
+    for unit in pve-cluster.service pmxcfs-watch@.service pmxcfs-backup.service pmxcfs-backup.timer; do
         sed "s|@BINDIR@|$PREFIX/bin|" "packaging/systemd/$unit" >"$TARGET/$unit"
         place "$TARGET/$unit" "$UNITDIR/$unit" 644
         rm "$TARGET/$unit"
@@ -169,6 +169,7 @@ retire_daemon() {
         fail "nothing was removed: $obstacle"
     fi
     [ ! -d /run/systemd/system ] || systemctl disable pve-cluster.service 2>/dev/null || true
+    [ ! -d /run/systemd/system ] || systemctl disable --now pmxcfs-backup.timer 2>/dev/null || true
 }
 
 uninstall_all() {

@@ -84,7 +84,7 @@ class Recipe(enum.Enum):
         Condition.OTHERS_HAVE_TREE,
     )
     REPAIR_DATABASE = "recovery.md", "On a single host: repair it", Condition.NO_OTHER_NODE
-    RESTORE_DATABASE = "recovery.md", "On a single host: restore a copy", Condition.NO_OTHER_NODE
+    RESTORE_DATABASE = "backup.md", "Restore a single host", Condition.NO_OTHER_NODE
     MOVE_GUESTS = "recovery.md", "Move its guests", Condition.OTHERS_ARE_OFF
     FETCH_GUEST = "recovery.md", "A guest runs on the wrong node", Condition.RUNS_ONLY_HERE
     MAJORITY_DEAD = "recovery.md", "Too few nodes are left for quorum", Condition.OTHERS_ARE_OFF
@@ -95,6 +95,8 @@ class Recipe(enum.Enum):
     )
     END_LOCAL_MODE = "recovery.md", "End local mode", Condition.MAJORITY_RUNS
     FORM_CLUSTER = "cluster.md", "Cluster"
+    RENAME_HOST = "cluster.md", "Rename a host"
+    REPLACE_HOST = "cluster.md", "Replace a host"
     REPLACE_KEY = "cluster.md", "Replace the key"
     NEW_ADDRESS = "cluster.md", "One host has another address", Condition.HAS_MOVED
     EDIT_HOST_CONF = "cluster.md", "corosync starts on no node", Condition.NO_COROSYNC_RUNS

@@ -32,6 +32,10 @@ DISK_DELAY_S_NORMAL = 10.0
 HISTORY_MIB = 64
 DATABASE_NAME = "config.db"
 HISTORY_NAME = "history.db"
+BACKUP_STAMP_NAME = "last-backup"
+BACKUP_TIMER = Path("/etc/systemd/system/timers.target.wants/pmxcfs-backup.timer")
+"""The link that exists while the nightly backup is enabled."""
+
 LOCK_NAME = ".pmxcfs.lockfile"
 
 

@@ -32,6 +32,7 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node import virtual_files
 from pmxcfs.node.kept_trees import merged_checksums, nodes_with_unmerged_trees
 from pmxcfs.node.timer import now_s, steady_s
+from pmxcfs.options import BACKUP_STAMP_NAME, BACKUP_TIMER
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
@@ -331,8 +332,19 @@ def _inspect_disk(
         restart_flag=components.ipc.trouble is not None and options.restart_flag.exists(),
         is_unmounted=mount_on(options.mountpoint) is None,
         foreign_address=address if ip_of(address) and not has_address(address) else None,
+        backup={
+            "enabled_s": _mtime_s(BACKUP_TIMER),
+            "last_good_s": _mtime_s(options.state_dir / BACKUP_STAMP_NAME),
+        },
         conf=read_host_conf(options.corosync_conf, tree_conf),
     )
+
+
+def _mtime_s(path: Path) -> int | None:
+    try:
+        return int(path.lstat().st_mtime)
+    except OSError:
+        return None
 
 
 def _kept_trees(kept: Iterable[Path], merged: frozenset[str]) -> Iterator[KeptTreeReport]:

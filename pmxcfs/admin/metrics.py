@@ -3,6 +3,7 @@
 Source: docs/protocol/metrics.md.
 """
 
+import math
 import time
 from collections.abc import Iterator, Mapping
 from errno import errorcode
@@ -45,6 +46,7 @@ class _NodeCollector(Collector):
     def collect(self) -> Families:
         yield from _health(self._state)
         yield from _ha(self._state)
+        yield from _backup(self._state)
         yield from _corosync(self._state, self._statistics)
         for families in (_node, _tree, _requests, _database, _fsync, _groups, _queues, _rrd):
             yield from families(self._components)
@@ -141,6 +143,15 @@ def _health(state: NodeReport) -> Families:
             "when a synchronisation discards local changes.",
             len(unmerged) if state["mode"] == "cluster" else 0,
         )
+
+
+def _backup(state: NodeReport) -> Families:
+    backup, age_s = state.get("backup"), None
+    if backup and backup["last_good_s"] is not None:
+        age_s = float(max(0, state["now_s"] - backup["last_good_s"]))
+    elif backup and backup["enabled_s"] is not None:
+        age_s = math.inf
+    yield Gauge("pmxcfs_backup_age_seconds", "Time since this host's last good backup.", age_s)
 
 
 def _ha(state: NodeReport) -> Families:

@@ -233,6 +233,13 @@ class DatabaseReport(TypedDict):
     spool_error: NotRequired[str | None]
 
 
+class BackupReport(TypedDict):
+    """When the nightly backup was enabled, and when the last good one was made; None if not."""
+
+    enabled_s: int | None
+    last_good_s: int | None
+
+
 class ProcessReport(TypedDict):
     """The process on this node that took a lock, or last refreshed it."""
 
@@ -382,6 +389,7 @@ class NodeReport(TypedDict):
     database: DatabaseReport
     locks: LocksReport
     ha: NotRequired[HaReport]
+    backup: NotRequired[BackupReport | None]
     foreign_address: NotRequired[str | None]
     large_files: NotRequired[Mapping[str, int]]
     waits: Sequence[WaitReport]

@@ -11,6 +11,7 @@ from pmxcfs import __version__
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import HostConf, conf_state
 from pmxcfs.admin.node_report import (
+    BackupReport,
     ClusterReport,
     CompatibilityReport,
     ConfReport,
@@ -89,6 +90,7 @@ class DiskSnapshot:
     restart_flag: bool = False
     is_unmounted: bool = False
     foreign_address: str | None = None
+    backup: BackupReport | None = None
     conf: HostConf = field(default_factory=HostConf)
 
 
@@ -135,6 +137,7 @@ def status_report(
         "tree": _tree(replica),
         "large_files": _large_files(replica, include_private=include_private),
         "foreign_address": files.foreign_address,
+        "backup": files.backup,
         "guests": Counter(guest.node for guest in replica.memdb.guests),
         "database": _database(components, files, now_s),
         "locks": _locks(components, now_s, include_private=include_private),

@@ -8,9 +8,15 @@ from typing import NamedTuple
 from pmxcfs.process.procfs import Identity, audit_id_of, command_line_of, identity_of, owner_of
 
 UNDO_NAME = "pmxcfs-undo"
-"""The process name that ``pmxcfs-ctl undo`` sets, so that its changes form a separate action."""
+MOVE_NAME = "pmxcfs-move"
+RESTORE_NAME = "pmxcfs-restore"
 
-_UNDO_PROGRAM = "pmxcfs-ctl undo"
+OWN_PROGRAMS = {
+    UNDO_NAME: "pmxcfs-ctl undo",
+    MOVE_NAME: "pmxcfs-ctl move-node",
+    RESTORE_NAME: "pmxcfs-ctl restore",
+}
+"""Our commands, by the process name that they set so that their changes form a separate action."""
 
 ANCESTORS_MAX = 16
 
@@ -38,7 +44,7 @@ class Author(NamedTuple):
 
     @property
     def is_task(self) -> bool:
-        """Whether the change was made by a Proxmox VE task or by ``pmxcfs-ctl undo``.
+        """Whether the change was made by a Proxmox VE task or by one of ``OWN_PROGRAMS``.
 
         The history groups the changes of such a process as one command, even across long pauses.
         """
@@ -47,7 +53,7 @@ class Author(NamedTuple):
     @property
     def is_undo(self) -> bool:
         """Whether the change was made by ``pmxcfs-ctl undo``."""
-        return self.program == _UNDO_PROGRAM
+        return self.program == OWN_PROGRAMS[UNDO_NAME]
 
     @property
     def is_proxmox(self) -> bool:
@@ -96,8 +102,8 @@ def identify(processes: str, number: int, identity: Identity) -> Iterator[Author
         program, user = program_of(line or name.encode(), name)
         if Author(program).is_web:
             return Author(program, session=f"worker {number} {start}")
-        program = _UNDO_PROGRAM if name == UNDO_NAME else program
-        is_task = name == UNDO_NAME or program.startswith("task ")
+        program = OWN_PROGRAMS.get(name, program)
+        is_task = name in OWN_PROGRAMS or program.startswith("task ")
         account = None if login is None else f"user {login}"
         return Author(
             program, login, user, account, f"task {number} {start}" if is_task else session

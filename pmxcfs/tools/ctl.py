@@ -17,6 +17,7 @@ from pmxcfs.tools.diagnosis import no_answer
 from pmxcfs.tools.diagnosis.explain import findings, gather, with_one_step
 from pmxcfs.tools.diagnosis.host_probes import last_reset
 from pmxcfs.tools.diagnosis.reset_findings import reset_advice
+from pmxcfs.tools.hosts import command_line as hosts
 from pmxcfs.tools.merge import command_line as merging
 from pmxcfs.tools.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
 from pmxcfs.tools.status import report as rendering
@@ -30,7 +31,7 @@ EXIT_UNREACHABLE = 2
 EXIT_USAGE = 255
 EXIT_BROKEN_PIPE = 141
 
-ABOUT = """Inspect pmxcfs, undo and merge changes, and manage the cluster.
+ABOUT = """Inspect pmxcfs, undo and merge changes, back up the host, and manage the cluster.
 
 The daemon is queried over a socket in its run directory, never through the mount. It answers from
 memory, even without quorum, with a full disk, or when corosync or the mount hangs. Corosync is
@@ -256,6 +257,8 @@ app.add_typer(cluster.app)
 
 for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, merging.merge):
     app.command()(_command)
+for _host_command in (hosts.backup, hosts.restore, hosts.move_node):
+    app.command()(_host_command)
 
 
 def _explain_start(silence: no_answer.Silence, options: Options, *, as_json: bool) -> None:

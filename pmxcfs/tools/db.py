@@ -114,7 +114,7 @@ def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
         out.print(report.findings_json(database, examination))
     else:
         report.show_findings(database, examination)
-        if examination.is_refused and examination.is_readable:
+        if examination.is_refused and examination.is_readable and not backup.hint:
             notes.print(
                 "The daemon refuses to start with this database. To write a repaired copy, run "
                 f"pmxcfs-db repair {path_argument(database)} NEW"
@@ -289,6 +289,7 @@ def restore(
       systemctl start pve-cluster
     """
     from pmxcfs.tools.database import report
+    from pmxcfs.tools.database.archives import KEY
     from pmxcfs.tools.database.left_out import mention_left_out
     from pmxcfs.tools.database.snapshots import restore as restore_snapshot
 
@@ -296,6 +297,8 @@ def restore(
         source, examination = backup.name, backup.examine()
         if not examination.is_sound:
             report.show_findings(source, examination)
+            if backup.hint:
+                raise StorageError(f"{source} is incomplete, and was not restored. {backup.hint}")
             repaired = Path(f"{source}.repaired" if source.is_file() else "repaired.db")
             old, new, target = map(path_argument, (source, repaired, database))
             way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
@@ -304,7 +307,10 @@ def restore(
                 if examination.is_readable
                 else f"nothing in {source} is readable, so it was not restored. Use another copy"
             )
-        _warn(backup)
+        for problem in examination.problems:
+            notes.print(f"warning: {problem.sentence}")
+        if KEY in backup.host_files:
+            notes.print("The backup also has corosync's key, which only pmxcfs-ctl restore uses.")
         kept = restore_snapshot(backup.database, database)
     out.print(f"{database} is now a copy of {source}")
     report.show_guests(examination)
@@ -620,7 +626,7 @@ def main() -> None:
     except MemoryError as error:
         error.__traceback__ = None  # releases what was read
         notes.print(
-            "pmxcfs-db: out of memory. Reading a database takes up to three times its size; check "
+            "pmxcfs-db: out of memory. Reading a database takes about seven times its size; check "
             "ulimit -v"
         )
         sys.exit(EXIT_FAILURE)

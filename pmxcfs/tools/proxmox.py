@@ -1,9 +1,11 @@
-"""Finds out what Proxmox VE is doing: whether it is installed, and which guests are in use."""
+"""Works beside Proxmox VE: finds out which guests are in use, and takes its cluster locks."""
 
+import os
 import re
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,9 @@ _HA_IGNORES: Final = re.compile(rb"^\s+state\s+ignored\s*$", re.MULTILINE)
 _GUEST_SAMPLE: Final = re.compile(rb"(?m)^pve[^/]*-vm[^/]*/(\d+):[^:]*:[^:]*:([^:]*):[^:]*:(\d*)")
 """A guest's line in ``.rrd``, which begins with its uptime, name, state, template and time."""
 
+LOCK_WAIT_S = 10.0
+"""How long to wait for a cluster lock. Proxmox VE uses the same timeout."""
+
 SAMPLE_AGE_S_MAX: Final = 5
 SAMPLE_WAIT_S = 15.0
 """How long to wait for a sample that is new enough. pvestatd sends one every 10 s."""
@@ -27,6 +32,33 @@ SAMPLE_WAIT_S = 15.0
 def is_proxmox_host() -> bool:
     """Whether Proxmox VE's cluster tool ``pvecm`` is installed."""
     return bool(shutil.which("pvecm")) or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists()
+
+
+def lock_name(path: bytes) -> bytes:
+    """Return the name of the lock that Proxmox VE takes before it changes a shared file."""
+    domain = re.match(rb"(ha|sdn)/", path)
+    return b"domain-" + domain[1] if domain else b"file-" + re.sub(rb"[./]", b"_", path)
+
+
+@contextmanager
+def cluster_lock(name: bytes, mountpoint: Path) -> Iterator[None]:
+    """Hold a cluster lock; raise OSError if another program keeps it."""
+    lock, deadline_s = mountpoint / "priv/lock" / os.fsdecode(name), time.monotonic() + LOCK_WAIT_S
+    while True:
+        with suppress(FileExistsError):
+            lock.mkdir()
+            break
+        with suppress(OSError):
+            os.utime(lock, (0, 0))  # this removes a lock that has expired
+        if time.monotonic() > deadline_s:
+            raise OSError(
+                f"another program holds the lock {lock}, which expires within two minutes"
+            )
+        time.sleep(0.1)
+    try:
+        yield
+    finally:
+        lock.rmdir()
 
 
 class GuestActivity:

@@ -1,7 +1,5 @@
 """The manual's recipes for operators work as documented."""
 
-from dataclasses import replace
-
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
@@ -16,11 +14,15 @@ from .recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook
 LIFE = recipes_in("cluster.md")
 IN_A_CLUSTER = {
     recipe.title: recipe
-    for document in ("undo.md", "recovery.md")
+    for document in ("undo.md", "recovery.md", "backup.md")
     for recipe in recipes_in(document, "in a cluster")
 }
-ALONE = {recipe.title: recipe for recipe in recipes_in("recovery.md", "on a host alone")}
-[LAST_COPY] = recipes_in("recovery.md", "on a spare host")
+ALONE = {
+    recipe.title: recipe
+    for document in ("recovery.md", "backup.md")
+    for recipe in recipes_in(document, "on a host alone")
+}
+[LAST_COPY] = recipes_in("backup.md", "on a spare host")
 
 DATABASE = "/var/lib/pve-cluster/config.db"
 FURNISH = f"""\
@@ -69,6 +71,7 @@ def spare(make_lab):
     cook.run("node1", "mkdir -p /root/tree /root/dead && echo 'dir: local' >/root/tree/storage.cfg")
     cook.run("node1", f"cat >/root/tree/corosync.conf <<'EOF'\n{conf}EOF")
     cook.run("node1", "pmxcfs-db import /root/tree /root/dead/config.db")
+    cook.run("node1", "tar czf backup.tar.gz dead")
     yield lab
     lab.down()
 
@@ -83,6 +86,8 @@ def die(cook, lab):
     """Make a node fail, and move its disk to another host."""
     lab.run("node3", "sync", "/etc/pve/corosync.conf")
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
+    lab.run("node3", "ip", "link", "set", "eth0", "down")
+    lab.wait(["node1", "node2"])
     disk = f"{OTHER_DISK}/var/lib/pve-cluster"
     lab.exec("node1", "mkdir", "-p", disk)
     for name in ("config.db", "config.db-wal"):
@@ -105,7 +110,7 @@ ACCIDENTS = {
     "Restore a removed directory": nothing,
     "Revert a change of a file": overwrite,
     "One file from an older state": overwrite,
-    "The whole cluster back to a snapshot": overwrite,
+    "Roll the whole cluster back": overwrite,
     "Move its guests": die,
     "Read its disk": nothing,
 }
@@ -117,7 +122,7 @@ def test_the_document_has_all_recipes():
     assert set(IN_A_CLUSTER) == set(ACCIDENTS)
     assert list(ALONE) == [
         "On a single host: repair it",
-        "On a single host: restore a copy",
+        "Restore a single host",
     ]
     assert all(recipe.steps for recipe in (*LIFE, *IN_A_CLUSTER.values(), *ALONE.values()))
 
@@ -129,6 +134,7 @@ def test_documented_cluster_recovery_recipes_work(cluster):
     for title, happen in ACCIDENTS.items():
         happen(cook, cluster)
         carry_out(cook, IN_A_CLUSTER[title])
+    cluster.run("node3", "ip", "link", "set", "eth0", "up")
     follow_advice(cook, cluster)
     cluster.trees_are_equal()
 
@@ -138,9 +144,7 @@ def test_documented_standalone_recovery_recipes_work(make_lab):
     lab = make_lab(1, options=Options(sample=True))
     cook = Cook(lab, after_change=judge)
     cook.run("node1", FURNISH)
-    cook.run("node1", "mkdir -p /var/lib/pve-cluster/backup")
-    dump = "/var/lib/pve-cluster/backup/config-1795380122.sql.gz"
-    cook.run("node1", f"sqlite3 /root/before.db .dump | gzip >{dump}")
+    cook.run("node1", "pmxcfs-ctl backup . && mv pmxcfs-*.tar.gz backup.tar.gz")
     spoil(cook, lab, "node1")
     for recipe in ALONE.values():
         carry_out(cook, recipe)
@@ -165,10 +169,7 @@ def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     assert b"cluster create" not in cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert not judge(spare)[0]["node1"][-1]["written"]
     assert b"Copy corosync's files" in cook.shell("node1", "pmxcfs-ctl explain").stdout
-    cook.run("node1", "corosync-keygen")  # since no other node is left
-    cook.run("node1", "until grep -q demo /etc/corosync/corosync.conf; do sleep 0.2; done")
-    cook.run("node1", "systemctl restart corosync")
-    carry_out(cook, replace(LAST_COPY, steps=LAST_COPY.steps[-2:]))
+    carry_out(cook, LAST_COPY)
 
 
 @pytest.mark.thorough

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.package.sites import are_well
-from tests.support.recipes import recipes_in
+from tests.support.recipes import recipe_named, recipes_in
 
 pytestmark = pytest.mark.needs("root", "fuse")
 
@@ -24,10 +24,22 @@ def test_a_cluster_recovers_from_a_damaged_database_and_returns_to_a_snapshot(si
     site.type(RECIPES["In a cluster: take the others' copy"])
     assert third.run("cat /etc/pve/storage.cfg") == "changed"
 
-    site.type(RECIPES["The whole cluster back to a snapshot"])
+    site.type(recipe_named("backup.md", "Roll the whole cluster back"))
     are_well(*machines)
     for machine in machines:
         assert machine.run("cat /etc/pve/storage.cfg") == "dir: local"
+
+
+def test_the_timer_makes_a_backup_from_which_the_host_is_restored(site):
+    node = site.add(1)
+    node.run("echo kept >/etc/pve/greeting")
+    site.type(recipe_named("backup.md", "Back up"))
+    node.run("systemctl is-active pmxcfs-backup.timer && rm /mnt/backup/*")
+    node.run("systemctl start pmxcfs-backup && cp /mnt/backup/* /root/backup.tar.gz")
+    node.run("rm /etc/pve/greeting")
+    site.type(recipe_named("backup.md", "Restore a single host"))
+    assert node.run("cat /etc/pve/greeting") == "kept"
+    node.run("pmxcfs-ctl backup --disable && ! systemctl is-active pmxcfs-backup.timer")
 
 
 def test_explain_reports_a_power_failure_but_not_a_reboot(site):

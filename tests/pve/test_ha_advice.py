@@ -62,12 +62,10 @@ def test_a_slow_rollback_of_the_whole_cluster_resets_no_node(cluster):
     cluster.run("node1", "pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before.db")
     guests = cluster.guests()
     (ha,) = recipes_in("recovery.md", "under HA")
-    (rollback,) = (
-        each for each in recipes_in("recovery.md", "in a cluster") if "whole" in each.title
-    )
+    (rollback,) = recipes_in("backup.md", "in a cluster")
     starts = [step for step in ha.steps if " start " in step.command]
     for step in (*(step for step in ha.steps if step not in starts), *rollback.steps, *starts):
-        if step.command.startswith("pmxcfs-db restore"):
+        if step.command.startswith("pmxcfs-ctl restore"):
             time.sleep(LONGER_THAN_THE_WATCHDOG_S)
         if step.command.startswith("pmxcfs-ctl status"):
             cluster.lab.wait(busy=True)

@@ -109,7 +109,7 @@ def join(invitation: Invitation, *, assume_yes: bool, is_forced: bool) -> None:
             ping_check.wait_for_turn(cluster, node)
         _save_guests(own)
         host.systemctl("stop", PMXCFS, COROSYNC)
-        kept = _set_database_aside()
+        kept = set_database_aside()
         if invitation.key:
             write_atomically(KEY, invitation.key, 0o400)
         write_atomically(CONF, encode(text), 0o644)
@@ -282,7 +282,7 @@ def _is_same_cluster(one: str, other: str) -> bool:
     return first.name == second.name and not first.is_different_from(second)
 
 
-def _set_database_aside() -> Path | None:
+def set_database_aside() -> Path | None:
     """Move this host's database to a backup directory before a join, and return its new path."""
     files = list(STATE_DIR.glob(f"{DATABASE_NAME}*"))
     if not files:

@@ -1,4 +1,5 @@
-"""Names of the backup directories that ``cluster join`` creates and ``pmxcfs-db files`` lists."""
+"""Names of the directories that a join or a restore creates, and ``pmxcfs-db files`` lists."""
 
 BEFORE_JOIN_PREFIX = "before-join-"
 GUESTS_TO_JOIN = "guests-to-join"
+BEFORE_RESTORE_PREFIX = "before-restore-"

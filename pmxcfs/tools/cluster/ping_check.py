@@ -45,7 +45,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     token_ms = cluster.number("totem.token", 3000) + 650 * len(others)
     listen_s_max = max(LISTEN_S_MIN, 2 * token_ms / 1000)
     deadline_s, awaited = 0.0, None
-    while others and (senders := _ping_senders(cluster, own, listen_s_max)) is not None:
+    while others and (senders := ping_senders(cluster, own, listen_s_max)) is not None:
         if not senders:
             ports = join_words([str(_port_of(cluster, link)) for link in own.links])
             raise CommandError(
@@ -84,9 +84,7 @@ def _port_of(cluster: Configuration, link: int) -> int:
     return (port and as_number(port.value)) or COROSYNC_PORT + link
 
 
-def _ping_senders(
-    cluster: Configuration, own: Host, listen_s_max: float
-) -> AbstractSet[str] | None:
+def ping_senders(cluster: Configuration, own: Host, listen_s_max: float) -> AbstractSet[str] | None:
     """Return the addresses from which corosync pings arrive at this host.
 
     Returns None if the pings cannot be observed, for example with a transport other than knet/UDP.

@@ -78,7 +78,19 @@ _FORMAT_ERRORS = (
     *(ValueError, IndexError, OverflowError, RuntimeError),
 )
 
-_PLACES_ON_A_HOST = (b"etc/pve", b"var/lib/pve-cluster")
+_CPIO_MAGICS = (b"070701", b"070702", b"070707", b"\xc7\x71")
+
+KEY = b"etc/corosync/authkey"
+HOST_FILES = (KEY, b"etc/hostname", b"etc/hosts", b"etc/network/interfaces")
+"""The files outside of /etc/pve that a restore looks at."""
+
+_ON_A_HOST = re.compile(
+    rb"etc(/corosync|/network)?|var(/lib)?|(etc/pve|var/lib/pve-cluster[^/]*)(/.*)?|"
+    + b"|".join(HOST_FILES),
+    re.DOTALL,
+)
+"""The paths that are visited below the root directory of a host."""
+
 _UNPACK_BY_HAND = (
     "If you trust it, unpack only var/lib/pve-cluster or etc/pve, and pass that directory"
 )
@@ -182,12 +194,14 @@ class Member:
             directory.
         content: a file's content. It can only be read until the walk continues.
         target: what a link points to. For a hard link, that is the path of an earlier member.
+        omitted: the files of a directory that an incremental archive lists, but does not contain.
     """
 
     path: bytes
     kind: Kind
     content: Stream | None = None
     target: bytes = b""
+    omitted: tuple[bytes, ...] = ()
 
 
 def refuse_oversized(size_bytes: int) -> None:
@@ -271,21 +285,27 @@ class Walk:
             )
 
     def _directory(self, top: Path) -> Iterator[Member]:
-        waiting = [b""]
+        waiting: list[tuple[bytes, bytes | None]] = [(b"", None)]  # also the path on its host
         while waiting:
-            path = waiting.pop()
+            path, on_host = waiting.pop()
             place = top / os.fsdecode(path)
             self.spend(_FILE_COST_BYTES)
             try:
                 mode = place.stat(follow_symlinks=not path).st_mode
                 if stat.S_ISDIR(mode):
                     yield Member(path, Kind.DIRECTORY)
-                    below = (join(path, name) for name in _names_in(place))
-                    waiting += sorted(filter(self._visits, below), reverse=True)
+                    below = ((join(path, name), at) for name, at in _names_in(place, on_host))
+                    waiting += sorted(
+                        (each for each in below if self._visits(each[0])), reverse=True
+                    )
                 elif stat.S_ISREG(mode):
                     with place.open("rb") as file:
                         yield from self._file(file, path)
                 elif stat.S_ISLNK(mode):
+                    if on_host and not on_host.startswith(b"etc/"):
+                        self.note_damage(
+                            path, f"its link to {str(place.readlink())!r} is not followed"
+                        )
                     yield Member(path, Kind.SYMBOLIC_LINK, target=bytes(place.readlink()))
                 else:
                     yield Member(path, Kind.SPECIAL)
@@ -300,6 +320,10 @@ class Walk:
 
     def _content(self, stream: Stream, path: bytes, layers: int) -> Iterator[Member]:
         """Yield a file itself, or what it contains if it is packed."""
+        if self._unpacks(path) and stream.peek(6).startswith(_CPIO_MAGICS):
+            way = "cpio -id --no-absolute-filenames"
+            self.note_damage(path, f"it is a cpio archive: unpack it first, with {way}")
+            return
         if not (self._unpacks(path) and is_packed(stream)):
             yield Member(path, Kind.FILE, stream)
             return
@@ -329,7 +353,7 @@ class Walk:
                 name = join(path, _checked(_tar_name(header, file.last_read)))
                 target = _checked(os.fsencode(header.linkname))
                 if header.isdir() or header.type == b"D":  # a directory of an incremental backup
-                    yield Member(name, Kind.DIRECTORY)
+                    yield Member(name, Kind.DIRECTORY, omitted=_omitted(archive, header))
                 elif header.issym():
                     yield Member(name, Kind.SYMBOLIC_LINK, target=target)
                 elif header.islnk():
@@ -353,6 +377,8 @@ class Walk:
                 file = stack.enter_context(tempfile.TemporaryFile())
                 stream.save(file)
             reader = stack.enter_context(_ZipInput(file.fileno(), closefd=False))
+            if not zipfile.is_zipfile(reader):
+                raise zipfile.BadZipFile("the zip archive is cut off; zip -FF may recover a part")
             archive = stack.enter_context(zipfile.ZipFile(reader))
             self._count_members(len(archive.infolist()))
             for header in archive.infolist():
@@ -382,12 +408,21 @@ class Walk:
                         yield from self._content(content, name, layers)
 
 
-def _names_in(directory: Path) -> list[bytes]:
-    """Return the names in a directory. In the root of a host, only return the relevant paths."""
+def _names_in(directory: Path, on_host: bytes | None) -> list[tuple[bytes, bytes | None]]:
+    """Return the names in a directory. Below a host's root, only the relevant ones, with paths."""
     names = [os.fsencode(each.name) for each in directory.iterdir()]
-    if {b"etc", b"usr", b"proc"} <= set(names):
-        return [each for each in _PLACES_ON_A_HOST if (directory / os.fsdecode(each)).exists()]
-    return names
+    if on_host is None and not {b"etc", b"usr", b"proc"} <= set(names):
+        return [(name, None) for name in names]
+    paths = ((name, join(on_host or b"", name)) for name in names)
+    return [(name, path) for name, path in paths if _ON_A_HOST.fullmatch(path)]
+
+
+def _omitted(archive: tarfile.TarFile, header: tarfile.TarInfo) -> tuple[bytes, ...]:
+    """Return the names that GNU tar has marked as "not dumped" in a directory's listing."""
+    listing = os.fsencode(header.pax_headers.get("GNU.dumpdir", ""))
+    if header.type == b"D" and (content := archive.extractfile(header)):
+        listing = content.read(_TAR_HEADERS_BYTES_MAX)
+    return tuple(name[1:] for name in listing.split(b"\0") if name.startswith(b"N"))
 
 
 def _tar_name(header: tarfile.TarInfo, block: bytes) -> bytes:

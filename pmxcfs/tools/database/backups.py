@@ -21,7 +21,7 @@ from pathlib import Path
 from pmxcfs.errors import StorageError
 from pmxcfs.options import resolve_link
 from pmxcfs.storage.wal import is_log
-from pmxcfs.tools.database import guests, sql_dump
+from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
     MIB,
     Kind,
@@ -43,7 +43,12 @@ from pmxcfs.tools.output import notes, path_argument, printable
 
 FORMS = "a config.db, an SQL dump or the files of /etc/pve"
 _UNKNOWN_FORM = "If it is encrypted, a disk image, or an archive such as 7z, open it first"
+_EMPTY_MOUNT = (
+    "Its etc/pve is empty: that is a mount, which --one-file-system skips, and which is empty on a "
+    "host's disk. The files are in var/lib/pve-cluster/config.db"
+)
 
+_COMPARED_MAX = 4
 _LISTED_MAX = 50
 _HEAD_BYTES = 4096
 _PAGE_BYTES_MAX = 65536
@@ -63,6 +68,8 @@ _UNRELATED_ARCHIVE = re.compile(
     rb"|template/(?:cache|iso)/|vzdump-(?:lxc|qemu)-)"
 )
 """The packed files of a host that are not searched, unless the path names them."""
+
+_IN_STATE_DIRECTORY = re.compile(rb"pve-cluster[^/]*/config\.db$")
 
 _IN_FILE_COPY = re.compile(
     rb"(?:^|/)(?:nodes/[^/]+/(?:qemu-server|lxc|openvz)(?:/|$)"
@@ -90,12 +97,16 @@ class Backup:
         form: what it is.
         location: where its database is: in the private directory, unless it is read in place.
         found: what opening it has found. For a copy of files, that includes their tree.
+        host_files: those of ``archives.HOST_FILES`` that it has.
+        hint: what to do instead of a repair, if it turns out to be damaged.
     """
 
     name: Path
     form: Form
     location: Path
     found: Examination = field(default_factory=Examination)
+    host_files: dict[bytes, bytes] = field(default_factory=dict)
+    hint: str = ""
 
     @property
     def database(self) -> Path:
@@ -113,6 +124,8 @@ class Backup:
         if ProblemKind.NOT_A_DATABASE in kinds and not examination.is_readable:
             sentence = f"it is no backup in a known form either. {_UNKNOWN_FORM}"
             examination.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
+        if self.hint and not examination.is_sound:
+            examination.add_problem(ProblemKind.BACKUP, self.hint, Severity.WARNING)
         if not self.found.is_sound:
             examination.corrections.append("only the readable part of the backup is kept")
         return examination
@@ -174,14 +187,48 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
     backup = Backup(survey.name_of(chosen), form, private)
     if form is Form.FILES:
         damage = _read_files(backup, survey, chosen, node)
-    elif os.path.isfile(source / os.fsdecode(chosen)):  # noqa: PTH113  # it accepts any name
-        damage = _read_file(backup, survey, chosen)
     else:
-        damage = _read_member(backup, survey, chosen)
+        damage = _read_database(backup, survey, chosen)
     for place, error in damage.items():
         sentence = f"{printable(bytes(place))} cannot be read completely: {error}"
         backup.found.add_problem(ProblemKind.BACKUP, sentence, Severity.WRONG)
+    backup.host_files, backup.hint = (
+        survey.inventory.host_files(chosen),
+        omissions.split_hint(shown),
+    )
+    for sentence in [*_omissions(backup, survey, chosen, private)]:
+        backup.found.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
     return backup
+
+
+def _read_database(backup: Backup, survey: "_Survey", chosen: bytes) -> dict[Path, str]:
+    is_file = os.path.isfile(survey.source / os.fsdecode(chosen))  # noqa: PTH113  # for any name
+    return (_read_file if is_file else _read_member)(backup, survey, chosen)
+
+
+def _omissions(backup: Backup, survey: "_Survey", chosen: bytes, private: Path) -> Iterator[str]:
+    """Yield what the chosen candidate lacks, also compared with the host's other current trees."""
+    inventory, is_copy = survey.inventory, backup.form is Form.FILES
+    if is_copy:
+        yield from inventory.gaps_of_copy(chosen, backup.found.tree)
+    else:
+        yield from inventory.incremental(chosen.rpartition(b"/")[0])
+    others = [
+        (path, form)
+        for path, form in survey.candidates.items()
+        if path != chosen and (form is Form.FILES or _IN_STATE_DIRECTORY.search(path))
+    ]
+    if not others:
+        return
+    used = omissions.guests_in(backup.found.tree if is_copy else examine(backup.database).tree)
+    for number, (path, form) in enumerate(others[:_COMPARED_MAX]):
+        other = Backup(survey.name_of(path), form, private.with_name(f"other-{number}.db"))
+        theirs = inventory.guests_below(path)
+        if form is not Form.FILES:
+            with suppress(StorageError):  # it is listed anyway
+                _read_database(other, survey, path)
+                theirs = omissions.guests_in(examine(other.database).tree)
+        yield from omissions.difference(used, theirs, other.name)
 
 
 def _split(path: Path) -> tuple[Path, bytes]:
@@ -246,6 +293,8 @@ class _Survey:
         self.database_files: dict[bytes, bool] = {}
         self.hard_links: dict[bytes, bytes] = {}
         self.guest_files: list[bytes] = []
+        self.candidates: dict[bytes, Form] = {}
+        self.inventory = omissions.Inventory()
         self._shown, self._inner = shown, inner
         self._forms: dict[bytes, Form] = {}
         self._roots: set[bytes] = set()
@@ -254,6 +303,7 @@ class _Survey:
         walk = Walk(unpacks=self._unpacks)
         for member in walk.members(source):
             self._add(member)
+            self.inventory.add(member)
         self._damage = [
             f"{printable(bytes(self.name_of(path)))} cannot be read: {error}"
             for path, error in walk.damage.items()
@@ -274,10 +324,13 @@ class _Survey:
         if not forms and prefers_files and self.source.is_dir():
             return b"", Form.FILES
         if not forms:
+            cause = _EMPTY_MOUNT if self.inventory.has_mountpoint else _UNKNOWN_FORM
+            hints = filter(None, [omissions.split_hint(self._shown)])
             raise StorageError(
                 f"{self.name_of(self._inner)} does not contain {FORMS}"
-                + (_lines(self._damage) or f". {_UNKNOWN_FORM}")
+                + (_lines([*self._damage, *hints]) if self._damage else f". {cause}")
             )
+        self.candidates = forms
         chosen = _obvious(forms, prefers_files=prefers_files)
         others = [
             f"{path_argument(self.name_of(path))}  ({form})"
@@ -506,6 +559,8 @@ def _read_files(
         copy.add(member, [*paths, *links.get(member.path, ())])
     for path in copy.generated:
         notes.print(f"left out, because the daemon generates this path itself: {printable(path)}")
+    for path in sorted(copy.repositories):
+        notes.print(f"left out, because it belongs to version control: {printable(path)}")
     found = backup.found
     copy.build_tree(found, now_s=int(time.time()))
     found.unused_paths += [path for path in survey.guest_files if not is_within(path, root)]

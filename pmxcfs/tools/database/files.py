@@ -14,14 +14,18 @@ from functools import cached_property
 from pathlib import Path
 
 from pmxcfs.errors import StorageError
-from pmxcfs.options import DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
+from pmxcfs.options import BACKUP_STAMP_NAME, DATABASE_NAME, HISTORY_NAME, LOCK_NAME, resolve_link
 from pmxcfs.process.instance import daemon_of
 from pmxcfs.process.mountpoint import FOUND_PREFIX, abbreviate_names
 from pmxcfs.storage import spool
 from pmxcfs.storage.crash_recovery import PATHS_LOGGED_MAX, extract_command
 from pmxcfs.storage.kept.merge_bases import read_metadata
 from pmxcfs.storage.logs import POINTER_NAME, left_out_logs
-from pmxcfs.tools.cluster.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
+from pmxcfs.tools.cluster.join_files import (
+    BEFORE_JOIN_PREFIX,
+    BEFORE_RESTORE_PREFIX,
+    GUESTS_TO_JOIN,
+)
 from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.database.left_out import LogContent
 from pmxcfs.tools.database.repair import LOST_AND_FOUND_SUFFIX
@@ -167,6 +171,7 @@ class _Classifier:
                 re.escape(LOCK_NAME),
                 "The lock file that prevents a second daemon from starting.",
             ),
+            "last-backup": (BACKUP_STAMP_NAME, "Tells status when the last backup was made."),
             "spool-pointer": (
                 re.escape(POINTER_NAME),
                 "Tells pmxcfs-db in which run directory the latest changes are.",
@@ -206,6 +211,10 @@ class _Classifier:
                 "Guest configurations that were not copied into the cluster when this host "
                 "joined it: either the join was interrupted, or the cluster has different files "
                 "with the same names.",
+            ),
+            "before-restore": (
+                f"{BEFORE_RESTORE_PREFIX}.+",
+                "corosync's key and configuration from before a restore.",
             ),
             "lost-and-found": (
                 f".+{re.escape(LOST_AND_FOUND_SUFFIX)}",

@@ -24,6 +24,8 @@ VIRTUAL_FILES = frozenset(
     {b".clusterlog", b".debug", b".members", b".rrd", b".version", b".vmlist"}
 )
 
+REPOSITORIES = (b".git", b".hg", b".svn", b".bzr")
+
 DEPTH_MAX = 100
 
 
@@ -32,11 +34,13 @@ class FileCopy:
 
     Attributes:
         generated: the paths that are skipped, because the daemon generates them.
+        repositories: the directories of version control, which are skipped too.
         node: the node on which the copy was made, if ``local`` or ``.members`` shows it.
     """
 
     def __init__(self) -> None:
         self.generated: list[bytes] = []
+        self.repositories: set[bytes] = set()
         self.node: bytes | None = None
         self._contents: dict[bytes, bytes | None] = {}  # None for a directory
         self._faults: dict[bytes, str] = {}
@@ -56,6 +60,8 @@ class FileCopy:
             if member.kind is not Kind.DIRECTORY and path in (*VIRTUAL_FILES, *VIRTUAL_LINKS):
                 self.generated.append(path)
                 self._note_node(path, content or member.target)
+            elif names[0] in REPOSITORIES:
+                self.repositories.add(names[0])
             elif b".." in names or b"\0" in path or names[0] in VIRTUAL_FILES:
                 self._faults[path] = "is not a valid path"
             elif len(names) > DEPTH_MAX:

@@ -77,6 +77,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, files.dead_lock_holders),
     (Rank.CONCERN, host.wrong_address),
     (Rank.CONCERN, proxmox.ha_lock_late),
+    (Rank.CONCERN, host.backup_overdue),
     (Rank.NOTICE, unexpected_reset),
     (Rank.NOTICE, proxmox.ha_lock_was_late),
     (Rank.NOTICE, conf.refused),

@@ -152,8 +152,8 @@ def stray_guests(facts: Facts) -> Iterator[Advice]:
                 f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
                 "of this cluster",
                 (
-                    "if that host still runs, leave them alone. If it was this host's name, or "
-                    f"is off for good, see {Recipe.MOVE_GUESTS}",
+                    "if that host still runs, leave them alone. If it was this host's name, "
+                    f"see {Recipe.RENAME_HOST}. If it is off for good, see {Recipe.MOVE_GUESTS}",
                 ),
                 (f"ls {shlex.quote(f'/etc/pve/nodes/{name}')}/*/*.conf",),
             )

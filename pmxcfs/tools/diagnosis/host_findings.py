@@ -7,10 +7,12 @@ from typing import Final
 from pmxcfs.advice import Advice, Recipe
 from pmxcfs.tools.diagnosis.disk_findings import safe_restart
 from pmxcfs.tools.diagnosis.facts import LOGS, Facts
-from pmxcfs.tools.output import format_bytes
+from pmxcfs.tools.output import format_bytes, format_duration
 
 SHARED_MEMORY_BYTES_MIN: Final = 4 * 1024 * 1024
 """The free space that /dev/shm needs. Each IPC client takes about three buffers of 1 MiB."""
+
+BACKUP_AGE_S_MAX: Final = 2 * 86_400
 
 _CONTAINER: Final = re.compile(
     r"/lxc/(\d+)\b|/lxc\.payload\.([^/\n]+)|/(?:docker[-/]|libpod-)([0-9a-f]{12})"
@@ -75,6 +77,16 @@ def ipc_unusable(facts: Facts) -> Iterator[Advice]:
     if trouble is not None:
         checks = ("df -h /dev/shm", "ls -lS /dev/shm | head", "grep pve2 /proc/net/unix", LOGS)
         yield Advice("ipc", f"management tools cannot connect: {trouble}", (), checks)
+
+
+def backup_overdue(facts: Facts) -> Iterator[Advice]:
+    """Report that the nightly backup is enabled, but does not succeed."""
+    if (backup := facts.status.get("backup")) and backup["enabled_s"]:
+        age_s = facts.status["now_s"] - max(backup["enabled_s"], backup["last_good_s"] or 0)
+        if age_s > BACKUP_AGE_S_MAX:
+            sentence = f"the nightly backup has not succeeded for {format_duration(age_s)}"
+            checks = ("journalctl -u pmxcfs-backup -n 20", "systemctl status pmxcfs-backup.timer")
+            yield Advice("backup-overdue", sentence, (), checks)
 
 
 def temporary_settings(facts: Facts) -> Iterator[Advice]:

@@ -1,10 +1,8 @@
 """Applies a merge through the mount, and saves conflicts as files for the operator."""
 
 import os
-import re
-import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -13,12 +11,10 @@ from pmxcfs.merge.files import File
 from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
 from pmxcfs.process.files import save_in_mount
-from pmxcfs.tools.proxmox import GuestActivity
+from pmxcfs.tools.proxmox import GuestActivity, cluster_lock, lock_name
 
 RECORDED_TREES_MAX: Final = 100
 VMID_MIN: Final = 100
-LOCK_WAIT_S: Final = 10.0
-"""How long to wait for a file's cluster lock. Proxmox VE uses the same timeout."""
 
 SIDES: Final = ("before", "this-node", "cluster")
 
@@ -53,32 +49,11 @@ def apply_plan(plan: MergePlan, mountpoint: Path) -> list[tuple[MergeChange, str
     return failed
 
 
-@contextmanager
-def _lock_of(change: MergeChange, mountpoint: Path) -> Iterator[None]:
-    """Hold the cluster lock that Proxmox VE tools take before they modify ``change.file``."""
-    path = change.file.path
-    domain = re.match(rb"(ha|sdn)/", path)
-    name = b"domain-" + domain[1] if domain else b"file-" + re.sub(rb"[./]", b"_", path)
-    lock = _path_in(b"priv/lock/" + name, mountpoint)
-    if not change.labels or not lock.parent.is_dir():
-        yield
-        return
-    deadline_s = time.monotonic() + LOCK_WAIT_S
-    while True:
-        with suppress(FileExistsError):
-            lock.mkdir()
-            break
-        with suppress(OSError):
-            os.utime(lock, (0, 0))  # this removes a lock that has expired
-        if time.monotonic() > deadline_s:
-            raise OSError(
-                f"another program holds the lock {lock}, which expires within two minutes"
-            )
-        time.sleep(0.1)
-    try:
-        yield
-    finally:
-        lock.rmdir()
+def _lock_of(change: MergeChange, mountpoint: Path) -> AbstractContextManager[None]:
+    """Return the cluster lock that Proxmox VE tools take before they modify ``change.file``."""
+    if not change.labels or not (mountpoint / "priv/lock").is_dir():
+        return nullcontext()
+    return cluster_lock(lock_name(change.file.path), mountpoint)
 
 
 def _apply_change(before: File | None, after: File | None, mountpoint: Path) -> None:

@@ -214,6 +214,12 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
         yield "corosync", Text(_corosync(corosync), _COROSYNC_STYLES.get(corosync.state, BAD))
     yield "tree", _tree(status)
     yield "database", _database(status)
+    if (backup := status.get("backup")) and any(backup.values()):
+        last_s = backup["last_good_s"]
+        text = (
+            f"last good one {format_duration(status['now_s'] - last_s)} ago" if last_s else "none"
+        )
+        yield "backup", Text(f"{text}; the timer is {'on' if backup['enabled_s'] else 'off'}")
     if "ha" in status and (gap_s := status["ha"]["longest_gap_s"]) is not None:
         age_s = status["ha"]["lock_ages_s"][status["node"]]
         text = f"lock renewed {age_s} s ago; longest gap in the last hour {gap_s} of {HA_RESET_S} s"

@@ -87,6 +87,9 @@ class Mount:
         elif wanted is not ABSENT:
             if not place.parent.is_dir():
                 place.parent.mkdir(parents=True)
+            if step.source:
+                (self._mountpoint / os.fsdecode(step.source)).rename(place)
+                return
             save_in_mount(place, step.content, f"{place.name[:50]}.undo.{os.getpid()}")
 
 

@@ -17,6 +17,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from pmxcfs.conf.parser import version_of
+from pmxcfs.history.author_lookup import MOVE_NAME, OWN_PROGRAMS
 from pmxcfs.history.db_reader import NOT_KEPT, Revision
 from pmxcfs.tools.cluster.editing import ConfError, raise_version
 from pmxcfs.tools.undo import guest_storage
@@ -87,6 +88,7 @@ class UndoStep:
         warnings: messages for the operator, shown whether or not the step is refused.
         displaces_guest: whether a guest loses its configuration.
         objection: why that guest must keep it.
+        source: where the file is now, if it is restored by moving it back.
     """
 
     goal: TargetState
@@ -97,6 +99,7 @@ class UndoStep:
     warnings: list[str] = field(default_factory=list)
     displaces_guest: bool = False
     objection: str | None = None
+    source: bytes | None = None
 
     @property
     def changes_type(self) -> bool:
@@ -151,7 +154,10 @@ class Planner:
             is_live_state = step.present is not ABSENT and is_ha_state(path)  # HA has rewritten it
             if step.present != goal.state and not is_live_state:
                 steps[path] = step
+                step.source = self._moved_by_command(step)
                 step.refusal = self._check(step, request, is_named=path in named)
+        for source in [step.source for step in steps.values() if step.source]:
+            steps.pop(source, None)
         # Pass 2: refuse the steps that would lose something because another step is refused.
         unrestored = {step.goal.state: path for path, step in steps.items() if step.refusal}
         for path in sorted(steps, reverse=True):  # the files of a directory before the directory
@@ -219,6 +225,12 @@ class Planner:
             return Refusal(Cause.SWAP_FILE, "it is an editor's swap file")
         if step.goal.gap is not None:
             return Refusal(Cause.STATE_UNKNOWN, "its state at the requested time is unknown")
+        if step.source:
+            step.displaces_guest, step.objection = True, self.objection(step.source)
+            if step.objection and not (is_named and request.is_forced):
+                return Refusal(Cause.NEEDS_CONSENT, step.objection, (step.source,))
+            step.warnings.append(f"the guest moves back from {_name(step.source)}")
+            return self._load_content(step)
         is_recorded = step.goal.undone[-1].after in (step.present, UNKNOWN)
         if refusal := self._follow_guest(step, request.target) or self._load_content(step):
             return refusal
@@ -275,6 +287,20 @@ class Planner:
 
     # Guests
 
+    def _moved_by_command(self, step: UndoStep) -> bytes | None:
+        """Return where ``move-node`` has put a guest, if nothing has happened to it since.
+
+        Unlike a migration, that has moved no disk, so the guest can go back.
+        """
+        move = step.goal.undone[0].revision
+        is_ours = move.author.program == OWN_PROGRAMS[MOVE_NAME] and parse_guest_path(move.path)
+        if not is_ours or step.present is not ABSENT or not move.target:
+            return None
+        is_last = self._guest_changes(step.goal)[-1].revision == move
+        return (
+            move.target if is_last and self._read_state(move.target)[0] == step.goal.state else None
+        )
+
     def _displaces_guest(self, step: UndoStep) -> bool:
         """Whether a step removes a guest, replaces it by another, or puts it on another node."""
         if parse_guest_path(step.goal.path) is None:
@@ -287,8 +313,8 @@ class Planner:
     def _follow_guest(self, step: UndoStep, target: Target) -> Refusal | None:
         """Adjust the undo of a guest's configuration if the guest has moved to another node.
 
-        An undo never moves a guest, so the file on the old node is not restored. Instead, the file
-        on the current node gets the content that the file on the old node had.
+        An undo does not revert a migration, so the file on the old node is not restored. Instead,
+        the file on the current node gets the content that the file on the old node had.
         """
         goal, guest = step.goal, parse_guest_path(step.goal.path)
         if guest is None or ABSENT not in (goal.state, step.present):
@@ -329,7 +355,8 @@ class Planner:
         planned change for each path.
         """
         other = step.goal.undone[-1].revision.target
-        if step.present is not ABSENT or other is None or not parse_guest_path(step.goal.path):
+        is_restored = step.present is ABSENT and not step.source
+        if not is_restored or other is None or not parse_guest_path(step.goal.path):
             return None
         guest = parse_guest_path(other)
         stays = steps[other].refusal is not None if other in steps else other not in named

@@ -145,6 +145,51 @@ def test_of_a_host_its_database_is_used_and_the_rest_is_listed(run, shell):
     ]
 
 
+# what a backup lacks
+
+GUESTS = "host/etc/pve/nodes/n1/qemu-server"
+INCREMENT = (
+    "sleep 0.05; tar cf a -g snar {0} host/etc; touch {1}/101.conf; tar cf b -g snar {0} host/etc"
+)
+
+
+@pytest.mark.parametrize("command", ["check b", "restore b n", "extract b n", "snapshot b n"])
+def test_guests_that_only_the_files_have_are_named(run, shell, command):
+    shell(f"touch {GUESTS}/101.conf; echo 'cores: 2' >>{GUESTS}/100.conf; tar czf b host")
+    result = run(*command.split())
+    assert "b/host/etc/pve has 1 guest (101) that" in result.out + result.err
+    assert "another configuration or node for 1 guest (100)" in result.out + result.err
+
+
+def test_a_second_state_directory_on_a_disk_is_compared(run, shell):
+    shell(f"touch {GUESTS}/101.conf; mv host/etc/pve files; mkdir {STATE}-persistent")
+    assert run("import", "files", f"{STATE}-persistent/config.db").status == 0
+    assert "-persistent/config.db has 1 guest (101)" in run("check", "host").out
+
+
+@pytest.mark.parametrize(
+    ("script", "name", "status", "said"),
+    [
+        (INCREMENT.format("", GUESTS), "b", 0, "is incremental"),
+        (INCREMENT.format("--posix", GUESTS), "b", 0, "is incremental"),
+        ("tar cf b host/etc/pve/{local,qemu-server}", "b", 0, "not the directory nodes"),
+        ("""echo '{"ids": {"7": 0}}' >host/etc/pve/.vmlist""", "host/etc", 0, "lacks 1 guest (7)"),
+        ("git init -q host/etc/pve", "host/etc", 0, "version control: .git"),
+        ("echo key >host/etc/corosync/authkey", "host", 0, "corosync's key"),
+        ("mv host/{var/lib,etc/pve} .; ln -s $PWD/lib host/var", "host", 2, "is not followed"),
+        ("tar cf b --no-recursion host/etc/pve", "b", 2, "--one-file-system"),
+        ("tar c config.db | split -b 4000 - b.", "b.aa", 2, "cat b.* >joined"),
+        ("zip -q - config.db | head -c -30 >b", "b", 2, "is cut off"),
+        ("printf 070701%0104d 0 >b", "b", 2, "is a cpio archive"),
+    ],
+)
+def test_a_restore_says_what_is_missing_or_unused(run, shell, script, name, status, said):
+    shell(script)
+    result = run("restore", name, "restored.db")
+    assert (result.status, said in result.err) == (status, True), result
+    assert ".git" not in run("dump", "restored.db").out
+
+
 # logs
 
 

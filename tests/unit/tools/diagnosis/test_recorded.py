@@ -110,6 +110,7 @@ ALTERED = [
     ("reset", replace(logging(), reset=Reset(9, [LogLine(1, "", "node lost quorum")], []))),
     ("guest-without-conf", replace(logging(), guests=Guests(missing=[100, 101]))),
     ("corosync-conf-newer-elsewhere", replace(logging(), ring_versions=[(3, 99)])),
+    ("backup-overdue", reporting(backup={"enabled_s": 1, "last_good_s": 9})),
     ("hosts-address", reporting(foreign_address="10.97.0.33")),
     ("other-address", reporting({"absent_addresses": ["10.98.0.1"]})),
     ("other-cluster", reporting({"other_cluster": "debian", "lists_this_host": False})),

@@ -17,7 +17,6 @@ from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.database.import_extract import extract
-from pmxcfs.tools.merge import apply
 from pmxcfs.tools.merge import command_line as command
 from tests.support.scenes.merge import base, copied, move, remove, write
 
@@ -173,7 +172,7 @@ def test_removals_can_be_done_after_the_merge_once_and_nothing_else_is_repeated(
 
 
 def test_a_file_is_not_written_while_proxmox_holds_its_lock(scene, monkeypatch):
-    monkeypatch.setattr(apply, "LOCK_WAIT_S", 0)
+    monkeypatch.setattr("pmxcfs.tools.proxmox.LOCK_WAIT_S", 0)
     scene.split([write("storage.cfg", "dir: new\n\tpath /\n")], [])
     (lock := scene.mount / "priv/lock/file-storage_cfg").mkdir(parents=True)
     assert "another program holds" in scene.merge("--yes")[1]

@@ -1,0 +1,130 @@
+"""Notes what else a backup contains, to say what its chosen part lacks.
+
+An archive often has the tree twice, as files and as a database, and they differ.
+"""
+
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from zlib import crc32
+
+from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, is_within, join
+from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
+from pmxcfs.tools.output import path_argument, plural
+from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.tree.tree import Tree
+
+Guests = Mapping[int, tuple[str, int]]
+"""The node of each guest, and the checksum of its configuration."""
+
+_KEPT_FILES_MAX = 64
+_LISTED_MAX = 20
+_KEPT = tuple(b"/" + name for name in (*HOST_FILES, b".vmlist"))
+_FIRST_PART = re.compile(r"(^x|part|[-_.])(aa+|0+[01])$")
+
+
+class Inventory:
+    """Collects facts from all members of a backup.
+
+    Attributes:
+        has_mountpoint: whether there is a directory etc/pve, even an empty one.
+    """
+
+    def __init__(self) -> None:
+        self.has_mountpoint = False
+        self._checksums: dict[bytes, int] = {}
+        self._contents: dict[bytes, bytes] = {}
+        self._omitted: dict[bytes, int] = {}
+        self._with_links: set[bytes] = set()
+
+    def add(self, member: Member) -> None:
+        """Look at a member, without consuming its content."""
+        path, content = member.path, member.content
+        folder, _, name = path.rpartition(b"/")
+        self.has_mountpoint |= (b"/" + path).endswith(b"/etc/pve")
+        if member.omitted:
+            self._omitted[path] = len(member.omitted)
+        if member.kind is Kind.SYMBOLIC_LINK and name in VIRTUAL_LINKS:
+            self._with_links.add(folder)
+        if content and vmid_in(name):
+            self._checksums[path] = crc32(content.peek(FILE_SIZE_BYTES_MAX))
+        elif content and (b"/" + path).endswith(_KEPT) and len(self._contents) < _KEPT_FILES_MAX:
+            text = content.peek(FILE_SIZE_BYTES_MAX)
+            self._contents |= {} if content.is_cut_off else {path: text}
+
+    def host_files(self, chosen: bytes) -> dict[bytes, bytes]:
+        """Return the ``HOST_FILES`` that are nearest to a candidate, unless they are ambiguous."""
+        files = {}
+        for name in HOST_FILES:
+            by_depth: dict[int, set[bytes]] = {}
+            for path, content in self._contents.items():
+                if path.endswith(name):
+                    common = os.path.commonpath([path, chosen])
+                    by_depth.setdefault(len(common), set()).add(content)
+            if by_depth and len(nearest := by_depth[max(by_depth)]) == 1:
+                files[name] = nearest.pop()
+        return files
+
+    def guests_below(self, root: bytes) -> Guests:
+        """Return the guests of a copy of files."""
+        return {
+            guest.vmid: (guest.node, checksum)
+            for path, checksum in self._checksums.items()
+            if is_within(path, root) and (guest := parse_guest_path(path[len(root) :].lstrip(b"/")))
+        }
+
+    def incremental(self, folder: bytes) -> Iterator[str]:
+        """Yield a warning if an incremental archive lacks files in or below a directory."""
+        if count := sum(n for path, n in self._omitted.items() if is_within(path, folder)):
+            yield (
+                f"the archive is incremental, and lacks {plural(count, 'unchanged file')}, so "
+                "guests may be missing. Unpack the full archive and each later one with tar -xGf, "
+                "and pass that directory"
+            )
+
+    def gaps_of_copy(self, root: bytes, tree: Tree) -> Iterator[str]:
+        """Yield the signs that a copy of files is not all of /etc/pve."""
+        yield from self.incremental(root)
+        if root in self._with_links and tree.find(b"nodes") is None:
+            yield "the copy has the links of /etc/pve, but not the directory nodes, with all guests"
+        with suppress(ValueError, LookupError, TypeError, RecursionError, OverflowError):
+            listed = {*map(int, json.loads(self._contents[join(root, b".vmlist")])["ids"])}
+            if missing := listed - guests_in(tree).keys():
+                yield f"the copy lacks {_named(missing)} of its own .vmlist"
+
+
+def guests_in(tree: Tree) -> Guests:
+    """Return the guests of a tree."""
+    return {
+        guest.vmid: (guest.node, crc32(entry.data))
+        for entry in tree.entries()
+        if vmid_in(entry.name) and (guest := parse_guest_path(tree.path_of(entry.inode)))
+    }
+
+
+def difference(used: Guests, other: Guests, name: Path) -> Iterator[str]:
+    """Yield a warning if another part of the backup has guests that the used one lacks."""
+    missing = other.keys() - used.keys()
+    changed = [vmid for vmid in other if used.get(vmid, other[vmid]) != other[vmid]]
+    parts = [f"{_named(missing)} that the used part lacks"] * bool(missing)
+    parts += [f"another configuration or node for {_named(changed)}"] * bool(changed)
+    if parts:
+        yield f"{path_argument(name)} has {', and '.join(parts)}. To get them, pass that path"
+
+
+def split_hint(source: Path) -> str:
+    """Return what to do with a cut-off file that is named like the first part of ``split``."""
+    if not (part := _FIRST_PART.search(source.name)):
+        return ""
+    prefix = path_argument(source.parent / source.name[: part.start(2)])
+    return f"It is named like the first part of a split file. Join all parts: cat {prefix}* >joined"
+
+
+def _named(vmids: Iterable[int]) -> str:
+    numbers = [*map(str, sorted(vmids))]
+    shown = ", ".join(numbers[:_LISTED_MAX]) + ", ..." * (len(numbers) > _LISTED_MAX)
+    return f"{plural(len(numbers), 'guest')} ({shown})"

@@ -1,0 +1,124 @@
+"""Looks for signs that a host still runs, or that HA is active, and refuses a command then.
+
+No observation proves that a host is off. That remains the operator's word.
+"""
+
+import socket
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+from pmxcfs.admin.node_report import NodeReport
+from pmxcfs.advice import Recipe
+from pmxcfs.conf.parser import ip_of
+from pmxcfs.conf.this_host import has_address, read_conf, resolve
+from pmxcfs.corosync.running import run_tool
+from pmxcfs.errors import CommandError
+from pmxcfs.tools.cluster.host import ARP_S_MAX, refuses_writes
+from pmxcfs.tools.diagnosis.cluster_view import addresses_of
+from pmxcfs.tools.hosts.changes import Plan
+from pmxcfs.tools.output import join_words
+from pmxcfs.tools.proxmox import WATCHDOG_ARMED, guests_running_here
+from pmxcfs.tree.guests import parse_guest_path
+
+SSH_PORT: Final = 22
+HOSTS: Final = Path("/etc/hosts")
+
+
+def refuse_active_ha(status: NodeReport | None) -> None:
+    """Fail if this host's watchdog is armed, or HA holds a lock on any node."""
+    ha = status.get("ha") if status else None
+    if WATCHDOG_ARMED.exists() or (ha and (ha["has_manager"] or ha["lock_ages_s"])):
+        raise CommandError(
+            f"HA is armed, and could reset a node or start guests. Stop its services: see "
+            f"{Recipe.STOP_HA}. Its locks can last two more minutes"
+        )
+
+
+def require_writable(status: NodeReport) -> None:
+    """Fail unless a change through the mount reaches the whole cluster."""
+    conf = status.get("corosync_conf", {})
+    is_member = conf.get("peers") or (
+        status["host_has_corosync_conf"] and not conf.get("is_sample")
+    )
+    if status["mode"] != "cluster" and is_member:
+        raise CommandError("this node runs apart from its cluster: see pmxcfs-ctl explain")
+    if refuses_writes(status):
+        raise CommandError("/etc/pve is read-only on this node: see pmxcfs-ctl explain")
+
+
+def check_move(status: NodeReport, old: str, new: str, *, is_rename: bool) -> None:
+    """Fail unless ``new`` is a node, and the cluster has no sign of life from ``old``."""
+    require_writable(status)
+    me, members = status["node"], {each["name"]: each for each in status["members"]}
+    if is_rename and new != me:
+        raise CommandError(
+            f"pmxcfs runs as {me} here. Give the host the name {new}, restart pve-cluster, and "
+            "run this command there"
+        )
+    if is_rename and old in members:
+        raise CommandError(f"corosync.conf still lists {old}: see {Recipe.RENAME_HOST}")
+    online = [name for name, each in members.items() if each["in_ring"]] or [me]
+    if old in (me, *online):
+        raise CommandError(f"{old} is online, and may run its guests: migrate them instead")
+    if new not in online:
+        raise CommandError(f"{new} is not an online node: use {join_words(online, 'or')}")
+    if is_rename:
+        refuse_active_ha(status)
+    elif "ha" in status and old in status["ha"]["lock_ages_s"]:
+        raise CommandError(f"{old} still holds its HA lock, so it may run: wait for two minutes")
+
+
+def refuse_answering_node(status: NodeReport, name: str) -> None:
+    """Fail if a machine answers at an address that this host knows for a node."""
+    addresses = addresses_in(read_conf(HOSTS), name)
+    for member in status["members"]:
+        if member["name"] == name:
+            addresses += [*addresses_of(member), *filter(None, [member["ip"]])]
+    for address in answering({name: addresses}).values():
+        raise CommandError(
+            f"{name} answers at {address}, so it may run its guests: switch it off. If that is "
+            f"another machine, first remove {name} from the cluster and from {HOSTS}"
+        )
+
+
+def refuse_giving_away(plan: Plan, me: str) -> None:
+    """Fail if a plan puts a guest that runs on this host on another node."""
+    running = guests_running_here()
+    for change in plan.changes:
+        guest = parse_guest_path(change.target or change.path)
+        if guest and guest.vmid in running and guest.node != me:
+            raise CommandError(
+                f"guest {guest.vmid} runs on this host, and could be started again on "
+                f"{guest.node}: stop it first"
+            )
+
+
+def addresses_in(hosts: bytes, name: str) -> list[str]:
+    """Return the addresses of a name in the content of an /etc/hosts."""
+    lines = (line.partition("#")[0].split() for line in hosts.decode(errors="replace").splitlines())
+    return [words[0] for words in lines if name in words[1:] and ip_of(words[0])]
+
+
+def answering(addresses: Mapping[str, Iterable[str]]) -> dict[str, str]:
+    """Return the hosts for which another machine answers, each with that address."""
+    names = {
+        str(ip): name for name in addresses for each in addresses[name] for ip in resolve(each)
+    }
+    foreign = [each for each in names if not has_address(each)]
+    with ThreadPoolExecutor(32) as pool:
+        results = zip(foreign, pool.map(_answers, foreign), strict=True)
+        return {names[address]: address for address, answers in results if answers}
+
+
+def _answers(address: str) -> bool:
+    """Whether a connection is accepted or refused. A host behind its firewall still answers ARP."""
+    run_tool("ip", "neighbour", "flush", "to", address)  # an old answer is no evidence
+    try:
+        socket.create_connection((address, SSH_PORT), ARP_S_MAX).close()
+    except ConnectionRefusedError:
+        return True
+    except OSError:
+        return "REACHABLE" in (run_tool("ip", "neighbour", "show", "to", address) or "")
+    return True

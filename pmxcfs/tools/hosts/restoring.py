@@ -1,0 +1,329 @@
+"""Restores a host: its database, and corosync's key and configuration.
+
+A restored tree never meets that of another node. Either its corosync.conf lists only this host, or
+the host rejoins without a database, and gets the cluster's tree.
+"""
+
+import os
+import tempfile
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pmxcfs.advice import Recipe
+from pmxcfs.conf import this_host
+from pmxcfs.conf.parser import Host, settings_of, version_of
+from pmxcfs.conf.rules import KEY_BYTES_MIN
+from pmxcfs.corosync import running
+from pmxcfs.errors import CommandError, StorageError
+from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.process.files import sync, write_atomically
+from pmxcfs.tools.cluster import editing, host, ping_check
+from pmxcfs.tools.cluster.create_join_leave import KEY_BYTES, set_database_aside
+from pmxcfs.tools.cluster.join_files import BEFORE_RESTORE_PREFIX
+from pmxcfs.tools.database import guests, snapshots
+from pmxcfs.tools.database.archives import KEY
+from pmxcfs.tools.database.backups import open_backup
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.hosts import guards
+from pmxcfs.tools.hosts.changes import Change, Files, Plan, apply_to_tree, files_of_tree
+from pmxcfs.tools.hosts.moving import plan_move
+from pmxcfs.tools.output import format_time, join_words, path_argument, printable
+from pmxcfs.tools.proxmox import guests_running_here, managed_guests
+from pmxcfs.tree.paths import COROSYNC_CONF, is_ha_state, is_recorded
+from pmxcfs.tree.tree import Tree
+
+DATABASE = STATE_DIR / DATABASE_NAME
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An undamaged backup: its tree, the host's other files in it, and what it lacks."""
+
+    tree: Tree
+    host_files: Files
+    warnings: list[str]
+
+
+@dataclass(slots=True)
+class Restoration:
+    """What a host gets. Without a ``tree`` it rejoins, and without a ``conf`` it is standalone."""
+
+    tree: Tree | None
+    conf: bytes = b""
+    key: bytes = b""
+    steps: list[str] = field(default_factory=list)
+    left: list[str] = field(default_factory=list)
+
+
+def read_source(path: Path, node: str | None) -> Source:
+    """Read a backup in any form; fail if it is damaged."""
+    with open_backup(path, node=node.encode() if node else None) as backup:
+        found = backup.examine()
+    sentences = [problem.sentence for problem in found.problems]
+    if not found.is_sound:
+        way = f"Repair it first: pmxcfs-db repair {path_argument(backup.name)} repaired.db"
+        way = backup.hint or (way if found.is_readable else "Use another backup")
+        raise CommandError(f"{backup.name} cannot be restored: {'; '.join(sentences[:3])}. {way}")
+    return Source(found.tree, backup.host_files, [*sentences, *guests.left_out(found)])
+
+
+def conf_of(tree: Tree) -> bytes:
+    """Return a tree's corosync.conf; nothing if it describes no cluster."""
+    entry = tree.find(COROSYNC_CONF)
+    return b"" if entry is None or settings_of(entry.data).is_sample else entry.data
+
+
+def plan_restore(
+    source: Source,
+    node: str | None,
+    address: str | None,
+    reinstalled: Collection[str],
+    *,
+    is_last_node: bool,
+) -> Restoration:
+    """Plan to serve the backup's tree on this host alone. That tree is adapted to the host."""
+    me, tree, present = host_name(), source.tree, _present_tree()
+    conf, in_use = conf_of(tree), (this_host.text_in_use(host.CONF), conf_of(present))
+    clusters = [hosts for text in (conf, *in_use) if len(hosts := settings_of(text).hosts) > 1]
+    if clusters and not is_last_node:
+        raise CommandError(
+            f"{'the backup' if settings_of(conf).hosts[1:] else 'this host'} belongs to a cluster "
+            f"of {join_words([each.name for each in clusters[0]])}, whose files a restored "
+            "database could replace. Add the option that applies:\n"
+            "  --rejoin         the other nodes run, and this host replaces a dead one\n"
+            "  --whole-cluster  all nodes are to get the backup's files\n"
+            "  --last-node      all other nodes are gone for good"
+        )
+    origin = _origin(source, node)
+    hosts = [each for text in (conf, *in_use) for each in settings_of(text).hosts]
+    _refuse_running_hosts(source, hosts, origin, reinstalled)
+    result = Restoration(tree, left=[*source.warnings])
+    changed = format_time(tree.root.mtime)
+    changes = [Change(path) for path in files_of_tree(tree) if is_ha_state(path)]
+    if conf:
+        result.conf = _conf_for_this_host(conf, origin, address, max(map(version_of, in_use)))
+        changes.append(Change(COROSYNC_CONF, result.conf))
+        addresses = join_words(settings_of(result.conf).hosts[0].addresses)
+        result.steps.append(f"write a corosync.conf that lists only {me}, at {addresses}")
+        _choose_key(result, source)
+    elif in_use[0]:
+        result.steps.append(f"remove {host.CONF}, since the backup is not of a cluster")
+    apply_to_tree(Plan(changes), tree)
+    if origin != me:
+        move = plan_move(files_of_tree(tree), origin, me, is_rename=True)
+        apply_to_tree(move, tree)
+        result.steps += [f"rename {origin} to {me}, this host's name", *map(str, move.changes)]
+        result.left += move.left
+    result.steps.append(f"restore /etc/pve, last changed {changed}, with {guests.summary(tree)}")
+    result.left += [*_differences(present, tree), *_other_files(source)]
+    check_host(result)
+    return result
+
+
+def plan_rejoin(source: Source) -> Restoration:
+    """Plan to give a replaced host its place in the running cluster."""
+    me, conf, present = host_name(), conf_of(source.tree), _present_tree()
+    cluster = settings_of(conf)
+    if len(cluster.hosts) < 2:
+        raise CommandError("the backup is not of a cluster with other nodes: omit --rejoin")
+    own = cluster.host(me)
+    if own is None or not all(map(this_host.has_address, own.addresses)):
+        nodes = [f"{each.name} ({' '.join(each.addresses)})" for each in cluster.hosts]
+        raise CommandError(
+            f"first give this host the name and the addresses of the dead node: "
+            f"{join_words(nodes, 'or')}"
+        )
+    if version_of(conf_of(present)) and len(settings_of(conf_of(present)).hosts) > 1:
+        raise CommandError(
+            "this host has a cluster's files already, and needs no restore: see pmxcfs-ctl explain"
+        )
+    senders = ping_check.ping_senders(cluster, own, ping_check.LISTEN_S_MIN)
+    listed = (address for each in cluster.hosts for address in each.addresses)
+    # With an outdated node list, each attempt of corosync to join would stall the cluster.
+    if not senders or senders - {str(ip) for each in listed for ip in this_host.resolve(each)}:
+        reason = "has nodes that the backup lacks" if senders else "is not heard on this host"
+        raise CommandError(f"the cluster's corosync {reason}: see {Recipe.REPLACE_HOST}")
+    # corosync exits if its config_version is lower than the other nodes', unless it is 0.
+    text = editing.with_version(conf.decode(errors="surrogateescape"), 0)
+    result = Restoration(None, editing.encode(text), steps=["restore corosync.conf"])
+    _choose_key(result, source)
+    result.steps.append(f"replace /etc/pve, which has {guests.summary(present)}, by the cluster's")
+    result.left += ["the backup's /etc/pve is not used", *_other_files(source)]
+    check_host(result)
+    return result
+
+
+def check_host(plan: Restoration) -> None:
+    """Fail if HA is armed, another node is connected, or a running guest would lose its place."""
+    guards.refuse_active_ha(host.status())
+    if plan.tree is not None:
+        _refuse_connected()
+    own = {
+        each.vmid for each in guests.guests_of(plan.tree or Tree.new()) if each.node == host_name()
+    }
+    if strays := sorted(guests_running_here() - own):
+        raise CommandError(
+            f"guest {join_words([*map(str, strays)])} runs on this host, but would not belong to "
+            "it afterwards, and could be started twice: stop it first"
+        )
+    if plan.conf:
+        host.require_corosync()
+        for lack in this_host.missing_on_host(plan.conf, host.CONF.parent, has_key=bool(plan.key)):
+            raise CommandError(f"corosync would not start: {lack}")
+
+
+def carry_out(plan: Restoration) -> list[Path]:
+    """Stop the services, replace their files, and start them. Return where the old files are."""
+    has_corosync = plan.conf or this_host.text_in_use(host.CONF)
+    STATE_DIR.mkdir(mode=0o750, exist_ok=True)
+    with snapshots.temporary_file_for(DATABASE) as database:
+        if plan.tree is not None:
+            snapshots.build(plan.tree, database)  # a full disk shows before anything is stopped
+        check_host(plan)
+        kept = [_keep_corosync_files() if has_corosync else None]
+        host.systemctl("stop", host.PMXCFS, *[host.COROSYNC] * bool(has_corosync))
+        try:
+            with snapshots.exclude_daemon(DATABASE):
+                kept.append(set_database_aside() if plan.tree is None else None)
+                if plan.key:
+                    write_atomically(host.KEY, plan.key, 0o400)
+                if plan.conf:
+                    write_atomically(host.CONF, plan.conf, 0o644)
+                elif has_corosync:
+                    host.CONF.unlink()
+            if plan.tree is not None:
+                kept.append(snapshots.restore(database, DATABASE))
+        except (OSError, StorageError) as error:
+            raise CommandError(
+                f"{error}. pve-cluster is stopped: remove the cause, and run the command again"
+            ) from error
+    running.run_tool("systemctl", "reset-failed", host.PMXCFS, host.COROSYNC)
+    host.systemctl("start", *[host.COROSYNC] * bool(plan.conf), host.PMXCFS)
+    host.wait_until(host.is_writable, "/etc/pve to become writable", "see pmxcfs-ctl explain")
+    return [*filter(None, kept)]
+
+
+def _present_tree() -> Tree:
+    with suppress(StorageError):  # a lost database is the usual reason for a restore
+        return examine(DATABASE).tree
+    return Tree.new()
+
+
+def _origin(source: Source, given: str | None) -> str:
+    """Return the node of the backup whose place this host takes."""
+    me, top = host_name(), source.tree.find(b"nodes")
+    names = [each.name for each in settings_of(conf_of(source.tree)).hosts]
+    recorded = printable(source.host_files.get(b"etc/hostname", b"").strip().partition(b".")[0])
+    candidates = [me, recorded]
+    if not names:  # a standalone host may have directories from earlier names
+        entries = source.tree.children(top.inode) if top else []
+        names = [each.name.decode() for each in entries if guests.is_node_name(each.name)]
+        candidates.reverse()
+    candidates = [given] if given else candidates + names * (len(names) == 1)
+    if found := next((each for each in candidates if each in (names or [me])), None):
+        return found
+    raise CommandError(
+        f"the backup has the nodes {join_words(names)}. Say which of them this host replaces, with "
+        "--node NAME"
+    )
+
+
+def _refuse_connected() -> None:
+    if len(running.versions_of_nodes()) > 1 or len(host.present_members()) > 1:
+        raise CommandError("corosync reaches other nodes, so this is not the last one")
+
+
+def _refuse_running_hosts(
+    source: Source, hosts: Sequence[Host], origin: str, reinstalled: Collection[str]
+) -> None:
+    _refuse_connected()
+    addresses = {origin: guards.addresses_in(source.host_files.get(b"etc/hosts", b""), origin)}
+    for each in hosts:
+        addresses.setdefault(each.name, []).extend(each.addresses)
+    if found := guards.answering({name: addresses[name] for name in {*addresses} - {*reinstalled}}):
+        places = join_words([f"{name} ({address})" for name, address in sorted(found.items())])
+        options = (word for name in sorted(found) for word in ("--reinstalled", name))
+        raise CommandError(
+            f"there is an answer from {places}, where the backup's guests may be running. Switch "
+            f"that off. Only if it is a new installation, add {' '.join(options)}"
+        )
+    cluster = settings_of(conf_of(source.tree))
+    own = cluster.host(origin) if reinstalled else None
+    if own and (senders := ping_check.ping_senders(cluster, own, ping_check.LISTEN_S_MIN)):
+        raise CommandError(f"the cluster's corosync still runs at {join_words(sorted(senders))}")
+
+
+def _conf_for_this_host(conf: bytes, origin: str, address: str | None, above: int) -> bytes:
+    """Return a corosync.conf in which this host has quorum alone, also after a reboot."""
+    text = conf.decode(errors="surrogateescape")
+    cluster = editing.parse(text)
+    if (own := cluster.host(origin)) is None:
+        raise CommandError(f"the backup's corosync.conf does not list {origin}")
+    if address and not this_host.has_address(address):
+        raise CommandError(f"no interface of this host has the address {address}")
+    links = {n: each for n, each in own.by_link.items() if this_host.has_address(each)}
+    if address or not links:
+        links = {own.links[0]: address or host.own_address()}
+    node = [f"name: {host_name()}", f"nodeid: {own.node_id or 1}", "quorum_votes: 1"]
+    node += [f"ring{number}_addr: {each}" for number, each in links.items()]
+    bodies = {
+        "nodelist": ["  node {", *(f"    {each}" for each in node), "  }"],
+        "quorum": ["  provider: corosync_votequorum"],
+    }
+    lines = text.split("\n")
+    for section in sorted(cluster.root.walk(), key=lambda each: -each.line):
+        number = next((each.value for each in section.settings if each.key == "linknumber"), "0")
+        if section.path in bodies:
+            lines[section.line : section.last_line - 1] = bodies[section.path]
+        elif section.path == "totem.interface" and number not in map(str, links):
+            del lines[section.line - 1 : section.last_line]
+    text = editing.raise_version("\n".join(lines), above)
+    if problems := editing.new_problems(text):
+        raise CommandError(f"corosync would not start: {'; '.join(problems)}")
+    return editing.encode(text)
+
+
+def _choose_key(plan: Restoration, source: Source) -> None:
+    if len(key := source.host_files.get(KEY, b"")) >= KEY_BYTES_MIN:
+        plan.key = key
+        plan.steps.append("restore corosync's key")
+    elif plan.tree is not None and len(this_host.read_conf(host.KEY)) < KEY_BYTES_MIN:
+        plan.key = os.urandom(KEY_BYTES)
+        plan.steps.append("create a key for corosync, since the backup has none")
+
+
+def _differences(present: Tree, restored: Tree) -> Iterator[str]:
+    """Yield what this host loses, and which guests need attention afterwards."""
+    now, then, wanted = files_of_tree(present), files_of_tree(restored), guests.guests_of(restored)
+    for guest in guests.guests_of(present):
+        if (other := wanted.get(guest.vmid)) is None:
+            yield f"guest {guest.vmid} is not in the backup, and disappears from /etc/pve"
+        elif other.node != guest.node:
+            yield f"guest {guest.vmid} is on {guest.node} now, and returns to {other.node}"
+    paths = sorted(path for path in now if is_recorded(path) and now[path] != then.get(path))
+    if paths:
+        more = f" and {len(paths) - 10} more" * (len(paths) > 10)
+        yield f"these files are replaced or removed: {printable(b', '.join(paths[:10]))}{more}"
+    for node in sorted({guest.node for guest in wanted} - {host_name()}):
+        yield f"the guests of {node} stay there: see pmxcfs-ctl move-node --help"
+    if managed_guests(then.get(b"ha/resources.cfg", b"")):
+        yield "HA starts this node's managed guests as soon as its services run"
+
+
+def _other_files(source: Source) -> Iterator[str]:
+    for name, content in sorted(source.host_files.items()):
+        if name != KEY and content != this_host.read_conf(Path("/", os.fsdecode(name))):
+            yield f"/{printable(name)} differs from the backup's, and is not changed"
+
+
+def _keep_corosync_files() -> Path:
+    prefix = time.strftime(f"{BEFORE_RESTORE_PREFIX}%Y%m%dT%H%M%S-", time.gmtime())
+    place = Path(tempfile.mkdtemp(prefix=prefix, dir=STATE_DIR))
+    host.CONF.parent.mkdir(exist_ok=True)
+    for path in filter(Path.exists, (host.CONF, host.KEY)):
+        write_atomically(place / path.name, path.read_bytes())
+    sync(STATE_DIR)
+    return place
