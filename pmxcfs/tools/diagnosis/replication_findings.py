@@ -69,9 +69,8 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "invalid-leader",
             f"{leader} offers an invalid /etc/pve, so writes fail: stop pmxcfs on {leader}",
-            (f"this node then rejoins by itself. Follow the recipe on {leader} only",),
+            (f"this node then rejoins. On {leader} only, see {Recipe.TAKE_OTHERS_COPY}",),
             (LOGS,),
-            recipe=Recipe.TAKE_OTHERS_COPY,
         )
         return
     if not facts.is_clustered:
