@@ -80,8 +80,7 @@ def read_logs(database: Path, run_dir: Path | None = None) -> list[Log]:
         except OSError as error:
             if error.errno in _DAMAGE:
                 get_logger("database").warning(
-                    "ignored an unreadable log: check the file system, and remove that file",
-                    path=str(path),
+                    f"ignored the unreadable log {path}: check the file system, and remove it",
                     error=error.strerror,
                 )
             elif error.errno != errno.ENOENT:
