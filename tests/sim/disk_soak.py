@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -346,6 +346,10 @@ def _files_in(state):
     return ", ".join(found)
 
 
+async def _without_thread(call, thread):
+    return call()
+
+
 def run(seed):
     """Run one world, and return it.
 
@@ -355,6 +359,8 @@ def run(seed):
     random.seed(seed)  # for the first mark
     with (
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
+        patch.object(writer, "in_thread", _without_thread),
+        patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
         patch.object(writer, "LOG_BYTES_MAX", 4 * SMALL_BYTES),
         patch.object(database, "RESERVED_BYTES", SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),

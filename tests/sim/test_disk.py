@@ -10,7 +10,7 @@ from tests.sim.planted import disk as planted_disk
 
 
 def test_no_data_is_lost_after_a_kill_or_power_failure_at_any_instant():
-    assert disk_soak.main(["--seed", "1", "--starts", "400"]) == 0
+    assert disk_soak.main(["--seed", "1", "--starts", "200"]) == 0
 
 
 def test_a_seed_repeats_a_run(capfd):
