@@ -50,6 +50,7 @@ class Backlog:
         self.kept: list[KeepTree] = []
         self.past_before = self.past_after = b""
         self._has_copy = False
+        self._optional: set[Inode] = set()
         # Each kept tree ends a stage, so that replaying the stages can reproduce it.
         self._stages: list[dict[Inode, Change]] = [{}]
 
@@ -85,6 +86,12 @@ class Backlog:
                 root = change.after
         return Backlog(mark, root, fingerprint)
 
+    def note_optional(self, tree: Tree) -> None:
+        """Find the locks and HA status, which are dropped if an edit removes their directory."""
+        for inode, change in self._stages[-1].items():
+            if may_wait(change.after, tree):
+                self._optional.add(inode)
+
     def coalesced(self) -> list[Effect]:
         """Return the shortest list of effects that has the same result as all added ones."""
         effects: list[Effect] = [StorePast(self.past_before)] if self.past_before else []
@@ -99,7 +106,7 @@ class Backlog:
         database.check()
         past.store(self.past_before)
         changes = [change for stage in self._stages for change in stage.values()]
-        database.commit(changes, successor.mark)
+        database.commit(changes, successor.mark, self._optional)
         database.fingerprint = successor.fingerprint
         if self._has_copy:
             database.sync()

@@ -182,12 +182,15 @@ class Database:
         except StorageError as error:
             raise _damaged_error(self.path, error, has_cluster=self._has_cluster) from error
 
-    def commit(self, changes: Iterable[Change], mark: int | None = None) -> None:
+    def commit(
+        self, changes: Iterable[Change], mark: int | None = None, optional: Iterable[int] = ()
+    ) -> None:
         """Write all changes in one transaction, or none if it fails. It is not synced.
 
         Args:
             changes: in the order in which they were made; an inode may occur several times.
             mark: the number of this transaction; None keeps the stored one.
+            optional: the inodes to leave out if another program has deleted their directory.
 
         Raises:
             TemporaryStorageError: the database is locked or the disk full; nothing was written.
@@ -199,7 +202,7 @@ class Database:
         statements = list(schema.statements_for(pending))
         try:
             self._execute("BEGIN IMMEDIATE")
-            self._write(statements)
+            self._write(statements, optional)
             if mark is not None:
                 # The file's own mark lets the next start check that a log belongs to this file.
                 self._execute(f"PRAGMA application_id = {self._mark_in_file() if mark else 0}")
@@ -295,11 +298,13 @@ class Database:
         except apsw.Error as error:
             raise TemporaryStorageError(f"cannot read {self.path}: {error}") from error
 
-    def _write(self, statements: list[tuple[str, Row]]) -> None:
+    def _write(self, statements: list[tuple[str, Row]], optional: Iterable[int]) -> None:
         self._notice_edits()
         must_check = self.is_edited and self._fault() is None  # an edit may be unfinished
         for statement, values in statements:
             self._execute(statement, values)
+        for inode in sorted(optional) if self.is_edited else ():
+            self._execute(schema.DELETE_ORPHAN, (schema.signed(inode),))
         if must_check and (fault := self._fault()):
             raise StorageError(f"the last changes do not fit another program's edit: {fault}")
 

@@ -45,6 +45,7 @@ FROM tree ORDER BY inode
 """
 _VALUES = "(?, ?, ?, ?, ?, ?, CAST(? AS TEXT), ?)"
 INSERT = f"INSERT INTO tree VALUES {_VALUES}"
+DELETE_ORPHAN = "DELETE FROM tree WHERE inode = ? AND parent NOT IN (SELECT inode FROM tree)"
 _OR_UPDATE = """
 ON CONFLICT (inode) DO UPDATE SET parent = excluded.parent, version = excluded.version,
 writer = excluded.writer, mtime = excluded.mtime, type = excluded.type, name = excluded.name

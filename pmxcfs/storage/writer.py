@@ -413,6 +413,7 @@ class Writer:
     def _seal(self) -> Backlog:
         self.request_commit()
         sealed = self._sealed = self._backlog
+        sealed.note_optional(self._memdb.tree)
         self._sealed_batch, self._commit_due_s = self.progress.take(), inf
         self._backlog = backlog = sealed.successor(self._last_mark)
         self._last_mark = backlog.mark

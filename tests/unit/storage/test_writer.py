@@ -175,3 +175,13 @@ def test_a_removed_spool_is_made_anew_with_all_unstored_changes(options, what):
         put(stored.storage, stored.memdb, [Create(b"late")])
         tree = examine(options.database).tree
     assert {entry.name for entry in tree.entries()} == {b"", b"early", b"late"}
+
+
+def test_pending_status_in_a_directory_that_an_edit_deletes_is_dropped(options):
+    with started(options) as stored:
+        put(stored.storage, stored.memdb, [Mkdir(b"nodes"), Mkdir(b"nodes/old")])
+        trio.run(stored.storage.write_all)
+        put(stored.storage, stored.memdb, [Create(b"nodes/old/lrm_status")])
+        sql(options, "DELETE FROM tree WHERE name = 'old'")
+        put(stored.storage, stored.memdb, [Create(b"saved")])
+    assert stored_names(options) == {"nodes", "saved"}
