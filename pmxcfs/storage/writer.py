@@ -111,7 +111,7 @@ class Writer:
         self._spare_bytes, self._measured_s = 0, -inf
         self._failure: StorageError | None = None
         self._needs_check, self._needs_spool = False, True
-        self._thread, self._space_thread = ReserveThread(), ReserveThread()
+        self._disk_thread, self._space_thread = ReserveThread(), ReserveThread()
         self._changed, self._has_tried = trio.Event(), trio.Event()
         self._measurement_wanted = trio.Event()
         self._scheduler: CallbackScheduler | None = None
@@ -293,7 +293,7 @@ class Writer:
 
     def close(self) -> bool:
         """Close the spool, and remove it if its changes are stored; return whether they are."""
-        self._thread.close()
+        self._disk_thread.close()
         self._space_thread.close()
         self._spool.close(is_needed=self._needs_spool)
         return not self._needs_spool
@@ -440,7 +440,7 @@ class Writer:
         """Make a call that can block on the disk. Once it has begun, it cannot be cancelled."""
         self.progress.note_call(is_running=True)
         try:
-            await in_thread(call, thread=self._thread)
+            await in_thread(call, thread=self._disk_thread)
         finally:
             self.progress.note_call(is_running=False)
 
