@@ -17,8 +17,8 @@ FILES = {
     "jobs.cfg": "vzdump: nightly\n\tschedule 02:00\n\tall 1\n\tnode old\n",
     "vzdump.cron": "0 2 * * 6 root vzdump --all 1 --node old --storage old\n",
     "ha/resources.cfg": "vm: 102\n\tstate stopped\n",
-    "ha/groups.cfg": "group: g\n\tnodes old:2,node2:1\n",
-    "ha/rules.cfg": "node-affinity: r\n\tnodes old:2\n\tresources vm:102\n",
+    "ha/groups.cfg": "group: web\n\tnodes old:2,node2:1\n",
+    "ha/rules.cfg": "node-affinity: near\n\tnodes old:2\n\tresources vm:102\n",
     "mapping/pci.cfg": "gpu\n\tmap id=10de:1234,node=old,path=0000:01:00.0\n",
 }
 

@@ -41,7 +41,7 @@ def test_a_dead_node_keeps_its_hardware_and_the_guests_of_ha():
     files, left = after(plan.changes), "\n".join(plan.left)
     assert [each.path[-8:] for each in plan.changes if each.target] == [b"101.conf", b"100.conf"]
     assert files[b"replication.cfg"] == b"local: 100-0\n\ttarget old\n\tsource node2\n"
-    assert files[b"ha/groups.cfg"] == b"group: g\n\tnodes node2:1\n"
+    assert files[b"ha/groups.cfg"] == b"group: web\n\tnodes node2:1\n"
     assert files[b"storage.cfg"] == BEFORE[b"storage.cfg"].replace(b"nodes old\n", b"nodes node2\n")
     for text in ("100 has the local disk", "102 is left to HA", "mapping/pci.cfg still names"):
         assert text in left
