@@ -67,7 +67,7 @@ def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     (tmp_path / "own.py").write_text(OWN_CLIENT)
     path = os.path.relpath(tmp_path / "own.py", REPOSITORY)
     folder = tmp_path / "run"
-    completed = perform(folder, "--scenario", path, "--minutes", "0.03", "--nodes", "1")
+    completed = perform(folder, "--scenario", path, "--minutes", "0.1", "--nodes", "1")
     assert completed.returncode == 3, completed.stdout + completed.stderr
     assert "a mistake" in completed.stderr
     assert "Traceback" in (folder / "clients/program-node1.log").read_text()

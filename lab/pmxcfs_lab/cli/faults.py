@@ -117,9 +117,10 @@ def heal(
     """
     lab, words = open_selected_lab(context), which or []
     active, is_partitioned = Active(lab), PARTITION in lab.links().shapes()
+    ends_partition = is_partitioned and words in ([], [PARTITION])  # that of the subcommand
     if not words:
         healed = active.heal_all(waits=False)
-    elif words == [PARTITION] and is_partitioned:  # by the subcommand
+    elif ends_partition:
         lab.links().shape(PARTITION, ())
         lab.note("healed the partition")
         healed = []
@@ -139,6 +140,7 @@ def heal(
     result = {
         "healed": [view.fault_json(lab, each) for each in healed],
         "faults": [view.fault_json(lab, each) for each in active.faults()],
+        "healed_partition": ends_partition,
         "groups": groups,
         "stopped": stopped,
     }

@@ -206,7 +206,9 @@ def to_words(fault: Fault) -> str:
     """Format a fault in the command-line syntax of `from_words`, omitting default values."""
     values = [(field, getattr(fault, field.name)) for field in fields(fault)]
     words = [
-        f"{field.name}={_format_value(item)}" for field, item in values if item != field.default
+        f"{field.name}={_format_value(item)}"
+        for field, item in values
+        if item != field.default or field.metadata.get("is_always_shown")
     ]
     return " ".join([fault.name, *words])
 

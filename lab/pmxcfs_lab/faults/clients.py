@@ -2,7 +2,7 @@
 
 import secrets
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
@@ -59,10 +59,12 @@ class PortFault(NodeFault):
         return ()
 
     def available(self, lab: Cluster) -> str | None:
-        if reason := NodeFault.available(self, lab):
-            return reason
-        forwarded = lab.plan.forwarded(self.node)
-        if forwarded and set(self._ports(lab)) <= set(forwarded):
+        return NodeFault.available(self, lab) or self.missing_port(lab.plan)
+
+    def missing_port(self, plan: Plan) -> str | None:
+        """Say so if the node does not forward the fault's port."""
+        forwarded = plan.forwarded(self.node)
+        if forwarded and set(self._ports(plan)) <= set(forwarded):
             return None
         return (
             f"The forwarded ports of {self.node} are: {', '.join(map(str, forwarded)) or 'none'}."
@@ -70,7 +72,7 @@ class PortFault(NodeFault):
 
     def inject(self, lab: Cluster) -> None:
         how = self.name.removeprefix("port_")
-        self._set(lab, Impairment(how=how, ports=self._ports(lab), delay_s=self._delay_s()))
+        self._set(lab, Impairment(how=how, ports=self._ports(lab.plan), delay_s=self._delay_s()))
 
     def lapse(self, lab: Cluster) -> str | None:
         is_set = repr(self) in ports.faults(lab.layout, lab.plan.resolve(self.node))
@@ -82,8 +84,8 @@ class PortFault(NodeFault):
     def _delay_s(self) -> float:
         return 0.0
 
-    def _ports(self, lab: Cluster) -> list[int]:
-        return [*lab.plan.forwarded(self.node)] if self.port == "all" else [port_number(self.port)]
+    def _ports(self, plan: Plan) -> list[int]:
+        return [*plan.forwarded(self.node)] if self.port == "all" else [port_number(self.port)]
 
     def _set(self, lab: Cluster, own: Impairment | None) -> None:
         node = lab.plan.resolve(self.node)
@@ -131,7 +133,9 @@ class HeldLock(NodeFault):
 
     name = "held_lock"
     node: str = "node1"
-    lock: Annotated[str, Meta(pattern=r"^\w[\w.@:+-]*$", max_length=200)] = "file-user_cfg"
+    lock: Annotated[str, Meta(pattern=r"^\w[\w.@:+-]*$", max_length=200)] = field(
+        default="file-user_cfg", metadata={"is_always_shown": True}
+    )
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return ()
@@ -145,7 +149,11 @@ class HeldLock(NodeFault):
 
         def reason() -> str | None:
             done = lab.exec(self.node, *take)
-            return None if done else done.stderr.decode(errors="replace").strip()
+            if done:
+                return None
+            [row] = lab.quick_statuses(self.node)
+            said = done.stderr.decode(errors="replace").strip()
+            return "it has no quorum" if row.quorate is False else said
 
         wait_while(reason, LOCKED_WITHIN_S, f"{self.node} did not get the lock {self.lock}")
         self._taken(lab).touch()

@@ -18,6 +18,7 @@ from pmxcfs.options import command_line as pmxcfs_command_line
 from pmxcfs_lab.cluster.contents import Contents
 from pmxcfs_lab.errors import LabError, did_you_mean
 from pmxcfs_lab.faults import catalogue
+from pmxcfs_lab.faults.clients import PortFault
 from pmxcfs_lab.faults.fault import nodes_in, resolved
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.labfile import model
@@ -258,6 +259,8 @@ class LabFile:
             plan.select(sorted(nodes_in(catalogue.to_json(fault))))
             if isinstance(fault, LinkFault):
                 fault.rules(plan)
+            if isinstance(fault, PortFault) and (reason := fault.missing_port(plan)):
+                raise LabError(reason, 'Give the node "ports", or the lab an "image".')
         return During(timed.at_s, timed.for_s, fault)
 
     def _traffic(self, run: RunSpec, plan: Plan) -> tuple[Traffic, ...]:

@@ -181,7 +181,9 @@ class RunSpec(Section, frozen=True):
     traffic: Annotated[tuple[Workload, ...] | None, Meta(description="Default: a mixture.")] = None
     faults: tuple[TimedFault, ...] = ()
     chaos: ChaosSpec | None = None
-    invariants: Annotated[tuple[Invariant, ...], Meta(description="Default: all.")] = ()
+    invariants: Annotated[
+        tuple[Invariant, ...], Meta(description="Default: all.", min_length=1)
+    ] = ()
 
 
 class LabSpec(Section, frozen=True):

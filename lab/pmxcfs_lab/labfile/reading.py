@@ -119,8 +119,10 @@ class Document:
         began = error.context_mark.line + 1 if error.context_mark else line
         context = f", {error.context} from line {began}" if began != line else ""
         hint = 'Check the indentation, and put text that contains ": " in quotes.'
-        if re.search("[\t\xa0]", "".join(text.splitlines()[line - 1 : line])):
-            hint = "The line has a tab or a no-break space. YAML needs plain spaces."
+        if re.search("[\t\xa0]", "".join(text.splitlines()[began - 1 : line])):
+            hint = "This part has a tab or a no-break space. YAML needs plain spaces."
+        if text.lstrip().startswith("```"):
+            hint = "Remove the lines with ```, which belong to Markdown."
         return self._error(line, f"This is not valid YAML: {error.problem}{context}.", hint)
 
     def _error(self, line: int, message: str, hint: str = "") -> LabError:
@@ -183,6 +185,9 @@ class Document:
         for key, (_, value) in pairs.items():
             if key not in fields:
                 with self.at(*place, key):
+                    if getattr(node, "flow_style", False) and _is_null(value):
+                        advice = "Inside {}, put text that has a comma in quotes."
+                        raise LabError(f'There is no key "{key}" here.', advice)
                     raise _unknown_key(key, section)
             if not _is_null(value):
                 values[fields[key].name] = self._value(value, fields[key].type, (*place, key))
@@ -272,6 +277,8 @@ def _unknown_key(key: str, section: types.StructType) -> LabError:
     guess = f" It belongs under {homes[0]}." if homes else did_you_mean(key, known)
     if key == "name" and "provider" in known:
         guess = " Name the lab with --lab or $LAB, so that one file can start several."
+    if known == ["from"] and not guess:
+        guess = " If this is the file's text, write | after the colon of its name."
     if "\xa0" in key:
         guess = " It has a no-break space, and YAML needs plain spaces."
     return LabError(f'There is no key "{key}" here.{guess}', f"Known: {', '.join(known)}.")

@@ -134,6 +134,7 @@ class _Connection:
     def __init__(self, outer: socket.socket, port: _Port) -> None:
         self._outer, self._port, self._cuts = outer, port, port.cuts
         self._is_broken = False
+        self._awaits_answer = True  # only the beginning of an answer is delayed
 
     def run(self) -> None:
         with self._outer as outer, socket.socket() as inner:
@@ -168,7 +169,10 @@ class _Connection:
             while self._passes():
                 if _polls(source, select.POLLIN, POLL_S):
                     data = source.recv(CHUNK_BYTES)
-                    if not self._passes(is_answer=bool(data) and sink is self._outer) or not data:
+                    is_answer = sink is self._outer and self._awaits_answer and bool(data)
+                    if data:
+                        self._awaits_answer = source is self._outer
+                    if not self._passes(is_answer=is_answer) or not data:
                         break
                     sink.sendall(data)
         if not self._is_broken:
