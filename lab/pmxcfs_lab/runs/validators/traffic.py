@@ -1,11 +1,11 @@
 """Checks that a run has tested something. Without calls, every invariant would hold."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from operator import attrgetter
 
 from pmxcfs_lab.runs.run_data import Call, Recording, grouped
-from pmxcfs_lab.runs.run_format import Violation
+from pmxcfs_lab.runs.run_format import InvariantResult, Violation
 
 TRAFFIC = "traffic"
 """The validator name for violations that are failures of the clients themselves."""
@@ -36,3 +36,10 @@ def idle_clients(recording: Recording, crashed: Collection[str] = ()) -> Iterato
 def _has_worked(call: Call) -> bool:
     """Whether a call has succeeded, or has lost a race for a lock or a VMID, as one side must."""
     return call.is_ok or (call.name in ("lock", "create") and call.errno == "EEXIST")
+
+
+def idle_invariants(invariants: Sequence[InvariantResult], t: float) -> Iterator[Violation]:
+    """Yield a violation if the traffic gave none of the chosen invariants anything to examine."""
+    if not any(each.examined or each.excused or each.violated for each in invariants):
+        names = ", ".join(each.validator for each in invariants)
+        yield Violation(TRAFFIC, t, f"Nothing was checked: the run has not exercised {names}.")

@@ -2,8 +2,8 @@
 
 import pytest
 from pmxcfs_lab.runs.run_data import Call, Recording
-from pmxcfs_lab.runs.run_format import FinalState, Run
-from pmxcfs_lab.runs.validators.traffic import idle_clients
+from pmxcfs_lab.runs.run_format import FinalState, InvariantResult, Run
+from pmxcfs_lab.runs.validators.traffic import idle_clients, idle_invariants
 
 RUN = Run(1, ("node1",), "paper", "", 0.0, clients={"a": "node1", "b": "node1"})
 
@@ -28,3 +28,10 @@ def call(client, name="update", errno=None):
 def test_each_client_needs_a_call_that_worked(calls, texts):
     recording = Recording(RUN, calls, [], [], FinalState(9.0, {}), {})
     assert [violation.text for violation in idle_clients(recording)] == texts
+
+
+def test_one_invariant_must_have_examined_something():
+    idle, busy = InvariantResult("holders", "", 0), InvariantResult("bounds", "", 5)
+    [violation] = idle_invariants([idle], 9.0)
+    assert "has not exercised holders" in violation.text
+    assert list(idle_invariants([idle, busy], 9.0)) == []
