@@ -254,7 +254,10 @@ def replays_of(records: Sequence[AppliedMessage]) -> dict[int, list[AppliedMessa
 
 def fingerprint_in(replay: Sequence[AppliedMessage]) -> int:
     """Return the fingerprint of the tree that these records continue; 0 if they name none."""
-    return replay[0].time << 32 | replay[0].writer if replay and replay[0].subtype == MARK else 0
+    if not replay:
+        return 0
+    first = replay[0]
+    return first.time << 32 | first.writer if first.subtype == MARK else 0
 
 
 def is_change(record: AppliedMessage) -> bool:
