@@ -1,6 +1,7 @@
 """The pre-flight check and the signs of a newer Proxmox VE, beside a running daemon."""
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -34,6 +35,9 @@ def test_preflight_warns_of_ha_and_fails_only_for_an_obstacle(running, tmp_path)
     check, warnings = ("preflight", "--options-file", file), ["options", "ha-active"]
     assert codes_from(*check, keys=keys) == (0, [], warnings)
     running.state_dir.chmod(0o775)
+    assert codes_from(*check, keys=keys) == (0, [], warnings), "a start corrects that"
+    (running.state_dir / "foreign").touch()
+    shutil.chown(running.state_dir / "foreign", "www-data")
     assert codes_from(*check, keys=keys) == (1, ["directory"], warnings)
 
 

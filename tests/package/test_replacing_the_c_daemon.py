@@ -47,14 +47,14 @@ def test_package_replaces_a_running_c_daemon_and_removal_restores_it(machine):
 def test_the_c_daemon_runs_until_ours_can_start_and_returns_on_removal(c_node):
     running = c_node.unit("MainPID")
     c_node.run("dpkg-deb -x /root/pmxcfs.deb /root/x && /root/x/usr/lib/pmxcfs/preflight")
-    output = c_node.run(f"chmod 775 /var/lib/pve-cluster && {OURS} 2>&1")
-    assert "chmod go-w /var/lib/pve-cluster" in output
+    output = c_node.run(f"chown www-data /var/lib/pve-cluster && {OURS} 2>&1")
+    assert "chown root /var/lib/pve-cluster" in output
     assert c_node.unit("MainPID") == running
     c_node.run("systemctl daemon-reload && systemctl restart pve-cluster")
     assert_c_daemon_runs(c_node)
 
     # No check can find this fault.
-    c_node.run("chmod go-w /var/lib/pve-cluster && sed -i '1a exit(1)' /usr/lib/pmxcfs/bin/pmxcfs")
+    c_node.run("chown root /var/lib/pve-cluster && sed -i '1a exit(1)' /usr/lib/pmxcfs/bin/pmxcfs")
     assert "THE C DAEMON RUNS AGAIN" in c_node.run("dpkg-reconfigure pmxcfs 2>&1")
     assert_c_daemon_runs(c_node)
 
