@@ -348,6 +348,9 @@ bench: compile ## operations and IPC requests per second, compared with the C da
 bench-ping-pong: compile ## changes per second, compared with messages of corosync alone, and with the C daemon (PMXCFS_REFERENCE)
 	@$(COMPILED)/python -m bench.ping_pong $(ARGS)
 
+bench-writers: compile ## judge drawn writers in mixed clusters, each beside an all-C cluster (PMXCFS_REFERENCE, PVE_PERL_LIB), in half an hour: ARGS='sed 1 2'
+	@$(COMPILED)/python -m bench.writers $(ARGS)
+
 bench-life: compile ## startup time, join time, memory and idle load, compared with the C daemon (PMXCFS_REFERENCE): ARGS='--turns 1'
 	@$(COMPILED)/python -m bench.life $(ARGS)
 
