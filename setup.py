@@ -38,9 +38,8 @@ COMPILED = """
     ipc/response_cache
     loop/coroutines loop/event_loop loop/threads
     merge/comparison
-    node/announcements node/callers node/committer node/disk_troubles node/driver node/fsync
-    node/flow_control node/vmid_conflicts
-    node/identity_check node/kept_trees node/status_driver node/timer node/virtual_files
+    node/callers node/committer node/driver node/flow_control node/fsync node/identity_check
+    node/ping node/status_driver node/timer node/vmid_conflicts
     process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica
     replication/reverted_files replication/startup_wait replication/state_machine
@@ -55,6 +54,7 @@ COMPILED = """
     storage/kept/encoding storage/kept/jobs
     tree/apply tree/entry tree/guest_config tree/guests tree/index tree/join_placeholder tree/limits
     tree/locks tree/operations tree/paths tree/state tree/tree
+    virtual_files
 """
 """The modules on the path of changes and published values, by their paths below pmxcfs/.
 

@@ -14,13 +14,17 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from pmxcfs import virtual_files
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.control import CONTROL_NAME, SOCKET_NAME, ControlServer, send_line
+from pmxcfs.admin.disk_troubles import announce_disk_troubles
 from pmxcfs.admin.handlers import AdminHandlers
+from pmxcfs.admin.kept_trees import announce_kept_trees
 from pmxcfs.admin.metrics_listener import MetricsListener
 from pmxcfs.admin.node_state import node_name
 from pmxcfs.admin.sockets import serve_socket
 from pmxcfs.conf.cluster_identity import address_of, is_removed
+from pmxcfs.conf.own_address import own_address
 from pmxcfs.conf.validator import ConfValidator
 from pmxcfs.errors import (
     NO_THREAD,
@@ -38,12 +42,8 @@ from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
-from pmxcfs.node import virtual_files
-from pmxcfs.node.disk_troubles import announce_disk_troubles
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import SharedSync
-from pmxcfs.node.kept_trees import announce_kept_trees
-from pmxcfs.node.own_address import own_address
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
 from pmxcfs.node.timer import now_s, report_suppressed_logs, return_free_memory, steady_s

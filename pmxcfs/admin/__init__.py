@@ -1,1 +1,1 @@
-"""The administration interfaces: the control and status sockets, and Prometheus metrics."""
+"""What the daemon reports: on its sockets, as Prometheus metrics, and to the other nodes."""

@@ -11,11 +11,11 @@ from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.virtual_files import Process
 from pmxcfs.options import Options
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.writer import Writer
+from pmxcfs.virtual_files import Process
 
 if TYPE_CHECKING:  # the module needs corosync's libraries, which a standalone node may lack
     from pmxcfs.node.cluster import ClusterConnection

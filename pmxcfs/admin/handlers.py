@@ -16,11 +16,13 @@ from typing import Any
 
 import trio
 
+from pmxcfs import virtual_files
 from pmxcfs.admin import metrics
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import read_host_conf
 from pmxcfs.admin.control import RefusedError, Reply, Request, RequestHandler
 from pmxcfs.admin.ha_locks import HaLockWatch
+from pmxcfs.admin.kept_trees import merged_checksums, nodes_with_unmerged_trees
 from pmxcfs.admin.node_report import KeptTreeReport, NodeReport
 from pmxcfs.admin.node_state import DiskSnapshot, node_name, status_report
 from pmxcfs.conf.parser import ip_of
@@ -29,8 +31,6 @@ from pmxcfs.corosync.statistics import Statistics, read_statistics
 from pmxcfs.history.feed import PathChange
 from pmxcfs.ids import NodeId
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.node import virtual_files
-from pmxcfs.node.kept_trees import merged_checksums, nodes_with_unmerged_trees
 from pmxcfs.node.timer import now_s, steady_s
 from pmxcfs.options import BACKUP_STAMP_NAME, BACKUP_TIMER
 from pmxcfs.process.files import mount_on
@@ -155,7 +155,7 @@ class AdminHandlers:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask_disk)
             if (majority := self._components.driver.fsyncs.majority) is not None:
-                answers.update(await majority.ping_members())
+                answers.update(await majority.pinger.ping_members())
         present_s = now_s()
         state = status_report(
             self._components, files, answers, present_s, include_private=include_private

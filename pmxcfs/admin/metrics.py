@@ -326,7 +326,7 @@ def _fsync(components: Components) -> Families:
         "pmxcfs_silent_members",
         "Nodes whose pmxcfs did not answer the last ping. Nodes that run the original C pmxcfs "
         "are not counted.",
-        0 if majority is None else majority.count_silent(),
+        0 if majority is None else majority.pinger.count_silent(),
     )
 
 

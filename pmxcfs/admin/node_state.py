@@ -8,8 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import field
 
 from pmxcfs import __version__
+from pmxcfs.admin.announcements import announcements
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.conf_state import HostConf, conf_state
+from pmxcfs.admin.disk_troubles import DISK_KEY
+from pmxcfs.admin.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.admin.node_report import (
     BackupReport,
     ClusterReport,
@@ -30,13 +33,9 @@ from pmxcfs.admin.node_report import (
 )
 from pmxcfs.conf.cluster_identity import awaited_names, tree_hosts
 from pmxcfs.ids import LOCAL_NODE_ID, NodeId, value
-from pmxcfs.node.announcements import announcements
 from pmxcfs.node.callers import CALLERS_MAX
-from pmxcfs.node.disk_troubles import DISK_KEY
 from pmxcfs.node.fsync import fsync_wait_of
-from pmxcfs.node.kept_trees import nodes_with_unmerged_trees
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.virtual_files import sync_mode_name, tree_sync_name
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
@@ -48,6 +47,7 @@ from pmxcfs.storage.disk_space import FREE_BYTES_MIN
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
 from pmxcfs.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tree.paths import COROSYNC_CONF
+from pmxcfs.virtual_files import sync_mode_name, tree_sync_name
 
 DATABASE_WAIT_S_NORMAL = 3
 """How long a healthy disk may take to store the changes whose callers have to wait for it."""
@@ -208,7 +208,7 @@ def _delay_reason(components: Components) -> str:
 
 def _stalled_s(components: Components) -> float | None:
     majority = components.driver.fsyncs.majority
-    return None if majority is None else majority.stalled_s
+    return None if majority is None else majority.pinger.stalled_s
 
 
 def _sync(replica: Replica, status: StatusDriver) -> SyncReport:

@@ -23,6 +23,7 @@ The modules are:
     parser              parses a file once, into a ``Configuration`` with its ``Host`` values
     value_rules, rules  fatal problems: of single values, and of the file as a whole
     this_host           finds this host in a node list, and the files and users that it lacks
+    own_address         the address that this node announces, from its name or the node list
     validator           refuses an invalid file that is written to the mount, and records why
     likely_mistakes     lines that corosync accepts, but that look unintended or are ignored
     timeouts            the effective timeouts, and those that are risky

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from pmxcfs.fuse.attributes import InodeId, Listing, Stat
-from pmxcfs.node.virtual_files import VirtualObject
 from pmxcfs.tree.entry import Entry
+from pmxcfs.virtual_files import VirtualObject
 
 Item = TypeVar("Item")
 

@@ -11,6 +11,7 @@ from errno import ECHRNG, EFBIG, EINVAL, EIO, ENOENT, EPERM
 from hmac import compare_digest
 from time import perf_counter_ns
 
+from pmxcfs import virtual_files
 from pmxcfs.errors import OperationError
 from pmxcfs.ipc import protocol
 from pmxcfs.ipc.properties import (
@@ -22,7 +23,6 @@ from pmxcfs.ipc.properties import (
 )
 from pmxcfs.ipc.protocol import Client, RequestId
 from pmxcfs.log import get_logger
-from pmxcfs.node import virtual_files
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.process.counters import RequestCounts
 from pmxcfs.replication.replica import Replica

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from time import perf_counter
 
-from pmxcfs.node import virtual_files
+from pmxcfs import virtual_files
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, Guest, GuestList
 from pmxcfs.tree.tree import Tree

@@ -33,6 +33,6 @@ Modules:
 - ``paths.py``: files that are never merged, or only together
 
 Outside this package, ``replication/divergence/`` finds the version at which two trees
-diverged, ``storage/kept/`` stores trees and bases, ``node/kept_trees.py`` notifies the other nodes,
-and ``tools/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
+diverged, ``storage/kept/`` stores trees and bases, ``admin/kept_trees.py`` notifies the other
+nodes, and ``tools/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
 """

@@ -91,7 +91,7 @@ class ClusterConnection:
             self.groups["durable"] = new_group(
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
-            fsyncs.on_ping = status.send_time
+            fsyncs.pinger.on_ping = status.send_time
         driver.replica.monitor.has_unread = lambda: self.groups["tree"].has_unread
         durable = self.groups.get("durable")
         self.flow_control = FlowControl(

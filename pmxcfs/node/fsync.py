@@ -12,30 +12,27 @@ Writes do not trigger any of this. Only an ``fsync`` call, on any node, does.
 
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from errno import EIO
 from time import perf_counter_ns
 
 import trio
 
-from pmxcfs.errors import OperationError, ProtocolError, StorageError, TemporaryStorageError
-from pmxcfs.ids import NodeId, value
+from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
+from pmxcfs.ids import value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
+from pmxcfs.node.ping import Pinger
 from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import (
     Answer,
-    Delivered,
     Effect,
     GroupEvent,
     Multicast,
-    SendFailed,
     Ticket,
 )
 from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
-from pmxcfs.replication.fsync.messages import FsyncMessageType, decode
 from pmxcfs.replication.fsync.protocol import FsyncProtocol, SyncDisk
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.replication.replica import Replica
@@ -46,16 +43,6 @@ log = get_logger("dcdb")
 
 LOG_PERIOD_S = 10.0
 """The minimum interval between two log messages about ``fsync`` timeouts."""
-
-PING_WAIT_S_MAX = 1.0
-"""The timeout for replies to a ping, which normally take milliseconds. It is also the minimum
-interval between pings, since all members have to answer each one.
-"""
-
-STALL_S = 3.0
-"""corosync counts as stalled if it delivers nothing for this long after a ping."""
-
-_ROUNDING_S = 0.001
 
 DROPPED_S_MAX = 60
 """How long after a synchronisation has discarded acknowledged changes the next ``fsync`` fails.
@@ -160,9 +147,6 @@ class FsyncDriver:
         waits: a histogram of the durations of ``fsync`` calls, including the local disk sync.
         results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
             ``failed``.
-        on_ping: an optional callback, run when a daemon pings the group to see who still responds.
-            It is used to send this node's time, so that the nodes can compare their clocks. It runs
-            before the ping is answered.
     """
 
     def __init__(
@@ -182,11 +166,7 @@ class FsyncDriver:
         self._callers: dict[Ticket, _Caller] = {}
         self._sync_wanted = trio.Event()
         self._logged_at_s = -LOG_PERIOD_S
-        self._pinged_at_s = -PING_WAIT_S_MAX
-        self._ping_changed = trio.Event()
-        self._silent = 0
-        self._undelivered_since_s: float | None = None
-        self.on_ping: Callable[[], None] | None = None
+        self.pinger = Pinger(node, self._perform)
 
     @property
     def guarantee(self) -> Guarantee:
@@ -202,18 +182,6 @@ class FsyncDriver:
     def needs_time(self) -> bool:
         """Whether a timeout is pending, so that the timer must send a tick every second."""
         return self._node.needs_time
-
-    @property
-    def stalled_s(self) -> float | None:
-        """How many seconds corosync has been hanging; None if it is not known to hang.
-
-        This node tests corosync by sending a ping to the process group. Corosync counts as hanging
-        if it then delivers nothing for at least ``STALL_S`` seconds.
-        """
-        if self._undelivered_since_s is None:
-            return None
-        waited_s = trio.current_time() - self._undelivered_since_s
-        return waited_s if waited_s >= STALL_S else None
 
     @property
     def callers(self) -> int:
@@ -234,14 +202,9 @@ class FsyncDriver:
         for event in events:
             if isinstance(event, TimePassed):
                 self._perform(self._node.pass_time(event.passed_s))
-                continue
-            if not isinstance(event, SendFailed):
-                self._undelivered_since_s = None
-            if self.on_ping is not None and _is_ping(event):
-                self.on_ping()
-            self._perform(self._node.step(event))
-        changed, self._ping_changed = self._ping_changed, trio.Event()
-        changed.set()
+            else:
+                self.pinger.note(event)
+                self._perform(self._node.step(event))
 
     def learn_nodes(self, info: ClusterInfo) -> None:
         """Process a new node list from corosync's configuration."""
@@ -295,55 +258,6 @@ class FsyncDriver:
         if caller.result != 0:
             raise OperationError(EIO)
 
-    async def ping_members(self) -> Mapping[NodeId, bool]:
-        """Ping the daemons in the fsync process group; return for each node whether it replied.
-
-        The result is empty if this node is not in the group, or if corosync does not deliver the
-        ping within ``STALL_S`` seconds.
-        """
-        if self._has_ping_expired:
-            self._send_ping()
-        await self._wait_for_answers()
-        if (since_s := self._undelivered_since_s) is not None:
-            # Wait long enough that ``stalled_s`` reports the stall when this call returns.
-            with trio.move_on_at(since_s + STALL_S + _ROUNDING_S):
-                while self._undelivered_since_s is not None:
-                    await self._ping_changed.wait()
-            if self._undelivered_since_s is None:  # other nodes have only just received the ping
-                self._pinged_at_s = trio.current_time()
-                await self._wait_for_answers()
-        return self._node.ping.answers
-
-    async def _wait_for_answers(self) -> None:
-        with trio.move_on_at(self._pinged_at_s + PING_WAIT_S_MAX):
-            while not self._node.ping.is_complete:
-                await self._ping_changed.wait()
-
-    def count_silent(self) -> int:
-        """Return how many daemons in the group did not answer the last ping; never waits.
-
-        This also sends a new ping, at most once a second, whose replies a later call counts. So the
-        first call returns 0. It is meant for metrics, which are polled.
-        """
-        if self._has_ping_expired or self._node.ping.is_complete:
-            self._silent = sum(
-                not has_answered for has_answered in self._node.ping.answers.values()
-            )
-        if self._has_ping_expired:
-            self._send_ping()
-        return self._silent
-
-    @property
-    def _has_ping_expired(self) -> bool:
-        return trio.current_time() - self._pinged_at_s >= PING_WAIT_S_MAX
-
-    def _send_ping(self) -> None:
-        self._pinged_at_s = trio.current_time()
-        effects = self._node.ping_members()
-        if effects and self._undelivered_since_s is None:
-            self._undelivered_since_s = self._pinged_at_s
-        self._perform(effects)
-
     async def run(self) -> None:
         """Sync the local disk whenever the fsync protocol requests it; run until cancelled."""
         while True:
@@ -377,12 +291,6 @@ class FsyncDriver:
                 waited_s=round(self._wait_s_max),
                 waiting=len(self._callers),
             )
-
-
-def _is_ping(event: GroupEvent) -> bool:
-    with suppress(ProtocolError):  # FsyncProtocol logs malformed messages
-        return isinstance(event, Delivered) and decode(event.data).type is FsyncMessageType.CALL
-    return False
 
 
 class _Caller:

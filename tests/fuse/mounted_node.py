@@ -9,12 +9,12 @@ from pmxcfs.fuse.mount import open_mount
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.node.virtual_files import debug_switch, node_links
 from pmxcfs.options import FuseBinding
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from pmxcfs.virtual_files import debug_switch, node_links
 from tests.support.fake_storage import Disk
 
 WITHIN_S = 60

@@ -3,13 +3,13 @@
 import json
 from pathlib import Path
 
-from pmxcfs.node.virtual_files import vmlist_text
 from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.apply import OBSERVED_PATHS
 from pmxcfs.tree.index import Index, entry_checksum, index_of, tree_checksum
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from pmxcfs.virtual_files import vmlist_text
 
 VECTORS = Path(__file__).parent / "vectors"
 RECORDED = json.loads((VECTORS / "vectors-filesystem.json").read_text())

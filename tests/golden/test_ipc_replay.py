@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from pmxcfs import virtual_files
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.protocol import Client, RequestId
-from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.wire import MessageType

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pmxcfs import virtual_files
 from pmxcfs.ids import Pid
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.protocol import Client, RequestId, decode_names
-from pmxcfs.node import virtual_files
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode

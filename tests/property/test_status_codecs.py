@@ -7,10 +7,9 @@ from contextlib import suppress
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pmxcfs import virtual_files
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node import virtual_files
-from pmxcfs.node.virtual_files import quote
 from pmxcfs.replication.status_group import StatusApplication
 from pmxcfs.status.cluster_log import RING_BYTES, ClusterLog, Ring, decode_ring
 from pmxcfs.status.log_entry import (
@@ -22,6 +21,7 @@ from pmxcfs.status.log_entry import (
 )
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from pmxcfs.status.values import Update, decode_update, encode_update
+from pmxcfs.virtual_files import quote
 
 NOW_S = 1_700_000_000
 ME, OTHER = Member(NodeId(1), Pid(1)), Member(NodeId(2), Pid(2))

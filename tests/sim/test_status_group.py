@@ -3,8 +3,8 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.node.virtual_files import members_text
 from pmxcfs.replication.core import Mode
+from pmxcfs.virtual_files import members_text
 from tests.sim.world.status_cluster import StatusWorld
 from tests.support.message_headers import NormalHeader
 

@@ -52,7 +52,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``encoding.py``: undo records, and a ``KeepTree`` in the spool
 - ``past_file.py``: ``config.db.past``, the persisted state of ``Past``
 
-``node/kept_trees.py`` announces unmerged trees to the other nodes.
+``admin/kept_trees.py`` announces unmerged trees to the other nodes.
 
 ``merge/`` compares and merges trees (no I/O): ``divergence.py`` finds the lost changes and rewinds
 a tree with undo records, and ``plan.py`` computes the three-way merge.

@@ -8,7 +8,6 @@ import sys
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from math import inf
-from types import SimpleNamespace
 
 import trio
 
@@ -237,8 +236,6 @@ def simulate(patch):
             for name in replacements.keys() & vars(module):
                 patch.setattr(module, name, replacements[name])
     patch.setattr("pmxcfs.corosync.handle.in_thread", _call_corosync)
-    own_process = SimpleNamespace(getpid=lambda: _current.get().member.pid)
-    patch.setattr("pmxcfs.node.announcements.os", own_process)
     notify = Ticker._notify
     patch.setattr(Ticker, "_notify", lambda *tick: _current.get().awake.is_set() and notify(*tick))
     intercept(patch, lambda: getattr(_current.get(), "disk", None))

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
+from pmxcfs import virtual_files
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node import virtual_files
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import Connected, Delivered, Disconnected, Multicast
 from pmxcfs.replication.replica import Replica

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from pmxcfs import virtual_files
 from pmxcfs.admin import handlers as answers_module
 from pmxcfs.admin.components import Components
 from pmxcfs.admin.control import RefusedError, Request
@@ -18,7 +19,6 @@ from pmxcfs.admin.sockets import CLIENT_WAIT_S_MAX
 from pmxcfs.errors import StorageError, TemporaryStorageError
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.ids import NodeId, Pid
-from pmxcfs.node import virtual_files
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.fsync import FsyncWait
 from pmxcfs.node.status_driver import StatusDriver
@@ -43,6 +43,10 @@ class Majority:
 
     guarantee = Guarantee.THIS_NODE
     waiting = stalled_s = None
+
+    @property
+    def pinger(self):
+        return self
 
     def on_progress(self):
         pass

@@ -10,7 +10,6 @@ from pmxcfs.fuse.attributes import ROOT_ID
 from pmxcfs.fuse.operations import AttributeChanges, PmxcfsOperations
 from pmxcfs.ids import Member, NodeId, Pid
 from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.node.virtual_files import debug_switch, node_links, read_only
 from pmxcfs.replication.events import Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
@@ -18,6 +17,7 @@ from pmxcfs.replication.wire import encode_normal
 from pmxcfs.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from pmxcfs.virtual_files import debug_switch, node_links, read_only
 from tests.support.fake_storage import Disk
 
 NOW_S = 1_700_000_000

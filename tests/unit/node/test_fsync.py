@@ -8,7 +8,8 @@ import trio.testing
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.fsync import PING_WAIT_S_MAX, FsyncDriver, FsyncWait
+from pmxcfs.node.fsync import FsyncDriver, FsyncWait
+from pmxcfs.node.ping import PING_WAIT_S_MAX
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
@@ -157,7 +158,7 @@ def answer_roll(scene, *members):
 async def test_roll_call_reports_a_silent_member_after_one_second(autojump_clock, scene, nursery):
     nursery.start_soon(_answer_later, scene, TWO)
     began_s = trio.current_time()
-    assert await scene.driver.ping_members() == {1: True, 2: True, 3: False}
+    assert await scene.driver.pinger.ping_members() == {1: True, 2: True, 3: False}
     assert trio.current_time() - began_s == pytest.approx(PING_WAIT_S_MAX)
 
 
@@ -170,7 +171,7 @@ async def test_roll_calls_are_limited_to_one_per_second(autojump_clock, scene, n
     answers = []
 
     async def ask():
-        answers.append(await scene.driver.ping_members())
+        answers.append(await scene.driver.pinger.ping_members())
 
     for _ in range(50):
         nursery.start_soon(ask)
@@ -178,27 +179,27 @@ async def test_roll_calls_are_limited_to_one_per_second(autojump_clock, scene, n
     answer_roll(scene, TWO, THREE)
     await trio.testing.wait_all_tasks_blocked()
     await ask()
-    assert scene.driver.count_silent() == 0
+    assert scene.driver.pinger.count_silent() == 0
     assert answers == [{1: True, 2: True, 3: True}] * 51
     calls = [message for message in scene.sent if message.type is FsyncMessageType.CALL]
     assert len(calls) == 1
     await trio.sleep(PING_WAIT_S_MAX)
-    assert scene.driver.count_silent() == 0
+    assert scene.driver.pinger.count_silent() == 0
     assert sum(message.type is FsyncMessageType.CALL for message in scene.sent) == 2
 
 
 async def test_undelivered_roll_call_reports_no_members(autojump_clock, scene):
-    assert await scene.driver.ping_members() == {}
+    assert await scene.driver.pinger.ping_members() == {}
 
 
 async def test_silent_members_are_counted_from_the_previous_roll_call(autojump_clock, scene):
-    assert scene.driver.count_silent() == 0
+    assert scene.driver.pinger.count_silent() == 0
     answer_roll(scene, TWO)
-    assert scene.driver.count_silent() == 0, "node 3 still has time"
+    assert scene.driver.pinger.count_silent() == 0, "node 3 still has time"
     await trio.sleep(PING_WAIT_S_MAX)
-    assert scene.driver.count_silent() == 1
+    assert scene.driver.pinger.count_silent() == 1
     answer_roll(scene, TWO, THREE)
-    assert scene.driver.count_silent() == 0
+    assert scene.driver.pinger.count_silent() == 0
 
 
 async def test_pending_fsync_reports_the_awaited_nodes(autojump_clock, scene, nursery):

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from pmxcfs.node.own_address import own_address
+from pmxcfs.conf.own_address import own_address
 from pmxcfs.options import Options
 from pmxcfs.process import start_checks
 from pmxcfs.process.instance import StartError

@@ -1,8 +1,8 @@
 """A node that cannot apply another's change gets the result by a synchronisation."""
 
-from pmxcfs.node.virtual_files import tree_sync_name
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Create, encode_operation
+from pmxcfs.virtual_files import tree_sync_name
 from tests.support.message_headers import NormalHeader
 from tests.unit.replication.replica import START_S, ReplicaPlayer, member
 

@@ -12,9 +12,9 @@ import math
 
 import trio
 
+from pmxcfs.admin.announcements import announce, announcements, warn_cluster
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.merge.paths import MERGED_TREES
-from pmxcfs.node.announcements import announce, announcements, warn_cluster
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.jobs import MergeJobs

@@ -5,10 +5,10 @@ import os
 import pytest
 import trio
 
+from pmxcfs.admin import kept_trees
+from pmxcfs.admin.kept_trees import announce_kept_trees
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.comparison import Fork
-from pmxcfs.node import kept_trees
-from pmxcfs.node.kept_trees import announce_kept_trees
 from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.jobs import MergeJobs

@@ -1,6 +1,6 @@
 """Tells the other nodes when this node's disk is in trouble, since its own log may be stalled."""
 
-from pmxcfs.node.announcements import announce, warn_cluster
+from pmxcfs.admin.announcements import announce, warn_cluster
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import DISK_DELAY_S_NORMAL
 from pmxcfs.storage.writer import Writer

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from pmxcfs import virtual_files
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node import virtual_files
 from pmxcfs.replication.events import ConfigurationChange, Connected
 from pmxcfs.replication.replica import Replica
 from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
