@@ -38,13 +38,13 @@ COMPILED = """
     ipc/response_cache
     loop/coroutines loop/event_loop loop/threads
     merge/comparison
-    node/callers node/committer node/driver node/flow_control node/fsync node/identity_check
+    node/committer node/driver node/fsync node/identity_check node/orphaned_locks node/pacer
     node/ping node/status_driver node/timer node/vmid_conflicts
     process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica
     replication/reverted_files replication/startup_wait replication/state_machine
     replication/status_group replication/sync replication/tree_group replication/unapplied
-    replication/wire
+    replication/gate replication/pace replication/wire
     replication/divergence/absences replication/divergence/detector replication/divergence/lineage
     replication/fsync/guarantee replication/fsync/messages replication/fsync/ping
     replication/fsync/protocol

@@ -10,7 +10,6 @@ from contextlib import (
     nullcontext,
 )
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -25,7 +24,6 @@ from pmxcfs.admin.node_state import node_name
 from pmxcfs.admin.sockets import serve_socket
 from pmxcfs.conf.cluster_identity import address_of, is_removed
 from pmxcfs.conf.own_address import own_address
-from pmxcfs.conf.validator import ConfValidator
 from pmxcfs.errors import (
     NO_THREAD,
     DamagedDatabaseError,
@@ -42,10 +40,10 @@ from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
 from pmxcfs.loop import event_loop
-from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.assembly import Node
+from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.storage_lifecycle import OpenStorage, open_storage, run_storage
+from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.node.timer import now_s, report_suppressed_logs, return_free_memory, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
@@ -60,10 +58,6 @@ from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.tree import tree
-from pmxcfs.tree.join_placeholder import has_corosync_conf
-
-if TYPE_CHECKING:
-    from pmxcfs.node.cluster import ClusterConnection
 
 log = get_logger("main")
 
@@ -128,24 +122,12 @@ async def _build_and_serve(
 ) -> None:
     """Open the database, build all components on top of it, and run them until shutdown."""
     with open_storage(options) as stored:
-        replica = _replica(options, stored)
-        syncs = SharedSync(stored.storage.database.sync, stored.storage.flush)
-        is_alone = replica.is_standalone and not options.is_local
-        validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
-        validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())
-        driver = Driver(
-            replica,
-            stored.storage,
-            clock=time.time,
-            steady_clock=steady_s,
-            sync_disk=syncs.wait,
-            fsync_wait_s=options.fsync_wait_s,
-            conf_validator=validator,
-        )
+        node = Node(options, stored, time.time, steady_s)
+        driver, replica = node.driver, node.driver.replica
         rrd = RrdWriter(options.rrd_dir, options.rrdcached_socket)
         status = StatusDriver(await _status_node(options, replica), now_s, rrd)
         known = status.node.status
-        async with run_storage(stored, driver, syncs):
+        async with run_storage(stored, driver, node.syncs):
             with (
                 _run_rrd_writer(rrd),
                 record_history(
@@ -171,14 +153,18 @@ async def _build_and_serve(
                     ignores_chmod=options.ignores_chmod,
                     is_strict=options.is_strict,
                 )
+                operations.authors = feed.authors
+                local = Wiring(
+                    on_change=ipc.page.advance, cache=operations.inodes, on_commit=feed.put
+                )
                 components = Components(
                     options=options,
                     process=identity,
                     driver=driver,
                     status=status,
-                    cluster=_cluster(options, driver, status, feed),
+                    cluster=node.connect(status, local, feed.announcer),
                     storage=stored.storage,
-                    syncs=syncs,
+                    syncs=node.syncs,
                     kept_trees=stored.kept_trees,
                     rrd=rrd,
                     history=history,
@@ -187,56 +173,12 @@ async def _build_and_serve(
                     handlers=handlers,
                     ipc=ipc,
                 )
-                _connect(components)
+                if replica.is_standalone:
+                    driver.start_standalone(identity.pid)
                 try:
                     await _serve(components, gid, supervisor, on_ready)
                 finally:
                     feed.catch_up()
-
-
-def _connect(components: Components) -> None:
-    """Wire up the components that replicate the files and the cluster status.
-
-    Each gets its callbacks and, in a cluster, its corosync group.
-    """
-    driver, cluster = components.driver, components.cluster
-    driver.wiring = Wiring(
-        group=None if cluster is None else cluster.groups["tree"],
-        on_change=components.ipc.page.advance,
-        cache=components.operations.inodes,
-        on_commit=components.feed.put,
-        publisher=None if cluster is None else cluster.publisher,
-        fsync_group=None if cluster is None else cluster.groups.get("durable"),
-        on_fsync_wait=None if cluster is None else cluster.timer.speed_up,
-        flow_control=None if cluster is None else cluster.flow_control,
-    )
-    components.status.wiring = Wiring(
-        group=None if cluster is None else cluster.groups["status"],
-        on_change=components.ipc.page.advance,
-    )
-    components.operations.authors = components.feed.authors
-    if cluster is None:
-        driver.start_standalone(components.process.pid)
-
-
-def _cluster(
-    options: Options, driver: Driver, status: StatusDriver, feed: ChangeFeed
-) -> "ClusterConnection | None":
-    """Return the object that manages this node's corosync connections; None if standalone.
-
-    Args:
-        driver: replicates the files of /etc/pve.
-        status: replicates the status values and the cluster log.
-        feed: provides the ``announcer``, which tells the other nodes who changed a file here.
-    """
-    if driver.replica.is_standalone:
-        return None
-    # Imported here, so that a standalone node does not load corosync's libraries.
-    from pmxcfs.node.cluster import ClusterConnection
-
-    return ClusterConnection(
-        driver, status, options.corosync_conf, options.state_dir, feed.announcer
-    )
 
 
 @contextmanager
@@ -249,26 +191,6 @@ def _run_rrd_writer(writer: RrdWriter) -> Iterator[None]:
             get_logger("status").warning(
                 "some metrics were not written to RRD files before shutdown", values=len(writer)
             )
-
-
-def _replica(options: Options, stored: OpenStorage) -> Replica:
-    """Create this node's replica of the configuration tree, in cluster or standalone mode."""
-    is_cluster = has_corosync_conf(stored.memdb.tree)
-    if options.is_local and is_cluster:
-        log.warning("forced local mode: changes on this node will not be replicated to other nodes")
-    elif not options.is_local and not is_cluster and options.corosync_conf.exists():
-        log.warning(
-            "running standalone: this host has a corosync.conf, but /etc/pve has none. "
-            "If this node belongs to a cluster, run pmxcfs-ctl explain",
-            corosync_conf=options.corosync_conf,
-        )
-    return Replica(
-        stored.memdb,
-        node_name=options.node_name,
-        standalone=options.is_local or not is_cluster,
-        past_record=stored.past_record,
-        unshared_since=stored.kept_trees.past.unshared_since(),
-    )
 
 
 async def _status_node(options: Options, replica: Replica) -> StatusNode:

@@ -361,18 +361,17 @@ def _groups(components: Components) -> Families:
 def _queues(components: Components) -> Families:
     driver = components.driver
     lengths = {
-        "callers": driver.caller_count,
+        "callers": driver.replica.gate.callers,
         "database": driver.queued,
-        "held": driver.replica.held,
+        "held": len(driver.replica.gate.held),
         "invalidations": 0,  # invalidations are never queued
         "rrd": len(components.rrd),
     }
-    flow = driver.wiring.flow_control
-    lengths["flow_control"] = 0 if flow is None else len(flow.waiting)
+    lengths["flow_control"] = len(driver.replica.gate.pace.held)
     yield Counter(
         "pmxcfs_changes_delayed",
         "Local changes that were held back, so that C daemons can keep up.",
-        0 if flow is None else flow.delayed,
+        driver.replica.gate.pace.delayed,
     )
     if driver.fsyncs.majority is not None:
         lengths["fsync"] = driver.fsyncs.majority.callers

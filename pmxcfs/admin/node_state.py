@@ -33,12 +33,12 @@ from pmxcfs.admin.node_report import (
 )
 from pmxcfs.conf.cluster_identity import awaited_names, tree_hosts
 from pmxcfs.ids import LOCAL_NODE_ID, NodeId, value
-from pmxcfs.node.callers import CALLERS_MAX
 from pmxcfs.node.fsync import fsync_wait_of
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.process.logging import is_debug_on
 from pmxcfs.replication.core import Mode
+from pmxcfs.replication.gate import CALLERS_MAX
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.state_machine import WaitKind
 from pmxcfs.replication.tree_group import DiskState
@@ -127,7 +127,7 @@ def status_report(
             "quorate": replica.is_quorate_and_ready,
             "since_s": replica.quorum_change.since_s,
         },
-        "newcomer": {"waits_for": awaited_names(replica)} if replica.is_newcomer else None,
+        "newcomer": {"waits_for": awaited_names(replica)} if replica.gate.is_newcomer else None,
         "sync": _sync(replica, status),
         "cluster": _cluster(membership, conf),
         "host_has_corosync_conf": files.conf.text is not None,
@@ -143,9 +143,9 @@ def status_report(
         "locks": _locks(components, now_s, include_private=include_private),
         "waits": [*_waits(components)],
         "queue": {
-            "callers": driver.caller_count,
+            "callers": driver.replica.gate.callers,
             "callers_max": CALLERS_MAX,
-            "held_back": replica.held,
+            "held_back": len(replica.gate.held),
             "behind_database": driver.queued,
             "for_quorum": replica.monitor.delayed,
         },
@@ -189,7 +189,7 @@ def _is_writable(components: Components, files: DiskSnapshot) -> bool:
         and replica.mode is Mode.SYNCED
         and not _waits_for_database(components)
         and _stalled_s(components) is None
-        and components.driver.caller_count < CALLERS_MAX
+        and components.driver.replica.gate.callers < CALLERS_MAX
         and not files.is_unmounted
     )
 
@@ -409,15 +409,14 @@ def node_name(node_id: int | None, replica: Replica, membership: ClusterMembers)
 
 
 def _flow_control(components: Components) -> FlowControlReport:
-    flow, replica = components.driver.wiring.flow_control, components.driver.replica
-    if flow is None:
-        return {"c_nodes": [], "waiting": 0, "delayed": 0}
+    replica = components.driver.replica
+    pace = replica.gate.pace
     membership = components.status.node.status.membership
-    node_ids = sorted(member.node_id for member in flow.c_members)
+    node_ids = sorted(member.node_id for member in pace.c_members)
     return {
         "c_nodes": [node_name(each, replica, membership) or f"node {each}" for each in node_ids],
-        "waiting": len(flow.waiting),
-        "delayed": flow.delayed,
+        "waiting": len(pace.held),
+        "delayed": pace.delayed,
     }
 
 

@@ -188,7 +188,7 @@ def may_bootstrap(replica: Replica, running: Cluster | None) -> bool:
     - The configuration of the running corosync, ``running``, lists the same hosts as
       /etc/pve/corosync.conf.
     """
-    if not replica.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
+    if not replica.gate.is_newcomer or replica.mode is not Mode.SYNCED or not replica.members:
         return False
     own, present = tree_cluster(replica), {member.node_id for member in replica.members}
     # With another node list, corosync's membership proves nothing: with Debian's sample

@@ -22,8 +22,8 @@ from pmxcfs.ids import NodeId
 from pmxcfs.loop.event_loop import Rank
 from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.driver import Driver
-from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.identity_check import Admission
+from pmxcfs.node.pacer import Pacer
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.timer import Ticker, verify_periodically
 from pmxcfs.process import boost
@@ -31,6 +31,7 @@ from pmxcfs.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.replication.wire import is_synchronisation
 from pmxcfs.status.state import ClusterInfo
+from pmxcfs.storage.writer import Writer
 
 DEVICE_PERIOD_S = 15.0
 
@@ -48,12 +49,11 @@ class ClusterConnection:
 
     Args:
         corosync_conf: the host's corosync.conf, which is updated from the copy in /etc/pve.
-        state_dir: the directory of the database.
         announcer: tells the other nodes who made each change, for the change history; None if no
             history is recorded.
 
     Attributes:
-        flow_control: holds local changes back for the C daemons in the cluster.
+        pacer: slows local writers while a C daemon is a member.
         groups: the process groups that appear in the metrics, by their metric labels.
         publisher: writes corosync.conf to the host after each change.
         timer: tells the drivers how much time has passed.
@@ -63,8 +63,8 @@ class ClusterConnection:
         self,
         driver: Driver,
         status: StatusDriver,
+        storage: Writer,
         corosync_conf: Path,
-        state_dir: Path,
         announcer: AuthorAnnouncer | None,
     ) -> None:
         self._driver = driver
@@ -94,8 +94,8 @@ class ClusterConnection:
             fsyncs.pinger.on_ping = status.send_time
         driver.replica.monitor.has_unread = lambda: self.groups["tree"].has_unread
         durable = self.groups.get("durable")
-        self.flow_control = FlowControl(
-            driver.replica, lambda: () if durable is None else durable.members, state_dir
+        self.pacer = Pacer(
+            driver.replica.gate.pace, storage, lambda: () if durable is None else durable.members
         )
         self._all_groups = [*self.groups.values()]
         if announcer is not None:
@@ -131,7 +131,7 @@ class ClusterConnection:
                 self._driver.publish_corosync_conf()
             nursery.start_soon(self.publisher.run)
             nursery.start_soon(self._guard.run)
-            nursery.start_soon(self.flow_control.run)
+            nursery.start_soon(self.pacer.run, self._driver.release_paced)
             # systemd starts corosync right after pmxcfs, and only if the file exists.
             with trio.move_on_after(FIRST_CONFIG_S_MAX):
                 await self.publisher.settled()

@@ -10,10 +10,9 @@ Each event or request is processed at once, without yielding to the event loop.
 """
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from errno import EBUSY, EEXIST, EIO
-from functools import partial
 from time import monotonic
 from typing import Protocol
 
@@ -24,10 +23,10 @@ from pmxcfs.errors import OperationError, StorageError
 from pmxcfs.ids import LOCAL_NODE_ID, Member, Pid, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
-from pmxcfs.node.callers import CALLERS_MAX, WAITING_BYTES_MAX, OrphanedLocks
 from pmxcfs.node.committer import Committer
-from pmxcfs.node.flow_control import FlowControl
 from pmxcfs.node.fsync import Fsyncs
+from pmxcfs.node.orphaned_locks import OrphanedLocks
+from pmxcfs.node.pacer import Pacer
 from pmxcfs.node.vmid_conflicts import VmidConflictLog
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
@@ -45,11 +44,11 @@ from pmxcfs.replication.events import (
     RemoveLock,
     Ticket,
 )
-from pmxcfs.replication.replica import Event, Replica, renews_lock
+from pmxcfs.replication.replica import Event, Replica
 from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
-from pmxcfs.tree.operations import Operation, Write
+from pmxcfs.tree.operations import Operation
 
 
 class Group(Protocol):
@@ -96,7 +95,7 @@ class ConfPublisher(Protocol):
 class Wiring:
     """The components and callbacks that do the I/O for a ``Driver``; none of them may block.
 
-    ``daemon.py`` creates this object.
+    ``assembly.py`` creates this object.
 
     Attributes:
         group: the process group that carries the messages, and passes its events to the driver's
@@ -108,7 +107,7 @@ class Wiring:
         publisher: writes each new corosync.conf to the host.
         fsync_group: the process group in which nodes confirm that changes are on their disks.
         on_fsync_wait: called before an ``fsync`` call waits for those confirmations.
-        flow_control: holds local changes back for the C daemons in the group.
+        pacer: stores the changes one by one, while a C daemon is a member.
     """
 
     group: Group | None = None
@@ -118,13 +117,10 @@ class Wiring:
     publisher: ConfPublisher | None = None
     fsync_group: Group | None = None
     on_fsync_wait: Callable[[], None] | None = None
-    flow_control: FlowControl | None = None
+    pacer: Pacer | None = None
 
 
 log = get_logger("dcdb")
-
-OVERLOAD_LOG_PERIOD_S = 60.0
-
 
 _Request = tuple[Ticket, Operation]
 """A local caller's request id and operation, queued for the replica."""
@@ -146,7 +142,6 @@ class Driver:
         committer: stores the changes, and knows whether the database is writable.
         conf_validator: validates each new corosync.conf that a local program writes.
         fsyncs: lets callers wait until acknowledged changes are on disk.
-        caller_count: how many local callers are waiting for their operations to be replicated.
         wiring: the process group, kernel cache and callbacks to use. Set it before the first event.
     """
 
@@ -178,14 +173,11 @@ class Driver:
         self._clock = clock
         self._now_s = -1
         self._last_ticket = Ticket(0)
-        self.caller_count = 0
-        self._callers_bytes = 0
         self._callers: dict[Ticket, Callable[[int], None]] = {}
         self._orphaned = OrphanedLocks(replica, self.begin)
         self._vmid_conflicts = VmidConflictLog()
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
         self._inbox: list[Event | _Request] = []
-        self._overload_logged_s = -OVERLOAD_LOG_PERIOD_S
         self._is_pumping = False
         self._has_acknowledged = False
 
@@ -215,20 +207,10 @@ class Driver:
         ``on_result`` is called once, with the result (such as a byte count) or a negative errno.
         """
         self._last_ticket = ticket = Ticket(self._last_ticket + 1)
-        self._send(ticket, operation, on_result)
-        return ticket
-
-    def _send(self, ticket: Ticket, operation: Operation, on_result: Callable[[int], None]) -> None:
         self._callers[ticket] = on_result
         self._inbox.append((ticket, operation))
         self._pump()
-
-    def _send_with_timeout(
-        self, ticket: Ticket, operation: Operation, answer: Future[int | None]
-    ) -> None:
-        self._send(ticket, operation, answer.set)
-        if not answer.is_done:
-            self._awaited.append((monotonic() + self.replica.monitor.own_message_s_max, answer))
+        return ticket
 
     def give_up(self, ticket: Ticket, operation: Operation) -> int:
         """Stop waiting for the result of a submitted operation, after a timeout or an interrupt.
@@ -238,8 +220,7 @@ class Driver:
             be, EIO if its outcome is unknown.
         """
         self._callers.pop(ticket, None)
-        flow = self.wiring.flow_control
-        if (flow is not None and flow.withdraw(ticket)) or self.replica.withdraw(ticket):
+        if self.replica.gate.withdraw(ticket):
             self._orphaned.on_refused(operation)
             return -EBUSY
         on_result = self._orphaned.on_abandoned_result(operation)
@@ -258,33 +239,18 @@ class Driver:
                 database has failed. EINTR if the caller was interrupted; a change that was already
                 sent may still be made.
         """
-        size_bytes = len(operation.data) if isinstance(operation, Write) else 0
-        is_full = (
-            self.caller_count >= CALLERS_MAX or self._callers_bytes + size_bytes > WAITING_BYTES_MAX
-        )
-        if is_full and not renews_lock(operation):  # the kernel sends one at a time for each lock
-            self._log_overload()
-            raise OperationError(EBUSY)
         answer: Future[int | None] = Future()
-        self._last_ticket = ticket = Ticket(self._last_ticket + 1)
-        flow = self.wiring.flow_control
-        if flow is None or flow.admits(operation):
-            self._send_with_timeout(ticket, operation, answer)
-        else:
-            flow.hold(
-                ticket, operation, partial(self._send_with_timeout, ticket, operation, answer)
-            )
+        ticket = self.begin(operation, answer.set)
         if not answer.is_done:
-            self.caller_count += 1
-            self._callers_bytes += size_bytes
+            self._awaited.append((monotonic(), answer))
+            self.replica.gate.count_caller(operation, 1)
             try:
                 await answer
             except (OperationError, trio.Cancelled):  # the caller was interrupted
                 self.give_up(ticket, operation)
                 raise
             finally:
-                self.caller_count -= 1
-                self._callers_bytes -= size_bytes
+                self.replica.gate.count_caller(operation, -1)
         result = answer.result
         if result is None:
             result = self._log_and_give_up(ticket, operation)
@@ -306,9 +272,12 @@ class Driver:
 
         Call this about every second while there may be such callers.
         """
+        overdue_s, pacer = monotonic() - self.replica.monitor.own_message_s_max, self.wiring.pacer
+        # While the pace lets changes through, the others only wait for their turn.
+        is_moving = pacer is not None and pacer.released_s > overdue_s
         while self._awaited:
-            until_s, answer = self._awaited[0]
-            if not answer.is_done and until_s > monotonic():
+            began_s, answer = self._awaited[0]
+            if not answer.is_done and (is_moving or began_s > overdue_s):
                 break
             self._awaited.popleft()
             if not answer.is_done:
@@ -321,6 +290,11 @@ class Driver:
         """
         self._inbox.extend(events)
         self._pump()
+
+    def release_paced(self, tickets: Collection[Ticket]) -> None:
+        """Free the room of these changes in the pace, and send those that have waited for it."""
+        self.replica.gate.pace.release(tickets)
+        self._pump(lambda: self.replica.send_held(int(self._clock())))
 
     def follow_disk(self) -> None:
         """React to the disk's progress, or to the lack of it."""
@@ -380,7 +354,7 @@ class Driver:
         if self._is_pumping:
             return
         self._is_pumping = True
-        committer = self.committer
+        committer, pacer = self.committer, self.wiring.pacer
         has_events = begin is not None  # a request changes nothing until it is delivered
         try:
             if begin is not None:
@@ -397,7 +371,10 @@ class Driver:
                     else:
                         has_events = True
                         effects += self.replica.step(item, self._now_s)
-                self._perform(committer.commit(effects))
+                if pacer is not None and self.replica.gate.pace.outstanding:
+                    self._perform(pacer.commit(effects, committer.commit))
+                else:
+                    self._perform(committer.commit(effects))
         finally:
             self._is_pumping = False
         if self._orphaned.kept and self.is_settled and self.replica.refusal is None:
@@ -442,8 +419,8 @@ class Driver:
                 group.multicast(effect.data)
             else:
                 self._perform_rare(effect)
-        if has_changes and wiring.flow_control is not None:
-            wiring.flow_control.note_applied(effects)
+        if wiring.pacer is not None and self.replica.gate.pace.outstanding:
+            wiring.pacer.note_answers(effects)
         if has_changes and wiring.on_commit is not None:
             wiring.on_commit(effects)
 
@@ -477,15 +454,6 @@ class Driver:
             # This speeds up the timer, whose ticks the fsync protocol needs for its timeouts.
             self.wiring.on_fsync_wait()
 
-    def _log_overload(self) -> None:
-        now_s = self._steady_clock()
-        if now_s - self._overload_logged_s >= OVERLOAD_LOG_PERIOD_S:
-            self._overload_logged_s = now_s
-            log.warning(
-                "too many local changes are waiting for corosync: refusing further ones with EBUSY",
-                count=self.caller_count,
-            )
-
     def _log_and_give_up(self, ticket: Ticket, operation: Operation) -> int:
         culprits = ["our database"] if self.queued else self.replica.monitor.culprits
         result = self.give_up(ticket, operation)
@@ -496,6 +464,6 @@ class Driver:
             operation=type(operation).__name__,
             waits_for=culprits,
             waited_s=round(self.replica.monitor.own_message_s_max),
-            waiting=self.caller_count,
+            waiting=self.replica.gate.callers,
         )
         return result

@@ -63,7 +63,7 @@ class Admission:
         self._path = corosync_conf
         self.other_cluster: str | None = None
         self._became_newcomer = trio.Event()
-        if driver.replica.is_newcomer:
+        if driver.replica.gate.is_newcomer:
             self._became_newcomer.set()
 
     def is_changing_cluster(self) -> bool:
@@ -122,7 +122,7 @@ class Admission:
         replica = self._driver.replica
         while True:
             await self._became_newcomer.wait()
-            while replica.is_newcomer:
+            while replica.gate.is_newcomer:
                 with suppress(CorosyncError):
                     is_due = may_bootstrap(replica, tree_cluster(replica))
                     if is_due and may_bootstrap(replica, await _query_running_cluster()):

@@ -4,13 +4,9 @@ The effects must be carried out in order: a ``Commit`` comes before the ``Answer
 it.
 """
 
-from collections import deque
 from collections.abc import Sequence
-from errno import EBUSY, EIO
 
-from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.ids import Member, NodeId, value
-from pmxcfs.log import get_logger
 from pmxcfs.replication.core import MessageChain, Mode
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import (
@@ -25,6 +21,7 @@ from pmxcfs.replication.events import (
     SendFailed,
     Ticket,
 )
+from pmxcfs.replication.gate import HOLD, SEND, Gate
 from pmxcfs.replication.monitor import (
     LastChange,
     Monitor,
@@ -38,9 +35,7 @@ from pmxcfs.replication.unapplied import OVERSIZED
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.join_placeholder import is_placeholder
-from pmxcfs.tree.limits import ANY_WRITE_FITS_BYTES, check_limits
 from pmxcfs.tree.operations import (
-    Create,
     Delete,
     Mkdir,
     Operation,
@@ -50,8 +45,6 @@ from pmxcfs.tree.operations import (
 )
 from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
-
-log = get_logger("dcdb")
 
 
 @value(frozen=True, slots=True)
@@ -73,8 +66,6 @@ Event = HandledEvent | MonitorEvent
 class Replica:
     """One node's replica: its tree, its replication state, and its pending local operations.
 
-    Local operations are queued here while the group is not in sync, and are sent afterwards.
-
     Args:
         past_record: the tree's version history, as stored before the last restart.
         unshared_since: the tree version of the oldest change that other nodes may lack; None if
@@ -83,8 +74,7 @@ class Replica:
     Attributes:
         application: applies messages to the tree, and counts them.
         monitor: detects stalls of the group, and delays events until quorum is reported.
-        is_newcomer: whether this node has never been in sync with its cluster. Then it refuses
-            changes as if it had no quorum.
+        gate: refuses, holds or sends each local operation.
         startup_wait: keeps this daemon read-only after it has gained quorum, until it has
             synchronised with the other daemons.
         quorum_change: the value of ``is_quorate_and_ready``, and the time of its last change.
@@ -116,7 +106,6 @@ class Replica:
         self._claims = self.application.claims
         self.application.is_quorate = standalone
         self.application.is_standalone = standalone
-        self.is_newcomer = not standalone and is_placeholder(memdb.tree)
         self._machine = Machine(
             self.application,
             protocol_version=TREE_PROTOCOL_VERSION,
@@ -127,7 +116,8 @@ class Replica:
         self.monitor = Monitor(
             self._machine, self._process_event, domain="dcdb", consequence="changes are refused"
         )
-        self._held: deque[tuple[Ticket, Operation]] = deque()
+        self.gate = Gate(self.application, self._machine, self.monitor)
+        self.gate.is_newcomer = not standalone and is_placeholder(memdb.tree)
         self._was_ready = standalone
         self._is_stopping = False
 
@@ -142,7 +132,7 @@ class Replica:
         ``.members`` shows ``"quorate": 0``.
         """
         # For corosync's quorum alone, see ``application.is_quorate``.
-        return self.startup_wait.is_complete and not self.is_newcomer
+        return self.gate.is_quorate_and_ready
 
     @property
     def disk(self) -> DiskState:
@@ -175,11 +165,6 @@ class Replica:
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()
 
     @property
-    def held(self) -> int:
-        """The number of local operations that are queued until the group is in sync."""
-        return len(self._held)
-
-    @property
     def needs_time(self) -> bool:
         """Whether a timeout is running. If so, the driver must send ``TimePassed`` often."""
         return self.monitor.needs_time or bool(
@@ -195,14 +180,7 @@ class Replica:
     @property
     def refusal(self) -> int | None:
         """The errno with which all changes currently fail; None if changes are accepted."""
-        application, mode = self.application, self._core.mode
-        if application.disk is not DiskState.WRITABLE or mode is Mode.ERROR:
-            return EIO
-        if not self.is_quorate_and_ready:
-            return WITHOUT_QUORUM
-        if mode is not Mode.SYNCED and (mode is Mode.VERSION_ERROR or self.monitor.is_stuck):
-            return EBUSY
-        return None
+        return self.gate.refusal
 
     @property
     def leader(self) -> NodeId | None:
@@ -221,20 +199,23 @@ class Replica:
         past = self.application.past
         return node_id == self.node_id or (past is not None and past.has_met(node_id))
 
-    def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
+    def submit(
+        self, ticket: Ticket, operation: Operation, now_s: int, is_new: bool = True
+    ) -> list[Effect]:
         """Submit a local caller's operation for replication; exactly one ``Answer`` will result."""
-        effects = self._admit(ticket, operation, now_s)
-        if effects is None:
-            self._held.append((ticket, operation))
-            return []
-        return effects
+        verdict = self.gate.admit(ticket, operation, now_s, is_new)
+        if verdict != SEND:
+            return [] if verdict == HOLD else [Answer(ticket, -verdict)]
+        if isinstance(operation, SetMtime) and not operation.mtime:
+            return self._send_mtime_reset(ticket, operation, now_s)
+        return self._send(operation, now_s, ticket)
 
-    def withdraw(self, ticket: Ticket) -> bool:
-        """Remove a queued operation; return False if it has already been sent to the group."""
-        kept = deque(item for item in self._held if item[0] != ticket)
-        was_held = len(kept) < len(self._held)
-        self._held = kept
-        return was_held
+    def send_held(self, now_s: int) -> list[Effect]:
+        """Send or refuse the held operations, in order, except those that still have to wait."""
+        effects: list[Effect] = []
+        for ticket, operation in self.gate.take_held():
+            effects += self.submit(ticket, operation, now_s, is_new=False)
+        return effects
 
     def step(self, event: Event, now_s: int) -> list[Effect]:
         """Process an event and return the effects."""
@@ -246,7 +227,7 @@ class Replica:
             if is_settled and self.is_quorate_and_ready:
                 if self._claims.pending or self._claims.sent:
                     effects = self._process_claims(effects, now_s)
-                return self._send_held(effects, now_s) if self._held else effects
+                return effects + self.send_held(now_s) if self.gate.held else effects
         elif isinstance(event, (QuorumChanged, VerifyDue)):
             effects = self._process_event(event, now_s)
             effects += monitor.catch_up(now_s, is_quorate=application.is_quorate)
@@ -294,7 +275,7 @@ class Replica:
         Call this only while this node is not in the group.
         """
         effects = self.application.reset_for_join(corosync_conf, now_s)
-        self.is_newcomer = True
+        self.gate.is_newcomer = True
         return self._finish(effects, now_s)
 
     @property
@@ -304,7 +285,9 @@ class Replica:
         The node must have quorum and be in sync. Its /etc/pve must still be a placeholder: a
         read-only tree with just corosync.conf, which waits to be replaced by the cluster's data.
         """
-        return self.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
+        return (
+            self.gate.is_newcomer and self.application.is_quorate and self._core.mode is Mode.SYNCED
+        )
 
     def bootstrap(self, now_s: int) -> list[Effect]:
         """Make a newly created cluster writable.
@@ -360,8 +343,8 @@ class Replica:
         The status includes whether the node is writable and whether it is in sync. ``effects`` are
         the event's I/O requests so far. Return the final list of requests.
         """
-        if self.is_newcomer and not is_placeholder(self.memdb.tree):
-            self.is_newcomer = False
+        if self.gate.is_newcomer and not is_placeholder(self.memdb.tree):
+            self.gate.is_newcomer = False
         effects = [*effects, *self._update_startup_wait(now_s)]
         if self.is_quorate_and_ready != self._was_ready:  # all files' permission bits change
             self._was_ready = self.is_quorate_and_ready
@@ -371,7 +354,7 @@ class Replica:
         self.quorum_change.note(self.is_quorate_and_ready, now_s)
         self.sync_change.note(self.mode, now_s)
         self.disk_change.note(self.disk, now_s)
-        return self._send_held(effects, now_s)
+        return effects + self.send_held(now_s)
 
     def _update_startup_wait(self, now_s: int) -> list[Effect]:
         """Update ``startup_wait``, which keeps this daemon read-only until it has synchronised.
@@ -407,46 +390,6 @@ class Replica:
             effects += claims.release_unowned(awaited, self.memdb.tree, self.node_id)
         return effects
 
-    def _send_held(self, effects: list[Effect], now_s: int) -> list[Effect]:
-        """Send or refuse queued operations, in order, except those that still have to wait."""
-        if not self._held or (self.refusal is None and not self._machine.may_send):
-            return effects
-        held, self._held = self._held, deque()
-        for ticket, operation in held:
-            effects = [*effects, *self.submit(ticket, operation, now_s)]
-        return effects
-
-    def _admit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect] | None:
-        """Send or refuse a local operation, and return the effects; None if it must be queued.
-
-        This is the only place where that decision is made.
-
-        Once the operation is sent, every member applies it, and it can only fail with an ordinary
-        file system error such as ENOENT.
-        """
-        refusal = self.refusal
-        if refusal is not None:
-            # HA fences a node that cannot renew its lock. A queued renewal blocks no directory, and
-            # gets through even if a stuck group only works for a moment.
-            is_stuck = refusal == EBUSY and not self.mode.is_final
-            return None if is_stuck and renews_lock(operation) else [Answer(ticket, -refusal)]
-        # Sending while the group is not in sync would let the trees of C daemons diverge. A new
-        # operation must also not overtake the messages that were resent to new members.
-        if not self._machine.may_send:
-            return None
-        reverted = self.application.reverted
-        if (reverted.files or reverted.rewrites) and self._relies_on_reverted(operation, now_s):
-            return [Answer(ticket, -EIO)]
-        tree = self.memdb.tree
-        if tree.content_size_bytes > ANY_WRITE_FITS_BYTES or isinstance(operation, (Create, Mkdir)):
-            try:
-                check_limits(tree, operation)
-            except OperationError as error:
-                return [Answer(ticket, -error.errno)]
-        if isinstance(operation, SetMtime) and not operation.mtime:
-            return self._send_mtime_reset(ticket, operation, now_s)
-        return self._send(operation, now_s, ticket)
-
     def _send(self, operation: Operation, now_s: int, ticket: Ticket | None = None) -> list[Effect]:
         """Multicast an operation to the group; a standalone node applies it directly instead."""
         subtype, payload = encode_operation(operation)
@@ -457,23 +400,6 @@ class Replica:
             return [core.message(subtype, payload, now_s, ticket)]
         result, effects = self.application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
-
-    def _relies_on_reverted(self, operation: Operation, now_s: int) -> bool:
-        """Whether a write or rename needs file content that a synchronisation has just discarded.
-
-        An example is renaming a temporary file whose content was lost. If so, log a warning; the
-        caller then refuses the operation.
-        """
-        steady_s = self.memdb.locks.steady_s(now_s)
-        if not self.application.reverted.refuses(self.memdb.tree, operation, steady_s):
-            return False
-        log.warning(
-            "refused a write or rename: it depends on an earlier write to the file, which a "
-            "synchronisation has rolled back",
-            operation=type(operation).__name__,
-            path=operation.path.decode(errors="replace"),
-        )
-        return True
 
     def _send_mtime_reset(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:
         """Send an operation that sets an mtime to 0, and return the effects.
@@ -491,8 +417,3 @@ class Replica:
         is_expired = self.memdb.apply(request, 0, now_s, now_s).expired is not None
         change = Delete(operation.path) if is_expired else operation
         return self._send(change, now_s, ticket)
-
-
-def renews_lock(operation: Operation) -> bool:
-    """Whether an operation sets the time of a lock, as HA does to keep it."""
-    return isinstance(operation, SetMtime) and operation.mtime > 0 and is_lock_path(operation.path)

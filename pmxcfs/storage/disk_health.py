@@ -17,6 +17,8 @@ FAILING_S_MAX = 60.0
 
 FAILURES_UNLOGGED_MAX = 10
 CHECK_PERIOD_S = 1.0
+STALLED_S = 3.0
+"""No working disk needs this long for one transaction."""
 
 
 class DiskProgress:
@@ -26,6 +28,7 @@ class DiskProgress:
         added: the number of the newest batch.
         taken: the newest batch that the writer has begun to store.
         stored: the newest batch that is committed, with all before it.
+        busy_s: how long all finished calls have taken.
         trouble: why the last update of the database has failed; None if it has succeeded.
         timeout_s: how long the disk may be silent before changes are refused.
         checked: set and replaced every second while the writer is busy, and once afterwards.
@@ -33,6 +36,7 @@ class DiskProgress:
 
     def __init__(self, timeout_s: float = DISK_TIMEOUT_S) -> None:
         self.added = self.taken = self.stored = 0
+        self.busy_s = 0.0
         self.trouble: TemporaryStorageError | None = None
         self.timeout_s = timeout_s
         self.checked = trio.Event()
@@ -68,6 +72,10 @@ class DiskProgress:
         if is_running:
             self._call_began.set()
 
+    def note_response(self) -> None:
+        """Record that the running call makes progress. Its thread calls this."""
+        self._checks = 0
+
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
         self.trouble = error
@@ -95,6 +103,11 @@ class DiskProgress:
     def silent_s(self) -> float:
         """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
         return ((self._checks or 1) - 1) * CHECK_PERIOD_S
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the database takes no changes at present."""
+        return self.trouble is not None or self.silent_s >= STALLED_S
 
     @property
     def persistent_error(self) -> str | None:

@@ -60,6 +60,9 @@ On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 
 RETRY_S = 1.0
 
+QUEUE_MAX, QUEUE_BYTES_MAX = 256, 48 * 1024 * 1024
+"""With this many transactions waiting, all further changes share one."""
+
 
 class Writer:
     """Takes the replica's effects without blocking, and stores them.
@@ -101,9 +104,11 @@ class Writer:
         self._last_mark, self._has_log_beside = last_mark, has_log_beside
         self._spool = spool
         self._kept_trees = kept_trees
-        # New changes go to ``_backlog``. ``_sealed`` is its predecessor, until that is committed.
+        # New changes go to ``_backlog``. ``_queue`` has its predecessors, each of which is one
+        # transaction. The first ``_sealed`` of them are being committed, or have to be retried.
         self._backlog = recovered
-        self._sealed: Backlog | None = None
+        self._queue: list[Backlog] = []
+        self._sealed = 0
         self._sealed_batch = self._unspooled_batch = 0
         self._has_deferred = False  # changes that may wait only count as a batch once they are due
         self._commit_due_s = self._retry_s = self._checkpoint_retry_s = -inf
@@ -132,7 +137,7 @@ class Writer:
     @property
     def pending_bytes(self) -> int:
         """Roughly how much has yet to be committed."""
-        return self._backlog.size_bytes + (0 if self._sealed is None else self._sealed.size_bytes)
+        return self._backlog.size_bytes + sum([each.size_bytes for each in self._queue])
 
     def commit(self, effects: Sequence[Effect], is_only_copy: bool = False) -> None:
         """Queue the effects that concern the storage, as one batch.
@@ -176,6 +181,12 @@ class Writer:
         if has_changes:
             self.commit_durations.note(perf_counter_ns() - began_ns)
 
+    def begin_transaction(self) -> None:
+        """Keep the next changes from sharing a transaction with the earlier ones."""
+        has_room = len(self._queue) < QUEUE_MAX and self.pending_bytes < QUEUE_BYTES_MAX
+        if has_room and self._backlog.has_changes and not self.progress.is_stalled:
+            self._enqueue()
+
     def request_commit(self) -> int:
         """Have all changes so far committed now, and return the number of their last batch.
 
@@ -194,7 +205,10 @@ class Writer:
 
         After ``database.sync``, they then survive a power failure.
         """
-        batch = self.request_commit()
+        await self.wait_for(self.request_commit())
+
+    async def wait_for(self, batch: int) -> None:
+        """Like ``flush``, for the changes up to a result of ``request_commit``."""
         while self.progress.stored < batch:
             error = self._failure or self.progress.refusal
             if error is not None:
@@ -383,7 +397,7 @@ class Writer:
             await self._call(self.database.follow_others)
         is_checkpoint_due = self._checkpoint_due_s() <= monotonic()
         is_first_try = is_checkpoint_due and self._checkpoint_retry_s == -inf
-        is_due = self._sealed is not None or is_first_try or self._commit_due_s <= monotonic()
+        is_due = self._sealed > 0 or is_first_try or self._commit_due_s <= monotonic()
         if is_due and self.progress.stored < self.request_commit():
             await self._transact()
         self.progress.note_success()
@@ -399,29 +413,38 @@ class Writer:
         self.merge_jobs.finish_first()
 
     async def _transact(self) -> None:
-        """Commit the backlog of an earlier attempt, or else seal the current one and commit it."""
-        sealed = self._sealed or self._seal()
-        while sealed.kept and self.merge_jobs.unsaved_trees:
+        """Commit what an earlier attempt has left, or else seal all changes and commit them."""
+        if not self._sealed:
+            self.request_commit()
+            self._sealed_batch, self._commit_due_s = self.progress.take(), inf
+            self._enqueue()
+            self._sealed = len(self._queue)
+        chain = [*self._queue, self._backlog][: self._sealed + 1]
+        while self.merge_jobs.unsaved_trees and any(each.kept for each in chain[:-1]):
             await self._do_merge_job()
-        await self._call(partial(self._write, sealed))
-        self._sealed = None
+        try:
+            await self._call(partial(self._write, chain))
+        finally:
+            del self._queue[: self._sealed + 1 - len(chain)]
+            self._sealed = len(chain) - 1
         self.progress.note_stored(self._sealed_batch)
-        if self._spool.last_mark != self._backlog.mark:  # it is full, and no longer needed
-            self._spool.close(is_needed=False)
+        if all(each.mark != self._spool.last_mark for each in [*self._queue, self._backlog]):
+            self._spool.close(is_needed=False)  # it is full, and no longer needed
         self._rewrite_spool()
 
-    def _seal(self) -> Backlog:
-        self.request_commit()
-        sealed = self._sealed = self._backlog
-        sealed.note_optional(self._memdb.tree)
-        self._sealed_batch, self._commit_due_s = self.progress.take(), inf
-        self._backlog = backlog = sealed.successor(self._last_mark)
+    def _enqueue(self) -> None:
+        self._backlog.note_optional(self._memdb.tree)
+        self._queue.append(self._backlog)
+        self._backlog = backlog = self._backlog.successor(self._last_mark)
         self._last_mark = backlog.mark
         self._spool.append_mark(Mark(backlog.mark, backlog.root, backlog.fingerprint))
-        return sealed
 
-    def _write(self, sealed: Backlog) -> None:
-        sealed.write(self.database, self._kept_trees.past, self._backlog)
+    def _write(self, chain: list[Backlog]) -> None:
+        """Commit each backlog but the last, their successor, and remove it from the list."""
+        while len(chain) > 1:
+            chain[0].write(self.database, self._kept_trees.past, chain[1])
+            del chain[0]
+            self.progress.note_response()
         if self._has_log_beside:
             self.database.sync()
             remove_beside(self.database.path)
@@ -438,11 +461,13 @@ class Writer:
 
     async def _call(self, call: Callable[[], None]) -> None:
         """Make a call that can block on the disk. Once it has begun, it cannot be cancelled."""
+        began_s = monotonic()
         self.progress.note_call(is_running=True)
         try:
             await in_thread(call, thread=self._disk_thread)
         finally:
             self.progress.note_call(is_running=False)
+            self.progress.busy_s += monotonic() - began_s
 
     def _announce(self) -> None:
         self._wake()
@@ -450,10 +475,6 @@ class Writer:
 
     def _rewrite_spool(self) -> None:
         effects: list[Effect] = []
-        for backlog in (self._sealed, self._backlog):
-            if backlog is not None:
-                effects += [
-                    Mark(backlog.mark, backlog.root, backlog.fingerprint),
-                    *backlog.coalesced(),
-                ]
+        for backlog in [*self._queue, self._backlog]:
+            effects += [Mark(backlog.mark, backlog.root, backlog.fingerprint), *backlog.coalesced()]
         self._spool.rewrite(effects)

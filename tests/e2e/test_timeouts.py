@@ -12,7 +12,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.node.callers import CALLERS_MAX
+from pmxcfs.replication.gate import CALLERS_MAX
 from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, STALL_S_MAX
 
 from .nodes import PYTHON, stopped

@@ -116,7 +116,7 @@ async def test_killed_caller_exits_long_before_the_timeout(node, call):
         process.send_signal(signal.SIGKILL)
         assert await words_of(process) == ["asks"]
         assert process.returncode == -signal.SIGKILL
-        assert node.driver.caller_count == 0
+        assert node.driver.replica.gate.callers == 0
 
 
 @pytest.mark.parametrize("call", ["mkdir", "fsync"])
@@ -174,7 +174,7 @@ async def test_waiting_request_does_not_block_reads_in_its_directory(node, call)
             assert await node.stat("f")
             assert await node.stat("missing") is None
             assert "f" in await node.call(os.listdir, node.mountpoint)
-        assert node.driver.caller_count == (call == "write")
+        assert node.driver.replica.gate.callers == (call == "write")
         process.send_signal(signal.SIGKILL)
         assert await words_of(process) == ["asks"]
 

@@ -7,7 +7,8 @@ two disk operations of the writer thread. A seed therefore reproduces a run.
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field
 from errno import ENOSPC
-from unittest.mock import patch
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, patch
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
@@ -178,8 +179,9 @@ class Daemon:
         locked = self._rng.choice((None, None, None, None, "commit", "checkpoint"))
         if locked is None:
             return nullcontext()
-        error = TemporaryStorageError("database is locked")
-        return patch.object(self._stored.database, locked, side_effect=error)
+        call, successes = getattr(self._stored.database, locked), self._rng.choice((0, 0, 0, 1, 2))
+        outcomes = chain(successes * [DEFAULT], repeat(TemporaryStorageError("database is locked")))
+        return patch.object(self._stored.database, locked, wraps=call, side_effect=outcomes)
 
     def _act_perhaps(self):
         try:
@@ -258,6 +260,8 @@ class Daemon:
         if effects:
             self._changed_s = trio.current_time()
             number, storage = self._begins(), self._stored.storage
+            if self._rng.random() < 0.3:  # as beside a C daemon
+                storage.begin_transaction()
             storage.commit(effects)
             self._unanswered.append((storage.awaited, number))
             self._follow_disk()

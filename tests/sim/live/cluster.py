@@ -17,7 +17,7 @@ from pmxcfs.tree.operations import Create, Mkdir, Write
 from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.sim.live.corosync import TOKEN_S, Corosync, corosync_conf
+from tests.sim.live.corosync import STARVED_BATCH, STARVED_PAUSE_S, TOKEN_S, Corosync, corosync_conf
 from tests.sim.live.disk import FAULTS
 from tests.sim.live.host import DEFECTS, EPOCH_S, Host, running_as, simulate
 from tests.sim.live.renewals import PERIOD_S, Renewer, file_of, lock_of
@@ -89,7 +89,7 @@ class Cluster:
         for number in itertools.count(1):
             await trio.sleep(FLOOD_PERIOD_S)
             driver = self._flooder and self._flooder.driver
-            if driver and driver.is_settled:
+            if driver and driver.is_settled and not driver.replica.gate.pace.held:
                 with running_as(self._flooder):
                     driver.begin(Write(FLOODED, 0, b"%d" % number), partial(note, number))
 
@@ -120,9 +120,18 @@ class Cluster:
             host.defect = None
         elif verb == "starve":
             host.starved_s = trio.current_time()
+        elif verb == "foreign":
+            host.is_foreign = True
+            host.stop()
+            for each in self.hosts.values():  # all disks are as slow as its reading
+                each.disk.commit_s = STARVED_PAUSE_S / STARVED_BATCH
         elif verb == "flood":
             self._flooder = host
             self._flood_began.set()
+        elif verb == "expect-writing":
+            before = self._acknowledged
+            await self._wait(PERIOD_S)
+            assert self._acknowledged > before, f"the writer on node {host.node_id} is stuck"
         elif verb == "expect-flood":
             number = int(host.driver.replica.memdb.tree.find(FLOODED).data or 0)
             assert number >= self._acknowledged > 0, (
@@ -163,6 +172,7 @@ class Cluster:
         self._flooder = None
         for host in self.hosts.values():
             host.defect, host.starved_s = None, inf
+            host.is_foreign, host.disk.commit_s = False, 0.0
             host.disk.set_fault(None)
             host.resume()
         await self._wait(2 * PERIOD_S - healed_s % PERIOD_S + 1)  # ends between two renewals

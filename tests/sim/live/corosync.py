@@ -10,6 +10,7 @@ from pmxcfs.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.corosync.quorum import QuorumNotification
 from pmxcfs.replication.events import Delivered
+from pmxcfs.replication.wire import MessageType
 from tests.sim.world.cpg import SimulatedCpg
 
 TOKEN_S = 4.0
@@ -17,6 +18,8 @@ TOKEN_S = 4.0
 
 STARVED_BATCH, STARVED_PAUSE_S = 2, 0.5
 """A daemon with little CPU time reads this many events of a connection, and then pauses."""
+
+EXTENSIONS = (MessageType.ECHO, MessageType.LINEAGE, MessageType.WAITING)
 
 
 class Corosync:
@@ -92,6 +95,9 @@ class Corosync:
 class Connection:
     """Stands in for a ``Handle`` of a host's current daemon."""
 
+    lingers = False
+    """Whether corosync does not notice that the connection ends."""
+
     def __init__(self, host):
         self.me, self.fd, self.is_lost = host.member, -1, False
         self._host, self._corosync = host, host.corosync
@@ -126,7 +132,7 @@ class Connection:
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
         count = len(self._events)
-        if self._host.is_starved:
+        if self._host.is_starved or self._host.is_foreign:
             count, self._is_pausing = STARVED_BATCH, True
             trio.lowlevel.spawn_system_task(self._end_pause)
         events, self._events = self._events[:count], self._events[count:]
@@ -185,13 +191,14 @@ class CpgConnection(Connection):
         self._corosync.wake()
 
     def abort(self):
-        if self._group is not None and not self.is_lost:
+        if self._group is not None and not (self.is_lost or self.lingers):
             self._group.kill(self.me)
         super().abort()
 
     def multicast_at_once(self, data):
         self._check()
-        self._group.multicast(self.me, data)
+        if not (self._host.is_foreign and int.from_bytes(data[:2], "little") in EXTENSIONS):
+            self._group.multicast(self.me, data)
         self._corosync.wake()
         return True
 

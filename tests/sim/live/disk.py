@@ -32,12 +32,13 @@ class Disk:
 
     Attributes:
         fault: one of ``FAULTS``, or None.
+        commit_s: how long each transaction takes, even without a fault.
         may_block: false while the daemon's event loop runs.
     """
 
     def __init__(self, directory):
         self.fault = None
-        self.changed_s = 0.0
+        self.changed_s = self.commit_s = 0.0
         self.may_block = True
         self._directory = str(directory)
         self._changed = trio.Event()
@@ -68,6 +69,8 @@ class Disk:
                 wait_s = 1 if is_locked else self._syncs * SLOW_SYNC_S
                 with trio.move_on_after(wait_s, shield=is_locked):
                     await self._changed.wait()
+            elif self.commit_s:
+                await trio.sleep(self._syncs * self.commit_s)
 
     def access(self, name, target, *arguments):
         """Raise what a call would raise on this disk, or fail the run if it blocks the loop."""
@@ -94,7 +97,7 @@ def intercept(patch, current_disk):
         @wraps(call)
         def check_and_call(*arguments, **options):
             disk = current_disk()
-            if disk is not None and disk.fault is not None:
+            if disk is not None and (disk.fault is not None or disk.commit_s):
                 disk.access(name, *arguments)
             return call(*arguments, **options)
 

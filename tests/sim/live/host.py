@@ -11,15 +11,14 @@ from math import inf
 
 import trio
 
+import pmxcfs.node.cluster  # noqa: F401  # ``simulate`` only patches the modules that are loaded
 from pmxcfs.ids import Member, Pid
-from pmxcfs.node.cluster import ClusterConnection
-from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.assembly import Node
+from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.node.timer import Ticker
 from pmxcfs.options import Options
-from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.storage.database import write_database
@@ -47,6 +46,8 @@ class Host:
         defect: one of ``DEFECTS``, or None. A daemon that garbles cannot parse any message.
         awake: unset while the daemon hangs.
         starved_s: since when the daemon has had too little CPU time for a flood of changes.
+        is_foreign: whether it acts as a C daemon: no extension messages, and a slow reader.
+        guarded: the descriptors that a running membership guard has.
         started_s: when the daemon last started.
         woke_s: when its last hang ended.
     """
@@ -58,12 +59,15 @@ class Host:
             state_dir=directory / "state",
             run_dir=directory / "run",
             corosync_conf=directory / "corosync.conf",
+            fsync_wait_s=0,  # ``world/`` simulates the fsync group
         )
         self.member = Member(node_id, Pid(0))
         self.disk = Disk(self.options.state_dir)
         self.driver = self.defect = None
         self.started_s = self.woke_s = -inf
         self.starved_s = inf
+        self.is_foreign = False
+        self.guarded = set()
         self.awake = trio.Event()
         self.awake.set()
         self._directory = directory
@@ -97,6 +101,10 @@ class Host:
             self._files_at_kill = {path: path.read_bytes() for path in files}
         for connection in self.corosync.connections:
             if connection.me == self.member:
+                # A killed process keeps its sockets while one of its threads waits for the disk.
+                connection.lingers = (
+                    self.disk.fault == "stalled" and connection.fd not in self.guarded
+                )
                 connection.abort()
         self._note_end()
         self._process.cancel()
@@ -136,28 +144,17 @@ class Host:
         return stack.enter_context(open_storage(self.options))
 
     async def _serve(self, stored, program):
-        """Wire up the components as ``pmxcfs.daemon`` does, and run them."""
-        name, storage = self.options.node_name, stored.storage
+        name = self.options.node_name
         self.member, self._stop = Member(self.node_id, Pid(self.member.pid + 1)), trio.Event()
-        replica = Replica(
-            stored.memdb, node_name=name, standalone=False, past_record=stored.past_record
-        )
-        syncs = SharedSync(storage.database.sync, storage.flush)
-        driver = Driver(replica, storage, now_s, trio.current_time, sync_disk=syncs.wait)
+        node = Node(self.options, stored, now_s, trio.current_time)
         status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
-        cluster = ClusterConnection(
-            driver, status, self.options.corosync_conf, self.options.state_dir, None
-        )
-        driver.wiring, status.wiring = (
-            Wiring(cluster.groups["tree"], flow_control=cluster.flow_control),
-            Wiring(cluster.groups["status"]),
-        )
+        driver, cluster = node.driver, node.connect(status, Wiring(), None)
         self.driver, self.started_s = driver, trio.current_time()
         assert self._last_tree in (None, self.tree), f"{name} has lost changes in a restart"
         self.disk.may_block, self._watchdog = False, trio.CancelScope()
         try:
             async with (
-                run_storage(stored, driver, syncs),
+                run_storage(stored, driver, node.syncs),
                 cluster.stay_connected(self.awake),
                 trio.open_nursery() as programs,
             ):
@@ -200,7 +197,18 @@ class _Idle:
     def __init__(self, *arguments):
         self.run = self.wait = trio.sleep_forever
         self.settled = trio.lowlevel.checkpoint
-        self.add = self.remove = self.close = lambda *arguments: None
+        self.put = self.close = lambda *arguments, **options: None
+
+
+class _Guard(set):
+    """Replaces the membership guard, which only has its descriptors while it runs."""
+
+    async def run(self):
+        _current.get().guarded = self
+        await trio.sleep_forever()
+
+    def __bool__(self):
+        return True
 
 
 async def _call_disk(call, *arguments, **options):
@@ -229,7 +237,8 @@ def simulate(patch):
         "QuorumHandle": lambda: QuorumConnection(_current.get()),
         "call_with_late_warning": lambda call, *rest: call(),
         "device_votes": lambda path: None,
-        **dict.fromkeys(("DirectoryWatch", "MembershipGuard", "Publisher", "ReserveThread"), _Idle),
+        "MembershipGuard": _Guard,
+        **dict.fromkeys(("DirectoryWatch", "Publisher", "ReserveThread"), _Idle),
     }
     for module_name, module in list(sys.modules.items()):
         if module_name.startswith(("pmxcfs.node.", "pmxcfs.storage.", "pmxcfs.corosync.")):

@@ -2,7 +2,9 @@
 
 from pmxcfs.corosync import reconnecting
 from pmxcfs.corosync.group_member import CpgGroup
+from pmxcfs.node import cluster
 from pmxcfs.node.driver import Driver
+from pmxcfs.replication.pace import Pace
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 
@@ -17,6 +19,8 @@ SCRIPTS = {
     "failing node": (3, "latency 0.7, garbles 3, wait 40"),
     "repeated hangs": (3, "hangs-at-join 3, wait 70"),
     "hang without quorum": (4, "split 3 4, wait 9, stalled 4, hang 4, merge, wait 30.2, wait 5"),
+    "killed during a stall": (3, "stalled 3, wait 3, kill 3, wait 1, restart 2, wait 21"),
+    "writer beside a C daemon": (4, "foreign 4, wait 21, flood 1, wait 60, expect-writing 1"),
     "far behind": (3, "starve 1, flood 2, wait 20, restart 3, wait 31, restart 2, wait 5"),
     "far behind, and alone with changes": (3, f"{ONLY_2_AND_3}, wait 70, expect-flood 1"),
     "two far behind, and alone with changes": (
@@ -64,7 +68,7 @@ def rejoin_without_a_pause(patch):
 
 
 def refuse_renewals_in_a_stuck_group(patch):
-    patch.setattr("pmxcfs.replication.replica.renews_lock", lambda operation: False)
+    patch.setattr("pmxcfs.replication.gate.is_lock_upkeep", lambda operation, tree: False)
 
 
 def time_out_behind_a_backlog(patch):
@@ -75,7 +79,22 @@ def spool_nothing(patch):
     patch.setattr(Spool, "append", lambda self, effects: None)
 
 
+def disconnect_the_pace(patch):
+    patch.setattr(Pace, "c_members", frozenset())
+
+
+def share_transactions_beside_a_c_daemon(patch):
+    patch.setattr(Writer, "begin_transaction", lambda self: None)
+
+
+def disconnect_the_guard(patch):
+    patch.setattr(cluster, "CpgGroup", lambda *words, guard, **options: CpgGroup(*words, **options))
+
+
 BUGS = [
+    (disconnect_the_pace, "writer beside a C daemon", "node 4 could not renew"),
+    (share_transactions_beside_a_c_daemon, "writer beside a C daemon", "node 4 could not renew"),
+    (disconnect_the_guard, "killed during a stall", "could not renew"),
     (check_the_database_in_the_event_loop, "stalled disk", "the event loop waits"),
     (follow_the_group_only_with_a_working_disk, "full disk", "could not renew"),
     (follow_the_group_only_with_a_working_disk, "slow disk", "could not renew"),

@@ -1,11 +1,12 @@
 """Planted bugs in the replication protocol, each with the checker that detects it."""
 
 from dataclasses import replace
+from errno import EBUSY
 
 from pmxcfs.replication import tree_group
 from pmxcfs.replication.core import GroupMembers, Mode, PendingCallers
-from pmxcfs.replication.events import Answer, Multicast
-from pmxcfs.replication.replica import Replica
+from pmxcfs.replication.events import Multicast
+from pmxcfs.replication.gate import SEND, Gate
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.sync import DeliveryQueue, Synchronisation
 from pmxcfs.replication.tree_group import TreeApplication
@@ -69,13 +70,10 @@ def compare_versions_only(patch):
 def send_before_in_sync(patch):
     """Send operations in the middle of a synchronisation, as the C daemon does."""
 
-    def admit(self, ticket, operation, now_s):
-        refusal = self.refusal
-        if refusal is not None or self._core.me is None:
-            return [Answer(ticket, -(refusal or 16))]
-        return self._send(operation, now_s, ticket)
+    def admit(self, ticket, operation, now_s, is_new):
+        return self.refusal or (SEND if self._machine.core.me else EBUSY)
 
-    patch.setattr(Replica, "_admit", admit)
+    patch.setattr(Gate, "admit", admit)
 
 
 def keep_what_was_sent_again(patch):

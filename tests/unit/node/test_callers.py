@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node import driver as driver_module
+from pmxcfs.replication import gate
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Delete, Write
 from tests.support.fake_storage import Disk
@@ -16,8 +16,8 @@ from tests.unit.node.scene import ME, Outbox, clustered, standalone
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch):
-    monkeypatch.setattr(driver_module, "CALLERS_MAX", 2)
-    monkeypatch.setattr(driver_module, "WAITING_BYTES_MAX", 100)
+    monkeypatch.setattr(gate, "CALLERS_MAX", 2)
+    monkeypatch.setattr(gate, "WAITING_BYTES_MAX", 100)
 
 
 async def wait_with(driver, nursery, operation):
@@ -51,9 +51,9 @@ async def test_excess_caller_is_refused_until_a_pending_one_is_answered(first, s
             await driver.submit(too_much)
         assert refusal.value.errno == EBUSY
         assert len(outbox.sent) == sent
-        driver.feed([Delivered(ME, data) for data in outbox.sent[-driver.caller_count :]])
+        driver.feed([Delivered(ME, data) for data in outbox.sent[-driver.replica.gate.callers :]])
         await trio.testing.wait_all_tasks_blocked()
-        assert driver.caller_count == 0
+        assert driver.replica.gate.callers == 0
         await wait_with(driver, nursery, too_much)
         driver.feed([Delivered(ME, outbox.sent[-1])])
 
@@ -63,4 +63,4 @@ async def test_immediately_answered_request_uses_no_slot():
     for _ in range(5):
         with pytest.raises(OperationError):
             await driver.submit(Delete(b"nothing"))
-    assert driver.caller_count == 0
+    assert driver.replica.gate.callers == 0

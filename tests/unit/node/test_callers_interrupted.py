@@ -40,7 +40,7 @@ async def test_unsent_change_of_an_interrupted_caller_is_never_sent():
     driver.feed([ConfigurationChange((ME,), left=(OTHER,))])
     assert driver.is_settled
     assert len(outbox.sent) == sent_by_sync
-    assert driver.caller_count == 0
+    assert driver.replica.gate.callers == 0
 
 
 async def test_sent_change_of_an_interrupted_caller_is_still_applied():

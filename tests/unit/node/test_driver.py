@@ -13,6 +13,7 @@ from pmxcfs.errors import OperationError
 from pmxcfs.node import driver as driver_module
 from pmxcfs.node.fsync import DROPPED_S_MAX
 from pmxcfs.node.timer import steady_s
+from pmxcfs.replication import gate
 from pmxcfs.replication.events import (
     ChangesDropped,
     ConfigurationChange,
@@ -153,9 +154,9 @@ async def test_a_node_is_settled_while_it_is_in_sync():
 
 
 async def test_overload_is_logged_once_a_minute(monkeypatch):
-    monkeypatch.setattr(driver_module, "CALLERS_MAX", 0)
+    monkeypatch.setattr(gate, "CALLERS_MAX", 0)
     passed_s = 0
-    driver = standalone(Disk(), steady_clock=lambda: passed_s)
+    driver = standalone(Disk(), lambda: NOW_S + passed_s)
     with capture_logs() as lines:
         while passed_s < 100:
             passed_s += 1

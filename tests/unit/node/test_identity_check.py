@@ -19,6 +19,6 @@ async def test_node_is_not_admitted_if_corosync_does_not_say_its_cluster(
 
     monkeypatch.setattr(CmapHandle, "open", refuse)
     monkeypatch.setattr(identity_check, "tree_cluster", lambda replica: Cluster("own", frozenset()))
-    driver = SimpleNamespace(replica=SimpleNamespace(is_newcomer=False))
+    driver = SimpleNamespace(replica=SimpleNamespace(gate=SimpleNamespace(is_newcomer=False)))
     with pytest.raises(CorosyncError):
         await identity_check.Admission(driver, tmp_path / "corosync.conf").wait()

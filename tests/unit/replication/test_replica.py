@@ -60,8 +60,12 @@ def test_a_standalone_node_marks_its_first_change_if_it_belongs_to_a_cluster(
 def test_a_withdrawn_change_is_never_sent():
     player = after("with 2", "members 1 2 3", "later create f", "later create g")
     replica = player.replica
-    assert (replica.held, replica.withdraw(Ticket(1)), replica.held) == (2, True, 1)
-    assert not replica.withdraw(Ticket(1))
+    assert (len(replica.gate.held), replica.gate.withdraw(Ticket(1)), len(replica.gate.held)) == (
+        2,
+        True,
+        1,
+    )
+    assert not replica.gate.withdraw(Ticket(1))
     assert "answer 1: 0" not in list(player.play("agree"))
 
 

@@ -1,7 +1,4 @@
-"""Limits the number of pending local writes, and removes locks left behind by failed requests.
-
-Each waiting FUSE request uses memory and one of a limited number of request slots. Reads must
-always work, so writes are refused before they occupy all slots.
+"""Removes the locks that failed requests have left behind.
 
 A lock is a directory below ``priv/lock``. If corosync hangs, a lock can be left without an owner:
 its ``mkdir`` times out but takes effect later, or its ``rmdir`` fails. Such a lock would block
@@ -9,18 +6,12 @@ everybody until it expires, so the daemon removes it as soon as possible.
 """
 
 from collections.abc import Callable
-from typing import Final
 
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.replication.replica import Replica
 from pmxcfs.tree.entry import Entry, is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.operations import Delete, Mkdir, Operation, Unlock
-
-CALLERS_MAX: Final = 512
-WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The size limit for pending writes, and separately for events that wait for the database."""
-
 
 SubmitOperation = Callable[[Operation, Callable[[int], None]], object]
 

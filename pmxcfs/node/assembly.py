@@ -1,0 +1,95 @@
+"""Builds the parts that replicate and store /etc/pve, and connects them.
+
+The daemon adds the mount and its services, and the simulator (``tests/sim/live``) adds faults.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from pmxcfs.conf.validator import ConfValidator
+from pmxcfs.history.author_messages import AuthorAnnouncer
+from pmxcfs.log import get_logger
+from pmxcfs.node.driver import Driver, Wiring
+from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.status_driver import StatusDriver
+from pmxcfs.node.storage_lifecycle import OpenStorage
+from pmxcfs.options import Options
+from pmxcfs.replication.replica import Replica
+from pmxcfs.tree.join_placeholder import has_corosync_conf
+
+if TYPE_CHECKING:
+    from pmxcfs.node.cluster import ClusterConnection
+
+log = get_logger("main")
+
+
+class Node:
+    """The replica of the tree and its driver, on top of an open database."""
+
+    def __init__(
+        self,
+        options: Options,
+        stored: OpenStorage,
+        clock: Callable[[], float],
+        steady_clock: Callable[[], float],
+    ) -> None:
+        self._options, self._storage = options, stored.storage
+        replica = _replica(options, stored)
+        is_alone = replica.is_standalone and not options.is_local
+        validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
+        validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())
+        self.syncs = SharedSync(stored.storage.database.sync, stored.storage.flush)
+        self.driver = Driver(
+            replica,
+            stored.storage,
+            clock,
+            steady_clock,
+            sync_disk=self.syncs.wait,
+            fsync_wait_s=options.fsync_wait_s,
+            conf_validator=validator,
+        )
+
+    def connect(
+        self, status: StatusDriver, local: Wiring, announcer: AuthorAnnouncer | None
+    ) -> "ClusterConnection | None":
+        """Wire both drivers to the ``local`` listeners, and to corosync unless standalone."""
+        driver = self.driver
+        if driver.replica.is_standalone:
+            driver.wiring, status.wiring = local, Wiring(on_change=local.on_change)
+            return None
+        # Imported here, so that a standalone node does not load corosync's libraries.
+        from pmxcfs.node.cluster import ClusterConnection
+
+        conf = self._options.corosync_conf
+        cluster = ClusterConnection(driver, status, self._storage, conf, announcer)
+        driver.wiring = replace(
+            local,
+            group=cluster.groups["tree"],
+            publisher=cluster.publisher,
+            fsync_group=cluster.groups.get("durable"),
+            on_fsync_wait=cluster.timer.speed_up,
+            pacer=cluster.pacer,
+        )
+        status.wiring = Wiring(cluster.groups["status"], local.on_change)
+        return cluster
+
+
+def _replica(options: Options, stored: OpenStorage) -> Replica:
+    """Create this node's replica of the configuration tree, in cluster or standalone mode."""
+    is_cluster = has_corosync_conf(stored.memdb.tree)
+    if options.is_local and is_cluster:
+        log.warning("forced local mode: changes on this node will not be replicated to other nodes")
+    elif not options.is_local and not is_cluster and options.corosync_conf.exists():
+        log.warning(
+            "running standalone: this host has a corosync.conf, but /etc/pve has none. "
+            "If this node belongs to a cluster, run pmxcfs-ctl explain",
+            corosync_conf=options.corosync_conf,
+        )
+    return Replica(
+        stored.memdb,
+        node_name=options.node_name,
+        standalone=options.is_local or not is_cluster,
+        past_record=stored.past_record,
+        unshared_since=stored.kept_trees.past.unshared_since(),
+    )

@@ -1,0 +1,175 @@
+"""Decides whether a local change is refused, held or sent. No other module does.
+
+The first row that applies decides:
+
+=============================================  ==================================================
+the database is unwritable, or has failed      EIO
+no quorum, the startup wait, or a newcomer     EACCES
+a synchronisation is stuck                     EBUSY, but a renewal is held
+too many callers are waiting                   EBUSY, but a renewal passes
+the group is not in sync                       held until it is
+a C daemon is a member, and the pace is full   held until it has room, but HA's changes pass
+it relies on content that was rolled back      EIO
+it would exceed a limit of the tree            ENOSPC or EFBIG
+=============================================  ==================================================
+
+Every member applies a change that was sent. Its caller can then still wait:
+
+- for corosync to accept the message (``corosync/sender.py``), and to deliver it (``monitor.py``),
+- for another round of the token, if it takes a lock or a VMID (``claims.py``),
+- for the database, if a crash or a full disk could lose the change (``node/committer.py``),
+- for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
+
+Before the gate, the mount orders the writes to one file (``fuse/in_flight.py``), and validates a
+new corosync.conf. docs/protocol/timeouts.md has the limit of each wait.
+"""
+
+from errno import EBUSY, EIO
+from typing import Final
+
+from pmxcfs.errors import WITHOUT_QUORUM, OperationError
+from pmxcfs.log import get_logger
+from pmxcfs.replication.core import Mode
+from pmxcfs.replication.events import Ticket
+from pmxcfs.replication.monitor import Monitor
+from pmxcfs.replication.pace import Pace
+from pmxcfs.replication.state_machine import Machine
+from pmxcfs.replication.tree_group import DiskState, TreeApplication
+from pmxcfs.tree.entry import is_lock_path
+from pmxcfs.tree.limits import ANY_WRITE_FITS_BYTES, check_limits
+from pmxcfs.tree.operations import Create, Mkdir, Operation, SetMtime, Unlock, Write
+from pmxcfs.tree.paths import is_ha_state
+from pmxcfs.tree.tree import Tree
+
+log = get_logger("dcdb")
+
+SEND: Final = 0
+HOLD: Final = -1
+
+CALLERS_MAX = 512
+WAITING_BYTES_MAX = 64 * 1024 * 1024
+"""Each waiting request uses memory, and one of the kernel's slots, which reads need too."""
+
+OVERLOAD_LOG_PERIOD_S: Final = 60.0
+
+
+class Gate:
+    """The rules for local changes, and the changes that they hold.
+
+    Attributes:
+        is_newcomer: whether this node has never been in sync with its cluster.
+        held: the changes that wait until the group is in sync.
+        callers: how many local programs wait for the result of a change, held or sent.
+    """
+
+    def __init__(self, application: TreeApplication, machine: Machine, monitor: Monitor) -> None:
+        self.is_newcomer = False
+        self.held: dict[Ticket, Operation] = {}
+        self.pace = Pace(application)
+        self.callers = self._callers_bytes = 0
+        self._application, self._machine, self._monitor = application, machine, monitor
+        self._overload_logged_s = -OVERLOAD_LOG_PERIOD_S
+
+    @property
+    def is_quorate_and_ready(self) -> bool:
+        """Whether corosync has quorum, and this daemon's tree is known to be the cluster's."""
+        return self._application.startup_wait.is_complete and not self.is_newcomer
+
+    @property
+    def refusal(self) -> int | None:
+        """The errno with which all changes currently fail; None if changes are accepted."""
+        mode = self._machine.core.mode
+        if self._application.disk is not DiskState.WRITABLE or mode is Mode.ERROR:
+            return EIO
+        if not self.is_quorate_and_ready:
+            return WITHOUT_QUORUM
+        if mode is not Mode.SYNCED and (mode is Mode.VERSION_ERROR or self._monitor.is_stuck):
+            return EBUSY
+        return None
+
+    def admit(self, ticket: Ticket, operation: Operation, now_s: int, is_new: bool) -> int:
+        """Return ``SEND``, ``HOLD`` or an errno. A held change comes again, without ``is_new``."""
+        refusal, pace = self.refusal, self.pace
+        # HA fences a node that cannot renew its lock. A held renewal blocks no directory, and gets
+        # through even if a stuck group only works for a moment. The kernel sends one for each lock.
+        is_exempt = is_lock_upkeep(operation, self._application.memdb.tree)
+        is_stuck = refusal == EBUSY and not self._machine.mode.is_final
+        if refusal is not None and not (is_stuck and is_exempt):
+            return refusal
+        if is_new and not is_exempt and self._refuses_overload(operation, now_s):
+            return EBUSY
+        # Sending while the group is not in sync would let the trees of C daemons diverge. A new
+        # operation must also not overtake the messages that were resent to new members.
+        if not self._machine.may_send:
+            self.held[ticket] = operation
+            return HOLD
+        # HA saves its status between two renewals.
+        is_paced = bool(pace.c_members) and not (is_exempt or is_ha_state(operation.path))
+        if is_paced and not pace.admit(ticket, operation, is_new):
+            return HOLD
+        return self._check_content(operation, now_s)
+
+    def take_held(self) -> list[tuple[Ticket, Operation]]:
+        """Return the held changes in order, if ``admit`` may decide otherwise by now."""
+        self.held = {**self.pace.take_held(), **self.held}
+        if self.refusal is None and not self._machine.may_send:
+            return []
+        held, self.held = self.held, {}
+        return list(held.items())
+
+    def withdraw(self, ticket: Ticket) -> bool:
+        """Remove a held change; return false if it has been sent."""
+        return (self.held.pop(ticket, None) or self.pace.held.pop(ticket, None)) is not None
+
+    def count_caller(self, operation: Operation, step: int) -> None:
+        """Record that a program begins to wait for its result (1), or has stopped waiting (-1)."""
+        self.callers += step
+        self._callers_bytes += step * _data_bytes(operation)
+
+    def _refuses_overload(self, operation: Operation, now_s: int) -> bool:
+        size_bytes = self._callers_bytes + _data_bytes(operation)
+        if self.callers < CALLERS_MAX and size_bytes <= WAITING_BYTES_MAX:
+            return False
+        steady_s = self._application.memdb.locks.steady_s(now_s)
+        if steady_s - self._overload_logged_s >= OVERLOAD_LOG_PERIOD_S:
+            self._overload_logged_s = steady_s
+            log.warning(
+                "too many local changes are waiting for corosync: refusing further ones with EBUSY",
+                count=self.callers,
+            )
+        return True
+
+    def _check_content(self, operation: Operation, now_s: int) -> int:
+        memdb, reverted = self._application.memdb, self._application.reverted
+        tree = memdb.tree
+        if (reverted.files or reverted.rewrites) and reverted.refuses(
+            tree, operation, memdb.locks.steady_s(now_s)
+        ):
+            log.warning(
+                "refused a write or rename: it depends on an earlier write to the file, which a "
+                "synchronisation has rolled back",
+                operation=type(operation).__name__,
+                path=operation.path.decode(errors="replace"),
+            )
+            return EIO
+        if tree.content_size_bytes > ANY_WRITE_FITS_BYTES or isinstance(operation, (Create, Mkdir)):
+            try:
+                check_limits(tree, operation)
+            except OperationError as error:
+                return error.errno
+        return SEND
+
+
+def is_lock_upkeep(operation: Operation, tree: Tree) -> bool:
+    """Whether a change renews a lock, or removes one without an owner.
+
+    A repetition within the same second is no renewal.
+    """
+    if isinstance(operation, SetMtime) and operation.mtime and is_lock_path(operation.path):
+        lock = tree.find(operation.path)
+        return lock is None or lock.mtime != operation.mtime
+    return isinstance(operation, Unlock)
+
+
+def _data_bytes(operation: Operation) -> int:
+    return len(operation.data) if isinstance(operation, Write) else 0

@@ -1,0 +1,92 @@
+"""Keeps local writers from running ahead of the C daemons in the cluster.
+
+corosync queues messages for a slow member without limit, and that member's lock renewals wait in
+the same queue. A C daemon acknowledges nothing. It is safe for its peers because it waits for its
+own database, in which each change is a transaction. So while one is a member, this node does the
+same work (``node/pacer.py``), and only a few of its changes may be *outstanding*: sent, but not
+stored yet. That is a sliding window, in which the local database gives the acknowledgements.
+
+Each kind of operation has its own window. While a rename waits, the kernel locks its directory, and
+HA cannot renew a lock below it. So it must not queue behind the writes.
+
+Source: docs/protocol/replication.md, "Flow control".
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from pmxcfs.ids import Member
+from pmxcfs.replication.events import Ticket
+from pmxcfs.replication.tree_group import TreeApplication
+from pmxcfs.tree.operations import Operation, Rename, Write
+
+WINDOW_BYTES: Final = 256 * 1024
+ROW_BYTES: Final = 8 * 1024
+"""A change counts this and the size of its file. The paced nodes share the window equally."""
+
+_NOBODY: Final[frozenset[Member]] = frozenset()
+
+
+class Pace:
+    """The windows of outstanding changes, and the changes that wait for room in them.
+
+    Attributes:
+        fsync_members: returns the members of the fsync group, which the C daemon never joins.
+            Nothing is paced until a ``Pacer`` has set it.
+        outstanding: the kind and the size of each change.
+        delayed: how many changes have been held since the start.
+    """
+
+    def __init__(self, application: TreeApplication) -> None:
+        self.fsync_members: Callable[[], Collection[Member]] | None = None
+        self.outstanding: dict[Ticket, tuple[type, int]] = {}
+        self.held: dict[Ticket, Operation] = {}
+        self.delayed = 0
+        self._application = application
+        self._group_without_c = _NOBODY
+        self._used_bytes: dict[type, int] = {}
+        self._held_paths: set[bytes] = set()
+
+    @property
+    def c_members(self) -> frozenset[Member]:
+        """The other members that have sent no extension message, and are not in the fsync group."""
+        application = self._application
+        group = application.members
+        if group is self._group_without_c or self.fsync_members is None:
+            return _NOBODY
+        ours = application.extension_senders
+        others = group.difference(ours, self.fsync_members(), [application.me])
+        if not others:
+            self._group_without_c = group
+        return others
+
+    def admit(self, ticket: Ticket, operation: Operation, is_new: bool) -> bool:
+        """Count a change as outstanding and return true, or else hold it."""
+        kind, paths = type(operation), [operation.path]
+        if isinstance(operation, Rename):
+            paths.append(operation.target)
+        used_bytes = self._used_bytes.get(kind, 0)
+        nodes = len(self._application.members) - len(self.c_members)
+        # Changes name their file by its path, so those of one path must stay in order.
+        if used_bytes * nodes >= WINDOW_BYTES or not self._held_paths.isdisjoint(paths):
+            self.held[ticket] = operation
+            self._held_paths.update(paths)
+            self.delayed += is_new
+            return False
+        entry = self._application.memdb.tree.find(operation.path)
+        end = operation.offset + len(operation.data) if isinstance(operation, Write) else 0
+        size_bytes = ROW_BYTES + max(end, 0 if entry is None else entry.size)
+        self.outstanding[ticket] = kind, size_bytes
+        self._used_bytes[kind] = used_bytes + size_bytes
+        return True
+
+    def release(self, tickets: Iterable[Ticket]) -> None:
+        """Free the room of outstanding changes."""
+        for ticket in tickets:
+            kind, size_bytes = self.outstanding.pop(ticket)
+            self._used_bytes[kind] -= size_bytes
+
+    def take_held(self) -> dict[Ticket, Operation]:
+        """Remove and return the held changes."""
+        held, self.held, self._held_paths = self.held, {}, set()
+        return held

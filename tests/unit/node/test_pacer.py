@@ -1,0 +1,190 @@
+"""The pace keeps the backlog of a C daemon short, and delays nothing without one.
+
+The storage is real. Its thread is simulated, and takes ``commit_s`` for each transaction.
+"""
+
+from contextlib import asynccontextmanager
+from errno import EACCES
+from functools import partial
+
+import pytest
+import trio
+
+from pmxcfs.errors import OperationError
+from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.node import driver as driver_module
+from pmxcfs.node import pacer
+from pmxcfs.node.driver import Driver, Wiring
+from pmxcfs.node.storage_lifecycle import open_storage
+from pmxcfs.replication import wire
+from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.replication.replica import QuorumChanged, Replica
+from pmxcfs.storage import disk_health, writer
+from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write, encode_operation
+from tests.support.crashed_state import options_for
+from tests.unit.node.scene import ME, NOW_S, OTHER
+
+THIRD = Member(NodeId(3), Pid(303))
+MEMBERS = (ME, OTHER, THIRD)
+SMALL, LARGE = Write(b"small", 0, b"x"), Write(b"large", 2**18, b"x")
+LOCK, STATUS = b"priv/lock/ha", b"ha/manager_status"
+
+
+class Scene:
+    """A node in a group of three, whose messages are delivered at once."""
+
+    def __init__(self, stored, ours):
+        self.commit_s = self.done = 0
+        self.database = stored.database
+        replica = Replica(stored.memdb, node_name="node1", standalone=False)
+        self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
+        self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: ours)
+        self.driver.wiring = Wiring(self, pacer=self.pacer)
+
+    def multicast(self, data):
+        is_state = data[0] == wire.MessageType.STATE  # the others have the same tree
+        self.driver.feed([Delivered(each, data) for each in MEMBERS[: 1 + 2 * is_state]])
+
+    def multicast_all(self, messages):
+        assert not list(messages)
+
+    async def in_thread(self, call, thread):
+        mark = self.database.mark
+        call()
+        await trio.sleep((self.database.mark - mark) * self.commit_s)
+
+    async def keep_writing(self, *operations):
+        while True:
+            await self.timed(*operations)
+            self.done += len(operations)
+            await trio.sleep(0.001)
+
+    async def timed(self, *operations):
+        began_s = trio.current_time()
+        for operation in operations:
+            await self.driver.submit(operation)
+        return trio.current_time() - began_s
+
+
+@pytest.fixture
+def running(monkeypatch, tmp_path):
+    @asynccontextmanager
+    async def run(commit_s, ours=()):
+        for module in (pacer, driver_module, writer, disk_health):
+            monkeypatch.setattr(module, "monotonic", trio.current_time)
+        (tmp_path / "state").mkdir()
+        with open_storage(options_for(tmp_path / "state")) as stored:
+            scene = Scene(stored, ours)
+            driver = scene.driver
+            monkeypatch.setattr(writer, "in_thread", scene.in_thread)
+            async with trio.open_nursery() as nursery:
+                await nursery.start(stored.storage.run, driver.follow_disk, pytest.fail)
+                nursery.start_soon(stored.storage.progress.watch, driver.end_overdue)
+                nursery.start_soon(scene.pacer.run, driver.release_paced)
+                joined = ConfigurationChange(MEMBERS, joined=MEMBERS)
+                driver.feed([Connected(ME), QuorumChanged(True), joined])
+                await scene.timed(*map(Mkdir, (b"ha", b"priv", b"priv/lock", LOCK)))
+                await scene.timed(*map(Create, (SMALL.path, LARGE.path, STATUS)))
+                await trio.sleep(1)
+                scene.start, scene.commit_s = nursery.start_soon, commit_s
+                yield scene
+                nursery.cancel_scope.cancel()
+
+    return run
+
+
+@pytest.mark.parametrize("writers", [1, 5])
+@pytest.mark.parametrize(
+    "operations",
+    [[SMALL], [LARGE], [SetMtime(LOCK, NOW_S + 1)]],
+    ids=["small", "large", "renewals without a pause"],
+)
+async def test_writers_get_about_half_of_what_a_c_daemon_on_this_disk_could_store(
+    running, autojump_clock, operations, writers
+):
+    async with running(0.02) as scene:
+        for _ in range(writers):
+            scene.start(scene.keep_writing, *operations)
+        await trio.sleep(8)
+        assert 0.4 < scene.done * 0.02 / 8 < 0.7
+
+
+async def test_taking_and_releasing_locks_is_paced(running, autojump_clock):
+    async with running(0.01) as scene:
+        assert await scene.timed(*150 * [Delete(LOCK), Mkdir(LOCK)]) > 3
+
+
+async def test_an_ordinary_save_does_not_wait(running, autojump_clock):
+    async with running(0.1) as scene:
+        save = Create(b"new"), Write(b"new", 0, bytes(2000)), Rename(b"new", SMALL.path)
+        assert await scene.timed(Mkdir(LOCK + b"2"), *save, Delete(LOCK + b"2")) == 0
+
+
+async def test_ha_and_a_rename_pass_the_waiting_writers_of_which_none_times_out(
+    running, autojump_clock
+):
+    async with running(0.5) as scene:
+        for _ in range(50):
+            scene.start(scene.keep_writing, LARGE)
+        for second in range(1, 5):
+            await trio.sleep(15)
+            assert await scene.timed(SetMtime(LOCK, NOW_S + second), Write(STATUS, 0, b"x")) == 0
+            assert await scene.timed(Create(b"new"), Rename(b"new", SMALL.path)) == 0
+        assert scene.done > 40
+
+
+async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
+    async with running(0.1) as scene:
+        await scene.timed(LARGE)
+        scene.driver.begin(LARGE, lambda result: None)
+        await scene.timed(Rename(SMALL.path, LARGE.path))
+        await trio.sleep(5)
+        assert scene.driver.replica.memdb.tree.find(LARGE.path).size == 0
+
+
+async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
+    async with running(10_000) as scene:
+        waits_s = [await scene.timed(LARGE) for _ in range(20)]
+        assert max(waits_s) <= 5
+        assert max(waits_s[2:]) == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("sender", "transactions"), [(OTHER, 21), (THIRD, 1)])
+async def test_changes_of_other_paced_nodes_count_but_not_those_of_c_daemons(
+    running, autojump_clock, sender, transactions
+):
+    async with running(0.01, ours=[OTHER]) as scene:
+        (subtype, payload), mark = encode_operation(SMALL), scene.database.mark
+        header = partial(wire.encode_normal, subtype, 1, NOW_S)
+        await scene.timed(SMALL)
+        scene.driver.feed([Delivered(sender, header(count) + payload) for count in range(1, 21)])
+        await trio.sleep(1)
+        assert scene.database.mark - mark == transactions
+
+
+async def test_nothing_is_delayed_if_no_member_is_a_c_daemon(running, autojump_clock):
+    async with running(1, ours=[OTHER]) as scene:
+        waiting = wire.encode_extension(wire.MessageType.WAITING, 1, NOW_S, b"\0")
+        scene.driver.feed([Delivered(THIRD, waiting)])
+        assert await scene.timed(*50 * [LARGE]) == 0
+
+
+async def test_a_held_change_is_refused_at_once_when_quorum_is_lost(running, autojump_clock):
+    async with running(1) as scene:
+        results = []
+        await scene.timed(LARGE)
+        scene.driver.begin(LARGE, results.append)
+        assert not results
+        scene.driver.feed([QuorumChanged(False)])
+        assert results == [-EACCES]
+        with pytest.raises(OperationError):
+            await scene.timed(SMALL)
+
+
+async def test_the_held_change_of_an_interrupted_caller_is_never_sent(running, autojump_clock):
+    async with running(1) as scene:
+        await scene.timed(LARGE)
+        with trio.move_on_after(0.1):
+            await scene.timed(SMALL)
+        await scene.timed(SetMtime(SMALL.path, 1))
+        assert scene.driver.replica.memdb.tree.find(SMALL.path).size == 0
