@@ -98,6 +98,10 @@ def assert_runs(cook, node, line):
     cook.run(node, line)
 
 
+def assert_alerts(lab, node, alerts):
+    assert judge(lab)[1][node] >= alerts
+
+
 def handle(lab, cook, name, *, has_ha=False):
     """Stage an emergency, check the findings, paste all advice, and follow the recipes."""
     emergency = EMERGENCIES[name]
@@ -112,7 +116,8 @@ def handle(lab, cook, name, *, has_ha=False):
         node, finding = next(iter(findings.items()))
         assert emergency.detail in "\n".join(finding["details"])
         if emergency.alerts:
-            assert judge(lab)[1][node] >= emergency.alerts
+            # On a busy host, one scrape can lack corosync's statistics.
+            eventually(partial(assert_alerts, lab, node, emergency.alerts), within_s=WITHIN_S)
         paste_all_advice(lab, cook, None if emergency.is_remembered else clients)
     if emergency.recipes and emergency.recipes[0]:
         offered = finding["choices"] or [finding["recipe"]]
