@@ -52,7 +52,7 @@ Table = dict[str, dict[str, float]]
 
 
 def _rates(programs: Programs, setting: fs.Setting, scale: float, turns: int) -> Table:
-    labels = READS | CHANGES
+    labels = CHANGES if setting.is_corosync_apart else READS | CHANGES
     with ExitStack() as stack:
         labs = {
             who: stack.enter_context(fs.running(setting, each)) for who, each in programs.items()
@@ -117,6 +117,8 @@ def main() -> None:
     with fs.awake_processors():
         rates = _rates(programs, fs.Setting("standalone", 1), 1.0, turns)
         rates |= _rates(programs, fs.Setting("two nodes", 2, True), 0.3, turns)
+        apart = fs.Setting("two nodes, corosync apart", 2, is_corosync_apart=True)
+        rates |= _rates(programs, apart, 0.3, turns)
     costs = _typical_load(programs, seconds=60) | footprints
 
     head = [f"| | {C_DAEMON} | pyfuse3 | ratio | lowlevel | ratio |", "|---|---|---|---|---|---|"]

@@ -26,6 +26,7 @@ from pathlib import Path
 
 from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.plan import make_plan
+from pmxcfs_lab.provider import Service
 
 from bench import fs_load
 from bench.goals import GOALS
@@ -48,6 +49,8 @@ class Setting:
 
     Attributes:
         has_own_processors: whether each node, with its corosync, has one processor for itself.
+        is_corosync_apart: whether all corosyncs share one processor, and everything else another.
+            On a real host, corosync does not preempt the daemon either.
         sync_ms: how long each sync of the disk takes.
         workloads: the workloads to run; if empty, all that need no pause.
     """
@@ -57,6 +60,7 @@ class Setting:
     has_own_processors: bool = False
     sync_ms: int = 0
     workloads: tuple[str, ...] = ()
+    is_corosync_apart: bool = False
 
 
 SETTINGS = (
@@ -186,6 +190,8 @@ def running(setting: Setting, binary: str | None) -> Iterator[Measure]:
         program = [sys.executable, "-c", LOAD.read_text()]
         if setting.has_own_processors:
             program = ["taskset", "--cpu-list", str(give_processors(lab)["node1"]), *program]
+        if setting.is_corosync_apart:
+            program = ["taskset", "--cpu-list", str(set_corosync_apart(lab)), *program]
 
         def measure(scale: float, workloads: Sequence[str]) -> Rows:
             output = lab.run("node1", *program, str(scale), *workloads, timeout_s=RUN_S_MAX)
@@ -202,9 +208,21 @@ def give_processors(lab: Lab) -> dict[str, int]:
         raise SystemExit(f"This machine has fewer than {len(lab.plan.names)} processors.")
     for node, processor in processors.items():
         for state in lab.services(node).values():
-            numbers = (str(processor), str(state["pid"]))
-            lab.run(node, "taskset", "--all-tasks", "--cpu-list", "--pid", *numbers)
+            _pin(lab, node, state["pid"], processor)
     return processors
+
+
+def set_corosync_apart(lab: Lab) -> int:
+    """Pin all corosyncs to the first CPU, and all daemons to the last; return the last."""
+    processors = sorted(os.sched_getaffinity(0))
+    for node in lab.plan.names:
+        for service, state in lab.services(node).items():
+            _pin(lab, node, state["pid"], processors[0 if service == Service.COROSYNC else -1])
+    return processors[-1]
+
+
+def _pin(lab: Lab, node: str, pid: object, processor: int) -> None:
+    lab.run(node, "taskset", "--all-tasks", "--cpu-list", "--pid", str(processor), str(pid))
 
 
 def _medians(turns: list[Rows]) -> Rows:
