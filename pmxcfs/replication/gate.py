@@ -50,7 +50,7 @@ CALLERS_MAX = 512
 WAITING_BYTES_MAX = 64 * 1024 * 1024
 """Each waiting request uses memory, and one of the kernel's slots, which reads need too."""
 
-OVERLOAD_LOG_PERIOD_S: Final = 60.0
+OVERLOAD_LOG_PERIOD_S: Final = 60
 
 
 class Gate:
