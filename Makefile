@@ -212,7 +212,7 @@ MACHINE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring openssh
 e2e-machines: setup ## run the part of make test-machines that tests the lab
 	@$(MACHINE_TOOLS)
 	@cd examples/ansible && ../../$(BIN)/pytest -p no:cacheprovider --pmxcfs-evidence=$(CURDIR)/build/evidence
-	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py tests/e2e/test_provider_contract.py
+	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py tests/e2e/test_provider_contract.py $(ARGS)
 
 deb-test-quick: setup ## run the part of make test-machines that tests the package
 	@$(MACHINE_TOOLS)

@@ -68,6 +68,29 @@ def test_a_failed_step_fails_the_run_and_later_steps_still_run(start, tmp_path, 
     assert "test-slow" in steps_in(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("tests", "second_run", "is_forgiven"),
+    [
+        (["e2e/test_a.py::test_x[1]", "fuse/test_b.py::test_y"], "echo = 2 passed", True),
+        (["e2e/test_a.py::test_x"], "false", False),
+        (["e2e/test_a.py::test_x"], "echo = 9 deselected", False),
+        (["e2e/test_a.py::test_x"], "mkdir once && echo = 1 passed", False),
+        (["e2e/test_a.py::test_x", "unit/test_b.py::test_y"], "echo = 2 passed", False),
+        (["fuse/test_races.py::test_x"], "echo = 1 passed", False),
+        (["e2e/test_a.py"], "echo = 1 passed", False),
+        ([f"e2e/test_a.py::test_{name}" for name in "wxyz"], "echo = 4 passed", False),
+    ],
+)
+def test_only_a_few_tests_of_real_daemons_may_be_flaky(
+    start, capfd, tests, second_run, is_forgiven
+):
+    lines = [*(f"FAILED tests/{each} - why" for each in tests), "= 1 failed, 5 passed in 2.5s ="]
+    first_run = "".join(f"echo '{line}'; " for line in lines) + "false"
+    action = f'if [ -z "$2" ]; then {first_run}; else {second_run}; fi'
+    assert start("e2e", target="e2e-compiled", action=action).wait() == (not is_forgiven)
+    assert bool(re.search("FLAKY: .*: test_x test_y", capfd.readouterr().out)) == is_forgiven
+
+
 def test_a_run_can_be_repeated_in_the_same_checkout(start):
     for _ in range(2):
         assert start("lab", target="--fuse-binding", action="mkdir build/lab-report").wait() == 0
