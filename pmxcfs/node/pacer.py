@@ -70,6 +70,7 @@ class Pacer:
             with trio.move_on_after(COMMIT_DELAY_S):
                 await self._is_awaited.wait()
             tickets, self._answered, self._has_answered = self._answered, set(), trio.Event()
+            self._pace.is_storing = True
             await self._wait_for_commit()
             passed_s = monotonic() - self.released_s
             worked_s, counted_s = min(progress.busy_s - counted_s, passed_s), progress.busy_s

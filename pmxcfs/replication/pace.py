@@ -4,7 +4,7 @@ corosync queues messages for a slow member without limit, and that member's lock
 the same queue. A C daemon acknowledges nothing. It is safe for its peers because it waits for its
 own database, in which each change is a transaction. So while one is a member, this node does the
 same work (``node/pacer.py``), and only a few of its changes may be *outstanding*: sent, but not
-stored yet. That is a sliding window, in which the local database gives the acknowledgements.
+stored yet. That is a window, in which the local database gives the acknowledgements.
 
 Each kind of operation has its own window. While a rename waits, the kernel locks its directory, and
 HA cannot renew a lock below it. So it must not queue behind the writes.
@@ -34,6 +34,8 @@ class Pace:
         fsync_members: returns the members of the fsync group, which the C daemon never joins.
             Nothing is paced until a ``Pacer`` has set it.
         outstanding: the kind and the size of each change.
+        is_storing: whether the database works or rests. Each window then takes only one change:
+            a busy writer would compete with that thread for the GIL, which slows both.
         delayed: how many changes have been held since the start.
     """
 
@@ -42,6 +44,7 @@ class Pace:
         self.outstanding: dict[Ticket, tuple[type, int]] = {}
         self.held: dict[Ticket, Operation] = {}
         self.delayed = 0
+        self.is_storing = False
         self._application = application
         self._group_without_c = _NOBODY
         self._used_bytes: dict[type, int] = {}
@@ -67,8 +70,9 @@ class Pace:
             paths.append(operation.target)
         used_bytes = self._used_bytes.get(kind, 0)
         nodes = len(self._application.members) - len(self.c_members)
+        is_full = used_bytes > 0 if self.is_storing else used_bytes * nodes >= WINDOW_BYTES
         # Changes name their file by its path, so those of one path must stay in order.
-        if used_bytes * nodes >= WINDOW_BYTES or not self._held_paths.isdisjoint(paths):
+        if is_full or not self._held_paths.isdisjoint(paths):
             self.held[ticket] = operation
             self._held_paths.update(paths)
             self.delayed += is_new
@@ -82,6 +86,7 @@ class Pace:
 
     def release(self, tickets: Iterable[Ticket]) -> None:
         """Free the room of outstanding changes."""
+        self.is_storing = False
         for ticket in tickets:
             kind, size_bytes = self.outstanding.pop(ticket)
             self._used_bytes[kind] -= size_bytes
