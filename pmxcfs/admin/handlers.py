@@ -9,9 +9,9 @@ import json
 import os
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from pathlib import Path
+from threading import get_native_id
 from typing import Any
 
 import trio
@@ -36,6 +36,7 @@ from pmxcfs.options import BACKUP_STAMP_NAME, BACKUP_TIMER
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.logging import is_debug_on, set_debug
 from pmxcfs.process.mountpoint import FOUND_PREFIX
+from pmxcfs.process.procfs import needs_only_cpu
 from pmxcfs.status.values import Table
 from pmxcfs.storage.kept.merge_bases import read_metadata
 from pmxcfs.storage.logs import left_out_logs
@@ -44,6 +45,9 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 
 DISK_WAIT_S_MAX = 1.0
 """The timeout for inspecting the database's files, after which the disk counts as unresponsive."""
+
+BUSY_WAITS_MAX = 3
+"""How many such timeouts an inspection gets that only lacks a processor."""
 
 STATISTICS_WAIT_S_MAX = 1.0
 
@@ -67,6 +71,7 @@ class AdminHandlers:
     def __init__(self, components: Components) -> None:
         self._components = components
         # A hanging disk blocks no more threads than this, however often it is queried.
+        self._inspector = 0  # the thread that last began to inspect the disk
         self._disk_limiter = trio.CapacityLimiter(2)
         self._corosync_limiter = trio.CapacityLimiter(1)
         self._statistics: Statistics | None = None
@@ -188,10 +193,30 @@ class AdminHandlers:
         components, replica = self._components, self._components.driver.replica
         entry = replica.memdb.tree.find(COROSYNC_CONF)
         text = None if entry is None else entry.data
-        inspect_disk = partial(_inspect_disk, components, text, merged_checksums(replica))
-        with trio.move_on_after(DISK_WAIT_S_MAX), suppress(OSError):
-            return await in_thread(inspect_disk, abandon_on_cancel=True, limiter=self._disk_limiter)
-        return DiskSnapshot()
+        merged, snapshot = merged_checksums(replica), DiskSnapshot()
+
+        def inspect_disk() -> DiskSnapshot:
+            self._inspector = get_native_id()
+            return _inspect_disk(components, text, merged)
+
+        async def give_up(scope: trio.CancelScope) -> None:
+            nonlocal snapshot
+            for _ in range(BUSY_WAITS_MAX):
+                await trio.sleep(DISK_WAIT_S_MAX)
+                if not needs_only_cpu(self._inspector):
+                    break
+            else:
+                snapshot = DiskSnapshot(answers=True)  # the disk is not to blame
+            scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(give_up, nursery.cancel_scope)
+            with suppress(OSError):
+                snapshot = await in_thread(
+                    inspect_disk, abandon_on_cancel=True, limiter=self._disk_limiter
+                )
+            nursery.cancel_scope.cancel()
+        return snapshot
 
     async def _values(self, request: Request) -> Reply:
         tables = self._components.status.node.status.tables()

@@ -135,7 +135,6 @@ def _health(state: NodeReport) -> Families:
             "not responding.",
             database["free_bytes"],
         )
-    if database["answers"]:
         unmerged = [tree for tree in state.get("lost_trees", ()) if not tree["is_merged"]]
         yield Gauge(
             "pmxcfs_unmerged_trees",

@@ -7,6 +7,7 @@ This runs while files are written, so mypyc compiles the module for speed.
 
 import os
 import time
+from _thread import get_native_id
 
 PROC = "/proc"
 
@@ -24,7 +25,7 @@ def identity_of(processes: str, number: int) -> Identity:
     is gone. ``processes`` is the path of /proc. This function never blocks.
     """
     name, _, rest = read_proc(f"{processes}/{number}/stat").decode(errors="replace").rpartition(")")
-    fields = rest.split()  # see proc(5)
+    fields = rest.split(None, 20)  # see proc(5)
     return (name.partition("(")[2], fields[3], fields[19]) if fields else ()
 
 
@@ -66,10 +67,28 @@ def audit_id_of(processes: str, pid: int, name: str) -> int | None:
 def read_proc(path: str) -> bytes:
     """Return the first 4096 bytes of a file in /proc; empty if it cannot be read."""
     try:
-        with open(path, "rb", buffering=0) as file:  # noqa: PTH123  # a Path doubles the cost
-            return file.read(4096)
+        descriptor = os.open(path, os.O_RDONLY)  # a file object doubles the cost
     except OSError:
         return b""
+    try:
+        content = os.read(descriptor, 4096)
+    except OSError:
+        content = b""
+    os.close(descriptor)
+    return content
+
+
+def needs_only_cpu(thread: int) -> bool:
+    """Whether another thread of this process runs, or only waits for a processor or the GIL.
+
+    A thread that waits for the GIL is in ``futex`` with a timeout, which is the fourth argument.
+    """
+    if thread == get_native_id():
+        return False
+    task = f"{PROC}/self/task/{thread}"
+    before, call = read_proc(f"{task}/wchan"), read_proc(f"{task}/syscall").split()
+    is_in_futex = b"futex" in before + read_proc(f"{task}/wchan")
+    return call == [b"running"] or (is_in_futex and len(call) > 4 and call[4] != b"0x0")
 
 
 def state_of(pid: int) -> str:

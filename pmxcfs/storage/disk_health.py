@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
+from threading import get_native_id
 from time import monotonic
 
 import trio
@@ -9,6 +10,7 @@ import trio
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.log import get_logger
 from pmxcfs.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
+from pmxcfs.process.procfs import needs_only_cpu
 
 log = get_logger("database")
 
@@ -45,8 +47,9 @@ class DiskProgress:
         self._failures = 0
         self._has_grace = True
         # The checks that the running call has outlasted. A clock would also count the time in
-        # which this process was suspended.
+        # which this process was suspended, or lacked a processor.
         self._checks: int | None = None
+        self._thread = 0
         self._call_began = trio.Event()
 
     def add(self) -> None:
@@ -73,8 +76,8 @@ class DiskProgress:
             self._call_began.set()
 
     def note_response(self) -> None:
-        """Record that the running call makes progress. Its thread calls this."""
-        self._checks = 0
+        """Record that the running call has begun, or makes progress. Its thread calls this."""
+        self._checks, self._thread = 0, get_native_id()
 
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
@@ -130,7 +133,7 @@ class DiskProgress:
                 await self._call_began.wait()
             self._call_began = trio.Event()
             await trio.sleep(CHECK_PERIOD_S)
-            if self._checks is not None:
+            if self._checks is not None and not needs_only_cpu(self._thread):
                 self._checks += 1
             was_silent, is_silent = is_silent, self.silent_s >= DISK_DELAY_S_NORMAL
             if was_silent and not is_silent:

@@ -464,10 +464,14 @@ class Writer:
         began_s = monotonic()
         self.progress.note_call(is_running=True)
         try:
-            await in_thread(call, thread=self._disk_thread)
+            await in_thread(partial(self._in_disk_thread, call), thread=self._disk_thread)
         finally:
             self.progress.note_call(is_running=False)
             self.progress.busy_s += monotonic() - began_s
+
+    def _in_disk_thread(self, call: Callable[[], None]) -> None:
+        self.progress.note_response()
+        call()
 
     def _announce(self) -> None:
         self._wake()

@@ -301,3 +301,14 @@ async def test_times_are_right_after_the_clock_was_set(tmp_path, monkeypatch, st
     assert state["now_s"] == NOW_S + step_s
     assert 0 <= state["now_s"] - state["started_s"] < 60
     assert 0 <= state["now_s"] - state["quorum"]["since_s"] < 60
+
+
+async def test_a_busy_processor_is_not_blamed_on_the_disk(node, monkeypatch):
+    async def starve(*arguments, **options):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(answers_module, "DISK_WAIT_S_MAX", 0.01)
+    monkeypatch.setattr(answers_module, "in_thread", starve)
+    monkeypatch.setattr(answers_module, "needs_only_cpu", lambda thread: True)
+    database = (await node.ask("status"))["status"]["database"]
+    assert (database["answers"], database["size_bytes"]) == (True, None)
