@@ -184,8 +184,8 @@ class RequestRunner:
 
         Also raise the priority of this thread for a short time.
         """
-        self._loop.raise_priority()
         if not self._is_check_scheduled:
+            self._loop.raise_priority()
             self._is_check_scheduled = True
             self._loop.call_later(CHECK_PERIOD_S, self._check_pending)
 

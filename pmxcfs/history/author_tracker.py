@@ -137,6 +137,12 @@ class AuthorTracker:
         else:
             self.lock_holders[path] = caller.holder
 
+    def note_renewal(self, path: bytes, process: int) -> None:
+        """Like ``note_lock``, but skip the lookup if the known holder has refreshed its lock."""
+        holder = self.lock_holders.get(path)
+        if holder is None or holder.pid != process:
+            self.note_lock(path, process)
+
     def _caller_of(self, process: int) -> Caller:
         caller, now_s = self._by_process.get(process), monotonic()
         if caller is None or now_s - caller.seen_s >= IDENTITY_CACHE_S:

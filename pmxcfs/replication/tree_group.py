@@ -4,7 +4,6 @@ Source: docs/protocol/replication.md, "Configuration tree messages" and "Synchro
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from enum import Enum, auto
 from errno import EFBIG, EIO
 
@@ -250,11 +249,13 @@ class TreeApplication(Application):
         elif kind == wire.MessageType.ECHO and chain.is_open:
             if sender != self.me:  # a member only sends ECHO while it is in sync
                 return past.note_caught_up(sender.node_id)
-            with suppress(ProtocolError):
+            try:
                 era, version = wire.decode_echo(payload)
-                if era == chain.era and self.is_quorate:
-                    past.absences.confirm(version)
-                    return self.claims.answer((era, version), self.memdb.tree)
+            except ProtocolError:
+                return ()
+            if era == chain.era and self.is_quorate:
+                past.absences.confirm(version)
+                return self.claims.answer((era, version), self.memdb.tree)
         return ()
 
     def state(self) -> bytes:

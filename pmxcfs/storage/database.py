@@ -391,9 +391,11 @@ class Database:
             self._connection, self._is_writable, self._data_version = connection, True, None
 
     def _execute(self, statement: str, values: Row = ()) -> list[Row]:
-        with self._storage_errors():
+        try:
             # apsw would finish a statement with unread rows while it holds the GIL.
             return self._connection.execute(statement, values).fetchall()
+        except apsw.Error as error:
+            raise self._error_of(error) from error
 
     @contextmanager
     def _storage_errors(self) -> Iterator[None]:

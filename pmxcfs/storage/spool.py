@@ -75,6 +75,7 @@ class Spool:
         self.last_mark: int | None = None
         self._path = path
         self._name = os.fspath(path)
+        self._directory, self._temporary = path.parent, f"{path}.new"
         self._header = [MAGIC, *_record(OWNER, [os.urandom(_WRITER_BYTES), bytes(database)])]
         self._descriptor = self._inode = -1
         self._size_bytes = self._size_bytes_max = 0
@@ -110,16 +111,17 @@ class Spool:
 
     def rewrite(self, effects: Sequence[Effect]) -> None:
         """Replace all records atomically. After an error, the old file stays in use."""
-        temporary, descriptor = Path(f"{self._name}.new"), -1
+        temporary, descriptor = self._temporary, -1
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            self._path.parent.mkdir(0o750, exist_ok=True)
+            if not os.access(self._directory, os.F_OK):  # this runs after each transaction
+                self._directory.mkdir(0o750, exist_ok=True)
             descriptor = os.open(temporary, flags, 0o600)
             size_bytes = _write(descriptor, [*self._header, *_encode(effects)])
-            temporary.rename(self._path)
+            os.rename(temporary, self._name)  # noqa: PTH104
         except OSError as error:
             with suppress(OSError):
-                temporary.unlink()
+                Path(temporary).unlink()
             self._warn(error)
         else:
             descriptor, self._descriptor = self._descriptor, descriptor
