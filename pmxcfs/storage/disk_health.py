@@ -49,7 +49,7 @@ class DiskProgress:
         # The checks that the running call has outlasted. A clock would also count the time in
         # which this process was suspended, or lacked a processor.
         self._checks: int | None = None
-        self._thread = 0
+        self._thread_id = 0
         self._call_began = trio.Event()
 
     def add(self) -> None:
@@ -77,7 +77,7 @@ class DiskProgress:
 
     def note_response(self) -> None:
         """Record that the running call has begun, or makes progress. Its thread calls this."""
-        self._checks, self._thread = 0, get_native_id()
+        self._checks, self._thread_id = 0, get_native_id()
 
     def note_failure(self, error: TemporaryStorageError, *, has_grace: bool = True) -> None:
         """Record a failed update of the database. Without grace, changes are refused at once."""
@@ -133,7 +133,7 @@ class DiskProgress:
                 await self._call_began.wait()
             self._call_began = trio.Event()
             await trio.sleep(CHECK_PERIOD_S)
-            if self._checks is not None and not needs_only_cpu(self._thread):
+            if self._checks is not None and not needs_only_cpu(self._thread_id):
                 self._checks += 1
             was_silent, is_silent = is_silent, self.silent_s >= DISK_DELAY_S_NORMAL
             if was_silent and not is_silent:
