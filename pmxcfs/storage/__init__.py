@@ -17,6 +17,7 @@ place         file                     has a change                 survives
 **Writing** (``writer.py``). ``commit`` appends to the spool and the backlog. A loop *seals* the
 backlog, commits it in a thread, and lets the spool drop it. So the database always has the tree of
 one moment. ``disk_health.py`` says when it is so far behind that this node must refuse changes.
+Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 
 **Recovery** (``crash_recovery.py``). At each seal the spool notes a *fingerprint* of all rows::
 
