@@ -10,6 +10,7 @@ if a program meets an error that the control does not have.
 
 import argparse
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -30,6 +31,7 @@ from pmxcfs_lab.plan import Options, make_plan
 
 from bench.fs import program_with
 from bench.slow_disk import SlowDisk
+from pmxcfs.storage.schema import CREATE_TABLE
 
 CLIENT = Path(__file__).with_name("writers_client.pl")
 RENEWAL_S_MAX, AGENT_PAUSE_S, SLOWDOWN_MAX = 10.0, 1.0, 3.0
@@ -53,6 +55,7 @@ class Case:
     folder: str = "."
     is_locked: bool = False
     disk: str = "fast"
+    page_bytes: int = 4096  # of a database that a C daemon has created; ours have 1024
 
 
 NAMED = {
@@ -84,6 +87,7 @@ def draw(seed: int) -> Case:
         folder=chance.choice((".", "priv")),
         is_locked=chance.random() < 0.5,
         disk=chance.choice(DISKS),
+        page_bytes=chance.choice((1024, 4096)),
     )
 
 
@@ -156,7 +160,7 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
     for each in writers:
         each.input.write(b"\n")
     time.sleep(seconds)
-    while time.monotonic() < began_s + (SLOWDOWN_MAX + 0.5) * seconds and any(
+    while time.monotonic() < began_s + SLOWDOWN_MAX * seconds and any(
         len(times) < count for times, count in zip(writes_s(), counts, strict=False)
     ):
         time.sleep(0.5)
@@ -169,10 +173,21 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
     return Result(written_s, max(rounds_s) - AGENT_PAUSE_S, errors)
 
 
-def _measure(case: Case, daemon: str | None, seconds: float, counts: list[int]) -> Result:
+def _with_page_size(daemon: str, page_bytes: int, folder: Path) -> str:
+    """Return a program that creates an empty database, and then runs the daemon."""
+    sql = shlex.quote(f"PRAGMA page_size = {page_bytes}; {CREATE_TABLE}")
+    create = f"sqlite3 /var/lib/pve-cluster/config.db {sql}"
+    (program := folder / "pmxcfs").write_text(f'#!/bin/sh -e\n{create}\nexec {daemon} "$@"\n')
+    program.chmod(0o755)
+    return str(program)
+
+
+def _measure(case: Case, daemon: str, seconds: float, counts: list[int]) -> Result:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         disk = SlowDisk(folder, SYNC_MS).environment if case.disk == "slow syncs" else {}
+        if daemon != os.environ["PMXCFS_REFERENCE"]:
+            daemon = _with_page_size(daemon, case.page_bytes, folder)
         daemons = case.ours * [daemon] + (case.nodes - case.ours) * [os.environ["PMXCFS_REFERENCE"]]
         programs = {f"node{at}": program_with([], disk, each) for at, each in enumerate(daemons, 1)}
         binaries = {node: each for node, each in programs.items() if each}
@@ -182,23 +197,31 @@ def _measure(case: Case, daemon: str | None, seconds: float, counts: list[int]) 
         return _run_programs(lab, case, seconds, counts)
 
 
-def judge(case: Case, seconds: float, daemon: str | None = None) -> tuple[str, list[str]]:
+def _time_for(count: int, times_s: list[float], ended_s: float) -> float:
+    """Return when a number of writes was reached, or would have been."""
+    done = min(count, len(times_s))
+    if done == count:
+        return times_s[done - 1]
+    return ended_s * count / done if done else inf
+
+
+def judge(case: Case, seconds: float, daemon: str) -> tuple[str, list[str]]:
     """Run a case and its control. Return the figures, and the rules that it has broken."""
     control = _measure(case, os.environ["PMXCFS_REFERENCE"], seconds, [])
     counts = [len(times) for times in control.writes_s]
     mixed = _measure(case, daemon, seconds, counts)
-    slowdown = max(
-        ours[max(count, 1) - 1] / seconds if len(ours) >= max(count, 1) else inf
-        for ours, count in zip(mixed.writes_s, counts, strict=True)
-    )
+    slowdowns = [
+        _time_for(max(count, 1), times_s, SLOWDOWN_MAX * seconds) / seconds
+        for times_s, count in zip(mixed.writes_s, counts, strict=True)
+    ]
     failures = [] if control.errors else sorted(mixed.errors)
     if mixed.renewal_s > max(RENEWAL_S_MAX, control.renewal_s):
         failures.append("a renewal was late")
-    if slowdown > SLOWDOWN_MAX:
+    if max(slowdowns) > SLOWDOWN_MAX:
         failures.append("a writer was too slow")
     figures = (
-        f"{sum(map(len, mixed.writes_s))} writes (control: {sum(counts)}), {slowdown:.1f} times "
-        f"the control's time, renewals within {mixed.renewal_s:.1f} s ({control.renewal_s:.1f} s)"
+        f"{' '.join(f'{each:.1f}' for each in slowdowns)} times the control's time for its "
+        f"{sum(counts)} writes, renewals within {mixed.renewal_s:.1f} s ({control.renewal_s:.1f} s)"
     )
     return figures, failures
 
@@ -208,7 +231,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make bench-writers", description=__doc__)
     parser.add_argument("cases", nargs="*", default=[*NAMED, *map(str, range(1, 11))])
     parser.add_argument("--seconds", type=float, default=20, help="how long the control writes")
-    parser.add_argument("--daemon", help="another pmxcfs to judge, such as an earlier release")
+    parser.add_argument(
+        "--daemon",
+        default=str(Path(sys.executable).with_name("pmxcfs")),
+        help="another pmxcfs to judge, such as an earlier release",
+    )
     wanted = parser.parse_args()
     if unknown := [name for name in wanted.cases if name not in NAMED and not name.isdecimal()]:
         parser.error(f"{unknown[0]} is neither a seed nor one of: {', '.join(NAMED)}")

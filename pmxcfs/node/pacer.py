@@ -1,8 +1,8 @@
 """Does a C daemon's work for the changes that ``pmxcfs.replication.pace`` counts as outstanding.
 
 Each becomes a transaction of its own. So does each change of another paced node in the meantime,
-since a C daemon has to store them all. The database then rests for as long as it has worked, which
-leaves room for C daemons with slower disks, and for their own changes.
+since a C daemon has to store them all. The database then rests half as long as it has worked,
+which leaves room for C daemons with slower disks, and for their own changes.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -74,7 +74,7 @@ class Pacer:
             await self._wait_for_commit()
             passed_s = monotonic() - self.released_s
             worked_s, counted_s = min(progress.busy_s - counted_s, passed_s), progress.busy_s
-            rest_s = worked_s - (passed_s - worked_s)
+            rest_s = 0.5 * worked_s - (passed_s - worked_s)
             if rest_s > 0:
                 await trio.sleep(min(rest_s, WAIT_S_MAX))
             self.released_s, self._is_awaited = monotonic(), trio.Event()

@@ -99,14 +99,14 @@ def running(monkeypatch, tmp_path):
     [[SMALL], [LARGE], [SetMtime(LOCK, NOW_S + 1)]],
     ids=["small", "large", "renewals without a pause"],
 )
-async def test_writers_get_about_half_of_what_a_c_daemon_on_this_disk_could_store(
+async def test_writers_get_two_thirds_of_what_a_c_daemon_on_this_disk_could_store(
     running, autojump_clock, operations, writers
 ):
     async with running(0.02) as scene:
         for _ in range(writers):
             scene.start(scene.keep_writing, *operations)
         await trio.sleep(8)
-        assert 0.4 < scene.done * 0.02 / 8 < 0.7
+        assert 0.55 < scene.done * 0.02 / 8 < 0.8
 
 
 async def test_taking_and_releasing_locks_is_paced(running, autojump_clock):
