@@ -47,7 +47,9 @@ class Pacer:
         start = 0
         for end, effect in enumerate(effects, 1):
             message = effect.message if isinstance(effect, Commit) else None
-            if message is not None and message.writer not in c_nodes:  # those pace themselves
+            if message is not None and message.writer in c_nodes:  # those pace themselves
+                self._pace.is_storing = False  # the loop is busy anyway
+            elif message is not None:
                 self._storage.begin_transaction()
                 due += commit(effects[start:end])
                 start = end
