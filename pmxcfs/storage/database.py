@@ -97,15 +97,24 @@ class Database:
         connection.set_wal_hook(self._on_commit)
         self._preloaded: Tree | None = None
         self._has_cluster = False
-        self._is_writable = True
+        self._is_writable = not connection.readonly("main")
         self.mark = int(connection.pragma("user_version"))
         self._execute(schema.CREATE_TABLE)
         rows = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
         self.was_new = not connection.execute(rows).fetchall()
         self._is_pristine = not connection.execute("SELECT 1 FROM tree LIMIT 1").fetchall()
-        if self._is_pristine:
-            row = (ROOT_INODE, ROOT_INODE, 1, 0, now_s, EntryType.FILE, ROOT_NAME, None)
-            self._execute(schema.INSERT, row)
+        self._first_row: Row = (
+            ROOT_INODE,
+            ROOT_INODE,
+            1,
+            0,
+            now_s,
+            EntryType.FILE,
+            ROOT_NAME,
+            None,
+        )
+        if self._is_pristine and self._is_writable:
+            self._execute(schema.INSERT, self._first_row)
 
     @classmethod
     def open(cls, path: Path, now_s: int, *, has_cluster: bool = False) -> "Database":
@@ -149,7 +158,6 @@ class Database:
                 prepare(connection)
             database = cls(connection, now_s, path)
             database._preloaded, database._has_cluster = found, has_cluster
-            database._is_writable = is_writable
             database._data_version, database._files = data_version, OpenFiles(path)
         return database
 
@@ -166,13 +174,12 @@ class Database:
         found, self._preloaded = self._preloaded, None
         if found is not None:
             return found
+        if self._is_pristine:  # with the time 0, as in the C daemon until the first change
+            return Tree.from_entries([schema.entry_of(self._first_row).touched(0)])
         try:
-            tree = tree_of(self._connection)
+            return tree_of(self._connection)
         except StorageError as error:
             raise _damaged_error(self.path, error, has_cluster=self._has_cluster) from error
-        if self._is_pristine:
-            tree.put(tree.root.touched(0))  # as the C daemon does until the first change
-        return tree
 
     def load_memdb(self, now_s: int) -> Memdb:
         """Load the tree and build its guest list and lock table, or raise DamagedDatabaseError."""
@@ -387,6 +394,8 @@ class Database:
             with _connection_to(self.path, _connect) as connection:
                 schema.harden(connection)
                 prepare(connection)
+                if self._is_pristine:
+                    connection.execute(schema.INSERT, self._first_row)
             connection.set_wal_hook(self._on_commit)
             self._connection, self._is_writable, self._data_version = connection, True, None
 

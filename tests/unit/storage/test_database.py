@@ -2,12 +2,14 @@
 
 import errno
 import struct
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import apsw
 import pytest
 
-from pmxcfs.errors import ReplacedDatabaseError, StorageError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, ReplacedDatabaseError, StorageError, TemporaryStorageError
 from pmxcfs.storage import schema
 from pmxcfs.storage.database import Database, prepare, write_database
 from pmxcfs.tree.entry import Change, Entry, EntryType, Inode
@@ -451,3 +453,15 @@ def test_database_that_cannot_use_wal_mode_is_refused():
     with pytest.raises(StorageError, match="its SQLite journal mode is 'memory'"):
         prepare(connection)
     connection.close()
+
+
+def test_a_database_without_its_first_row_opens_on_a_full_disk(path):
+    """A power failure during the very first start can leave it like that."""
+    with closing(apsw.Connection(str(path))) as connection:
+        prepare(connection)
+    with patch("pmxcfs.storage.database.guard_against_sigbus", side_effect=FullDiskError("full")):
+        database = Database.open(path, NOW_S)
+    with closing(database):
+        assert len(database.load()) == 1
+        database.commit((), 1)
+        assert len(database.load()) == 1
