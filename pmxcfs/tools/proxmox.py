@@ -1,5 +1,6 @@
 """Works beside Proxmox VE: finds out which guests are in use, and takes its cluster locks."""
 
+import json
 import os
 import re
 import shutil
@@ -9,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.process.procfs import command_line_of, read_proc
 from pmxcfs.tree.guests import parse_guest_path
 
@@ -32,6 +34,18 @@ SAMPLE_WAIT_S = 15.0
 def is_proxmox_host() -> bool:
     """Whether Proxmox VE's cluster tool ``pvecm`` is installed."""
     return bool(shutil.which("pvecm")) or Path("/usr/share/perl5/PVE/CLI/pvecm.pm").exists()
+
+
+def is_ha_disarmed(status: NodeReport) -> bool:
+    """Whether ``disarm-ha`` has released all watchdogs. HA's manager then still holds its lock."""
+    if "ha" not in status or status["ha"]["lock_ages_s"] or not status["writable"]:
+        return False
+    path = Path(status["mountpoint"], "ha/manager_status")
+    try:
+        state = json.loads(path.read_bytes())["disarm"]["state"]
+    except (OSError, ValueError, LookupError, TypeError):
+        return False
+    return state == "disarmed" and not WATCHDOG_ARMED.exists()
 
 
 def lock_name(path: bytes) -> bytes:

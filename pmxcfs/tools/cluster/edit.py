@@ -38,7 +38,7 @@ from pmxcfs.tools.cluster.host import CONF, TREE_CONF
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.diff import print_diff, unified_diff
 from pmxcfs.tools.output import join_words, notes, out, printable, quote_argument
-from pmxcfs.tools.proxmox import is_proxmox_host
+from pmxcfs.tools.proxmox import is_ha_disarmed, is_proxmox_host
 
 EDITOR = "editor"
 """The fallback if $VISUAL and $EDITOR are unset: Debian's link to the default editor."""
@@ -233,7 +233,8 @@ def _may_ha_be_active() -> bool:
         return is_proxmox_host()
     ha = status["ha"]
     is_unknown = ha["has_resources"] and not status["writable"]
-    return bool(ha["lock_ages_s"] or ha.get("has_manager") or is_unknown)
+    has_manager = ha.get("has_manager") and not is_ha_disarmed(status)
+    return bool(ha["lock_ages_s"] or has_manager or is_unknown)
 
 
 def _add_dry_run(review: ValidationResult, after: str, in_use: str) -> None:

@@ -288,7 +288,7 @@ def restore(
     if (rejoins or is_whole_cluster) and (address or reinstalled):
         raise typer.BadParameter("--address and --reinstalled are only for a host that runs alone")
     with _running(_Dialogue(as_json, assume_yes, is_dry_run)) as dialogue:
-        guards.refuse_active_ha(host.status())
+        guards.refuse_active_ha(host.status(), keeps_its_state=is_whole_cluster)
         source = restoring.read_source(path, node)
         if is_whole_cluster:
             _roll_back(source, dialogue)
@@ -325,7 +325,7 @@ def _roll_back(source: "Source", dialogue: _Dialogue) -> None:
     def make_plan() -> changes.Plan:
         now = status_of(RUN_DIR)
         guards.require_writable(now)
-        guards.refuse_active_ha(now)
+        guards.refuse_active_ha(now, keeps_its_state=True)
         present = changes.files_of_mount(Path(now["mountpoint"]))
         made = plan_rollback(present, changes.files_of_tree(source.tree))
         guards.refuse_giving_away(made, now["node"])

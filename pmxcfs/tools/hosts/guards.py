@@ -19,17 +19,27 @@ from pmxcfs.tools.cluster.host import ARP_S_MAX, refuses_writes
 from pmxcfs.tools.diagnosis.cluster_view import addresses_of
 from pmxcfs.tools.hosts.changes import Plan
 from pmxcfs.tools.output import join_words
-from pmxcfs.tools.proxmox import WATCHDOG_ARMED, guests_running_here
+from pmxcfs.tools.proxmox import WATCHDOG_ARMED, guests_running_here, is_ha_disarmed
 from pmxcfs.tree.guests import parse_guest_path
 
 SSH_PORT: Final = 22
 HOSTS: Final = Path("/etc/hosts")
 
 
-def refuse_active_ha(status: NodeReport | None) -> None:
-    """Fail if this host's watchdog is armed, or HA holds a lock on any node."""
+def refuse_active_ha(status: NodeReport | None, *, keeps_its_state: bool = False) -> None:
+    """Fail if this host's watchdog is armed, or HA holds a lock on any node.
+
+    A command that leaves HA's state alone may also run while that state says "disarmed".
+    """
     ha = status.get("ha") if status else None
     if WATCHDOG_ARMED.exists() or (ha and (ha["has_manager"] or ha["lock_ages_s"])):
+        if status and is_ha_disarmed(status):
+            if keeps_its_state:
+                return
+            raise CommandError(
+                "HA is disarmed, but this command removes the state in which HA keeps that "
+                f"setting. Stop its services: see {Recipe.STOP_HA}"
+            )
         raise CommandError(
             f"HA is armed, and could reset a node or start guests. Stop its services: see "
             f"{Recipe.STOP_HA}. Its locks can last two more minutes"

@@ -78,6 +78,20 @@ def test_an_unsafe_move_is_refused(old, new, is_rename, state, said):
         guards.check_move(report, old, new, is_rename=is_rename)
 
 
+def test_disarmed_ha_only_admits_a_command_that_keeps_its_state(tmp_path):
+    report = status(mountpoint=str(tmp_path), ha={"has_manager": True, "lock_ages_s": {}})
+    state = tmp_path / "ha/manager_status"
+    state.parent.mkdir()
+    for text in ("", "[]", "{}", '{"disarm": {"state": "disarming"}}'):
+        state.write_text(text)
+        with pytest.raises(CommandError, match="HA is armed"):
+            guards.refuse_active_ha(report, keeps_its_state=True)
+    state.write_text('{"disarm": {"state": "disarmed"}}')
+    guards.refuse_active_ha(report, keeps_its_state=True)
+    with pytest.raises(CommandError, match="Stop its services"):
+        guards.refuse_active_ha(report)
+
+
 def test_a_rollback_keeps_keys_and_leaves_guests_on_their_nodes_and_disks():
     present = after(
         each for each in plan_move(BEFORE, "old", "b", is_rename=True).changes if each.target
