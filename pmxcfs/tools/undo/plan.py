@@ -62,6 +62,8 @@ class Cause(Enum):
     CONTENT_NOT_KEPT = auto()
     GUEST_MOVED = auto()
     VMID_IN_USE = auto()
+    PART_OF_MOVE = auto()
+    """``move-node`` changed the path, and one of the guests that it moved cannot go back."""
 
 
 class Refusal(NamedTuple):
@@ -159,6 +161,7 @@ class Planner:
         for source in [step.source for step in steps.values() if step.source]:
             steps.pop(source, None)
         # Pass 2: refuse the steps that would lose something because another step is refused.
+        _keep_move_whole([*steps.values()])
         unrestored = {step.goal.state: path for path, step in steps.items() if step.refusal}
         for path in sorted(steps, reverse=True):  # the files of a directory before the directory
             step = steps[path]
@@ -183,6 +186,8 @@ class Planner:
         suggested request will not be refused for another reason.
         """
         assert step.refusal is not None
+        if step.refusal.cause is Cause.PART_OF_MOVE:
+            return None
         paths, target = {step.goal.path, *step.refusal.related}, request.target
         if step.refusal.cause is Cause.GUEST_MOVED and step.present is ABSENT:
             paths.remove(step.goal.path)  # the guest gets its old configuration where it is now
@@ -293,7 +298,7 @@ class Planner:
         Unlike a migration, that has moved no disk, so the guest can go back.
         """
         move = step.goal.undone[0].revision
-        is_ours = move.author.program == OWN_PROGRAMS[MOVE_NAME] and parse_guest_path(move.path)
+        is_ours = _reverts_move(step) and parse_guest_path(move.path)
         if not is_ours or step.present is not ABSENT or not move.target:
             return None
         is_last = self._guest_changes(step.goal)[-1].revision == move
@@ -514,6 +519,20 @@ class Planner:
             if arrival.before is not ABSENT or existed_at_target:
                 return path
         return None
+
+
+def _reverts_move(step: UndoStep) -> bool:
+    return step.goal.undone[0].revision.author.program == OWN_PROGRAMS[MOVE_NAME]
+
+
+def _keep_move_whole(steps: Sequence[UndoStep]) -> None:
+    """Revert nothing of a ``move-node`` if a guest stays: it needs its storage and its jobs."""
+    moved = [*filter(_reverts_move, steps)]
+    stuck = (step.goal.path for step in moved if step.refusal and step.present is ABSENT)
+    if guest := next(filter(None, map(parse_guest_path, stuck)), None):
+        reason = f"a move is only reverted as a whole, and guest {guest.vmid} cannot go back"
+        for step in moved:
+            step.refusal = step.refusal or Refusal(Cause.PART_OF_MOVE, reason)
 
 
 def _keep_parent(parent: UndoStep, child: UndoStep) -> None:

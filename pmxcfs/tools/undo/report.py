@@ -355,7 +355,7 @@ class Report:
                 "to print the guest's old configuration, which you can save under an unused VMID",
                 show,
             )
-        else:
+        elif cause is not Cause.PART_OF_MOVE:
             where = ", on this node or another" if cause is Cause.CONTENT_NOT_KEPT else ""
             self._offer(
                 f"to find another revision{where}", self._command_line("history", [], [path])
