@@ -32,6 +32,17 @@ def plan_move(files: Files, old: str, new: str, *, is_rename: bool) -> Plan:
     return _Move(files, old.encode(), new.encode(), is_rename).plan()
 
 
+def missing_storages(config: bytes, guest: bytes, node: bytes) -> set[str]:
+    """Return the storages of a guest's disks that a storage.cfg does not offer on a node."""
+    offered = {"local"}  # Proxmox VE always adds it
+    for storage in _SECTION.finditer(config):
+        nodes = re.search(rb"(?m)^[ \t]+nodes[ \t]+(.*)", storage[0])
+        if not nodes or node in re.split(rb"[,;\s]+", nodes[1]):
+            offered.add(printable(storage[2]))
+    volumes = (each for each in storage_of(guest).disks if not each.startswith("/"))
+    return {each.partition(":")[0] for each in volumes} - offered
+
+
 class _Move:
     def __init__(self, files: Files, old: bytes, new: bytes, is_rename: bool) -> None:
         self._files, self._old, self._new, self._is_rename = files, old, new, is_rename
@@ -102,6 +113,9 @@ class _Move:
         for volume, disk in storage_of(text).disks.items():
             if volume.partition(":")[0] not in self._shared:
                 yield f"has the local disk {disk}, which needs a replica or a backup"
+        config = self._rewritten(b"storage.cfg") if b"storage.cfg" in self._files else b""
+        for name in sorted(missing_storages(config, text, self._new)):
+            yield f"uses the storage {name}, which storage.cfg does not offer on its new node"
         for device in _DEVICE.findall(settings_of(text)):
             yield f"uses {device.decode()} of the dead host"
 
