@@ -25,6 +25,7 @@ from pmxcfs.tools.output import AsJson, RunDir, StateDir, notes, out, plural, pr
 from pmxcfs.tools.proxmox import is_proxmox_host
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import COROSYNC_CONF
 
 if TYPE_CHECKING:
     from pmxcfs.tools.hosts.changes import Plan
@@ -189,6 +190,7 @@ def move_node(
         now = status_of(run_dir)
         guards.check_move(now, old, new, is_rename=is_rename)
         files = changes.files_of_mount(Path(now["mountpoint"]))
+        guards.refuse_outdated_members(now, files.get(COROSYNC_CONF, b""), old)
         made = plan_move(files, old, new, is_rename=is_rename)
         guards.refuse_giving_away(made, now["node"])
         return made

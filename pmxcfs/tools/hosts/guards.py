@@ -11,7 +11,7 @@ from typing import Final
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.advice import Recipe
-from pmxcfs.conf.parser import ip_of
+from pmxcfs.conf.parser import ip_of, settings_of
 from pmxcfs.conf.this_host import has_address, read_conf, resolve
 from pmxcfs.corosync.running import run_tool
 from pmxcfs.errors import CommandError
@@ -62,6 +62,11 @@ def check_move(status: NodeReport, old: str, new: str, *, is_rename: bool) -> No
     """Fail unless ``new`` is a node, and the cluster has no sign of life from ``old``."""
     require_writable(status)
     me, members = status["node"], {each["name"]: each for each in status["members"]}
+    if is_rename and new != me and new in members and not members[new]["is_this_node"]:
+        raise CommandError(
+            f"pmxcfs runs as {me} here, and {new} is another node. Run this command on the host "
+            "that was renamed, with its own name as NEW"
+        )
     if is_rename and new != me:
         raise CommandError(
             f"pmxcfs runs as {me} here. Give the host the name {new}, restart pve-cluster, and "
@@ -80,9 +85,21 @@ def check_move(status: NodeReport, old: str, new: str, *, is_rename: bool) -> No
         raise CommandError(f"{old} still holds its HA lock, so it may run: wait for two minutes")
 
 
+def refuse_outdated_members(status: NodeReport, conf: bytes, name: str) -> None:
+    """Fail if the cluster's corosync.conf has a node that this host's corosync does not know."""
+    listed = settings_of(conf).host(name) if status["mode"] == "cluster" else None
+    if listed and all(each["name"] != name for each in status["members"]):
+        raise CommandError(
+            f"corosync.conf lists {name}, but corosync runs with another node list here, so "
+            f"{name} may be online: see pmxcfs-ctl explain"
+        )
+
+
 def refuse_answering_node(status: NodeReport, name: str) -> None:
     """Fail if a machine answers at an address that this host knows for a node."""
     addresses = addresses_in(read_conf(HOSTS), name)
+    if listed := settings_of(read_conf(Path(status["mountpoint"], "corosync.conf"))).host(name):
+        addresses += listed.addresses
     for member in status["members"]:
         if member["name"] == name:
             addresses += [*addresses_of(member), *filter(None, [member["ip"]])]

@@ -36,6 +36,7 @@ from pmxcfs.tree.paths import COROSYNC_CONF, is_ha_state, is_recorded
 from pmxcfs.tree.tree import Tree
 
 DATABASE = STATE_DIR / DATABASE_NAME
+_RELOAD = "let corosync load the cluster's current corosync.conf"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,7 @@ class Restoration:
     key: bytes = b""
     steps: list[str] = field(default_factory=list)
     left: list[str] = field(default_factory=list)
+    has_joined: bool = False  # an interrupted run has done all but the reload
 
 
 def read_source(path: Path, node: str | None) -> Source:
@@ -101,6 +103,11 @@ def plan_restore(
     hosts = [each for text in (conf, *in_use) for each in settings_of(text).hosts]
     _refuse_running_hosts(source, hosts, origin, reinstalled)
     result = Restoration(tree, left=[*source.warnings])
+    if others := sorted({each.name for each in hosts} - {origin, me, *reinstalled}):
+        result.left.append(
+            f"nothing answers for {join_words(others)}, but a host that is cut off, or to which "
+            "this one has no route, looks the same. All other nodes must be off, and stay off"
+        )
     changed = format_time(tree.root.mtime)
     changes = [Change(path) for path in files_of_tree(tree) if is_ha_state(path)]
     if conf:
@@ -137,6 +144,8 @@ def plan_rejoin(source: Source) -> Restoration:
             f"{join_words(nodes, 'or')}"
         )
     if version_of(conf_of(present)) and len(settings_of(conf_of(present)).hosts) > 1:
+        if len(running.versions_of_nodes()) > 1 and not running.version():
+            return Restoration(None, steps=[_RELOAD], has_joined=True)
         raise CommandError(
             "this host has a cluster's files already, and needs no restore: see pmxcfs-ctl explain"
         )
@@ -151,6 +160,7 @@ def plan_rejoin(source: Source) -> Restoration:
     result = Restoration(None, editing.encode(text), steps=["restore corosync.conf"])
     _choose_key(result, source)
     result.steps.append(f"replace /etc/pve, which has {guests.summary(present)}, by the cluster's")
+    result.steps.append(_RELOAD)
     result.left += ["the backup's /etc/pve is not used", *_other_files(source)]
     check_host(result)
     return result
@@ -177,6 +187,9 @@ def check_host(plan: Restoration) -> None:
 
 def carry_out(plan: Restoration) -> list[Path]:
     """Stop the services, replace their files, and start them. Return where the old files are."""
+    if plan.has_joined:
+        _load_current_conf()
+        return []
     has_corosync = plan.conf or this_host.text_in_use(host.CONF)
     STATE_DIR.mkdir(mode=0o750, exist_ok=True)
     with snapshots.temporary_file_for(DATABASE) as database:
@@ -203,7 +216,24 @@ def carry_out(plan: Restoration) -> list[Path]:
     running.run_tool("systemctl", "reset-failed", host.PMXCFS, host.COROSYNC)
     host.systemctl("start", *[host.COROSYNC] * bool(plan.conf), host.PMXCFS)
     host.wait_until(host.is_writable, "/etc/pve to become writable", "see pmxcfs-ctl explain")
+    if plan.tree is None:
+        _load_current_conf()
     return [*filter(None, kept)]
+
+
+def _load_current_conf() -> None:
+    """Replace the backup's node list, with which corosync has rejoined, by the cluster's."""
+    host.wait_until(
+        lambda: bool(version_of(this_host.read_conf(host.CONF))),
+        "the cluster's corosync.conf",
+        "see pmxcfs-ctl explain",
+    )
+    running.reload()
+    host.wait_until(
+        lambda: bool(running.version()),
+        "corosync to load the cluster's corosync.conf",
+        "run systemctl restart corosync on this host",
+    )
 
 
 def _present_tree() -> Tree:

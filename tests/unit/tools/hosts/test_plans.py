@@ -45,6 +45,7 @@ def test_a_dead_node_keeps_its_hardware_and_the_guests_of_ha():
     assert files[b"storage.cfg"] == BEFORE[b"storage.cfg"].replace(b"nodes old\n", b"nodes node2\n")
     for text in ("100 has the local disk", "102 is left to HA", "mapping/pci.cfg still names"):
         assert text in left
+    assert "100 uses the storage tank, which" in left
     assert "101" not in left
 
 
@@ -66,6 +67,8 @@ HA = {"has_manager": True, "lock_ages_s": {"node3": 70}}
         ("node3", "typo", False, {}, "not an online node"),
         ("node3", "node1", True, {}, "still lists"),
         ("old", "node2", True, {}, "runs as node1"),
+        ("old", "node2", True, {}, "node2 is another node"),
+        ("old", "new", True, {}, "Give the host the name new"),
         ("old", "node1", True, {"ha": HA}, "HA is armed"),
         ("node3", "node1", False, {"ha": HA}, "holds its HA lock"),
         ("node3", "node1", False, {"writable": False}, "read-only"),
@@ -76,6 +79,12 @@ def test_an_unsafe_move_is_refused(old, new, is_rename, state, said):
     report = status(members=[member(1), member(2), member(3, in_ring=False)], **state)
     with pytest.raises(CommandError, match=said):
         guards.check_move(report, old, new, is_rename=is_rename)
+
+
+def test_a_node_that_corosync_knows_under_an_older_name_is_not_taken_for_dead():
+    conf = b"nodelist {\nnode {\nname: new\nnodeid: 2\nring0_addr: 10.0.0.2\n}\n}\n"
+    with pytest.raises(CommandError, match="new may be online"):
+        guards.refuse_outdated_members(status(members=[member(1), member(2)]), conf, "new")
 
 
 def test_disarmed_ha_only_admits_a_command_that_keeps_its_state(tmp_path):
@@ -90,6 +99,20 @@ def test_disarmed_ha_only_admits_a_command_that_keeps_its_state(tmp_path):
     guards.refuse_active_ha(report, keeps_its_state=True)
     with pytest.raises(CommandError, match="Stop its services"):
         guards.refuse_active_ha(report)
+
+
+def test_a_rollback_after_a_move_takes_no_storage_or_replica_from_a_guest():
+    present = after(plan_move(BEFORE, "old", "node2", is_rename=False).changes)
+    conf = b"nodelist {\nnode {\nname: old\nnodeid: 1\nring0_addr: 10.0.0.1\n}\n}\n"
+    plan = plan_rollback(present, BEFORE | {b"corosync.conf": conf})
+    assert not {b"storage.cfg", b"replication.cfg"} & {each.path for each in plan.changes}
+    for text in (
+        "guest 101 would lose the storage old",
+        "guest 100 would be replicated to its own node",
+        "check its settings in ha/groups.cfg",
+        "move-node --rename old NEW",
+    ):
+        assert text in "\n".join(plan.left)
 
 
 def test_a_rollback_keeps_keys_and_leaves_guests_on_their_nodes_and_disks():
