@@ -122,7 +122,8 @@ def repair_advice(database: Path, *, has_cluster: bool, is_readable: bool = True
 
     ``is_readable`` says whether any rows can still be read, so that a repair is worth suggesting.
     """
-    alone = Recipe.REPAIR_DATABASE if is_readable else Recipe.RESTORE_DATABASE
+    restore = Recipe.RESTORE_LAST_NODE if has_cluster else Recipe.RESTORE_DATABASE
+    alone = Recipe.REPAIR_DATABASE if is_readable else restore
     return Advice(
         "database-damaged",
         f"the database {database} is damaged",

@@ -56,7 +56,9 @@ def database_refuses(facts: Facts) -> Iterator[Advice]:
 
 def _failed_database(facts: Facts, began: str, details: tuple[str, ...]) -> Advice:
     """Say how to replace an unusable database. The latest changes may only be in memory."""
-    status, fix, recipes = facts.status, "", [Recipe.TAKE_OTHERS_COPY, Recipe.RESTORE_DATABASE]
+    is_alone = facts.seen[Condition.NO_OTHER_NODE]
+    restore = Recipe.RESTORE_DATABASE if is_alone else Recipe.RESTORE_LAST_NODE
+    status, fix, recipes = facts.status, "", [Recipe.TAKE_OTHERS_COPY, restore]
     if facts.seen[Condition.OTHERS_HAVE_TREE]:
         hint = "the other nodes have all files"
         if absent := [each["name"] for each in facts.peers if not each["in_ring"]]:

@@ -83,6 +83,7 @@ def test_unwritable_disk_is_reported_before_sqlite_fails(tmp_path, monkeypatch, 
         (True, True, "the others' copy"),
         (False, True, "repair it"),
         (False, False, "Restore a single host"),
+        (True, False, "No other node is left"),
     ],
 )
 def test_a_damaged_database_gets_the_recipe_for_its_case(has_cluster, is_readable, words):
