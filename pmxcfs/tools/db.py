@@ -75,8 +75,8 @@ def main() -> None:
     except MemoryError as error:
         error.__traceback__ = None  # releases what was read
         notes.print(
-            "pmxcfs-db: out of memory. Reading a database takes about seven times its size; check "
-            "ulimit -v"
+            "pmxcfs-db: out of memory. Reading a database takes two or three times its size, and "
+            "over 1 KiB for each file; check ulimit -v"
         )
         sys.exit(EXIT_FAILURE)
 
