@@ -242,7 +242,7 @@ vagrant-validate: ## check lab/Vagrantfile for 3, 4 and 5 nodes (installs vagran
 ### Long integration tests
 
 e2e: setup ## run all end-to-end tests in the lab; PROVIDER=docker runs them in containers (ARGS='-k isolated')
-	@$(if $(ENGINE),true,ci/want.sh qemu-system-x86_64 qemu-system-x86 && ci/want.sh iptables iptables)
+	@$(if $(ENGINE),true,ci/want.sh qemu-system-x86_64 qemu-system-x86 && ci/want.sh iptables iptables && ci/want.sh ping iputils-ping)
 	@$(if $(ENGINE),$(ENGINE) run) $(BIN)/pytest --require=root,fuse,corosync --thorough tests/e2e $(ARGS)
 
 mixed: setup ## run all scenarios in mixed clusters with the C daemon: PMXCFS_REFERENCE=path (ARGS='-k isolated'), 40 minutes

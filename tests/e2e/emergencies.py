@@ -91,6 +91,16 @@ EMERGENCIES = {
         repair="umount /var/lib/corosync; systemctl start corosync",
     ),
     "interface-down": Emergency(["ip link set eth0 down"], {"node3": "the interface eth0"}),
+    "interface-renamed": Emergency(
+        [
+            "systemctl stop corosync; ip address flush dev eth0; ip link set eth0 down",
+            "ip link set eth0 name enp2s0; systemctl start corosync || true",
+        ],
+        {"node3": "lists 10.97.0.3 for this node, but no interface"},
+        detail="may have renamed its interface",
+        repair="ip link set enp2s0 down; ip link set enp2s0 name eth0 up; "
+        "ip address add 10.97.0.3/24 dev eth0; systemctl restart corosync",
+    ),
     "port-blocked": Emergency(
         [drop("udp dport 5405")],
         {

@@ -8,14 +8,17 @@ import json
 import os
 import re
 import shlex
+from contextlib import contextmanager
 
 from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.provider import on_all
 
 from pmxcfs.advice import Recipe
 from tests.support.recipes import recipe_named
 
 ADVISER = os.environ.get("ADVISER", "pmxcfs-ctl")
+RENEWED_WITHIN_S = 10
 
 POSSESSIONS = r"""
 sha256sum /etc/corosync/authkey; ls /etc/corosync/corosync.conf
@@ -85,10 +88,25 @@ def paste_all_advice(lab, cook, clients):
     assert not any(unresolved.values()), f"Proxmox VE does not resolve these names: {unresolved}"
 
 
-def follow_named_recipes(cook, nodes, *, bystanders=()):
+@contextmanager
+def timed_renewals(lab, cook, nodes):
+    """Fail if one of these nodes is healthy at first, and then misses its renewals for 10 s."""
+    healthy = [node for node in nodes if cook.shell(node, IS_HEALTHY).exit_status == 0]
+    if not healthy:
+        yield
+        return
+    with LockClients(lab, healthy) as clients:
+        yield
+        clients.wait()
+    print("longest times without a renewal:", gaps_s := clients.longest_gaps())
+    assert max(gaps_s.values()) < RENEWED_WITHIN_S, gaps_s
+
+
+def follow_named_recipes(cook, nodes, *, bystanders=(), are_checks_required=False):
     """Type the recipe that is the next step on each node, once each, and return those recipes.
 
     Fail if a node loses a guest, or if a healthy one of the `bystanders` is stopped or separated.
+    With `are_checks_required`, also fail if the recipe's own check says that it does not apply.
     """
 
     def next_recipe(node):
@@ -109,6 +127,8 @@ def follow_named_recipes(cook, nodes, *, bystanders=()):
             subject = node if recipe is Recipe.NO_STABLE_RING else steps[-1].node
             for step in steps:
                 place = {subject: node, node: subject}.get(step.node, step.node)
+                if are_checks_required and step.only_looks:
+                    cook.until(place, step.command, every_s=1)
                 said = cook.shell(place, f"EDITOR='cp /run/hosts'; {step.command}").stdout
                 print(f"{place}# {step.command}\n{said.decode()}")
     for node in nodes if followed else ():

@@ -1,6 +1,6 @@
 """Runs the recipes of the documentation in a lab, exactly as they are written.
 
-``scp`` and ``ssh NODE COMMAND | COMMAND`` are emulated with the lab's own means. ``/root`` and
+``scp`` and ``ssh ADDRESS COMMAND | COMMAND`` are emulated with the lab's own means. ``/root`` and
 ``/mnt``, which lab nodes share with the host, are replaced by other paths.
 """
 
@@ -50,7 +50,7 @@ class Cook:
         remote, _, local = step.command.partition(" | ")
         if remote.startswith("ssh "):
             _, host, command = remote.split(" ", 2)
-            self._run(replace(step, command=local), stdin=self.run(host, command))
+            self._run(replace(step, command=local), stdin=self.run(f"node{host[-1]}", command))
             return
         if step.command == START_QDEVICE:  # the lab's systemctl only knows its own services
             start_quorum_device(self._lab.provider, step.node)

@@ -19,12 +19,12 @@ from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import on_all
 
 from pmxcfs.advice import Recipe
-from tests.support.recipes import recipe_named
+from tests.support.recipes import is_printed, recipe_named
 
 from .diagnosis import judge, record
 from .emergencies import EMERGENCIES
 from .ha_machines import HaMachines, image
-from .pasting import as_on_proxmox, follow_named_recipes, paste_all_advice
+from .pasting import as_on_proxmox, follow_named_recipes, paste_all_advice, timed_renewals
 from .recipes import Cook
 
 pytestmark = pytest.mark.lab_has("namespaces")
@@ -102,7 +102,7 @@ def assert_alerts(lab, node, alerts):
     assert judge(lab)[1][node] >= alerts
 
 
-def handle(lab, cook, name, *, has_ha=False):
+def handle(lab, cook, name, *, has_ha=False, is_timed=False):
     """Stage an emergency, check the findings, paste all advice, and follow the recipes."""
     emergency = EMERGENCIES[name]
     with nullcontext() if has_ha else LockClients(lab) as clients:
@@ -124,10 +124,18 @@ def handle(lab, cook, name, *, has_ha=False):
         assert emergency.recipes[0].value in [(each["page"], each["title"]) for each in offered]
     # Under HA, the text of a recipe has steps of its own, which only `follow` knows.
     bystanders = () if emergency.is_remembered else ("node1", "node2")
-    done = [] if has_ha else follow_named_recipes(cook, lab.plan.names, bystanders=bystanders)
-    for recipe in emergency.recipes:
-        if recipe and recipe not in done:
-            follow(cook, recipe, has_ha=has_ha)
+    with timed_renewals(lab, cook, bystanders if is_timed else ()):
+        nodes, is_strict = lab.plan.names, is_timed and not emergency.is_remembered
+        done = (
+            []
+            if has_ha
+            else follow_named_recipes(
+                cook, nodes, bystanders=bystanders, are_checks_required=is_strict
+            )
+        )
+        for recipe in emergency.recipes:
+            if recipe and recipe not in done:
+                follow(cook, recipe, has_ha=has_ha)
     cook.run("node3", emergency.repair or "true")
 
 
@@ -147,9 +155,64 @@ def wait_for_health(lab, cook, *, is_remembered=False, within_s=WITHIN_S):
 def test_the_first_finding_is_the_cause_and_its_advice_does_no_harm(start, name):
     emergency = EMERGENCIES[name]
     lab, cook = start(emergency.links, knows_names=emergency.knows_names)
-    handle(lab, cook, name)
+    handle(lab, cook, name, is_timed=name not in IN_CI)
     within_s = WITHIN_S * emergency.patience
     wait_for_health(lab, cook, is_remembered=emergency.is_remembered, within_s=within_s)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", [name for name in IN_CI if EMERGENCIES[name].recipes])
+def test_the_recipes_that_ci_follows_delay_no_renewal(start, name):
+    """CI's machine is too busy to time them."""
+    handle(*start(EMERGENCIES[name].links), name, is_timed=True)
+
+
+@pytest.mark.thorough
+def test_the_judge_notices_a_step_that_stalls_the_healthy_nodes(start):
+    lab, cook = start()
+    stall = "pid=$(cat /run/pve-cluster.pid); kill -STOP $pid; sleep 11; kill -CONT $pid"
+    with pytest.raises(AssertionError, match="node1"), timed_renewals(lab, cook, ["node1"]):
+        cook.run("node1", stall)
+
+
+@pytest.mark.thorough
+def test_the_checks_of_recipes_that_do_not_apply_stop_them(start):
+    _, cook = start()
+
+    def passes(recipe):
+        ends = ((step, cook.shell(step.node, step.command)) for step in recipe.checks)
+        return all(
+            end.exit_status == 0 and is_printed(end.stdout.decode(), "\n".join(step.expected))
+            for step, end in ends
+        )
+
+    cook.run("node3", "cd /etc/pve/nodes; mkdir -p node4 node3/lxc; : >node3/lxc/300.conf")
+    assert not passes(recipe_named("cluster.md", "Remove a host"))
+    for recipe in (
+        *(Recipe.REPAIR_DATABASE, Recipe.FETCH_GUEST, Recipe.MAJORITY_DEAD, Recipe.RENAME_HOST),
+        *(Recipe.END_FORCED_QUORUM, Recipe.END_LOCAL_MODE, Recipe.NEW_ADDRESS),
+        *(Recipe.EDIT_HOST_CONF, Recipe.NEW_COROSYNC_FILES, Recipe.REMOVED_HOST),
+    ):
+        assert not passes(recipe_named(*recipe.value)), recipe
+    assert passes(recipe_named(*Recipe.NO_STABLE_RING.value))
+    assert passes(recipe_named(*Recipe.RESTORE_CONF.value))
+    cook.run("node2", *EMERGENCIES["host-conf-is-newer"].scripts)
+    first_finding(cook, "node3", "corosync on node2 runs with")
+    assert not passes(recipe_named(*Recipe.RESTORE_CONF.value))
+
+    for node in ("node1", "node2"):
+        cook.run(node, "systemctl stop pve-cluster corosync")
+    first_finding(cook, "node3", "no quorum")
+    for recipe in (
+        *(Recipe.MAJORITY_DEAD, Recipe.END_FORCED_QUORUM, Recipe.TAKE_OTHERS_COPY),
+        *(Recipe.COPY_COROSYNC_FILES, Recipe.REPLACE_KEY),
+    ):
+        assert not passes(recipe_named(*recipe.value)), recipe
+    for node in ("node1", "node2"):
+        cook.run(node, "ip link set eth0 down")
+    cook.run("node3", "systemctl stop corosync; rm /etc/corosync/authkey")
+    for recipe in (Recipe.NEW_COROSYNC_FILES, Recipe.MAJORITY_DEAD):
+        cook.carry_out(recipe_named(*recipe.value))
 
 
 @pytest.mark.thorough
@@ -161,10 +224,13 @@ def test_the_advice_for_two_faults_at_once_does_no_harm(start, name, second):
     with LockClients(lab) as clients:
         for script in emergency.scripts:
             cook.run("node3", script)
-        cook.shell(Random(name + second).choice(["node2", "node3"]), SECOND_FAULTS[second])
+        victim = Random(name + second).choice(["node2", "node3"])
+        cook.shell(victim, SECOND_FAULTS[second])
         for _ in range(2):  # the first round may uncover the other fault
             paste_all_advice(lab, cook, None if emergency.is_remembered else clients)
-    follow_named_recipes(cook, lab.plan.names)
+    bystanders = [] if emergency.is_remembered else sorted({"node1", "node2"} - {victim})
+    with timed_renewals(lab, cook, bystanders):
+        follow_named_recipes(cook, lab.plan.names, bystanders=bystanders)
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(4, marks=pytest.mark.thorough)])
@@ -175,7 +241,9 @@ def test_the_survivors_of_two_dead_hosts_become_writable_and_keep_their_guests(m
     for node in ("node1", "node2"):
         cook.run(node, "systemctl stop pve-cluster corosync")
     finding = first_finding(cook, "node3", "no quorum")
-    follow(cook, Recipe.MAJORITY_DEAD)
+    recipe = recipe_named(*Recipe.MAJORITY_DEAD.value)
+    for step in recipe.steps[len(recipe.checks) :]:  # these hosts would still answer a ping
+        cook.until(step.node, step.command, within_s=WITHIN_S, every_s=2)
     cook.until("node3", "touch /etc/pve/alone", within_s=WITHIN_S)
     first_finding(cook, "node3", "quorum is forced")
     assert follow_named_recipes(cook, ["node3"], bystanders=["node3"]) == []
@@ -258,7 +326,7 @@ def test_if_two_nodes_only_reach_the_third_its_advice_saves_the_majority(start):
     machines.run("node1", "ip route add blackhole 10.97.0.2")
     finding = first_finding(machines, "node3", "keeps forming the same membership")
     left_out = finding["sentence"].split()[-1]
-    (step,) = recipe_named(**finding["recipe"]).steps
+    _, step = recipe_named(**finding["recipe"]).steps
     machines.run(left_out, step.command)
     machines.assert_survive("node3", "node2" if left_out == "node1" else "node1")
 

@@ -87,6 +87,7 @@ def die(cook, lab):
     lab.run("node3", "sync", "/etc/pve/corosync.conf")
     lab.kill("node3", [Service.PMXCFS, Service.COROSYNC])
     lab.run("node3", "ip", "link", "set", "eth0", "down")
+    cook.until("node1", """grep '"online": 0' /etc/pve/.members""")
     lab.wait(["node1", "node2"])
     disk = f"{OTHER_DISK}/var/lib/pve-cluster"
     lab.exec("node1", "mkdir", "-p", disk)
@@ -107,7 +108,7 @@ def nothing(cook, lab):
 
 ACCIDENTS = {
     "In a cluster: take the others' copy": lambda cook, lab: spoil(cook, lab, "node3"),
-    "Restore a removed directory": nothing,
+    "Restore a removed directory": lambda cook, _: cook.run("node1", "rm -r /etc/pve/nodes/node3"),
     "Revert a change of a file": overwrite,
     "One file from an older state": overwrite,
     "Roll the whole cluster back": overwrite,
@@ -187,6 +188,7 @@ def test_documented_cluster_lifecycle_works(hosts):
         carry_out(cook, recipe)
     nodes = cook.run("node1", "cd /etc/pve/nodes && echo */lxc/*.conf").split()
     assert nodes == [b"node1/lxc/100.conf", b"node2/lxc/200.conf", b"node4/lxc/300.conf"]
+    cook.run("node3", "cd /etc/pve/nodes && mv node4/lxc/300.conf node2/lxc")
     for recipe in (after_rename(remove), *rest):
         carry_out(cook, recipe)
     cook.run("node2", "systemctl restart corosync")  # makes corosync read the key from disk

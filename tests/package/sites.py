@@ -63,6 +63,13 @@ def prepare(machine):
     machine.stop()
 
 
+def as_on_proxmox(*machines):
+    """Leave each host only its own name in /etc/hosts, and keep its ssh keys in /etc/pve."""
+    machines[0].until("mkdir -p /etc/pve/priv && cp /root/.ssh/authorized_keys /etc/pve/priv")
+    for machine in machines:
+        machine.run("sed -i /^10.97/d /etc/hosts; ln -sf /etc/pve/priv/authorized_keys /root/.ssh")
+
+
 def type_recipe(recipe, machines):
     """Type every command of a recipe on its machine, and compare what it prints."""
     by_name = {machine.name: machine for machine in machines}

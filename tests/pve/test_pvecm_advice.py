@@ -92,7 +92,8 @@ def test_a_deleted_host_is_separated_without_ha_and_can_join_again(hosts, was_ru
     first.run("pvecm delnode node3")
     if not was_running:
         leaver.run("systemctl restart pve-cluster corosync")
-    steps = recipe_named("cluster.md", "A host was removed").steps
+    check, *steps = recipe_named("cluster.md", "A host was removed").steps
+    first.until(check.command)
     cause = "removed" if was_running else "no quorum"
     follow(leaver, cause, f"{steps[0].command} || true", *(each.command for each in steps[1:]))
     assert_healthy(leaver)

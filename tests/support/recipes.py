@@ -8,6 +8,7 @@ anything.
 
 import re
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -17,6 +18,7 @@ _LOOKS = (
     *("cat ", "ls ", "grep ", "corosync-quorumtool -s", "corosync-cfgtool -s"),
     *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff"),
     *("pmxcfs-db check", "pmxcfs-db diff", "pmxcfs-db dump", "pmxcfs-db repair --dry-run"),
+    *("ha-manager status", "ssh 10.97.0.1 corosync-cmapctl"),
 )
 """Read-only commands, which are repeated until they print the expected output."""
 
@@ -32,7 +34,7 @@ class Step:
     @property
     def only_looks(self):
         """Whether the command is read-only."""
-        return self.command.startswith(_LOOKS)
+        return self.command.startswith(_LOOKS) or self.command.endswith(" && echo ok")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,11 @@ class Recipe:
 
     title: str
     steps: tuple[Step, ...]
+
+    @property
+    def checks(self):
+        """The read-only steps with which it begins."""
+        return tuple(takewhile(lambda step: step.only_looks, self.steps))
 
 
 def recipes_in(document, where=""):

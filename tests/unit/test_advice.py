@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from pmxcfs.advice import Advice, Recipe
-from tests.support.recipes import DOCS
+from tests.support.recipes import DOCS, recipe_named
 
 HARMFUL = [
     "systemctl restart corosync",
@@ -61,6 +61,21 @@ def test_any_quoted_value_is_accepted(name):
 def test_each_recipe_is_a_heading_of_the_manual(recipe):
     page, title = recipe.value
     assert title in re.findall(r"(?m)^#+ (.*)", (DOCS / page).read_text())
+
+
+@pytest.mark.parametrize(
+    "page", ["backup", "cluster", "merge", "network", "recovery", "undo", "upgrade"]
+)
+def test_each_recipe_begins_with_a_check_and_needs_no_other_hosts_name(page):
+    checks_itself = r"pmxcfs-ctl (backup|cluster|merge|move-node|restore|undo) |apt-get "
+    prepares = r"mkdir -p /mnt/\S+|sed '.*' \S+ >/root/\S+"
+    for title in re.findall(r"(?m)^#+ (.*)", (DOCS / f"{page}.md").read_text()):
+        recipe = recipe_named(f"{page}.md", title)
+        lines = [each.command for each in recipe.steps if not re.fullmatch(prepares, each.command)]
+        # A command's own check does not cover the shell commands after it.
+        changes = {*lines} - {each.command for each in recipe.steps if each.only_looks}
+        assert recipe.checks or all(re.search(checks_itself, each) for each in changes), title
+        assert not re.search(r"ssh node\d|scp .*node\d:", "\n".join(lines)), title
 
 
 @pytest.mark.parametrize("recipe", [each for each in Recipe if each.needs])
