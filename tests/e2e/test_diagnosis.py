@@ -226,6 +226,7 @@ def test_the_lock_of_a_killed_program_is_reported_but_no_line_removes_it(lab, co
     said = cook.shell("node1", "pmxcfs-ctl explain").stdout
     assert b"which is dead" in said
     assert b'"Free a stuck lock"' in said
+    cook.run("node1", "pmxcfs-ctl status | grep 'file-storage_cfg .*which is dead'")  # its check
     paste_all_advice(lab, cook, None)
     cook.run("node1", f"rmdir {lock}")
 
