@@ -7,9 +7,10 @@ import subprocess
 import time
 
 import pytest
-import rrdtool
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.ipc_client import SET_STATUS, IpcConnection
+
+from tests.fuse.rrd_reading import last_update_s
 
 WITHIN_S = 20.0
 EVERY_S = 0.02
@@ -31,7 +32,7 @@ class Publisher:
 
     def is_written(self):
         assert self.file.is_file()
-        assert rrdtool.last(str(self.file)) == self.last_s
+        assert last_update_s(self.file) == self.last_s
 
     def close(self):
         self._connection.close()

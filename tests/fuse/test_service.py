@@ -11,13 +11,13 @@ import time
 from contextlib import closing, contextmanager
 
 import pytest
-import rrdtool
 from pmxcfs_lab.eventually import eventually
 from prometheus_client.parser import text_string_to_metric_families
 
 from pmxcfs.errors import ExitStatus
 from pmxcfs.ipc.protocol import RequestId
 from pmxcfs.tools.client import ask
+from tests.fuse.rrd_reading import last_update_s
 from tests.fuse.service import Service
 from tests.support.daemon import NODE_NAME, WITHIN_S
 from tests.support.daemon_tools import connect
@@ -149,7 +149,7 @@ def test_update_refused_by_rrdcached_is_written_directly_after_a_flush(service):
 
         def is_written():
             assert file.is_file()
-            assert rrdtool.last(str(file)) == now_s
+            assert last_update_s(file) == now_s
 
         eventually(is_written, within_s=WITHIN_S)
     assert commands == ["UPDATE", "FLUSH"]
