@@ -24,6 +24,7 @@ from pmxcfs.tools.cluster.editing import encode, parse
 from pmxcfs.tools.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.cluster.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
+from pmxcfs.tools.database.snapshots import unused_dated_path
 from pmxcfs.tools.output import join_words, notes, out, plural
 
 KEY_BYTES = 256
@@ -287,7 +288,7 @@ def set_database_aside() -> Path | None:
     files = list(STATE_DIR.glob(f"{DATABASE_NAME}*"))
     if not files:
         return None
-    place = STATE_DIR / time.strftime(f"{BEFORE_JOIN_PREFIX}%Y%m%dT%H%M%S", time.gmtime())
+    place = unused_dated_path(STATE_DIR, BEFORE_JOIN_PREFIX)
     place.mkdir(mode=0o700)
     for path in files:
         path.rename(place / path.name)

@@ -419,7 +419,7 @@ def _back_up(database: Path, replayed: logs.Log | None) -> Path | None:
 
     Returns the backup's path, DATABASE.TIME; None if none of these files exists.
     """
-    kept = database.with_name(f"{database.name}.{_timestamp()}")
+    kept = unused_dated_path(database.parent, f"{database.name}.", "Z")
     endings = ("", *LOGS, REDO_SUFFIX, *_SIDECARS)
     present = _readable(database, endings)
     for ending in present:
@@ -482,6 +482,16 @@ def _sidecar(database: Path, suffix: str) -> Path:
 def _readable(database: Path, endings: Sequence[str]) -> list[str]:
     """Return the endings of the files that exist. ``Path.is_file`` raises for a damaged inode."""
     return [each for each in endings if os.path.isfile(_sidecar(database, each))]  # noqa: PTH113
+
+
+def unused_dated_path(directory: Path, prefix: str, suffix: str = "") -> Path:
+    """Return a path with the present time in its name, or the next second that no file has yet."""
+    names, time_s = [each.name for each in directory.iterdir()], time.time()
+    while True:
+        name = prefix + time.strftime("%Y%m%dT%H%M%S", time.gmtime(time_s)) + suffix
+        if not any(each.startswith(name) for each in names):
+            return directory / name
+        time_s += 1
 
 
 def _timestamp() -> str:

@@ -237,3 +237,10 @@ def test_old_journal_is_not_applied_to_a_restored_database(tmp_path):
     assert kept is not None
     assert not journal.exists()
     assert kept.with_name(kept.name + REDO_SUFFIX).read_bytes() == b"changes"
+
+
+def test_restores_within_one_second_each_keep_the_old_database(tmp_path):
+    for name in ("old.db", "new.db"):
+        Database.open(tmp_path / name, 5).close()
+    kept = {restore(tmp_path / "new.db", tmp_path / "old.db") for _ in range(3)}
+    assert sum(path.is_file() for path in kept) == 3
