@@ -3,6 +3,7 @@
 import ctypes
 import os
 import struct
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,16 @@ _WATCHED_EVENTS = 0x8 | 0x40 | 0x80 | 0x200 | _DIRECTORY_EVENTS
 """The inotify(7) mask: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_DELETE, and the two above."""
 
 OUR_MOUNTS = Path("/proc/self/mountinfo")
+
+
+def unused_dated_path(directory: Path, prefix: str, suffix: str = "") -> Path:
+    """Return a path with the present time in its name, or the next second that no file has yet."""
+    names, time_s = [each.name for each in directory.iterdir()], time.time()
+    while True:
+        name = prefix + time.strftime("%Y%m%dT%H%M%S", time.gmtime(time_s)) + suffix
+        if not any(each.startswith(name) for each in names):
+            return directory / name
+        time_s += 1
 
 
 def write_atomically(

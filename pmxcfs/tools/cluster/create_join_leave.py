@@ -18,13 +18,12 @@ from pmxcfs.conf.parser import Configuration, Host, settings_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.process.files import write_atomically
+from pmxcfs.process.files import unused_dated_path, write_atomically
 from pmxcfs.tools.cluster import conf_update, editing, host, ping_check
 from pmxcfs.tools.cluster.editing import encode, parse
 from pmxcfs.tools.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.cluster.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN
-from pmxcfs.tools.database.snapshots import unused_dated_path
 from pmxcfs.tools.output import join_words, notes, out, plural
 
 KEY_BYTES = 256

@@ -33,7 +33,7 @@ from pmxcfs.errors import (
 )
 from pmxcfs.migration import recover
 from pmxcfs.options import resolve_link
-from pmxcfs.process.files import rename_durably, sync, write_atomically
+from pmxcfs.process.files import rename_durably, sync, unused_dated_path, write_atomically
 from pmxcfs.process.instance import StartError, claim_database
 from pmxcfs.storage import logs, schema, wal
 from pmxcfs.storage.backlog import Backlog
@@ -482,16 +482,6 @@ def _sidecar(database: Path, suffix: str) -> Path:
 def _readable(database: Path, endings: Sequence[str]) -> list[str]:
     """Return the endings of the files that exist. ``Path.is_file`` raises for a damaged inode."""
     return [each for each in endings if os.path.isfile(_sidecar(database, each))]  # noqa: PTH113
-
-
-def unused_dated_path(directory: Path, prefix: str, suffix: str = "") -> Path:
-    """Return a path with the present time in its name, or the next second that no file has yet."""
-    names, time_s = [each.name for each in directory.iterdir()], time.time()
-    while True:
-        name = prefix + time.strftime("%Y%m%dT%H%M%S", time.gmtime(time_s)) + suffix
-        if not any(each.startswith(name) for each in names):
-            return directory / name
-        time_s += 1
 
 
 def _timestamp() -> str:
