@@ -28,7 +28,7 @@ TAG =
 TEST_LIMIT_S ?= 2400
 TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse cluster e2e))
 KERNELS ?= 6.1 6.12 newest
-MOUNT_TESTS := tests/e2e/test_turns.py $(wildcard $(patsubst %,tests/fuse/test_%.py, \
+MOUNT_TESTS := tests/e2e/consistency/test_turns.py $(wildcard $(patsubst %,tests/fuse/*/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
 EVERYDAY := everyday and not repeated
 SLOWEST = $(if $(CI),--durations=25 --durations-min=1)
@@ -212,7 +212,7 @@ MACHINE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring openssh
 e2e-machines: setup ## run the part of make test-machines that tests the lab
 	@$(MACHINE_TOOLS)
 	@cd examples/ansible && ../../$(BIN)/pytest -p no:cacheprovider --pmxcfs-evidence=$(CURDIR)/build/evidence
-	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/test_machines.py tests/e2e/test_host.py tests/e2e/test_provider_contract.py $(ARGS)
+	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/lab/test_machines.py tests/e2e/lab/test_host.py tests/e2e/lab/test_provider_contract.py $(ARGS)
 
 deb-test-quick: setup ## run the part of make test-machines that tests the package
 	@$(MACHINE_TOOLS)
@@ -224,7 +224,7 @@ bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make 
 
 e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
 	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) \
-	    $(patsubst %,tests/e2e/test_%.py,cluster lab locks provider_contract) $(ARGS)
+	    tests/e2e/{replication/test_cluster,consistency/test_locks,lab/test_lab,lab/test_provider_contract}.py $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
 	@ci/example.sh $(ARGS)
@@ -262,17 +262,17 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 
 ON_ZFS := ci/kernels.sh zfs $(BIN)/python -m
 test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in half an hour; the first run also compiles ZFS
-	@$(BIN)/python -m tests.fuse.operator_model --rounds 0  # builds the earlier releases
+	@$(BIN)/python -m tests.fuse.storage.operator_model --rounds 0  # builds the earlier releases
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab tests/zfs tests/support build/releases/*/pmxcfs
 	@$(BIN)/pytest -v --require=root tests/zfs/test_reset.py
 	@$(ON_ZFS) pytest -v --require=root,fuse tests/zfs/test_pools.py
 	@$(ON_ZFS) tests.zfs.pool 640 env TMPDIR={directory} $(BIN)/pytest -q tests/unit/storage
-	@$(ON_ZFS) tests.zfs.pool 160 $(BIN)/python -m tests.fuse.operator_model --stories --seed $(or $(SEED),1) --rounds $(or $(ROUNDS),4) \
+	@$(ON_ZFS) tests.zfs.pool 160 $(BIN)/python -m tests.fuse.storage.operator_model --stories --seed $(or $(SEED),1) --rounds $(or $(ROUNDS),4) \
 	    --keep-going --directory {directory} --stall 'dmsetup --noudevsync --nolockfs suspend {device}' --thaw 'dmsetup --noudevsync resume {device}'
 
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
 	@ci/libvirt.sh $(BIN)/pytest -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant $(ARGS)
-	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --require=root,fuse,corosync --timeout=0 tests/e2e/test_provider_contract.py)
+	@$(if $(ARGS),,PROVIDER=vagrant ci/libvirt.sh $(BIN)/pytest -v --require=root,fuse,corosync --timeout=0 tests/e2e/lab/test_provider_contract.py)
 
 vm-test: vagrant-test ## the same as vagrant-test
 
@@ -280,11 +280,11 @@ test-versions: setup ## test a mount and a cluster with each Python version, and
 	@VERSIONS='$(VERSIONS)' TEST_LIMIT_S=$(TEST_LIMIT_S) ci/versions.sh $(ARGS)
 
 diagnosis: setup ## compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes
-	@$(BIN)/pytest --require=root,fuse,corosync --thorough $(patsubst %,tests/e2e/test_%.py,diagnosis recipes edit_confirmations) $(ARGS)
+	@$(BIN)/pytest --require=root,fuse,corosync --thorough tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py $(ARGS)
 
 staleness: setup ## check for stale reads, under a cluster lock and while all nodes write: TURNS=2000 SEED=1 READS=200000
 	@TURNS=$(or $(TURNS),2000) SEED=$(SEED) STALENESS_READS=$(or $(READS),200000) \
-	    $(BIN)/pytest -s --require=root,fuse,corosync tests/e2e/test_turns.py tests/e2e/test_staleness.py
+	    $(BIN)/pytest -s --require=root,fuse,corosync tests/e2e/consistency/test_turns.py tests/e2e/consistency/test_staleness.py
 
 ### Randomized tests
 
@@ -308,16 +308,16 @@ soak: compile ## inject random faults into a lab of five nodes for a long time: 
 
 races: setup ## let programs race on a mount and on two nodes, and check each result against a model: ROUNDS=2000 SEED=1
 	@ROUNDS=$(or $(ROUNDS),2000) SEED=$(SEED) $(BIN)/pytest --timeout=0 --require=root,fuse,corosync \
-	    tests/fuse/test_races.py tests/e2e/test_races.py $(ARGS)
+	    tests/fuse/consistency/test_races.py tests/e2e/consistency/test_races.py $(ARGS)
 
 soak-mount: setup ## run random operations on a mount, and compare it with an in-memory model: SEED=1 OPERATIONS=100000
-	@$(BIN)/python -m tests.fuse.soak_alone $(if $(SEED),--seed $(SEED)) $(if $(OPERATIONS),--ops $(OPERATIONS))
+	@$(BIN)/python -m tests.fuse.consistency.soak_alone $(if $(SEED),--seed $(SEED)) $(if $(OPERATIONS),--ops $(OPERATIONS))
 
 operator-model: setup ## crash real daemons of several releases, restore, delete and downgrade at random, and check that nothing is lost: SEED=1 ROUNDS=200
-	@$(BIN)/python -m tests.fuse.operator_model $(if $(SEED),--seed $(SEED)) --rounds $(or $(ROUNDS),200) $(ARGS)
+	@$(BIN)/python -m tests.fuse.storage.operator_model $(if $(SEED),--seed $(SEED)) --rounds $(or $(ROUNDS),200) $(ARGS)
 
 undo-model: setup ## make random edits with real tools on three nodes, then check undo --since: ARGS='--seed 1 --rounds 250'
-	@$(BIN)/python -m tests.e2e.undo_model $(ARGS)
+	@$(BIN)/python -m tests.e2e.tools.undo_model $(ARGS)
 
 ### Checking the tests and workflows
 

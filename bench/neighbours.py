@@ -4,7 +4,7 @@
 
 ``--daemons`` has one word for each node: ``this``, ``C`` (the program in ``PMXCFS_REFERENCE``), or
 the path of another pmxcfs. Run each case with ``C,C,C`` too, as the control. node1 is the busy or
-sick one. ``tests/e2e/test_neighbours.py`` asserts the bounds.
+sick one. ``tests/e2e/availability/test_neighbours.py`` asserts the bounds.
 """
 
 import argparse

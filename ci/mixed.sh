@@ -13,10 +13,10 @@ TEXT
     exit 2
 fi
 
-SCENARIOS=(cluster exclusive_create status soak locks corosync_conf stale_members hostile)
-FILES=("${SCENARIOS[@]/#/tests/e2e/test_}")
 exec .venv/bin/pytest --mixed --thorough --require=root,fuse,corosync,reference \
-    tests/e2e/test_mixed.py tests/e2e/test_mixed_databases.py tests/e2e/test_mixed_logs.py tests/e2e/test_strict.py \
-    tests/e2e/test_acknowledged.py::test_starting_daemon_waits_for_the_node_with_the_latest_change \
-    tests/e2e/test_acknowledged.py::test_all_nodes_report_who_must_merge_after_stale_tree_wins \
-    "${FILES[@]/%/.py}" "$@"
+    tests/e2e/c_daemon/test_{mixed,mixed_databases,mixed_logs,strict}.py \
+    tests/e2e/replication/test_acknowledged.py::test_starting_daemon_waits_for_the_node_with_the_latest_change \
+    tests/e2e/replication/test_acknowledged.py::test_all_nodes_report_who_must_merge_after_stale_tree_wins \
+    tests/e2e/replication/test_{cluster,status,corosync_conf,hostile}.py \
+    tests/e2e/consistency/test_{exclusive_create,soak,locks}.py \
+    tests/e2e/availability/test_stale_members.py "$@"

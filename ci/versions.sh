@@ -11,9 +11,9 @@ readonly ROOT=$PWD SUPPORTED='3.11 3.12 3.13 3.14' OLDEST=3.11
 readonly TESTS=(
     tests/unit/{test_options.py,merge/test_text.py,rrd,admin/test_metrics_listener.py}
     tests/unit/tools/{test_ctl,status/test_report}.py tests/unit/lab/{test_cli,runs/test_report}.py
-    tests/golden/test_surface.py tests/fuse/test_files.py
-    tests/e2e/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins}
-    tests/e2e/test_disk_faults.py::test_fsynced_writes_survive_cluster_wide_power_loss
+    tests/golden/test_surface.py tests/fuse/system_calls/test_files.py
+    tests/e2e/replication/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins}
+    tests/e2e/storage/test_disk_faults.py::test_fsynced_writes_survive_cluster_wide_power_loss
 )
 [ $# -gt 0 ] || set -- "${TESTS[@]}"
 unset PYTHONPATH

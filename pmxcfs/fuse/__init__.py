@@ -43,7 +43,7 @@ content, and a directory's id identifies its path.**
 ``mount``                mounts and unmounts with either binding
 =======================  ==========================================================================
 
-``tests/e2e/test_turns.py`` tries to break the caching rule, and ``make test-kernels`` does so on
-Debian's kernels. ``make races`` lets programs race without a lock.
+``tests/e2e/consistency/test_turns.py`` tries to break the caching rule, and ``make test-kernels``
+does so on Debian's kernels. ``make races`` lets programs race without a lock.
 docs/protocol/system-calls.md lists the resulting guarantees for programs.
 """

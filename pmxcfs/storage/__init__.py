@@ -30,6 +30,6 @@ recognise a replaced database. ``logs.py`` finds spools, and sets them aside. ``
 ``../migration.py`` read what earlier releases have left. ``kept/`` has the trees that a
 synchronisation has replaced. docs/protocol/filesystem.md has the file formats.
 
-``tests/fuse/operator_model.py`` tries to break the rule, and ``tests/sim/disk_soak.py`` cuts the
-power at every write.
+``tests/fuse/storage/operator_model.py`` tries to break the rule, and ``tests/sim/disk_soak.py``
+cuts the power at every write.
 """

@@ -14,8 +14,8 @@ from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.repairing import repair
 from pmxcfs_lab.testinfra_backend import connect_all
 
-from .mixture import MIXTURES, OURS
-from .nodes import CAPABILITIES, PROVIDER
+from tests.e2e.mixture import MIXTURES, OURS
+from tests.e2e.nodes import CAPABILITIES, PROVIDER
 
 
 def pytest_addoption(parser):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
-from .nodes import end
+from tests.e2e.nodes import end
 
 NAMES = ("node1", "node2", "node3")
 

@@ -12,9 +12,8 @@ from pathlib import Path
 from pmxcfs_lab.cluster.daemons import start_quorum_device
 from pmxcfs_lab.eventually import eventually
 
+from tests.e2e.nodes import PYTHON, REPOSITORY
 from tests.support.recipes import is_printed
-
-from .nodes import PYTHON, REPOSITORY
 
 HOME = "/run/root"
 OTHER_DISK = "/run/mnt"

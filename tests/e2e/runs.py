@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from .nodes import REPOSITORY
+from tests.e2e.nodes import REPOSITORY
 
 TAKES_S_MAX = 300
 

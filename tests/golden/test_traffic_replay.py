@@ -1,8 +1,8 @@
 """Replay of the traffic of three C daemons in a cluster under faults.
 
 They left and rejoined, were isolated and killed, lost corosync, synchronised two different trees of
-the same version, and broke a lock. `tests/e2e/test_recorded_traffic.py` makes new recordings of
-this kind.
+the same version, and broke a lock. `tests/e2e/c_daemon/test_recorded_traffic.py` makes new
+recordings of this kind.
 """
 
 from collections import Counter

@@ -3,8 +3,8 @@
 Each change is also applied to a dictionary, which holds the folder's expected content. If the next
 client reads anything else, it got a stale or wrong result.
 
-The lab's test runs and tests/e2e/test_turns.py both use this module on the nodes, so it may only
-import the standard library.
+The lab's test runs and tests/e2e/consistency/test_turns.py both use this module on the nodes, so
+it may only import the standard library.
 """
 
 import hashlib

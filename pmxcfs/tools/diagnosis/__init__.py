@@ -6,6 +6,6 @@ The ``*_probes`` modules look at the host, and ``explain.gather`` puts what they
 ``takeover_findings`` before it is replaced.
 
 A rule names a cause only if this node has observed it. Otherwise it gives the facts and the checks.
-To add one, stage its emergency in ``tests/e2e/emergencies.py``, which records the facts for the
-unit tests.
+To add one, stage its emergency in ``tests/e2e/diagnosis/emergencies.py``, which records the facts
+for the unit tests.
 """

@@ -10,6 +10,6 @@
 - ``plan`` refuses what may do harm, and suggests arguments (such as ``--force``) to do it anyway.
   ``guest_storage`` compares the disks and snapshots of guests for it.
 
-The manual is docs/undo.md. The model tests are tests/e2e/undo_model.py and its in-memory variant,
-tests/unit/tools/undo/test_model.py.
+The manual is docs/undo.md. The model tests are tests/e2e/tools/undo_model.py and its in-memory
+variant, tests/unit/tools/undo/test_model.py.
 """

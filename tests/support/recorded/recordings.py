@@ -1,8 +1,9 @@
 """Reads recorded traffic of the C daemon: each process's received and sent messages, and trees.
 
 For each daemon process, the folder has NODE-NUMBER.jsonl (written by
-`tests/e2e/traffic_recorder.c`), NODE-NUMBER-begin.db (its database before the start, if it had one)
-and NODE-NUMBER-end.db (after its exit). `corosync.conf` is the configuration of all hosts.
+`tests/e2e/c_daemon/traffic_recorder.c`), NODE-NUMBER-begin.db (its database before the start, if
+it had one) and NODE-NUMBER-end.db (after its exit). `corosync.conf` is the configuration of all
+hosts.
 """
 
 import json

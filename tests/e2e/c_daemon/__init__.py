@@ -1,0 +1,1 @@
+"""Comparisons with the C daemon, and clusters that have both daemons."""

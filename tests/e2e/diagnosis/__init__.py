@@ -1,0 +1,1 @@
+"""What status, explain, metrics and alerts say about real faults, and what their advice does."""

@@ -1,0 +1,1 @@
+"""The lab itself: its commands, providers, faults, runs and pytest plugin."""

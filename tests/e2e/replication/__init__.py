@@ -1,0 +1,1 @@
+"""Files and status reach all nodes, across crashes, partitions and joins."""

@@ -1,0 +1,1 @@
+"""fsync, power loss and failing disks in a cluster."""

@@ -1,0 +1,307 @@
+"""A host for ``operator_model``: real daemons of several releases, on a disk that can fail.
+
+It needs private namespaces, in which all daemons use the default paths, as the C daemon must.
+"""
+
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from pmxcfs_lab.eventually import PATIENCE
+
+from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
+from tests.support.polling import until
+
+REPOSITORY = Path(__file__).parents[3]
+RELEASES = {"0.4.0": "f05c5153", "0.3.0": "4b10c5eb", "0.2.0": "692f45e3"}
+DATABASE = STATE_DIR / DATABASE_NAME
+WITHIN_S = 60 * PATIENCE
+DISK_TIMEOUT_S = 4
+"""After this long, a daemon refuses the changes that wait for a stalled or full disk."""
+
+FREED_BYTES = 16 * 2**20
+"""At least this much is free on a disk that has not been filled."""
+
+NAMESPACES = ("unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--mount-proc")
+
+NAMES = ("a", "b", "c", "d")
+
+_REPAIRS = {
+    "update": "UPDATE tree SET data = '{value}' WHERE name = '{name}'",
+    "delete": "DELETE FROM tree WHERE name = '{name}'",
+    "rename": "UPDATE tree SET name = '{value}' WHERE name = '{name}'",
+    "rmdir": "DELETE FROM tree WHERE name IN ('old', 'late')",
+    "unlock": "DELETE FROM tree WHERE name = 'ha_lock'",
+    "spare": "CREATE TABLE IF NOT EXISTS tree_bak AS SELECT * FROM tree; "
+    "CREATE INDEX IF NOT EXISTS names ON tree (name)",
+}
+
+
+class ViolationError(AssertionError):
+    """A promise is broken. The first argument names it."""
+
+
+def compare(promise, what, found, served):
+    for name in NAMES:
+        if found.get(name) != served.get(name):
+            contents = f"{brief(found.get(name))} instead of {brief(served.get(name))}"
+            raise ViolationError(promise, f"{what} differs in {name}: {contents}")
+
+
+def brief(content):
+    return "no file" if content is None else repr(content[: content.find(b">") + 1])
+
+
+def run_sql(verb, name, value, database=DATABASE):
+    """Repair a database with the sqlite3 shell."""
+    statement = _REPAIRS[verb].format(name=name, value=value)
+    shell('sqlite3 -cmd ".timeout 60000" "$1" "$2"', database, statement)
+
+
+def source_of(release):
+    """Return the directory with a release's package. An earlier one is built from git, once."""
+    if release not in RELEASES:
+        return REPOSITORY
+    built = REPOSITORY / "build/releases" / release
+    if not built.exists():
+        built.parent.mkdir(parents=True, exist_ok=True)
+        new = Path(tempfile.mkdtemp(dir=built.parent))
+        script = (
+            f'set -eo pipefail; git archive {RELEASES[release]} | tar -xC "$1"; cd "$1"\n'
+            'PMXCFS_MYPYC= CFLAGS=-O0 "$2" setup.py -q build_ext --inplace'
+        )
+        shell(script, new, sys.executable, cwd=REPOSITORY)
+        new.rename(built)
+    return built
+
+
+def shell(script, *arguments, **options):
+    """Run a script, which must succeed."""
+    ended = subprocess.run(
+        ["bash", "-c", script, "bash", *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        **options,
+    )
+    if ended.returncode:
+        raise RuntimeError(f"{script}: {ended.stdout}{ended.stderr}")
+
+
+def read_with_sqlite(database, *, with_wal=True):
+    """Return the files and the mark of a database, without any code of pmxcfs."""
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, "copy")
+        for suffix in ("", "-wal") if with_wal else ("",):
+            with suppress(FileNotFoundError):
+                shutil.copyfile(f"{database}{suffix}", f"{copy}{suffix}")
+        with closing(sqlite3.connect(copy)) as connection, suppress(sqlite3.OperationalError):
+            query = "SELECT name, CAST(data AS BLOB) FROM tree WHERE inode AND type = 8"
+            rows = connection.execute(query)
+            files = {name: data or b"" for name, data in rows}
+            return files, connection.execute("PRAGMA user_version").fetchone()[0]
+    return {}, 0
+
+
+def files_in(directory):
+    """Return the content of the files at the top of a tree, without the generated ones."""
+    paths = (path for path in directory.iterdir() if not path.name.startswith("."))
+    return {path.name: path.read_bytes() for path in paths if path.is_file()}
+
+
+@contextmanager
+def private_host(subject, directory, stall, thaw):
+    """Yield a host. Its disk is a new ext4, unless ``directory`` names another."""
+    with tempfile.TemporaryDirectory(prefix="pmxcfs-operator-") as name:
+        shell(
+            """set -e; cd "$1"; mount -t tmpfs -o mode=700 none .; cd "$1"
+            mkdir disk etc etc.work lib lib.work
+            mount -t overlay -o lowerdir=/etc,upperdir=$1/etc,workdir=$1/etc.work none /etc
+            mount -t overlay -o lowerdir=/var/lib,upperdir=$1/lib,workdir=$1/lib.work none /var/lib
+            mkdir -p /etc/pve /var/lib/pve-cluster
+            echo node1 >/proc/sys/kernel/hostname || hostname node1
+            echo '192.0.2.1 node1' >/etc/hosts
+            rm -f /etc/corosync/corosync.conf
+            mount -t tmpfs none /dev/shm
+            mount -t tmpfs -o size=64m,mode=755 none /run""",
+            name,
+        )
+        if directory is None:
+            directory = Path(name, "disk")
+            shell(
+                'mkfs.ext4 -qb 4096 -m 0 "$1.ext4" 64M && mount -o loop "$1.ext4" "$1"', directory
+            )
+            stall, thaw = (f"fsfreeze --{verb} {directory}" for verb in ("freeze", "unfreeze"))
+        host = Host(subject, Path(name, "round"), directory, stall, thaw)
+        try:
+            yield host
+        finally:
+            host.clear()
+            shell('umount --lazy "$1"', name)
+
+
+class Host:
+    """The machine and what can be done to it.
+
+    Attributes:
+        subject: the release under test, whose tools the operator uses.
+        release: that of the running daemon, or None.
+        scratch: a directory on another disk, for backups.
+    """
+
+    def __init__(self, subject, scratch, disk, stall, thaw):
+        self.subject, self.scratch = subject, scratch
+        self.release = self._process = None
+        self.is_stalled = False
+        self.can_stall = stall is not None
+        self._disk, self._stall, self._thaw = disk, stall, thaw
+        self._serial = 0
+
+    @property
+    def is_full(self):
+        return (self._disk / "filler").exists()
+
+    @property
+    def log(self):
+        return (self.scratch / "log").read_text(errors="replace")
+
+    def new_path(self):
+        self._serial += 1
+        return self.scratch / str(self._serial)
+
+    def clear(self):
+        """End the daemon, and remove all files."""
+        self.kill()
+        self.free()
+        self.reboot()
+        if self.scratch.exists():
+            shell('umount "$1"; rm -rf "$2" "$3"', STATE_DIR, self._disk / "state", self.scratch)
+
+    def reset(self):
+        """Begin with an empty disk."""
+        self.clear()
+        self.scratch.mkdir()
+        (self.scratch / "log").touch()
+        shell('mkdir "$1" && mount --bind "$1" "$2"', self._disk / "state", STATE_DIR)
+
+    # Daemons.
+
+    def start(self, release, *options):
+        """Start a standalone daemon; return whether it serves /etc/pve."""
+        command = [sys.executable, "-m", "pmxcfs", "--history=0"]
+        if release == "C":
+            command = [os.environ["PMXCFS_REFERENCE"]]
+        elif release != "0.2.0":
+            command.append(f"--disk-timeout={DISK_TIMEOUT_S}")
+        with (self.scratch / "log").open("a") as log:
+            self._process = process = subprocess.Popen(
+                [*command, "-f", "-l", *options], cwd=source_of(release), stdout=log, stderr=log
+            )
+        self.release = release
+
+        def is_ready():
+            is_mounted = (MOUNTPOINT / ".version").exists()
+            return is_mounted and (release == "C" or self.log.count("] info: ready") > readies)
+
+        readies = self.log.count("] info: ready")
+        until(lambda: process.poll() is not None or is_ready(), within_s=WITHIN_S)
+        if process.poll() is not None:
+            self.kill()
+        return self.release is not None
+
+    def stop(self):
+        """Return whether SIGTERM has sufficed. The C daemon may miss it, and is then killed."""
+        self.thaw()
+        self._process.terminate()
+        with suppress(subprocess.TimeoutExpired if self.release == "C" else ()):
+            self._process.wait(WITHIN_S)
+        has_ended = self._process.poll() is not None
+        self.kill()
+        return has_ended
+
+    def kill(self):
+        if self._process is not None:
+            self._process.kill()
+        self.thaw()  # a thread that waits for the disk cannot end before
+        if self._process is not None:
+            self._process.wait(WITHIN_S)
+            shell('umount --lazy --no-canonicalize "$1" || true', MOUNTPOINT)
+        self.release = self._process = None
+
+    def reboot(self):
+        """Empty /run. Unsynced writes survive: ``tests.sim.disk_soak`` covers their loss."""
+        shell("find /run -mindepth 1 -delete")
+
+    def tool(self, name, *arguments):
+        """Run the subject's ``pmxcfs-db`` or ``pmxcfs-ctl``."""
+        program = f"from pmxcfs.cli.{name}.command_line import main; main()"
+        ended = subprocess.run(
+            [sys.executable, "-c", program, *map(str, arguments)],
+            cwd=source_of(self.subject),
+            capture_output=True,
+            text=True,
+            timeout=WITHIN_S,
+            check=False,
+        )
+        with (self.scratch / "log").open("a") as log:
+            print(name, *arguments, f"= {ended.returncode}", ended.stderr, file=log)
+        return ended
+
+    def extract(self, path):
+        """Return the files that ``pmxcfs-db extract`` finds; None if it fails."""
+        target = self.new_path()
+        return None if self.tool("db", "extract", path, target).returncode else files_in(target)
+
+    def status(self):
+        """Return the logs that ``pmxcfs-ctl status`` names, and whether they make it fail."""
+        ended = self.tool("ctl", "status", "--json")
+        answer = json.loads(ended.stdout)
+        concerns = [each["code"] for each in answer["findings"]["concerns"]]
+        is_failing = ended.returncode == 1 and "left-out-journal" in concerns
+        return [*map(Path, answer["status"]["left_out_journals"])], is_failing
+
+    # Disks.
+
+    def stall(self):
+        if self.can_stall and not self.is_stalled:
+            self.is_stalled = True
+            shell(self._stall)
+
+    def thaw(self):
+        if self.is_stalled:
+            self.is_stalled = False
+            shell(self._thaw)
+
+    def fill(self):
+        self.thaw()
+        _fill(self._disk / "filler")
+
+    def free(self):
+        self.thaw()
+        if self.is_full:
+            shell('rm "$1/filler"; sync -f "$1"', self._disk)
+            # ZFS frees the space in the background.
+            until(lambda: shutil.disk_usage(self._disk).free > FREED_BYTES, within_s=WITHIN_S)
+
+    def fill_run(self):
+        _fill(RUN_DIR.with_name("filler"))
+
+    def free_run(self):
+        RUN_DIR.with_name("filler").unlink(missing_ok=True)
+
+
+def _fill(path):
+    """Fill a file system, even one that compresses."""
+    with suppress(OSError), path.open("ab", buffering=0) as file:
+        for size_bytes in (2**20, 1024):
+            with suppress(OSError):
+                while True:
+                    file.write(os.urandom(size_bytes))
+            with suppress(OSError):
+                os.fsync(file.fileno())
