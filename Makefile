@@ -179,6 +179,12 @@ manual: setup ## build manual pages and completions of all commands in build/man
 	@PYTHONPATH=packaging $(BIN)/python -m manual build/manual pmxcfs pmxcfs-db pmxcfs-ctl pmxcfs-lab
 	@ls build/manual/man
 
+site: ## build the manual as a site with search, in build/site. A dead link fails it
+	@packaging/site/build.sh build/site --strict && echo 'Open $(CURDIR)/build/site/index.html'
+
+reference: setup ## generate the pages of docs/reference from the code
+	@PYTHONPATH=packaging $(BIN)/python -m reference
+
 lock: ## pin all Python packages with hashes, within the ranges of pyproject.toml; UPGRADE=1 takes the newest versions
 	@ci/lock.sh
 

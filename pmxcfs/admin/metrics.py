@@ -1,6 +1,6 @@
 """The daemon's metrics in Prometheus' format, collected from its components on request.
 
-Source: docs/protocol/metrics.md.
+``make reference`` writes their help texts to docs/reference/metrics.md.
 """
 
 import math
@@ -29,13 +29,28 @@ from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 
 IO_COUNTS = Path("/proc/self/io")
 
+QUEUES = {
+    "callers": "programs waiting for the result of a change",
+    "held": "changes held back until the group is in sync",
+    "flow_control": "changes held back so that C daemons keep up",
+    "database": "changes whose callers wait for the disk",
+    "fsync": "programs waiting in fsync for a majority of the disks",
+    "outbox_GROUP": "messages that corosync has not accepted yet",
+    "under_way_GROUP": "messages that corosync has accepted, but not delivered yet",
+    "invalidations": "nothing: it is always 0",
+    "rrd": "metrics waiting to be written to RRD files",
+}
+"""What each queue of ``pmxcfs_queue_length`` holds, for the reference."""
+
 Families = Iterator[Metric]
 
 ValuesByLabel = Mapping[str, float]
 """The values of a metric that has one label, keyed by the value of that label."""
 
 
-class _NodeCollector(Collector):
+class NodeCollector(Collector):
+    """Collects the metrics of pmxcfs itself."""
+
     def __init__(
         self, components: Components, state: NodeReport, statistics: Statistics | None
     ) -> None:
@@ -44,6 +59,7 @@ class _NodeCollector(Collector):
         self._state = state
 
     def collect(self) -> Families:
+        """Yield each metric with its current values."""
         yield from _health(self._state)
         yield from _ha(self._state)
         yield from _backup(self._state)
@@ -56,7 +72,7 @@ class _NodeCollector(Collector):
 def metrics_text(components: Components, state: NodeReport, statistics: Statistics | None) -> bytes:
     """Render all metrics, including those of the Python process. Call only on the event loop."""
     registry = CollectorRegistry()
-    registry.register(_NodeCollector(components, state, statistics))
+    registry.register(NodeCollector(components, state, statistics))
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
     return generate_latest(registry)
@@ -92,7 +108,7 @@ def _node(components: Components) -> Families:
     online = sum(membership.is_online(node.node_id) for node in nodes)
     yield gauges(
         "pmxcfs_nodes",
-        "Configured cluster nodes, by state.",
+        "Configured cluster nodes, online or offline. Those that are only invited do not count.",
         "state",
         {"online": online, "offline": len(nodes) - online},
     )
@@ -101,7 +117,9 @@ def _node(components: Components) -> Families:
 def _health(state: NodeReport) -> Families:
     """Yield the health metrics, from the same report that ``pmxcfs-ctl status`` shows."""
     yield Gauge(
-        "pmxcfs_writable", "Whether a write to /etc/pve would succeed now.", state["writable"]
+        "pmxcfs_writable",
+        "Whether a small write to /etc/pve would succeed now, as status and explain show it.",
+        state["writable"],
     )
     yield Gauge("pmxcfs_quorate", "Whether this node has quorum.", state["quorum"]["quorate"])
     modes = {"tree": state["sync"]["mode"], "status": state["sync"]["status_group"]}
@@ -150,19 +168,26 @@ def _backup(state: NodeReport) -> Families:
         age_s = float(max(0, state["now_s"] - backup["last_good_s"]))
     elif backup and backup["enabled_s"] is not None:
         age_s = math.inf
-    yield Gauge("pmxcfs_backup_age_seconds", "Time since this host's last good backup.", age_s)
+    yield Gauge(
+        "pmxcfs_backup_age_seconds",
+        "Time since this host's last good backup. Before the first it is absent, or infinite "
+        "if the timer is on.",
+        age_s,
+    )
 
 
 def _ha(state: NodeReport) -> Families:
     """Yield the metrics of this node's HA lock. They have no samples while HA is not active."""
     yield Gauge(
         "pmxcfs_ha_lock_age_seconds",
-        "Time since this node renewed its HA lock. At 60 s the watchdog resets the node.",
+        "Time since this node renewed its HA lock. At 60 s the watchdog resets the node. "
+        "Absent while HA is idle on this node.",
         state["ha"]["lock_ages_s"].get(state["node"]),
     )
     yield Gauge(
         "pmxcfs_ha_lock_longest_gap_seconds",
-        "Longest time without a renewal of this node's HA lock in the last hour.",
+        "Longest time without a renewal of this node's HA lock in the last hour. "
+        "Absent while HA is idle on this node.",
         state["ha"]["longest_gap_s"],
     )
 
@@ -197,7 +222,8 @@ def _tree(components: Components) -> Families:
     tree = replica.memdb.tree
     yield Gauge(
         "pmxcfs_tree_version",
-        "Version of the /etc/pve tree, which increases with each change.",
+        "Version of the /etc/pve tree, which increases with each change. It is equal on all "
+        "nodes that are in sync.",
         tree.root.version,
     )
     yield Gauge(
@@ -246,13 +272,15 @@ def _requests(components: Components) -> Families:
     fuse, ipc = components.operations.requests, components.handlers.requests
     yield request_durations(
         "pmxcfs_fuse_request_duration_seconds",
-        "Duration of FUSE requests.",
+        "Duration of FUSE requests. Each access to a path causes a lookup.",
         fuse,
     )
-    yield request_errors("pmxcfs_fuse_request_errors", "Failed FUSE requests.", fuse)
+    yield request_errors(
+        "pmxcfs_fuse_request_errors", "Failed FUSE requests. ENOENT for lookup is normal.", fuse
+    )
     yield counters(
         "pmxcfs_kernel_invalidations",
-        "Cache invalidations sent to the kernel.",
+        "Cache invalidations sent to the kernel, for attributes. Those for names are always 0.",
         "what",
         {"attributes": components.operations.inodes.notifications, "names": 0},
     )
@@ -317,7 +345,8 @@ def _fsync(components: Components) -> Families:
     )
     yield counters(
         "pmxcfs_fsync_waits",
-        "Number of fsync calls that waited for a majority of the nodes to store data, by result.",
+        "Number of fsync calls that waited for a majority of the nodes to store data, by result: "
+        "done, gave_up or failed.",
         "result",
         {} if majority is None else majority.results,
     )
@@ -383,7 +412,12 @@ def _queues(components: Components) -> Families:
 def _rrd(components: Components) -> Families:
     rrd = components.rrd
     counts = {name: getattr(rrd, name) for name in ("written", "refused", "dropped")}
-    yield counters("pmxcfs_rrd_updates", "RRD file updates, by result.", "result", counts)
+    yield counters(
+        "pmxcfs_rrd_updates",
+        "RRD file updates, by result: written, refused (invalid or too old) or dropped.",
+        "result",
+        counts,
+    )
     yield Counter(
         "pmxcfs_samples_coalesced",
         "Samples that were not sent to the other nodes, because a newer one replaced them.",

@@ -3,7 +3,7 @@
 Older daemons omit the keys that are marked ``NotRequired``. Names that end in ``_s`` are UNIX
 seconds or durations. None means that a value is unknown.
 
-Source: docs/protocol/interfaces.md, "Status".
+``make reference`` writes these types and their docstrings to docs/reference/json.md.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,12 @@ HA_LATE_S = 30
 
 
 class QuorumReport(TypedDict):
-    """Whether this node is quorate, and since when."""
+    """Whether this node is quorate, and since when.
+
+    Attributes:
+        quorate: false also while the daemon waits for the others after its start. ``waits`` then
+            has the entry "arrival".
+    """
 
     quorate: bool
     since_s: int | None
@@ -40,6 +45,11 @@ class SyncReport(TypedDict):
     """The state of the synchronisation of /etc/pve between this node and the other nodes.
 
     ``leader`` is the id of the node whose files were chosen in the last synchronisation.
+
+    Attributes:
+        mode: "synced" as soon as this node has copied the leader's tree; ``database`` says whether
+            the disk has it. After a skipped write it can be "unverified" (docs/compatibility.md).
+        status_group: the mode of the group for metrics and the cluster log.
     """
 
     mode: str
@@ -155,6 +165,8 @@ class MemberReport(TypedDict):
             reporting node's database was created.
         answers: whether its daemon answered the ping that was sent for this report; None if it
             cannot be pinged.
+        metrics_age_s: the age of its latest metrics.
+        clock_ahead_s: how far its clock is ahead of this node's.
     """
 
     node_id: int
@@ -356,6 +368,10 @@ class CompatibilityReport(TypedDict):
 
     ``unapplied_changes`` says, by sender, why its last such change could not be applied.
     ``metrics_bytes`` is the size of ``.rrd``, which must fit into the buffer of Proxmox's client.
+
+    Attributes:
+        unknown_requests: the ids of IPC requests that the daemon does not know.
+        has_larger_files: whether another node allows files of more than 1 MiB.
     """
 
     pve_cluster: str | None
@@ -366,7 +382,32 @@ class CompatibilityReport(TypedDict):
 
 
 class NodeReport(TypedDict):
-    """The complete status report of a node, as the daemon sends it."""
+    """The complete status report of a node, as the daemon sends it.
+
+    Attributes:
+        node: this node's name.
+        software: the daemon's version.
+        mode: "cluster" or "standalone".
+        writable: whether a small write would succeed now, rather than fail or block.
+        guests: the number of guests of each host.
+        foreign_address: the announced address, if no interface has it.
+        large_files: the files at 90 % of the size limit or more, with their percentage. Root only.
+        kept_trees: the paths of all kept trees.
+        lost_trees: the kept trees that have lost a synchronisation.
+        unmerged_elsewhere: the other nodes that have such a tree, which is not merged yet.
+        disk_troubles_elsewhere: what other nodes last reported of their disks: "behind",
+            "refusing", and "unsaved" for a kept tree that is only in memory. A daemon publishes
+            these words after its process id, as the status value ``kv/pmxcfs-disk``.
+        invalid_leader: the node whose invalid tree keeps this one from getting in sync.
+        left_out_journals: the logs of a crashed daemon that did not match the database.
+        found_below_mount: the directories with files that were written while nothing was mounted.
+        unshared_since: the version since which no other node has confirmed the changes.
+        restart_flag: whether that flag makes clients wait for the IPC service.
+        forced_local: whether the daemon was started with ``-l``.
+        fsync: what fsync waits for.
+        ipc_trouble: why management tools cannot connect.
+        debug: whether debug logging is on.
+    """
 
     node: str
     node_id: int | None
@@ -418,6 +459,9 @@ class NodeView(NodeReport):
 
     Those facts are whether the file system is mounted, whether the host has Proxmox VE, how
     much shared memory is free, and whether the database lacks inodes.
+
+    Attributes:
+        is_proxmox: whether ``pvecm`` is installed.
     """
 
     mounted: bool

@@ -104,14 +104,20 @@ class PortRefused(PortFault):
 
 @dataclass(frozen=True, slots=True)
 class PortSilent(PortFault):
-    """A node's forwarded ports accept connections but pass no data, so clients time out."""
+    """A node's forwarded ports accept connections but pass no data, so clients time out.
+
+    After healing, a client that still waits is served.
+    """
 
     name = "port_silent"
 
 
 @dataclass(frozen=True, slots=True)
 class PortSlow(PortFault):
-    """Each answer through a node's forwarded ports is delayed by `delay_ms`."""
+    """Each answer through a node's forwarded ports is delayed by `delay_ms`.
+
+    So is each step of a TLS or ssh handshake.
+    """
 
     name = "port_slow"
     delay_ms: Annotated[float, Meta(gt=0, le=600_000)] = 2000.0
@@ -129,7 +135,10 @@ class PortReset(PortFault):
 
 @dataclass(frozen=True, slots=True)
 class HeldLock(NodeFault):
-    """A node holds a cluster lock and renews it, so that other requests for the lock time out."""
+    """A node holds a cluster lock and renews it, so that other requests for the lock time out.
+
+    `mkdir` of the lock fails, and Proxmox VE reports "got lock request timeout".
+    """
 
     name = "held_lock"
     node: str = "node1"

@@ -203,7 +203,10 @@ class Mute(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class LinkQuality(LinkFault):
-    """Frames are dropped, delayed, duplicated, reordered or corrupted."""
+    """Frames are dropped, delayed, duplicated, reordered or corrupted.
+
+    Corruption needs a lab with `--switch`.
+    """
 
     name = "link_quality"
     from_: str = ALL_NODES

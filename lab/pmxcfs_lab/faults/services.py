@@ -215,7 +215,10 @@ class _OverridingFault(NodeFault):
 
 @dataclass(frozen=True, slots=True)
 class ClockSkew(_OverridingFault):
-    """A node's daemon is restarted with a wrong clock. Healing restarts it with the real clock."""
+    """A node's daemon is restarted with a wrong clock. Healing restarts it with the real clock.
+
+    The fault survives restarts of the daemon, but not a reboot.
+    """
 
     name = "clock_skew"
     offset_s: int  # how far the clock is ahead (negative: behind); monotonic clocks stay right
@@ -242,7 +245,10 @@ class ClockSkew(_OverridingFault):
 
 @dataclass(frozen=True, slots=True)
 class OtherBinary(_OverridingFault):
-    """A node is upgraded or downgraded to another pmxcfs executable. Healing reverts that."""
+    """A node is upgraded or downgraded to another pmxcfs executable. Healing reverts that.
+
+    The fault survives restarts of the daemon, but not a reboot.
+    """
 
     name = "other_binary"
     program: str  # the path of the executable, as seen on the node

@@ -50,7 +50,8 @@ class StaleWinner(NodeFault):
     give its /etc/pve the highest version. On healing, all nodes therefore copy its /etc/pve.
 
     `way` selects how this happens. For example, with `forced_quorum` the node is partitioned from
-    the others, and is then given quorum by force. `runs.scenario.STALE_WINNERS` describes each way.
+    the others, and is then given quorum by force. Each way has a scenario, which
+    docs/reference/invariants.md#scenarios describes.
     """
 
     name = "stale_winner"

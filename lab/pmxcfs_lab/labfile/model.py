@@ -71,7 +71,8 @@ def _workload(kind: str, usual: traffic.Traffic) -> type[Struct]:
         (key, types[key]) if key == "line" else (key, types[key], default)
         for key, default in dataclasses.asdict(usual).items()
     ]
-    about = {"__doc__": str(usual.__doc__).partition("\n")[0]}
+    source = {"deposits": traffic.deposits, "big_files": traffic.big_files}.get(kind, usual)
+    about = {"__doc__": str(source.__doc__).partition("\n")[0]}
     return msgspec.defstruct(
         kind, keys, bases=(Section,), namespace=about, tag_field="kind", tag=kind, kw_only=True
     )
@@ -92,27 +93,36 @@ else:
 class NodeSpec(Section, frozen=True):
     """One node."""
 
-    name: Annotated[HostName | None, Meta(description="Its host name.")] = None
+    name: Annotated[
+        HostName | None,
+        Meta(
+            description="Its host name: letters, digits and dashes. Default: node and its number."
+        ),
+    ] = None
     id: Annotated[
-        NodeNumber | None, Meta(description="Its number. Default: its place in the list.")
+        NodeNumber | None,
+        Meta(description="Its number and corosync node id. Default: its place in the list."),
     ] = None
     binary: Annotated[HostPath | None, Meta(description="Another pmxcfs executable.")] = None
-    daemon: Annotated[Arguments, Meta(description="Options for this node's daemon.")] = ()
+    daemon: Annotated[
+        Arguments, Meta(description="Options for this node's daemon, also for another binary.")
+    ] = ()
     database: Annotated[HostPath | None, Meta(description="A config.db to start from.")] = None
     votes: Annotated[int, Meta(description="Its votes.", ge=0, le=100)] = 1
     ports: Annotated[
-        dict[str, HostPort], Meta(description="The host's port (0: any) for ssh, api or a number.")
+        dict[str, HostPort],
+        Meta(description="The port on the host's 127.0.0.1 (0: any) for ssh, api or a number."),
     ] = {}
 
 
 class CorosyncSpec(Section, frozen=True):
-    """The settings of corosync. Those without a description are in its manual pages."""
+    """The settings of corosync. For undescribed ones see corosync.conf(5) and votequorum(5)."""
 
     token_ms: Annotated[int, Meta(description="The token timeout.", ge=100, le=60_000)] = TOKEN_MS
     links: Annotated[int, Meta(description="The number of networks.", ge=1, le=LINKS_MAX)] = 1
     crypto: Annotated[bool, Meta(description="Encrypt and sign all messages.")] = False
     qdevice: Annotated[bool, Meta(description="Add a quorum device with one vote.")] = False
-    cluster_name: Word | None = None
+    cluster_name: Annotated[Word | None, Meta(description="Default: the lab's name.")] = None
     token_coefficient: Count | None = None
     token_retransmits_before_loss_const: Count | None = None
     consensus: Count | None = None
@@ -157,7 +167,13 @@ class TimedFault(Section, frozen=True):
 
     at_s: Annotated[Seconds, Meta(description="When it begins.")]
     for_s: Annotated[Seconds, Meta(description="How long it lasts.")]
-    fault: Annotated[str, Meta(description="As in: isolate node=3", extra_json_schema=FAULT_LINE)]
+    fault: Annotated[
+        str,
+        Meta(
+            description="As in: isolate node=3. Inside {}, quote a line that has a comma.",
+            extra_json_schema=FAULT_LINE,
+        ),
+    ]
 
 
 class ChaosSpec(Section, frozen=True):
@@ -176,8 +192,13 @@ class RunSpec(Section, frozen=True):
 
     name: Annotated[str, Meta(description="The report's title. Default: the file's name.")] = ""
     about: Annotated[str, Meta(description="What happens, in a sentence.")] = ""
-    seconds: Annotated[Seconds | None, Meta(description="How long the traffic lasts.")] = None
-    seed: Annotated[int | None, Meta(description="Default: random.")] = None
+    seconds: Annotated[
+        Seconds | None,
+        Meta(description="How long the traffic lasts. Default: 10 after the last fault, or 60."),
+    ] = None
+    seed: Annotated[
+        int | None, Meta(description="Determines the traffic and random faults. Default: random.")
+    ] = None
     traffic: Annotated[tuple[Workload, ...] | None, Meta(description="Default: a mixture.")] = None
     faults: tuple[TimedFault, ...] = ()
     chaos: ChaosSpec | None = None
@@ -189,7 +210,9 @@ class RunSpec(Section, frozen=True):
 class LabSpec(Section, frozen=True):
     """A lab of pmxcfs-lab: a test cluster of corosync and pmxcfs."""
 
-    provider: Annotated[ProviderName | None, Meta(description="What creates the nodes.")] = None
+    provider: Annotated[
+        ProviderName | None, Meta(description="What creates the nodes. Default: namespaces.")
+    ] = None
     image: Annotated[str | None, Meta(description="Boot machines from this image or folder.")] = (
         None
     )
@@ -209,7 +232,7 @@ class LabSpec(Section, frozen=True):
     root_disk: Annotated[bool, Meta(description="Root disks for machines.")] = False
     switch: Annotated[bool, Meta(description="Use the lab's own Ethernet switch.")] = False
     mounts: Annotated[
-        tuple[HostPath, ...], Meta(description="Host folders that all nodes see.")
+        tuple[HostPath, ...], Meta(description="Host folders that all nodes see at the same path.")
     ] = ()
     files: Annotated[dict[str, str | Copy], Meta(description="By path in /etc/pve.")] = {}
     guests: Annotated[

@@ -131,7 +131,7 @@ class Updates(Traffic):
 
 
 def deposits(every_s: float = 0.5) -> Updates:
-    """Return a workload that creates a new file with each write.
+    """A workload that creates a new file with each write.
 
     No write overwrites an earlier one, so every lost write is detected as a missing file.
     """
@@ -139,7 +139,7 @@ def deposits(every_s: float = 0.5) -> Updates:
 
 
 def big_files(on: tuple[str, ...] = ("node2",)) -> Updates:
-    """Return a workload that updates files close to the size limit of 1 MiB."""
+    """A workload that updates files close to the size limit of 1 MiB."""
     return Updates(every_s=2.0, files=2, lines=40_000, sync_one_in=4, on=on, name="big")
 
 
@@ -389,7 +389,7 @@ class Program(Traffic):
 class Command(Traffic):
     """Every node runs a shell line again and again. A call fails unless its exit status is 0."""
 
-    line: str
+    line: str  # runs in /. A failure is recorded as ECANCELED
 
     def turn(self, session: Session) -> None:
         def work() -> None:

@@ -29,37 +29,37 @@ class Severity(StrEnum):
 class ProblemKind(StrEnum):
     """The categories of database problems. The values appear in the output of ``check --json``."""
 
-    NOT_A_DATABASE = "not-a-database"
-    TRUNCATED = "truncated"
-    CORRUPT = "corrupt"
-    LOG = "log"
-    NO_LOG = "no-log"
-    FOREIGN_LOG = "foreign-log"
-    STRAY_LOG = "stray-log"
-    BACKUP = "backup"
-    SCHEMA = "schema"
-    NO_ROWS = "no-rows"
-    CUT_OFF = "cut-off"
-    NO_VERSION_ROW = "no-version-row"
-    VERSION_ROW = "version-row"
-    WRONG_TYPE = "wrong-type"
-    OUT_OF_RANGE = "out-of-range"
-    UNKNOWN_TYPE = "unknown-type"
-    DUPLICATE_INODE = "duplicate-inode"
-    INODE_ABOVE_VERSION = "inode-above-version"
-    VERSION_ABOVE_VERSION = "version-above-version"
-    BAD_NAME = "bad-name"
-    DIRECTORY_WITH_CONTENT = "directory-with-content"
-    OVERSIZED = "oversized"
-    MISSING_PARENT = "missing-parent"
-    FILE_AS_PARENT = "file-as-parent"
-    CYCLE = "cycle"
-    DUPLICATE_NAME = "duplicate-name"
-    DUPLICATE_VMID = "duplicate-vmid"
-    FILE_AS_GUEST_DIRECTORY = "file-as-guest-directory"
-    HIDDEN = "hidden"
-    TOO_MUCH = "too-much"
-    DAEMON = "daemon"
+    NOT_A_DATABASE = "not-a-database"  # the file has no SQLite header
+    TRUNCATED = "truncated"  # the end of the file is missing
+    CORRUPT = "corrupt"  # SQLite finds damaged pages, or cannot read the file
+    LOG = "log"  # a part of the write-ahead log cannot be used
+    NO_LOG = "no-log"  # the file was copied without its write-ahead log
+    FOREIGN_LOG = "foreign-log"  # the write-ahead log belongs to another database
+    STRAY_LOG = "stray-log"  # a log with another name may belong to this database
+    BACKUP = "backup"  # a backup is damaged, incomplete or of an unknown form
+    SCHEMA = "schema"  # the tables or the text encoding are not the daemon's
+    NO_ROWS = "no-rows"  # the file or its table is empty
+    CUT_OFF = "cut-off"  # a row is incomplete, or was found in an unused page
+    NO_VERSION_ROW = "no-version-row"  # the row with the tree's version is missing
+    VERSION_ROW = "version-row"  # that row has a wrong name, content or version
+    WRONG_TYPE = "wrong-type"  # a column that needs a number has something else
+    OUT_OF_RANGE = "out-of-range"  # a number does not fit its column
+    UNKNOWN_TYPE = "unknown-type"  # an entry is neither a file nor a directory
+    DUPLICATE_INODE = "duplicate-inode"  # two entries have the same inode number
+    INODE_ABOVE_VERSION = "inode-above-version"  # an inode number exceeds the tree's version
+    VERSION_ABOVE_VERSION = "version-above-version"  # an entry's version exceeds the tree's
+    BAD_NAME = "bad-name"  # a name is empty or reserved, or has a slash or NUL
+    DIRECTORY_WITH_CONTENT = "directory-with-content"  # a directory has file content
+    OVERSIZED = "oversized"  # a file exceeds the size limit
+    MISSING_PARENT = "missing-parent"  # an entry's directory is missing
+    FILE_AS_PARENT = "file-as-parent"  # an entry's parent is a file
+    CYCLE = "cycle"  # a directory is its own ancestor
+    DUPLICATE_NAME = "duplicate-name"  # a directory has two entries with the same name
+    DUPLICATE_VMID = "duplicate-vmid"  # two guests have the same VMID
+    FILE_AS_GUEST_DIRECTORY = "file-as-guest-directory"  # a directory of guests is a file
+    HIDDEN = "hidden"  # the mount would not show an entry
+    TOO_MUCH = "too-much"  # the tree exceeds its limit of entries or bytes
+    DAEMON = "daemon"  # the daemon refuses the database for another reason
 
 
 @dataclass(frozen=True, slots=True)

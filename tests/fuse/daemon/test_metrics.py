@@ -116,7 +116,7 @@ def _texts():
     dashboard = json.loads((MONITORING / "grafana-dashboard.json").read_text())
     assert dashboard["panels"]
     texts = [target["expr"] for panel in dashboard["panels"] for target in _targets(panel)]
-    manual = (MONITORING.parent / "protocol/metrics.md").read_text()
+    manual = (MONITORING.parent / "reference/metrics.md").read_text()
     return [*texts, (MONITORING / "alerts.yml").read_text(), manual]
 
 

@@ -39,7 +39,10 @@ UNSTABLE = PARTIAL_PARTITIONS | {"link_quality"}
 
 
 def renewals(recording: Recording, finding: Finding) -> None:
-    """While corosync is quorate and stable, a healthy node renews its lock within 10 s."""
+    """While corosync is quorate and stable, a healthy node renews its lock within 10 s.
+
+    So does a node with a stalled disk.
+    """
     attempts, rules = recording.calls_named(RENEW), LossRules(recording)
     for calls in grouped(attempts, attrgetter("client")).values():
         node, pause_s = calls[0].node, float(calls[0].value)

@@ -23,6 +23,8 @@ def survival(recording: Recording, finding: Finding) -> None:
     each write whether it must stay in the cluster, must at least be kept, or may be lost.
     For each file, the newest write with each of the two guarantees is checked. Finding the content
     of a later write also counts as success.
+
+    docs/guarantees.md has the exceptions.
     """
     durability, syncs = (
         LossRules(recording),
