@@ -206,23 +206,18 @@ def _encode_changes(commit: Commit) -> list[bytes]:
     return parts
 
 
-def records_in(
-    content: memoryview, chain: int | None = None
-) -> Iterator[tuple[AppliedMessage, int]]:
-    """Yield records with their checksums, up to the first invalid one.
-
-    With ``chain``, each checksum is seeded with the previous one, and the first with ``chain``.
-    """
+def _records_in(content: memoryview) -> Iterator[AppliedMessage]:
+    """Yield the records up to the first one that is incomplete or damaged."""
     at = 0
     while at + _CHECKED_HEADER_BYTES <= len(content):
         size_bytes, *fields = RECORD.unpack_from(content, at)
         header_end, at = at + RECORD.size, at + _CHECKED_HEADER_BYTES
         payload = bytes(content[at : at + size_bytes])
-        checksum = crc32(payload, crc32(content[header_end - RECORD.size : header_end], chain or 0))
+        checksum = crc32(payload, crc32(content[header_end - RECORD.size : header_end]))
         if len(payload) < size_bytes or content[header_end:at] != checksum.to_bytes(4, "little"):
-            return  # the record is incomplete, or left over from an earlier use of the file
-        yield AppliedMessage(*fields, *[payload]), checksum
-        chain, at = None if chain is None else checksum, at + size_bytes
+            return
+        yield AppliedMessage(*fields, *[payload])
+        at += size_bytes
 
 
 def parse(content: bytes) -> tuple[bytes, Path | None, list[AppliedMessage], bool]:
@@ -230,7 +225,7 @@ def parse(content: bytes) -> tuple[bytes, Path | None, list[AppliedMessage], boo
 
     A last record that a crash has left incomplete is no damage.
     """
-    records = [record for record, _ in records_in(memoryview(content)[len(MAGIC) :])]
+    records = list(_records_in(memoryview(content)[len(MAGIC) :]))
     end = len(MAGIC) + sum(_CHECKED_HEADER_BYTES + len(each.payload) for each in records)
     next_bytes = _CHECKED_HEADER_BYTES + int.from_bytes(content[end : end + 4], "little")
     is_damaged = end + next_bytes <= len(content)

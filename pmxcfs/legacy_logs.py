@@ -3,15 +3,16 @@
 Up to 0.4.0, the latest changes were in a journal, ``config.db-redo``. 0.3.0 had a spool without
 checksums. The first releases had another format of ``config.db-redo``, and
 ``config.db-base`` with checksums of ``config.db``, which reveal whether that was replaced.
+
+These formats can no longer change, so this module shares no code with the present spool.
 """
 
 import struct
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from zlib import crc32
 
-from pmxcfs.storage.spool import RECORD, records_in
 from pmxcfs.tree.state import AppliedMessage
 
 BASE_SUFFIX = "-base"
@@ -28,6 +29,8 @@ is followed by a checksum for each database sector, and a checksum of the ``-bas
 _SECTOR_BYTES = 512
 _EMPTY_SECTOR = crc32(bytes(_SECTOR_BYTES))
 
+_RECORD = struct.Struct("<IQ5I")
+_CHECKED_RECORD = struct.Struct("<IQ6I")
 _HALF_BYTES = 8 * 1024 * 1024
 _HALF = struct.Struct("<8sIIQ8s16xI")
 """Source: docs/protocol/filesystem.md, "Logs of earlier releases"."""
@@ -43,7 +46,7 @@ def journal_in(content: bytes) -> tuple[dict[int, Messages], Messages, bytes] | 
         if len(half) >= _HALF.size:
             magic, number, *fields, checksum = _HALF.unpack_from(half)
             if magic == b"pmxjrnl1" and crc32(half[: _HALF.size - 4]) == checksum:
-                halves[number] = fields, list(records_in(half[_HALF.size :], number))
+                halves[number] = fields, list(_records_in(half[_HALF.size :], number))
     if not halves:
         return None
     first, last = min(halves), max(halves)
@@ -59,12 +62,27 @@ def journal_in(content: bytes) -> tuple[dict[int, Messages], Messages, bytes] | 
     return dict(sorted(replays.items())), changes, writer if any(writer) else b""
 
 
+def _records_in(log: memoryview, chain: int | None = None) -> Iterator[tuple[AppliedMessage, int]]:
+    """Yield records with their checksums, up to the first invalid one.
+
+    With ``chain``, each checksum is seeded with the previous one, and the first with ``chain``.
+    """
+    while len(log) >= _CHECKED_RECORD.size:
+        size_bytes, *fields, checksum = _CHECKED_RECORD.unpack_from(log)
+        header, log = log[: _RECORD.size], log[_CHECKED_RECORD.size :]
+        payload, log = bytes(log[:size_bytes]), log[size_bytes:]
+        if len(payload) < size_bytes or checksum != crc32(payload, crc32(header, chain or 0)):
+            return  # the record is incomplete, or left over from an earlier use of the file
+        yield AppliedMessage(*fields, *[payload]), checksum
+        chain = None if chain is None else checksum
+
+
 def spool_records_in(content: bytes) -> list[AppliedMessage]:
     """Return the records in a spool of 0.3.0, except for an incomplete last one."""
     at, records = len(SPOOL_MAGIC) + _BOOT_ID_BYTES, []
-    while at + RECORD.size <= len(content):
-        size_bytes, *fields = RECORD.unpack_from(content, at)
-        at += RECORD.size + size_bytes
+    while at + _RECORD.size <= len(content):
+        size_bytes, *fields = _RECORD.unpack_from(content, at)
+        at += _RECORD.size + size_bytes
         if at <= len(content):
             records.append(AppliedMessage(*fields, *[content[at - size_bytes : at]]))
     return records
@@ -83,7 +101,7 @@ def messages_in(content: bytes) -> list[AppliedMessage]:
     """
     log = memoryview(content)
     # The log begins either with the machine's boot id, or directly with the first record.
-    found = list(records_in(log[_BOOT_ID_BYTES:])) or list(records_in(log))
+    found = list(_records_in(log[_BOOT_ID_BYTES:])) or list(_records_in(log))
     messages = [message for message, _ in found]
     versions = [message.version for message in messages]
     ends = [at for at in range(1, len(versions)) if versions[at] < versions[at - 1]]
