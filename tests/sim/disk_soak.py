@@ -12,15 +12,17 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
+from concurrent.futures import Executor
 from contextlib import ExitStack, closing
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 from zlib import crc32
 
 from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.storage import database, logs, spool, wal, writer
+from pmxcfs.storage import database, logs, schema, spool, wal, writer
 from pmxcfs.storage.database import Database
 from pmxcfs.tools.database.snapshots import take_snapshot
 from pmxcfs.tree.index import fingerprint_of
@@ -350,6 +352,11 @@ async def _without_thread(call, thread):
     return call()
 
 
+class _InlineExecutor(Executor):
+    def submit(self, call, *arguments):
+        return SimpleNamespace(result=lambda: call(*arguments))
+
+
 def run(seed):
     """Run one world, and return it.
 
@@ -361,6 +368,7 @@ def run(seed):
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
         patch.object(writer, "in_thread", _without_thread),
         patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
+        patch.object(schema, "ThreadPoolExecutor", lambda _: _InlineExecutor()),
         patch.object(writer, "LOG_BYTES_MAX", 4 * SMALL_BYTES),
         patch.object(database, "RESERVED_BYTES", SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),
