@@ -153,7 +153,7 @@ lab-provider:
 	@case "$$PROVIDER" in '') ;; \
 	    vagrant) command -v vagrant >/dev/null || { echo 'Vagrant is not installed: see docs/vagrant.md.' >&2; exit 1; } ;; \
 	    *) ! grep -rqE "^    name(: .*)? = \"$$PROVIDER\"" lab/pmxcfs_lab/providers || exit 0; \
-	        echo "There is no provider \"$$PROVIDER\": docs/lab.md lists the providers, and explains Podman." >&2; exit 1 ;; esac
+	        echo "There is no provider \"$$PROVIDER\": docs/lab.md lists the providers, and docs/containers.md explains Podman." >&2; exit 1 ;; esac
 
 lab-setup:
 	@ci/setup.sh lab

@@ -28,40 +28,37 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
 
 nav:
+  - Overview: index.md
   - Run it:
-      - administration.md
-      - architecture.md
-      - backup.md
-      - building.md
-      - cluster.md
-      - code-map.md
-      - compatibility.md
-      - design.md
-      - faq.md
-      - glossary.md
-      - guarantees.md
-      - ha.md
-      - install.md
-      - lab-files.md
-      - lab-scripts.md
-      - lab.md
-      - licences.md
-      - limitations.md
-      - machines.md
-      - merge.md
-      - monitoring.md
-      - network.md
-      - performance.md
-      - proxmox.md
-      - recovery.md
-      - release.md
-      - security.md
-      - testing.md
       - try.md
-      - undo.md
+      - install.md
       - upgrade.md
-      - vagrant.md
+      - administration.md
+      - backup.md
+      - undo.md
+      - monitoring.md
       - watch.md
+      - ha.md
+      - Nodes and corosync.conf: cluster.md
+  - When it breaks:
+      - faq.md
+      - network.md
+      - recovery.md
+      - merge.md
+  - What to expect:
+      - guarantees.md
+      - compatibility.md
+      - security.md
+      - limitations.md
+  - The lab:
+      - First steps: lab.md
+      - lab-tests.md
+      - lab-scripts.md
+      - lab-files.md
+      - machines.md
+      - proxmox.md
+      - containers.md
+      - vagrant.md
   - Reference:
       - reference/pmxcfs.md
       - reference/pmxcfs-ctl.md
@@ -75,17 +72,36 @@ nav:
       - reference/invariants.md
       - reference/lab-api.md
       - reference/lab-file.md
-  - Formats and protocols:
+      - protocol/timeouts.md
+  - In detail:
+      - protocol/guarantees.md
+      - protocol/system-calls.md
+      - protocol/verification.md
+      - performance.md
       - protocol/c-daemon.md
-      - protocol/filesystem.md
-      - protocol/hardening.md
+      - protocol/backups.md
       - protocol/history.md
-      - protocol/interfaces.md
       - protocol/merge.md
+      - protocol/watch.md
+      - protocol/cluster.md
+      - protocol/network.md
+      - protocol/other-tools.md
+      - protocol/hardening.md
+      - protocol/lab.md
+  - Formats and protocols:
+      - protocol/filesystem.md
       - protocol/replication.md
       - protocol/status.md
-      - protocol/system-calls.md
-      - protocol/timeouts.md
-      - protocol/verification.md
-  - CONTRIBUTING.md
+      - protocol/interfaces.md
+  - Develop:
+      - CONTRIBUTING.md
+      - architecture.md
+      - glossary.md
+      - code-map.md
+      - design.md
+      - lab-extending.md
+      - testing.md
+      - building.md
+      - release.md
+      - licences.md
   - CHANGELOG.md

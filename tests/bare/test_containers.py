@@ -1,4 +1,4 @@
-"""The compose file, typed from README.md and docs/lab.md, with Docker and with Podman."""
+"""The compose file, typed from README.md and docs/containers.md, with Docker and with Podman."""
 
 import os
 import shlex
@@ -52,7 +52,7 @@ def test_docker_compose_starts_a_cluster_on_the_hosts_engine(boot, release):
 
 
 def test_podman_runs_the_compose_file_as_root_and_rootless(machine):
-    installation, session = typed("docs/lab.md", "Podman")
+    installation, session = typed("docs/containers.md", "Podman")
     for command in installation:
         machine.run(command)
     machine.path("/etc/containers/containers.conf").write_text(NESTED)

@@ -1,4 +1,4 @@
-"""The lab, its plugin and the test suite, typed from README.md and docs/lab.md."""
+"""The lab, its plugin and the test suite, typed from README.md and the manual."""
 
 import re
 
@@ -36,13 +36,13 @@ def test_whole_machines_boot_from_an_image_that_is_built_on_demand(machine):
 
 @pytest.mark.parametrize("source", ["checkout", "wheel", "git"])
 def test_plugin_installed_by_pip_runs_the_readme_test(machine, source):
-    *preparation, install = typed("docs/lab.md", "In your own tests")[0]
+    *preparation, install = typed("docs/lab-tests.md", "Install the plugin")[0]
     for command in preparation:
         machine.run(command)
     if source == "checkout":
         machine.run(install)
     else:
-        others = typed("docs/lab.md", "In your own tests")[1]
+        others = typed("docs/lab-tests.md", "Install the plugin")[1]
         (install,) = (line for line in others if {"wheel": ".whl", "git": "git+"}[source] in line)
         if source == "wheel":
             machine.run("/opt/venv/bin/pip wheel --no-deps -w /root .")

@@ -331,7 +331,7 @@ class World:
 def _fits_any_file(log):
     """Whether a write-ahead log can have rows, and began without a mark or at the mark 0.
 
-    docs/guarantees.md excepts a backup that is copied beside it.
+    docs/protocol/guarantees.md excepts a backup that is copied beside it.
     """
     frames = log[32:]
     if int.from_bytes(frames[:4]) > 1:  # the number of the first page; only page 1 has marks

@@ -3,7 +3,7 @@
 A recipe is the indented code under a heading that follows ``<!-- recipe -->``, or ``<!-- recipe:
 WHERE -->`` if it needs another kind of lab. A line that begins with ``NODE# `` is a command for
 that node. The lines up to the next command are its expected output, in which ``...`` matches
-anything.
+anything. Where a comment says what to do in the editor, a ``sed`` from ``_EDITS`` does it.
 """
 
 import re
@@ -21,6 +21,17 @@ _LOOKS = (
     *("ha-manager status", "ssh 10.97.0.1 corosync-cmapctl"),
 )
 """Read-only commands, which are repeated until they print the expected output."""
+
+_EDITS = {
+    "rename node3 to node4": r"sed -i '/\bname:/s/ node3$/ node4/'",
+    "set node3's address to 10.97.0.13": "sed -i s/10.97.0.3$/10.97.0.13/",
+    "delete the bad line": "sed -i /gcrypt/d",
+    "add each node's ring1_addr": (
+        r"sed -i -E 's/( *)ring0_addr: 10.97.0.(.*)/&\n\1ring1_addr: 10.50.0.\2/'"
+    ),
+    "delete each ring0_addr": "sed -i /ring0_addr/d",
+    "insert /root/device into quorum": "sed -i '/provider:/r /root/device'",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,12 +91,17 @@ def _steps(lines):
         elif prompt is not None:
             if node:
                 yield Step(node, command, tuple(expected))
-            node, command, expected = prompt[1], prompt[2], []
+            node, command, expected = prompt[1], _with_editor(prompt[2]), []
             is_here_document = "<<'EOF'" in command
         else:
             expected.append(line)
     if node:
         yield Step(node, command, tuple(expected))
+
+
+def _with_editor(line):
+    command, _, edit = line.partition("# in the editor, ")
+    return f'EDITOR="{_EDITS[edit]}" {command.rstrip()}' if edit else line
 
 
 def for_node3(recipe):

@@ -57,9 +57,19 @@ def test_any_quoted_value_is_accepted(name):
     assert advice.as_json()["commands"] == (*advice.checks, advice.fix)
 
 
-@pytest.mark.parametrize("recipe", Recipe)
-def test_each_recipe_is_a_heading_of_the_manual(recipe):
-    page, title = recipe.value
+PRINTED_BY_EARLIER_RELEASES = [
+    ("cluster.md", "Clusters of two nodes"),
+    ("recovery.md", "Damaged or lost database"),
+    ("recovery.md", "No other node is left"),
+    ("recovery.md", "On a single host: restore a copy"),
+    ("upgrade.md", "If a removal or downgrade stops"),
+]
+
+
+@pytest.mark.parametrize(
+    ("page", "title"), [*(each.value for each in Recipe), *PRINTED_BY_EARLIER_RELEASES]
+)
+def test_each_recipe_is_a_heading_of_the_manual(page, title):
     assert title in re.findall(r"(?m)^#+ (.*)", (DOCS / page).read_text())
 
 

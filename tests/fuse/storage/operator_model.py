@@ -9,7 +9,7 @@ After each start of the release under test, the model checks:
 2. A backup that was put back is served exactly.
 3. The daemon, ``settle``, ``snapshot`` and ``extract`` give the same tree.
 
-Each exception to these is a sentence in docs/guarantees.md. The rounds with an even seed are those
+Their exceptions are in docs/protocol/guarantees.md. The rounds with an even seed are those
 of ``operator_repairs``.
 """
 

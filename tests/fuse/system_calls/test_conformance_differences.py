@@ -1,7 +1,7 @@
 """Deliberate differences from POSIX: one test for each row of the table.
 
-The same rows are documented in docs/protocol/filesystem.md, "Where this is not POSIX". All but the
-last two also apply to the C daemon.
+The same rows are documented in docs/protocol/filesystem.md, "Where this is not POSIX", which says
+which of them also apply to the C daemon.
 """
 
 # ruff: noqa: PTH101

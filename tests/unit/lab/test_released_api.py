@@ -140,8 +140,8 @@ def test_type_checkers_see_the_same_exports_as_programs():
     assert all(getattr(pmxcfs_lab, name) for name in typed)
 
 
-def test_the_readme_and_the_examples_import_only_from_the_package_itself():
-    for path in (REPOSITORY / "lab/README.md", *REPOSITORY.glob("examples/*/*.py")):
+def test_the_manual_and_the_examples_import_only_from_the_package_itself():
+    for path in (*REPOSITORY.glob("docs/lab*.md"), *REPOSITORY.glob("examples/*/*.py")):
         for module, names in re.findall(r"from (pmxcfs_lab\S*) import (.*)", path.read_text()):
             assert module == "pmxcfs_lab"
             assert set(names.split(", ")) <= set(pmxcfs_lab.__all__)

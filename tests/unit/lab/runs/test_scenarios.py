@@ -25,7 +25,7 @@ from pmxcfs_lab.runs.traffic import EVERYDAY, orders_of
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
 
 PLAN = make_plan("lab", 5, options=Options(switch=True, disk=True))
-LAB_README = (Path(__file__).parents[4] / "lab" / "README.md").read_text()
+MANUAL = (Path(__file__).parents[4] / "docs" / "lab-extending.md").read_text()
 
 TEN_LINES = """
 from pmxcfs_lab.runs.scenario import During, Scenario
@@ -106,9 +106,7 @@ def test_a_scenario_of_ten_lines_is_read_from_a_file(tmp_path):
 
 
 def test_documented_scenario_is_valid():
-    (program,) = re.findall(
-        r"^(?:    .*\n|\n)*?    scenario = (?:.*\n)+?    \)\n", LAB_README, re.M
-    )
+    (program,) = re.findall(r"^(?:    .*\n|\n)*?    scenario = (?:.*\n)+?    \)\n", MANUAL, re.M)
     assert len(program.strip().splitlines()) <= 11
     made = {}
     exec(textwrap.dedent(program), made)
