@@ -1,27 +1,30 @@
 #!/usr/bin/env bash
-# Run a command under one of Debian's kernels: kernels.sh 6.1|6.12|newest|uml|zfs COMMAND...
+# Run a command under one of Debian's kernels: kernels.sh [uml-]6.1|[uml-]6.12|[uml-]newest|zfs COMMAND...
 #
 # qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
 # So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
 # This needs root on Debian. The kernel comes from the mirror that apt uses, and stays in build/kernels.
-# `uml` is 6.1 as User-mode Linux, which is three times as fast, since it emulates no processor. Where it cannot run, qemu
-# boots 6.1 instead: its buffer for the processor's registers is too small for AMX.
+# With `uml-`, it is Debian's User-mode Linux of that version, which is three times as fast, since it emulates no processor.
+# Where that cannot run, qemu is used: in 6.1 and 6.12, its buffer for the registers is too small for AMX. `uml` is `uml-6.1`.
 # `zfs` is 6.1 with OpenZFS and its tools. Debian has no binary of that module, so the first run compiles it, on Debian 12.
 # KERNEL_DISK names a file that the machine gets as a disk, and can change: /dev/vda, after `modprobe virtio_blk`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+[ "${1:-}" != uml ] || set -- uml-6.1 "${@:2}"
 readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-1800}
 
 say() { printf 'kernels: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 2; }
+is_uml() { [[ $KERNEL = uml-* ]]; }
 
-[ $# -ge 2 ] || fail "usage: ci/kernels.sh 6.1|6.12|newest|uml|zfs COMMAND..."
+[ $# -ge 2 ] || fail "usage: ci/kernels.sh [uml-]6.1|[uml-]6.12|[uml-]newest|zfs COMMAND..."
 shift
 case $KERNEL in
-6.1 | uml | zfs) suites=bookworm ;;
-6.12) suites=trixie ;;
+6.1 | uml-6.1 | zfs) suites=bookworm ;;
+6.12 | uml-6.12) suites=trixie ;;
+uml-newest) suites=unstable ;;
 newest) suites='trixie-backports unstable experimental' ;;
-*) fail "unknown kernel $KERNEL: choose 6.1, 6.12, newest, uml or zfs" ;;
+*) fail "unknown kernel $KERNEL: choose 6.1, 6.12 or newest, each with or without uml-, or zfs" ;;
 esac
 
 architecture=$(dpkg --print-architecture)
@@ -31,9 +34,9 @@ arm64) package=qemu-system-arm console=ttyAMA0 qemu=(qemu-system-aarch64 -M virt
 *) fail "only amd64 and arm64 are supported, not $architecture" ;;
 esac
 
-if [ "$KERNEL" = uml ] && { [ "$architecture" != amd64 ] || grep -qw amx_tile /proc/cpuinfo; }; then
-    say "User-mode Linux 6.1 does not support this processor, so qemu is used"
-    exec ci/kernels.sh 6.1 "$@"
+if is_uml && { [ "$architecture" != amd64 ] || grep -qw amx_tile /proc/cpuinfo; }; then
+    say "User-mode Linux may not support this processor, so qemu is used"
+    exec ci/kernels.sh "${KERNEL#uml-}" "$@"
 fi
 
 # apt with sources and lists of its own, so that the machine's stay as they are.
@@ -69,7 +72,7 @@ download() {
     rm -rf "$FOLDER"
     # shellcheck disable=SC2086  # one argument per suite is meant
     use_sources main $suites
-    if [ "$KERNEL" = uml ]; then download_uml; else download_image; fi
+    if is_uml; then download_uml; else download_image; fi
     rm -rf "$FOLDER/apt"
 }
 
@@ -82,10 +85,15 @@ download_image() {
     [ "$KERNEL" != zfs ] || add_zfs "${image#linux-image-}"
 }
 
+# It is a program, and may need a newer C library than this machine has.
 download_uml() {
+    local loader
     unpack "$FOLDER/root" user-mode-linux
+    unpack "$FOLDER/libc" libc6
     mv "$FOLDER/root/usr/lib/uml" "$FOLDER/root/lib"
     mv "$FOLDER/root/usr/bin/linux.uml" "$FOLDER/root/vmlinuz"
+    loader=$(find "$FOLDER/libc" -type f -name 'ld-linux*')
+    patchelf --set-interpreter "$loader" --set-rpath "${loader%/*}" "$FOLDER/root/vmlinuz"
 }
 
 # Compiles the module against the headers of exactly this kernel, and unpacks the tools into $FOLDER/tools.
@@ -115,7 +123,7 @@ make_initramfs() {
     local tree=$FOLDER/initramfs modules release file
     local needed='virtio_pci 9pnet_virtio 9p overlay' share='-t 9p -o trans=virtio,version=9p2000.L'
     local host="$share,ro,cache=loose,msize=512000 host" job="$share job"
-    [ "$KERNEL" != uml ] || needed=overlay host='-t hostfs -o ro host' job='-t hostfs -o "$job" job'
+    ! is_uml || needed=overlay host='-t hostfs -o ro host' job='-t hostfs -o "$job" job'
     modules=$(find "$FOLDER/root" -type d -path '*/lib/modules/*' -prune -print -quit)
     release=${modules##*/}
     depmod -b "${modules%/lib/modules/*}" "$release"
@@ -198,7 +206,7 @@ mkdir -p build/kernels
 exec 9>build/kernels/lock  # two runs may begin at once
 flock 9
 ci/want.sh busybox busybox-static && ci/want.sh cpio cpio && ci/want.sh depmod kmod && ci/want.sh xz xz-utils || exit
-[ "$KERNEL" = uml ] || ci/want.sh "${qemu[0]}" "$package" || exit
+if is_uml; then ci/want.sh patchelf patchelf; else ci/want.sh "${qemu[0]}" "$package"; fi
 [ "$KERNEL" != zfs ] || ci/want.sh --packages dmsetup file gcc-12 libelf1 make || exit
 if [ ! -e "$FOLDER/initrd" ]; then
     say "getting Linux $KERNEL; details go to $FOLDER.log"
@@ -210,11 +218,11 @@ exec 9>&-
 job=$(mktemp -d)
 trap 'rm -rf "$job"' EXIT
 write_script "$@" >"$job/script"
-if [ "$KERNEL" = uml ]; then boot_uml; else boot_qemu; fi </dev/null | sed -u 's/\r$//' || true
-if [ "$KERNEL" = uml ] && [ ! -e "$job/booted" ]; then
+if is_uml; then boot_uml; else boot_qemu; fi </dev/null | sed -u 's/\r$//' || true
+if is_uml && [ ! -e "$job/booted" ]; then
     say "User-mode Linux does not boot on this machine, so qemu is used"
     rm -rf "$job"
-    exec ci/kernels.sh 6.1 "$@"
+    exec ci/kernels.sh "${KERNEL#uml-}" "$@"
 fi
 [ -s "$job/status" ] || fail "the command did not finish under Linux $KERNEL: the virtual machine crashed, or exceeded KERNEL_LIMIT_S=$LIMIT_S"
 say "Linux $KERNEL took $SECONDS s"
