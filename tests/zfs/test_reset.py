@@ -29,4 +29,4 @@ def test_synced_changes_survive_a_reset(tmp_path):
     assert "the command did not finish" in boot("write").stdout
     checked = boot("check")
     assert checked.returncode == 0, checked.stdout
-    assert "recovered changes" in checked.stdout
+    assert "files have survived" in checked.stdout

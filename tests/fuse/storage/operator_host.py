@@ -19,7 +19,7 @@ from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
 from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[3]
-RELEASES = {"0.4.0": "f05c5153", "0.3.0": "4b10c5eb", "0.2.0": "692f45e3"}
+RELEASES = {"92b55ec8": "92b55ec8", "0.4.0": "f05c5153", "0.3.0": "4b10c5eb", "0.2.0": "692f45e3"}
 DATABASE = STATE_DIR / DATABASE_NAME
 WITHIN_S = 60 * PATIENCE
 DISK_TIMEOUT_S = 4

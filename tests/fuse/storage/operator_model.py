@@ -55,7 +55,7 @@ from tests.support.polling import until
 
 TEMPORARY = ".new"
 WAL = Path(f"{DATABASE}-wal")
-SPOOLING = ("this", "0.4.0", "0.3.0")
+SPOOLING = ("this", "92b55ec8", "0.4.0", "0.3.0")
 """The releases that have a spool, and so go on working while the disk is stalled or full."""
 
 STORIES = {
@@ -63,6 +63,7 @@ STORIES = {
     "kill, put-back cp, settle",
     "reboot on a full disk": "start this, fill, write a, stop, reboot, free",
     "upgrade after a crash": "start 0.4.0, write a, fsync, stall, write b, kill",
+    "the last journal": "start 92b55ec8, write a, fsync, stall, write b, kill",
     "a repair after a stall": "start this, write a, fsync, stall, write b, kill, sql update a",
     "an earlier release in between": "start 0.3.0, write c, fsync, stall, idle, write a, kill, "
     "start 0.2.0, write b, fsync, kill",
