@@ -1,5 +1,6 @@
 """The lab's pages: its faults, invariants, Python API and file."""
 
+import dataclasses
 import enum
 import inspect
 import json
@@ -12,6 +13,7 @@ from pmxcfs_lab import plugin
 from pmxcfs_lab.faults.catalogue import CATALOGUE, usage
 from pmxcfs_lab.labfile.model import WORKLOADS, schema
 from pmxcfs_lab.runs import scenario
+from pmxcfs_lab.runs.traffic import Traffic
 from pmxcfs_lab.runs.validators import catalogue as validators
 
 from reference.markdown import Blocks, anchor, code, literals, prose, terms
@@ -43,7 +45,8 @@ def faults_page() -> Blocks:
         yield f"## {name}"
         yield description(kind)
         yield code(usage(kind))
-        yield terms((f"`{key}`", field.about) for key, field in fields(kind).items() if field.about)
+        about = {each.name: fields(kind)[each.name].about for each in dataclasses.fields(kind)}
+        yield terms((f"`{key}`", text) for key, text in about.items() if text)
         needs = {
             f"at least {kind.nodes_min} nodes": kind.nodes_min > 1,
             "corosync": kind.needs_corosync,
@@ -122,6 +125,8 @@ def _class(kind: type, exported: list[type]) -> Blocks:
         yield code(signature(own_members["__init__"], kind.__name__), "python")
     yield description(kind)
     yield terms(_attributes(kind))
+    if issubclass(kind, Traffic):
+        return  # only the lab calls a workload's methods
     members: dict[str, Any] = {}
     for base in kind.__mro__:
         if base is not kind and base in exported:
@@ -132,7 +137,7 @@ def _class(kind: type, exported: list[type]) -> Blocks:
         function = getattr(member, "fget", None) or getattr(member, "__func__", member)
         if not name.startswith("_") and _is_ours(function) and function.__doc__:
             call = signature(function, name)
-            yield f"#### {kind.__name__}.{name}"
+            yield f"### {kind.__name__}.{name}"
             yield code(call.replace("() ->", ":") if hasattr(member, "fget") else call, "python")
             yield description(function)
 
@@ -194,7 +199,7 @@ def _type(value: dict[str, Any]) -> str:
             return f"[{heading.lower()}]({anchor(heading)})"
         case {"anyOf": choices}:
             names = (_type(each) for each in choices if each.get("type") != "null")
-            return " or ".join(dict.fromkeys(names))
+            return " or ".join(sorted(dict.fromkeys(names), key=lambda name: "list of" in name))
         case {"enum": names}:
             for known, link in (
                 (CATALOGUE, "[fault](faults.md)"),

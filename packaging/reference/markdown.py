@@ -19,8 +19,8 @@ def prose(text: str) -> str:
 
 
 def paragraphs(text: str) -> str:
-    """Convert a docstring. Its indented paragraphs are code."""
-    blocks = text.strip("\n").split("\n\n")
+    """Convert a docstring. Its indented paragraphs are code, and each item of a list is one."""
+    blocks = re.split(r"\n\n|\n(?=- )", text.strip("\n"))
     return "\n\n".join(code(each) if each.startswith("  ") else prose(each) for each in blocks)
 
 
