@@ -40,7 +40,10 @@ def test_docker_compose_starts_a_cluster_on_the_hosts_engine(boot, release):
         f"COMPOSE_PROJECT_NAME=pmxcfs-bare-{os.getpid()}\nSUBNET=10.96.0\n"
     )
     machine.run("lab/build-image.sh")  # what the manual asks for if there is no registry
-    start, look = (for_release(line, release) for line in typed("README.md", "Try it")[2])
+    start, look = (
+        for_release(line, release)
+        for line in typed("README.md", "Containers and whole machines")[0]
+    )
     compose = "docker-compose" if release == "bookworm" else "docker compose"
     lab = f"{CLONE}/lab"
     try:

@@ -11,14 +11,15 @@ pytestmark = pytest.mark.needs("root", "fuse")
 
 
 def test_make_lab_up_starts_a_cluster(machine):
-    start, partition, *_ = typed("README.md", "Try it")
+    (clone, *start), partition = typed("README.md", "Try it")
+    machine.run(clone.replace("URL", CLONE), cwd="/var/tmp")  # the rest runs in the machine's clone
     outputs = [machine.run(command) for command in start]
     assert outputs[-1] == "hello"
     for command in partition:
-        if command.endswith("# Permission denied"):
+        if refusal := re.search("# (Permission denied|node3 is read-only)$", command):
             status, output = machine.attempt(command)
             assert status != 0
-            assert "Permission denied" in output
+            assert refusal[1] in output
         else:
             machine.run(command)
     for command in typed("docs/lab.md", "Start it")[0]:
@@ -26,7 +27,7 @@ def test_make_lab_up_starts_a_cluster(machine):
 
 
 def test_whole_machines_boot_from_an_image_that_is_built_on_demand(machine):
-    for command in typed("README.md", "Try it")[3]:
+    for command in typed("README.md", "Containers and whole machines")[1]:
         machine.run(command)
     lab = ".venv/bin/pmxcfs-lab"
     machine.run(f"{lab} wait && {lab} ssh 3 'echo hello >/etc/pve/greeting' && {lab} wait")
