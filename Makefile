@@ -185,6 +185,9 @@ site: ## build the manual as a site with search, in build/site. A dead link fail
 reference: setup ## generate the pages of docs/reference from the code
 	@PYTHONPATH=packaging $(BIN)/python -m reference
 
+pictures: setup ## remake the manual's pictures of a terminal and of a report, from real labs: ARGS=explain or report
+	@$(BROWSER_TOOLS) && $(BIN)/python -m tests.site.pictures $(ARGS)
+
 lock: ## pin all Python packages with hashes, within the ranges of pyproject.toml; UPGRADE=1 takes the newest versions
 	@ci/lock.sh
 
@@ -235,8 +238,12 @@ e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
 	@ci/example.sh $(ARGS)
 
+BROWSER_TOOLS := ci/want.sh chromedriver chromium chromium-driver fonts-dejavu-core
 report-test: setup ## test the lab's HTML report in a headless Chromium (installs it on Debian)
-	@ci/want.sh chromedriver chromium chromium-driver fonts-dejavu-core && $(BIN)/pytest --require=chromium tests/report $(ARGS)
+	@$(BROWSER_TOOLS) && $(BIN)/pytest --require=chromium tests/report $(ARGS)
+
+site-test: setup site ## build the manual's site, and test its links, and its search in a headless Chromium
+	@$(BROWSER_TOOLS) && $(BIN)/pytest --require=chromium tests/site $(ARGS)
 
 alerts-test: ## test the alerts for Prometheus (downloads promtool on Debian)
 	@ci/alerts.sh

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Pin every Python package with the hashes of its files: ci/locked/*.txt from pyproject.toml and ci/locked/build.in.
+# Pin every Python package with the hashes of its files: ci/locked/*.txt from pyproject.toml and ci/locked/*.in.
 #
 # Existing pins are kept while they satisfy the requirements; UPGRADE=1 takes the newest versions. This needs a package
 # registry. Afterwards run make test, and make test-versions if a minimum has changed. Add new packages to docs/licences.md.
@@ -20,6 +20,7 @@ pin daemon pyproject.toml --constraint ci/locked/development.txt
 pin build ci/locked/build.in --constraint ci/locked/development.txt
 pin lab pyproject.toml --extra lab ci/locked/lab.in --no-emit-package rrdtool-bindings --no-emit-package pyfuse3 \
     --constraint ci/locked/build.txt
+pin site ci/locked/site.in --constraint ci/locked/development.txt
 pin mutants pyproject.toml --extra mutants --constraint ci/locked/development.txt
 # For make test-versions: each direct dependency at its declared minimum.
 pin lowest pyproject.toml --extra lab ci/locked/lowest.in --resolution lowest-direct

@@ -67,6 +67,7 @@ link_package() {
 build_in() {
     cd "$1"
     export PYTHON DEBIAN_RELEASE=$NUMBER WHEELS=$OUT/wheels-$RELEASE
+    SITE_TOOLS=$OUT/site-tools-$RELEASE packaging/site/build.sh html
     packaging/wheels.sh "$WHEELS"
     dpkg-buildpackage -b -us -uc -d  # BUILD_DEPENDS are installed
 }

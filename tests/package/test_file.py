@@ -63,3 +63,7 @@ def test_installed_documents_have_no_dead_links(package, tmp_path):
     documents = sorted((tmp_path / "usr/share/doc/pmxcfs").rglob("*.md"))
     assert {"README.md", "install.md", "recovery.md"} <= {path.name for path in documents}
     assert {str(path): list(dead_links(path)) for path in documents if [*dead_links(path)]} == {}
+    site = tmp_path / "usr/share/doc/pmxcfs/html"
+    for name in ("index.html", "reference/alerts.html", "search.js", "assets/licences.txt"):
+        assert (site / name).is_file()
+    assert [*site.rglob("*.gz")] == []

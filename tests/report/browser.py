@@ -158,7 +158,7 @@ class Page:
 
 
 @contextmanager
-def browser():
+def chromium_driver():
     """Run Chromium while the context lasts."""
     options = webdriver.ChromeOptions()
     for option in OPTIONS:
@@ -168,6 +168,13 @@ def browser():
     assert program is not None, "chromedriver is not installed"
     driver = webdriver.Chrome(options=options, service=Service(program))
     try:
-        yield Page(driver)
+        yield driver
     finally:
         driver.quit()
+
+
+@contextmanager
+def browser():
+    """Run Chromium for reports."""
+    with chromium_driver() as driver:
+        yield Page(driver)

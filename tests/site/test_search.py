@@ -1,0 +1,89 @@
+"""The site's search finds symptoms, in a real browser under file:// and without a network."""
+
+import pytest
+from pmxcfs_lab.eventually import eventually
+from selenium.webdriver.support.wait import WebDriverWait
+
+from tests.report.browser import chromium_driver
+
+pytestmark = pytest.mark.needs("chromium")
+
+WITHIN_S = 60
+
+SYMPTOMS = [
+    ("permission denied", "faq.html", "Permission denied"),
+    ("/etc/pve read-only", "faq.html", "read-only"),
+    ("cluster not ready - no quorum?", "faq.html", "no quorum"),
+    ("transport endpoint is not connected", "faq.html", "Transport endpoint"),
+    ("database disk image is malformed", "faq.html", "malformed"),
+    ("got lock request timeout", "faq.html", "lock request timeout"),
+    ("ipcc_send_rec[1] failed", "faq.html", "ipcc_send_rec"),
+    ("rpool full", "faq.html", "rpool"),
+    ("slow writes", "faq.html", "Slow writes"),
+    ("node rebooted", "faq.html", "fenced"),
+    ("deleted VM config", "faq.html", "deleted VM config"),
+    ("split brain", "merge.html", "Split brain"),
+    ("PmxcfsDiskBehind", "reference/alerts.html", "PmxcfsDiskBehind"),
+]
+"""What a user pastes, and the page and words of the heading that the first result must have."""
+
+DIALOG = "[...document.body.children].find((each) => each.shadowRoot)?.shadowRoot"
+RESULTS = f"[...{DIALOG}.querySelectorAll('[role=option]')]"
+
+
+def wait_for(driver, expression):
+    wait = WebDriverWait(driver, WITHIN_S)
+    return wait.until(lambda _: driver.execute_script(f"return {expression}"), expression)
+
+
+def open_search(driver, page):
+    driver.get(page.as_uri())
+    wait_for(driver, f"{DIALOG}?.querySelector('input')")
+    driver.find_element("css selector", "label[for=__search].md-header__button").click()
+    wait_for(driver, f"{DIALOG}.activeElement?.name == 'search'")
+
+
+def search(driver, words, page, heading):
+    """Paste words into the search, and wait until this section is the first result."""
+    driver.execute_script(f"{DIALOG}.querySelector('input').select()")
+    driver.execute_cdp_cmd("Input.insertText", {"text": words})
+
+    def is_first():
+        found = driver.execute_script(
+            f"return {RESULTS}.map((a) => [a.href, a.querySelector('h2').textContent])"
+        )
+        assert found
+        assert found[0][0].startswith(page.as_uri()), found
+        assert heading in found[0][1], found
+
+    eventually(is_first, within_s=WITHIN_S)
+
+
+@pytest.fixture(scope="module")
+def driver():
+    with chromium_driver() as driver:
+        driver.set_window_size(500, 500)  # the dialog blurs the page, which is slow without a GPU
+        yield driver
+        # A request to any host would have failed.
+        assert [entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE"] == []
+
+
+@pytest.fixture(scope="module")
+def front_page(driver, site):
+    open_search(driver, site / "index.html")
+    return driver
+
+
+@pytest.mark.parametrize(("words", "page", "heading"), SYMPTOMS, ids=[row[0] for row in SYMPTOMS])
+def test_a_symptom_leads_to_its_section(front_page, site, words, page, heading):
+    search(front_page, words, site / page, heading)
+
+
+def test_a_result_opens_from_a_page_in_another_folder(driver, site):
+    first_tab = driver.current_window_handle
+    driver.switch_to.new_window()
+    open_search(driver, site / "reference/pmxcfs.html")
+    search(driver, "rpool full", site / "faq.html", "rpool")
+    driver.execute_script(f"{RESULTS}[0].click()")
+    assert "rpool" in wait_for(driver, "document.querySelector(':target')?.textContent")
+    driver.switch_to.window(first_tab)
