@@ -7,7 +7,7 @@ theme:
   font: false  # the default fonts come from Google
   icon:
     logo: lucide/folder-sync
-  features: [content.code.copy, navigation.footer, navigation.path, search.highlight]
+  features: [navigation.footer, navigation.path, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: lucide/sun, name: Dark theme}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: lucide/moon, name: Light theme}}

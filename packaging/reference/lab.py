@@ -42,7 +42,7 @@ def faults_page() -> Blocks:
         'keyword arguments: `fault("hang", node=2)`.'
     )
     for name, kind in sorted(CATALOGUE.items()):
-        yield f"## {name}"
+        yield f"## Fault: {name}"
         yield description(kind)
         yield code(usage(kind))
         about = {each.name: fields(kind)[each.name].about for each in dataclasses.fields(kind)}
@@ -136,8 +136,8 @@ def _class(kind: type, exported: list[type]) -> Blocks:
     for name, member in sorted(members.items()):
         function = getattr(member, "fget", None) or getattr(member, "__func__", member)
         if not name.startswith("_") and _is_ours(function) and function.__doc__:
-            call = signature(function, name)
-            yield f"### {kind.__name__}.{name}"
+            # Without a heading, or the search would rank `fenced` above the operator's pages.
+            call = signature(function, f"{kind.__name__}.{name}")
             yield code(call.replace("() ->", ":") if hasattr(member, "fget") else call, "python")
             yield description(function)
 
