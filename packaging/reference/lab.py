@@ -81,7 +81,7 @@ def api_page() -> Blocks:
     # Without `__getattr__`, the name `eventually` would give the module.
     exports = {name: vars(pmxcfs_lab)["__getattr__"](name) for name in vars(pmxcfs_lab)["__all__"]}
     classes = [each for each in exports.values() if inspect.isclass(each)]
-    for kind in dict.fromkeys([pmxcfs_lab.Lab, pmxcfs_lab.Cluster, *classes]):
+    for kind in dict.fromkeys([exports["Lab"], exports["Cluster"], *classes]):
         yield from _class(kind, classes)
     yield "## Functions"
     for name, function in exports.items():

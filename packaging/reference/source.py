@@ -40,7 +40,6 @@ def _entries(body: str) -> dict[str, str]:
     return {name: prose(text) for name, text in found}
 
 
-@cache
 def fields(kind: type) -> dict[str, Field]:
     """Return the public fields of a class and its bases, or the members of an enum."""
     if not kind.__module__.startswith("pmxcfs"):
