@@ -183,7 +183,7 @@ site: ## build the manual as a site with search, in build/site. A dead link fail
 	@packaging/site/build.sh build/site --strict && echo 'Open $(CURDIR)/build/site/index.html'
 
 reference: setup ## generate the pages of docs/reference from the code
-	@PYTHONPATH=packaging $(BIN)/python -m reference
+	@PMXCFS_LAB_PATIENCE=1 PYTHONPATH=packaging $(BIN)/python -m reference
 
 pictures: setup ## remake the manual's pictures of a terminal and of a report, from real labs: ARGS=explain or report
 	@$(BROWSER_TOOLS) && $(BIN)/python -m tests.site.pictures $(ARGS)

@@ -1,6 +1,9 @@
-"""Write all pages of docs/reference."""
+"""Write all pages: ``python -m reference [DIRECTORY]``, by default to docs/reference."""
+
+import sys
+from pathlib import Path
 
 from reference import FOLDER, PAGES, render
 
 for name in PAGES:
-    (FOLDER / name).write_text(render(name))
+    Path(sys.argv[1] if sys.argv[1:] else FOLDER, name).write_text(render(name))

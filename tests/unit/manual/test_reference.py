@@ -1,13 +1,21 @@
 """docs/reference says what the code says."""
 
+import os
+import subprocess
+import sys
+
 import pytest
-from reference import FOLDER, PAGES, render
+from reference import FOLDER, PAGES
 from reference.findings import messages
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_the_generated_page_is_current(name):
-    assert (FOLDER / name).read_text() == render(name), "run `make reference`"
+def test_the_generated_pages_are_current(tmp_path):
+    # The patience changes the defaults that the lab's help shows.
+    settings = {"PMXCFS_LAB_PATIENCE": "1", "PYTHONPATH": str(FOLDER.parents[1] / "packaging")}
+    command = [sys.executable, "-m", "reference", tmp_path]
+    subprocess.run(command, env=os.environ | settings, check=True)
+    stale = [name for name in PAGES if (FOLDER / name).read_text() != (tmp_path / name).read_text()]
+    assert stale == [], "run `make reference`"
 
 
 def test_a_finding_is_listed_with_the_message_of_each_branch():
