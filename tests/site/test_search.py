@@ -22,6 +22,8 @@ SYMPTOMS = [
     ("slow writes", "faq.html", "Slow writes"),
     ("node rebooted", "faq.html", "fenced"),
     ("deleted VM config", "faq.html", "deleted VM config"),
+    ("corrupt config.db", "faq.html", "Corrupt config.db"),
+    ("change IP address", "faq.html", "IP address of a node"),
     ("split brain", "merge.html", "Split brain"),
     ("PmxcfsDiskBehind", "reference/alerts.html", "PmxcfsDiskBehind"),
 ]
