@@ -37,7 +37,6 @@ COMPILED = """
     ipc/channel ipc/daemon_channel ipc/handlers ipc/libqb ipc/properties ipc/protocol
     ipc/response_cache
     loop/coroutines loop/event_loop loop/threads
-    merge/comparison
     node/committer node/driver node/fsync node/identity_check node/orphaned_locks node/pacer
     node/ping node/status_driver node/timer node/vmid_conflicts
     process/boost process/counters process/files process/procfs
@@ -52,8 +51,8 @@ COMPILED = """
     status/cluster_log status/log_entry status/state status/values
     storage/backlog storage/disk_health storage/disk_space storage/spool storage/writer
     storage/kept/encoding storage/kept/jobs
-    tree/apply tree/entry tree/guest_config tree/guests tree/index tree/join_placeholder tree/limits
-    tree/locks tree/operations tree/paths tree/state tree/tree
+    tree/apply tree/comparison tree/entry tree/guest_config tree/guests tree/index
+    tree/join_placeholder tree/limits tree/locks tree/operations tree/paths tree/state tree/tree
     virtual_files
 """
 """The modules on the path of changes and published values, by their paths below pmxcfs/.

@@ -14,11 +14,11 @@ import trio
 
 from pmxcfs.admin.announcements import announce, announcements, warn_cluster
 from pmxcfs.loop.threads import in_thread
-from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.tree.paths import MERGED_TREES
 
 UNMERGED_LOG_TEXT = (
     b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"

@@ -21,6 +21,7 @@ the current configuration is never a reason to refuse a file. When in doubt, put
 The modules are:
 
     parser              parses a file once, into a ``Configuration`` with its ``Host`` values
+    editing             changes the version, nodes and votes, and preserves all other lines
     value_rules, rules  fatal problems: of single values, and of the file as a whole
     this_host           finds this host in a node list, and the files and users that it lacks
     own_address         the address that this node announces, from its name or the node list

@@ -22,7 +22,6 @@ merged only if it is certain, and everything else is reported as a conflict:
 Modules:
 
 - ``plan.py``: the steps and the conflicts
-- ``divergence.py``: proves where two trees diverged, and rewinds a tree to that version
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
 - ``parts.py``: parts, and files with sections
 - ``settings.py``: which settings of one section or user are independent
@@ -30,9 +29,10 @@ Modules:
 - ``user_cfg.py``, ``line_formats.py``, ``guests.py``: ``user.cfg``, files with one entry per line,
   and guests
 - ``text.py``: line-based merges and diffs
-- ``paths.py``: files that are never merged, or only together
+- ``paths.py``: files that are only merged together
 
-Outside this package, ``replication/divergence/`` finds the version at which two trees
-diverged, ``storage/kept/`` stores trees and bases, ``admin/kept_trees.py`` notifies the other
-nodes, and ``tools/merge/`` is the command. The rules and their tests are in docs/protocol/merge.md.
+Outside this package, ``replication/divergence/`` finds the version at which two trees diverged,
+``tree/comparison.py`` checks it and rewinds a tree to it, ``storage/kept/`` stores trees and bases,
+``admin/kept_trees.py`` notifies the other nodes, and ``tools/merge/`` is the command.
+The rules and their tests are in docs/protocol/merge.md.
 """

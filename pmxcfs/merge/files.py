@@ -10,10 +10,10 @@ the kept tree is recognised by its inode number.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from pmxcfs.merge.comparison import contradicts, last_proven
-from pmxcfs.merge.paths import is_merged
+from pmxcfs.tree.comparison import contradicts, last_proven
 from pmxcfs.tree.entry import ROOT_INODE, Entry, is_lock_path
 from pmxcfs.tree.guests import GuestPath, parse_guest_path
+from pmxcfs.tree.paths import is_merged
 from pmxcfs.tree.tree import Tree
 
 

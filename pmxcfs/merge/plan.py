@@ -12,13 +12,13 @@ from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.guests import is_locked, is_node_independent, is_recreated, is_same_guest
 from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.parts import SECTIONS, Format, Part, has_sections, is_covered_by
-from pmxcfs.merge.paths import MERGED_TREES, TICKET_KEY, is_merged, pair_of
+from pmxcfs.merge.paths import TICKET_KEY, pair_of
 from pmxcfs.merge.references import GUEST, ObjectRef, held_by, names_and_claims, spellings
 from pmxcfs.merge.settings import firewall_options_conflict
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.user_cfg import USERS
 from pmxcfs.tree.entry import split
-from pmxcfs.tree.paths import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF, MERGED_TREES, is_merged
 from pmxcfs.tree.tree import Tree
 
 _FORMATS: Final = {

@@ -9,7 +9,7 @@ from typing import Final, NewType
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
-from pmxcfs.merge.comparison import Fork, Undo
+from pmxcfs.tree.comparison import Fork, Undo
 from pmxcfs.tree.entry import Change, Entry
 from pmxcfs.tree.state import AppliedMessage
 

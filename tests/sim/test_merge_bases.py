@@ -12,13 +12,13 @@ from functools import partial
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.paths import is_merged
 from pmxcfs.merge.plan import Removals, plan_merge
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.jobs import do_job
 from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.tree.paths import is_merged
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import Lineage, state_of

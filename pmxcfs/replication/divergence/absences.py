@@ -10,7 +10,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.comparison import Fork
+from pmxcfs.tree.comparison import Fork
 
 OTHERS: Final = NodeId(0)
 """A placeholder for all nodes that were never in sync with this one. No real node has this id."""

@@ -24,8 +24,6 @@ from typing import Final
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.merge.comparison import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
-from pmxcfs.merge.paths import is_merged
 from pmxcfs.replication.divergence.absences import OTHERS, Absences
 from pmxcfs.replication.divergence.lineage import (
     RECENT_ERAS,
@@ -45,9 +43,10 @@ from pmxcfs.replication.events import (
     StoreCommonTree,
     StorePast,
 )
+from pmxcfs.tree.comparison import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.tree.entry import Change, is_lock_path
 from pmxcfs.tree.join_placeholder import is_placeholder
-from pmxcfs.tree.paths import COROSYNC_CONF
+from pmxcfs.tree.paths import COROSYNC_CONF, is_merged
 from pmxcfs.tree.tree import Tree
 
 log = get_logger("dcdb")

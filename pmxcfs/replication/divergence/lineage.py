@@ -21,7 +21,7 @@ from zlib import crc32
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
-from pmxcfs.merge.comparison import Fork
+from pmxcfs.tree.comparison import Fork
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry
 from pmxcfs.tree.tree import Tree
 

@@ -34,7 +34,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
    undo records.
 5. The node announces its unmerged trees to the cluster, and an operator runs the merge.
 
-**The code** is in four packages, one for each import layer that it needs.
+**The code** is in five packages, one for each import layer that it needs.
 
 ``replication/divergence/`` decides whether a tree is kept, and finds the fork (no I/O):
 
@@ -54,8 +54,9 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 ``admin/kept_trees.py`` announces unmerged trees to the other nodes.
 
-``merge/`` compares and merges trees (no I/O): ``divergence.py`` finds the lost changes and rewinds
-a tree with undo records, and ``plan.py`` computes the three-way merge.
+``tree/comparison.py`` finds the lost changes, and rewinds a tree with undo records (no I/O).
+
+``merge/plan.py`` computes the three-way merge (no I/O).
 
 **Its callers:**
 

@@ -6,8 +6,8 @@ from struct import Struct
 from typing import Final
 
 from pmxcfs.errors import ProtocolError
-from pmxcfs.merge.comparison import Fork, Undo
 from pmxcfs.replication.events import KeepTree, Loss
+from pmxcfs.tree.comparison import Fork, Undo
 from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.operations import decode_update, encode_update
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 from pmxcfs.admin.node_report import NodeReport
 from pmxcfs.advice import Recipe
-from pmxcfs.conf import this_host
+from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.parser import version_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.process.files import save_in_mount, write_atomically
-from pmxcfs.tools.cluster import editing, host
-from pmxcfs.tools.cluster.editing import encode, parse
+from pmxcfs.tools.cluster import host
 from pmxcfs.tools.cluster.host import CONF, TREE_CONF
 from pmxcfs.tools.cluster.impact import ClusterView, quorum_shortfall
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync

@@ -13,14 +13,14 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.conf import this_host
+from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.parser import Configuration, Host, settings_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.process.files import unused_dated_path, write_atomically
-from pmxcfs.tools.cluster import conf_update, editing, host, ping_check
-from pmxcfs.tools.cluster.editing import encode, parse
+from pmxcfs.tools.cluster import conf_update, host, ping_check
 from pmxcfs.tools.cluster.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.cluster.join_files import BEFORE_JOIN_PREFIX, GUESTS_TO_JOIN

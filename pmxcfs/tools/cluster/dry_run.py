@@ -22,6 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.parser import ip_of
 from pmxcfs.conf.this_host import (
     CREATED_BY_SYSTEMD,
@@ -30,7 +31,6 @@ from pmxcfs.conf.this_host import (
     path_of,
     resolve,
 )
-from pmxcfs.tools.cluster.editing import encode, parse
 
 READY_S_MAX = 15.0
 DRY_RUN_S_MAX = 90.0

@@ -16,7 +16,8 @@ from functools import cache
 from pathlib import Path
 
 from pmxcfs.advice import Recipe
-from pmxcfs.conf import this_host
+from pmxcfs.conf import editing, this_host
+from pmxcfs.conf.editing import encode, parse
 from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
 from pmxcfs.conf.parser import (
     Configuration,
@@ -31,9 +32,8 @@ from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import host_name
 from pmxcfs.process.files import write_atomically
-from pmxcfs.tools.cluster import conf_update, editing, host, impact
+from pmxcfs.tools.cluster import conf_update, host, impact
 from pmxcfs.tools.cluster.dry_run import dry_run
-from pmxcfs.tools.cluster.editing import encode, parse
 from pmxcfs.tools.cluster.host import CONF, TREE_CONF
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.diff import print_diff, unified_diff

@@ -5,12 +5,13 @@ import sys
 import time
 
 from pmxcfs.advice import Recipe
+from pmxcfs.conf import editing
+from pmxcfs.conf.editing import ConfError, parse
 from pmxcfs.conf.this_host import resolve
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.tools.cluster import conf_update, editing, host
-from pmxcfs.tools.cluster.editing import ConfError, parse
+from pmxcfs.tools.cluster import conf_update, host
 from pmxcfs.tools.cluster.host import KEY
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync

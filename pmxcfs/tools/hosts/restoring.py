@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.advice import Recipe
-from pmxcfs.conf import this_host
+from pmxcfs.conf import editing, this_host
 from pmxcfs.conf.parser import Host, settings_of, version_of
 from pmxcfs.conf.rules import KEY_BYTES_MIN
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.process.files import sync, write_atomically
-from pmxcfs.tools.cluster import editing, host, ping_check
+from pmxcfs.tools.cluster import host, ping_check
 from pmxcfs.tools.cluster.create_join_leave import KEY_BYTES, set_database_aside
 from pmxcfs.tools.cluster.join_files import BEFORE_RESTORE_PREFIX
 from pmxcfs.tools.database import guests, snapshots

@@ -8,14 +8,19 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from pmxcfs.conf.parser import settings_of
-from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.tools.hosts.changes import Change, Files, Plan
 from pmxcfs.tools.hosts.moving import missing_storages
 from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.undo.guest_storage import storage_of
 from pmxcfs.tree.guest_config import UUID, lock_of
 from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import COROSYNC_CONF, is_credential, is_recorded, is_temporary_file
+from pmxcfs.tree.paths import (
+    COROSYNC_CONF,
+    MERGED_TREES,
+    is_credential,
+    is_recorded,
+    is_temporary_file,
+)
 
 _IN_USE: Final = (COROSYNC_CONF, MERGED_TREES, b"authorized_keys", b"known_hosts")
 _ABOUT_GUESTS: Final = (b"replication.cfg", b"jobs.cfg", b"vzdump.cron", b"ha/", b"mapping/")

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from pmxcfs.merge.files import File
-from pmxcfs.merge.paths import MERGED_TREES
 from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan
 from pmxcfs.process.files import save_in_mount
 from pmxcfs.tools.proxmox import GuestActivity, cluster_lock, lock_name
+from pmxcfs.tree.paths import MERGED_TREES
 
 RECORDED_TREES_MAX: Final = 100
 VMID_MIN: Final = 100

@@ -16,10 +16,10 @@ from enum import Enum, auto
 from itertools import pairwise
 from typing import NamedTuple
 
+from pmxcfs.conf.editing import ConfError, raise_version
 from pmxcfs.conf.parser import version_of
 from pmxcfs.history.author_lookup import MOVE_NAME, OWN_PROGRAMS
 from pmxcfs.history.db_reader import NOT_KEPT, Revision
-from pmxcfs.tools.cluster.editing import ConfError, raise_version
 from pmxcfs.tools.undo import guest_storage
 from pmxcfs.tools.undo.guest_storage import storage_of
 from pmxcfs.tools.undo.last_action import in_order

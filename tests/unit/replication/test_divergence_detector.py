@@ -4,7 +4,6 @@ import pytest
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.comparison import Fork
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.divergence.lineage import (
     ERAS_MAX,
@@ -14,6 +13,7 @@ from pmxcfs.replication.divergence.lineage import (
     encode_lineage,
 )
 from pmxcfs.replication.events import KeepTree
+from pmxcfs.tree.comparison import Fork
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

@@ -7,7 +7,6 @@ from errno import ENOSPC
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.merge.comparison import Fork, Undo
 from pmxcfs.replication.events import Commit, KeepTree, Loss, StorePast
 from pmxcfs.storage import logs, spool
 from pmxcfs.storage.crash_recovery import recover
@@ -17,6 +16,7 @@ from pmxcfs.storage.logs import left_out_logs, parse_log, spool_of
 from pmxcfs.storage.wal import mark_in
 from pmxcfs.tools.database.left_out import tree_of_log
 from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
+from pmxcfs.tree.comparison import Fork, Undo
 from pmxcfs.tree.index import fingerprint_of
 from pmxcfs.tree.operations import Create, Mkdir, SetMtime
 from tests.support.crashed_state import crash_after, options_for, started

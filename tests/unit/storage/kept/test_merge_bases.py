@@ -3,7 +3,6 @@
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.comparison import Fork, undos_of
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.storage.kept.merge_bases import (
@@ -14,6 +13,7 @@ from pmxcfs.storage.kept.merge_bases import (
     mark_merged,
     read_metadata,
 )
+from pmxcfs.tree.comparison import Fork, undos_of
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

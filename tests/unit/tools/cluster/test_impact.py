@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.tools.cluster import editing
-from pmxcfs.tools.cluster.editing import parse
+from pmxcfs.conf import editing
+from pmxcfs.conf.editing import parse
 from pmxcfs.tools.cluster.impact import (
     ClusterView,
     awaits_restart,

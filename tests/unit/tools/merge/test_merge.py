@@ -10,7 +10,6 @@ from typer.testing import CliRunner
 
 from pmxcfs.errors import CommandError
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.comparison import Fork
 from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
@@ -18,6 +17,7 @@ from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.merge import command_line as command
+from pmxcfs.tree.comparison import Fork
 from tests.support.scenes.merge import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})

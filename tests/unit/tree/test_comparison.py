@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.merge.comparison import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
+from pmxcfs.tree.comparison import Fork, contradicts, last_proven, lost_paths, rewound, undos_of
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
