@@ -5,17 +5,9 @@ from typing import Final
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
-from pmxcfs.tree.guest_config import DISK, UUID, lock_of, settings_of
+from pmxcfs.tree.guest_config import DISK, has_identity, identities_of, lock_of, settings_of
 
-_IDENTITIES: Final = (
-    UUID,
-    re.compile(rb"^meta:.*\bctime=(\d+)", re.MULTILINE),
-    re.compile(rb"^net\d+:.*=((?:\w\w:){5}\w\w)", re.MULTILINE),
-)
-"""The settings that distinguish a guest from an earlier one with its VMID, most reliable first.
-
-The name is not among them, because people recreate a guest under the same name.
-"""
+_MAC_ADDRESS: Final = re.compile(rb"^net\d+:.*=((?:\w\w:){5}\w\w)", re.MULTILINE)
 
 _HOST_SPECIFIC: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
 """Matches configuration lines that tie a guest to its node: disks, devices and snapshots."""
@@ -32,17 +24,16 @@ def is_same_guest(one: File | None, other: File | None) -> bool:
         return False
     if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
         return False
-    for identity in _IDENTITIES:
-        marks, others = (set(identity.findall(settings_of(file.content))) for file in (one, other))
-        if marks or others:
-            return not marks.isdisjoint(others)
-    return one.content == other.content
+    identity, other_identity = identities_of(one.content, other.content)
+    if identity or other_identity:
+        return identity == other_identity
+    macs, others = (set(_MAC_ADDRESS.findall(settings_of(file.content))) for file in (one, other))
+    return not macs.isdisjoint(others) or one.content == other.content
 
 
 def is_recreated(old: File, new: File) -> bool:
     """Whether a VMID has certainly passed to another guest: its UUID or creation time differs."""
-    has_identity = any(each.search(settings_of(old.content)) for each in _IDENTITIES[:2])
-    return has_identity and not is_same_guest(old, new)
+    return has_identity(old.content) and not is_same_guest(old, new)
 
 
 def is_node_independent(old: File, new: File) -> bool:

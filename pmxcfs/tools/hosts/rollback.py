@@ -12,7 +12,7 @@ from pmxcfs.tools.hosts.changes import Change, Files, Plan
 from pmxcfs.tools.hosts.moving import missing_storages
 from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.undo.guest_storage import storage_of
-from pmxcfs.tree.guest_config import UUID, lock_of
+from pmxcfs.tree.guest_config import identities_of, lock_of
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import (
     COROSYNC_CONF,
@@ -96,7 +96,6 @@ def _is_restorable(path: bytes) -> bool:
 
 
 def _is_compatible(origin: bytes, old: bytes, path: bytes, now: bytes) -> bool:
-    is_same = origin.split(b"/")[2] == path.split(b"/")[2] and UUID.findall(old) == UUID.findall(
-        now
-    )
+    old_identity, identity = identities_of(old, now)
+    is_same = origin.split(b"/")[2] == path.split(b"/")[2] and old_identity == identity
     return is_same and storage_of(old) == storage_of(now) and not (lock_of(old) or lock_of(now))

@@ -34,7 +34,7 @@ from pmxcfs.tools.undo.timeline import (
     ToRevision,
     Transition,
 )
-from pmxcfs.tree.guest_config import UUID, lock_of
+from pmxcfs.tree.guest_config import identities_of, lock_of
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF, is_credential, is_ha_state, is_swap_file
 
@@ -559,9 +559,9 @@ def _is_other_guest(old: bytes, latest: bytes, changes: Sequence[Transition]) ->
 
     ``changes`` are the file's changes from ``old`` to ``latest``.
     """
-    old_uuid, latest_uuid = UUID.findall(old)[:1], UUID.findall(latest)[:1]
-    if old_uuid and latest_uuid:
-        return bool(old_uuid != latest_uuid)
+    old_identity, latest_identity = identities_of(old, latest)
+    if old_identity and latest_identity:
+        return old_identity != latest_identity
     # Assume reuse if one program removed the file and another created it. An editor does both.
     return any(
         one.revision.action == "delete"
