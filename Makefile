@@ -30,7 +30,8 @@ TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse clust
 KERNELS ?= 6.1 6.12 newest
 MOUNT_TESTS := tests/e2e/consistency/test_turns.py $(wildcard $(patsubst %,tests/fuse/*/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
-EVERYDAY := everyday and not repeated
+# tests/tiers.py says which tests have which tier.
+UP_TO_CI := --tier=quick,ci -m 'not machines'
 SLOWEST = $(if $(CI),--durations=25 --durations-min=1)
 # The hash seed fixes the order of sets, so that each run of a test is the same.
 TESTS_BY = PYTHONHASHSEED=0 timeout --foreground --kill-after=20 $(TEST_LIMIT_S) $(1) $(if $(ARGS),,$(2)) $(SLOWEST) \
@@ -95,7 +96,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 	@ci/docker.sh stop
 
 test: setup ## run a selection of tests from all levels, including a mount and a cluster, in about six minutes; ARGS='-k lock' filters them
-	@$(PYTEST) $(if $(ARGS),,-m '$(EVERYDAY)') $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
+	@$(PYTEST) $(if $(ARGS),$(UP_TO_CI),--tier=quick) $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
 	@ci/check.sh
@@ -203,17 +204,17 @@ clean: ## remove .venv, build and all caches
 test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in under half an hour (the longest lab tests are in make e2e)
 
 test-slow: setup ## run the part of make test-all that needs no lab
-	@$(PYTEST) -m 'not ($(EVERYDAY))' $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+	@$(PYTEST) --tier=ci $(filter-out tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 e2e-compiled: compile ## run the part of make test-all that needs a lab, with the compiled daemon
-	@$(PYTEST_COMPILED) -m 'not ($(EVERYDAY))' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
+	@$(PYTEST_COMPILED) --tier=ci -m 'not machines' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
 test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, about twelve minutes each: KERNELS='6.1 6.12 newest' TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
 	@for kernel in $(KERNELS); do printf '%s\n' 'not lowlevel' lowlevel | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
-	    -m everyday -k CHOICE $(SLOWEST) $(MOUNT_TESTS) $(ARGS) || exit; done
+	    --tier=quick --both-bindings -k CHOICE $(SLOWEST) $(MOUNT_TESTS) $(ARGS) || exit; done
 
 test-machines: e2e-machines deb-test-quick ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and an upgrade by apt
 
@@ -221,18 +222,18 @@ MACHINE_TOOLS := ci/want.sh --packages mmdebstrap debian-archive-keyring openssh
 e2e-machines: setup ## run the part of make test-machines that tests the lab
 	@$(MACHINE_TOOLS)
 	@cd examples/ansible && ../../$(BIN)/pytest -p no:cacheprovider --pmxcfs-evidence=$(CURDIR)/build/evidence
-	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --thorough -m thorough tests/e2e/lab/test_machines.py tests/e2e/lab/test_host.py tests/e2e/lab/test_provider_contract.py $(ARGS)
+	@$(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) --tier=ci -m machines tests/e2e $(ARGS)
 
 deb-test-quick: setup ## run the part of make test-machines that tests the package
 	@$(MACHINE_TOOLS)
-	@$(BIN)/pytest -v --require=root,fuse $(SLOWEST) -m essential tests/package \
+	@$(BIN)/pytest -v --require=root,fuse $(SLOWEST) --tier=ci tests/package \
 	    --release $(or $(RELEASE),$$(. /etc/os-release && echo $$VERSION_CODENAME)) $(ARGS)
 
 bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make deb on Debian 12. The package stays in build/deb
-	@$(BARE_TOOLS) && RELEASE=$(or $(RELEASE),bookworm) $(BIN)/pytest -v --require=root,fuse $(SLOWEST) tests/bare -k 'make_lab_up or make_deb'
+	@$(BARE_TOOLS) && RELEASE=$(or $(RELEASE),bookworm) $(BIN)/pytest -v --require=root,fuse $(SLOWEST) --tier=ci tests/bare
 
 e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
-	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) \
+	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) $(UP_TO_CI) \
 	    tests/e2e/{replication/test_cluster,consistency/test_locks,lab/test_lab,lab/test_provider_contract}.py $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
@@ -256,7 +257,7 @@ vagrant-validate: ## check lab/Vagrantfile for 3, 4 and 5 nodes (installs vagran
 
 e2e: setup ## run all end-to-end tests in the lab; PROVIDER=docker runs them in containers (ARGS='-k isolated')
 	@$(if $(ENGINE),true,ci/want.sh qemu-system-x86_64 qemu-system-x86 && ci/want.sh iptables iptables && ci/want.sh ping iputils-ping)
-	@$(if $(ENGINE),$(ENGINE) run) $(BIN)/pytest --require=root,fuse,corosync --thorough tests/e2e $(ARGS)
+	@$(if $(ENGINE),$(ENGINE) run) $(BIN)/pytest --require=root,fuse,corosync tests/e2e $(ARGS)
 
 mixed: setup ## run all scenarios in mixed clusters with the C daemon: PMXCFS_REFERENCE=path (ARGS='-k isolated'), 40 minutes
 	@ci/mixed.sh $(ARGS)
@@ -293,7 +294,7 @@ test-versions: setup ## test a mount and a cluster with each Python version, and
 	@VERSIONS='$(VERSIONS)' TEST_LIMIT_S=$(TEST_LIMIT_S) ci/versions.sh $(ARGS)
 
 diagnosis: setup ## compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes
-	@$(BIN)/pytest --require=root,fuse,corosync --thorough tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py $(ARGS)
+	@$(BIN)/pytest --require=root,fuse,corosync tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py $(ARGS)
 
 staleness: setup ## check for stale reads, under a cluster lock and while all nodes write: TURNS=2000 SEED=1 READS=200000
 	@TURNS=$(or $(TURNS),2000) SEED=$(SEED) STALENESS_READS=$(or $(READS),200000) \

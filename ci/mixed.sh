@@ -13,7 +13,7 @@ TEXT
     exit 2
 fi
 
-exec .venv/bin/pytest --mixed --thorough --require=root,fuse,corosync,reference \
+exec .venv/bin/pytest --mixed --require=root,fuse,corosync,reference \
     tests/e2e/c_daemon/test_{mixed,mixed_databases,mixed_logs,strict}.py \
     tests/e2e/replication/test_acknowledged.py::test_starting_daemon_waits_for_the_node_with_the_latest_change \
     tests/e2e/replication/test_acknowledged.py::test_all_nodes_report_who_must_merge_after_stale_tree_wins \

@@ -76,7 +76,7 @@ for name in "${names[@]}"; do
         prepare "$name"
         .venv/bin/python -VV
         PYTHONHASHSEED=0 timeout --foreground --kill-after=20 "${TEST_LIMIT_S:-2400}" \
-            .venv/bin/pytest -q --require=root,fuse,corosync "$@"
+            .venv/bin/pytest -q --tier=quick,ci --require=root,fuse,corosync "$@"
     )
     status=$?
     set -e

@@ -4,9 +4,7 @@
 the capability (``--require=root,fuse,corosync``, as in ``make test``) fails instead. In such a run,
 any skip that ``needs`` does not explain is a failure too.
 
-``make test`` runs the tests that are marked ``everyday``, and ``make test-all`` runs the rest.
-In-process tests get that marker automatically, unless they are marked ``slow``. With the
-lowlevel binding, ``make test`` only runs a sample: the other tests get the marker ``repeated``.
+``tiers.py`` decides which tests ``make test`` and CI run.
 """
 
 import gc
@@ -20,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import tiers
 from tests.support import time_limits
 from tests.support.cgroups import parent_of_limits
 from tests.support.passed_tests import PassedTests
@@ -32,9 +31,6 @@ IN_PROCESS = {"unit", "property", "golden", "sim"}
 
 CLUSTERS = {"cluster", "e2e"}
 """The test levels that run several corosync processes."""
-
-LOWLEVEL_SAMPLE = {"test_bindings", "test_files", "test_page_cache", "test_races"}
-"""The modules whose tests `make test` runs with the lowlevel binding too."""
 
 LACKS_KEY = pytest.StashKey[bool]()
 """Set on a test that was skipped for a missing capability that the run does not require."""
@@ -127,6 +123,7 @@ PROBES = {
 
 
 def pytest_addoption(parser):
+    tiers.add_options(parser)
     parser.addoption(
         "--require",
         default="",
@@ -138,37 +135,29 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.pluginmanager.register(time_limits)
+    config.pluginmanager.register(tiers)
     if record := os.environ.pop("PMXCFS_PASSED_TESTS", None):  # not for a pytest that a test runs
         config.pluginmanager.register(PassedTests(Path(record), config.rootpath))
     config.addinivalue_line(
         "markers", f"needs(*names): skip without these capabilities ({', '.join(PROBES)})"
     )
     config.addinivalue_line("markers", "unmounts: a test that unmounts a daemon from outside")
-    config.addinivalue_line("markers", "everyday: a mount or cluster test that `make test` runs")
-    config.addinivalue_line("markers", "slow: an in-process test that only `make test-all` runs")
-    config.addinivalue_line("markers", "repeated: a second run, with the lowlevel binding")
     required = frozenset(filter(None, config.getoption("--require").split(",")))
     if unknown := sorted(required - PROBES.keys()):
         raise pytest.UsageError(f"--require: unknown capability {', '.join(unknown)}")
     config.stash[REQUIRED_KEY] = required
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects tests
+@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
 def pytest_collection_modifyitems(items):
-    """Add the ``everyday`` marker, the time limit and the pytest-xdist group to each test.
+    """Add the time limit and the pytest-xdist group to each test.
 
     Mount tests share one worker, as do cluster tests. In parallel they would compete for CPU time
     and miss their deadlines.
     """
-    here = Path(__file__).parent
     for item in items:
-        level = item.path.relative_to(here).parts[0]
-        time_limits.set_limit(item, level)
-        if level in IN_PROCESS and item.get_closest_marker("slow") is None:
-            item.add_marker("everyday")
-        parameters = item.callspec.params if hasattr(item, "callspec") else {}
-        if parameters.get("binding") == "lowlevel" and item.path.stem not in LOWLEVEL_SAMPLE:
-            item.add_marker("repeated")
+        level = tiers.level_of(item)
+        time_limits.set_limit(item, level, tiers.declared_tier(item))
         if level not in IN_PROCESS:
             # A starting lab node copies the host's mount table, which would keep this mount alive.
             is_copied = item.get_closest_marker("unmounts") is not None
@@ -181,7 +170,7 @@ def pytest_collection_finish():
 
 
 def pytest_runtest_setup(item):
-    is_repeatable = item.get_closest_marker("everyday") is not None
+    is_repeatable = tiers.level_of(item) in IN_PROCESS or tiers.declared_tier(item) == "quick"
     random.seed(f"{SEED} {item.name}" if is_repeatable else None)
     needed = {str(name) for mark in item.iter_markers("needs") for name in mark.args}
     if unknown := sorted(needed - PROBES.keys()):

@@ -31,6 +31,7 @@ def keep_package(machine):
     shutil.copy(package, kept / "partial").rename(kept / package.name)
 
 
+@pytest.mark.tier("ci")
 def test_make_deb_builds_a_package_that_runs(machine):
     (commands,) = typed("README.md", "Install it")
     outputs = [machine.run(for_release(command, machine.release)) for command in commands]

@@ -10,7 +10,7 @@ from pmxcfs.replication.events import (
     SendFailed,
 )
 
-pytestmark = [pytest.mark.everyday, pytest.mark.needs("root", "corosync")]
+pytestmark = [pytest.mark.tier("quick"), pytest.mark.needs("root", "corosync")]
 
 LAG_S_MAX = 5.0
 """The event loop's allowed lag on a loaded machine. A blocked loop would lag forever."""

@@ -1,4 +1,4 @@
-"""Selects the end-to-end tests of a run, and provides labs through the lab's pytest plugin.
+"""Provides labs for the end-to-end tests, through the lab's pytest plugin.
 
 Tests that only need the plugin's public API use `pmxcfs_cluster` and `pmxcfs_nodes`. `lab` and
 `nodes` are for tests that also run in mixed clusters, or whose module prepares its lab once.
@@ -24,7 +24,6 @@ def pytest_addoption(parser):
         action="store_true",
         help="run the tests in clusters in which some nodes run the C daemon (`make mixed`)",
     )
-    parser.addoption("--thorough", action="store_true", help="also run the tests marked thorough")
 
 
 def pytest_configure(config):
@@ -35,10 +34,7 @@ def pytest_configure(config):
         "markers", "lab_has(*capabilities): left out on providers without these (`Capability`)"
     )
     config.addinivalue_line(
-        "markers", "thorough: takes too long for `make test`, runs with --thorough (`make e2e`)"
-    )
-    config.addinivalue_line(
-        "markers", "mixed_only: too slow for `make test`, runs in mixed clusters (`make mixed`)"
+        "markers", "machines: builds an image, so CI runs it in `make e2e-machines`"
     )
 
 
@@ -56,18 +52,14 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.needs("root", *on_host))
             if config.getoption("--mixed"):
                 item.add_marker(pytest.mark.needs("reference"))
-    options = {name: config.getoption(f"--{name}") for name in ("mixed", "thorough")}
-    left_out = [item for item in items if _is_left_out(item, **options)]
+    left_out = [item for item in items if not _suits_the_provider(item)]
     items[:] = [item for item in items if item not in left_out]
     config.hook.pytest_deselected(items=left_out)
 
 
-def _is_left_out(item, *, mixed, thorough):
-    """Whether a test is only for longer runs, or needs a capability that the provider lacks."""
+def _suits_the_provider(item):
     wanted = {word for mark in item.iter_markers("lab_has") for word in mark.args}
-    is_slow = item.get_closest_marker("mixed_only") is not None and not mixed
-    is_long = item.get_closest_marker("thorough") is not None and not thorough
-    return is_slow or is_long or not wanted <= CAPABILITIES
+    return wanted <= CAPABILITIES
 
 
 @pytest.fixture(scope="session", autouse=True)

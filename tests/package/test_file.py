@@ -57,7 +57,7 @@ def test_package_contains_no_bytecode_tests_or_build_paths(package):
     assert str(package.parent) not in environment
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 def test_installed_documents_have_no_dead_links(package, tmp_path):
     subprocess.run(["dpkg-deb", "-x", package, tmp_path], check=True)
     documents = sorted((tmp_path / "usr/share/doc/pmxcfs").rglob("*.md"))

@@ -30,7 +30,7 @@ def check_boot_and_remedy(images):
             assert_c_daemon_is_restored(machine)
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 @pytest.mark.parametrize("action", ["install", "upgrade", "remove"])
 def test_a_daemon_starts_after_a_power_loss(c_image, release, action, pytestconfig, tmp_path):
     # By default, only stop when dpkg has installed, replaced or removed half of our modules.

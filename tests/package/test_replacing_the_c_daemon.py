@@ -43,7 +43,7 @@ def test_package_replaces_a_running_c_daemon_and_removal_restores_it(machine):
     machine.run("test -s /var/lib/pve-cluster/config.db")
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 def test_the_c_daemon_runs_until_ours_can_start_and_returns_on_removal(c_node):
     running = c_node.unit("MainPID")
     c_node.run("dpkg-deb -x /root/pmxcfs.deb /root/x && /root/x/usr/lib/pmxcfs/preflight")

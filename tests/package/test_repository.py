@@ -98,7 +98,7 @@ def test_apt_refuses_a_tampered_package_or_index(machine, package, key, tmp_path
     assert machine.try_to("test -e /usr/bin/pmxcfs").returncode != 0
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 def test_the_checksums_cover_all_files_and_are_signed(tmp_path, key):
     archive = tmp_path / "pmxcfs-9.tar.gz"
     archive.write_text("source")
@@ -112,7 +112,7 @@ def test_the_checksums_cover_all_files_and_are_signed(tmp_path, key):
     assert {archive.name, "pool/trixie/pmxcfs_9~deb13_all.deb"} <= listed
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 def test_bad_input_is_refused_before_anything_is_written(tmp_path, key):
     good, target = empty_package(tmp_path, "9~deb12"), tmp_path / "dist"
     for arguments, environment, error in (

@@ -69,7 +69,7 @@ def assert_is_stored(host):
     assert stored_files(host)["f5"].split()[-1] == b"4000"
 
 
-@pytest.mark.essential
+@pytest.mark.tier("ci")
 def test_on_a_full_disk_removal_and_downgrade_stop_and_the_daemon_runs_on(host, release):
     disk = SmallDisk(host)
     add_earlier(host, release)

@@ -201,7 +201,7 @@ CREATE TABLE tree (inode INTEGER PRIMARY KEY NOT NULL, parent INTEGER, version I
 """
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 @settings(SETTINGS, max_examples=200)
 @given(rows=tables)
 def test_arbitrary_rows_are_refused_or_load_and_repair_keeps_their_content(rows):

@@ -165,7 +165,7 @@ def both_write(sides, loser, winner):
     """
 
 
-@pytest.mark.parametrize("node_count", [3, pytest.param(5, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("node_count", [3, pytest.param(5, marks=pytest.mark.tier("ci"))])
 def test_merge_base_is_never_wrong_in_random_runs_and_mostly_exact(node_count, tmp_path):
     counts = dict.fromkeys(("exact", "around", "none"), 0)
     for seed in range(8):
@@ -234,7 +234,7 @@ def test_earlier_absence_and_idle_time_do_not_change_the_merge_base(quiet_s, tmp
     assert world.bases.counts == {"exact": 1, "around": 0, "none": 0}
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 def test_merge_base_survives_restarts_and_many_changes(tmp_path):
     many = "; ".join(f"write 1 /f {number}; deliver 1 9" for number in range(600))
     more = "; ".join(f"write 2 /g {number}; deliver 2 9" for number in range(700))

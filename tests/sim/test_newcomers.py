@@ -90,7 +90,13 @@ def test_cluster_of_newcomers_is_writable_once_all_are_present(options):
 
 @pytest.mark.parametrize(
     "seed",
-    [15, 150, 157, 205, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(400, 700))],
+    [
+        15,
+        150,
+        157,
+        205,
+        *(pytest.param(seed, marks=pytest.mark.tier("ci")) for seed in range(400, 700)),
+    ],
 )
 def test_no_order_of_steps_lets_a_newcomers_tree_win(seed, options):
     """With the first seeds, a newcomer's tree wins unless it is held back."""

@@ -39,10 +39,10 @@ LIMITS_S = {
 """The limit for each test level. A healthy test on a loaded machine needs far less."""
 
 SLOW_S = 20 * MINUTE_S
-"""The minimum for tests that are marked ``slow``."""
+"""The minimum for the tier ``ci``."""
 
 LONG_RUN_S = 6 * HOUR_S
-"""The minimum with ``--thorough``, or if one of ``LONG_RUN_VARIABLES`` is set."""
+"""The minimum for the tier ``release``, for machines, and with one of ``LONG_RUN_VARIABLES``."""
 
 LONG_RUN_VARIABLES = (
     *("KILLS", "SEEDS", "STALENESS_READS", "TEXTS", "TURNS", "UNDO_SEEDS"),  # repetitions
@@ -56,15 +56,16 @@ _SETTINGS = pytest.StashKey[pytest_timeout.Settings]()
 _ABORT_TIMER = pytest.StashKey[threading.Timer]()
 
 
-def set_limit(item, level):
+def set_limit(item, level, tier):
     """Give a test the limit of its level, unless it has its own or the user has chosen one."""
     is_overridden = item.config.getoption("timeout") is not None or os.environ.get("PYTEST_TIMEOUT")
     if is_overridden or item.get_closest_marker("timeout"):
         return
     limit_s = LIMITS_S[level]
-    if item.get_closest_marker("slow"):
+    if tier == "ci":
         limit_s = max(limit_s, SLOW_S)
-    if item.config.getoption("thorough", False) or any(map(os.environ.get, LONG_RUN_VARIABLES)):
+    is_long = tier == "release" or item.get_closest_marker("machines")
+    if is_long or any(map(os.environ.get, LONG_RUN_VARIABLES)):
         limit_s = max(limit_s, LONG_RUN_S)
     item.add_marker(pytest.mark.timeout(limit_s * PATIENCE))
 

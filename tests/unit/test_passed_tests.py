@@ -26,7 +26,7 @@ def test_NAME():
     exec(os.environ.get("test_NAME", ""))
 """
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.tier("ci")
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ echo "${1:-ci}" >>build/ran
 [ "${1:-ci}" != "$TARGET" ] || eval "$ACTION"
 """
 
-pytestmark = [pytest.mark.needs("root"), pytest.mark.slow]
+pytestmark = [pytest.mark.needs("root"), pytest.mark.tier("ci")]
 
 
 class Checkout:

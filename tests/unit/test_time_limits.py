@@ -50,7 +50,7 @@ def test_healthy():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 @pytest.mark.parametrize("options", [(), ("-n1",)], ids=["serial", "xdist"])
 def test_hanging_tests_fail_and_are_torn_down(tmp_path, options):
     output = run_with_limit(tmp_path, HANGING, 2, *options)

@@ -23,7 +23,6 @@ pytestmark = [
     pytest.mark.lab_has(Capability.NAMESPACES),
     pytest.mark.pmxcfs(disk=True, fresh=True),
 ]
-thorough = pytest.mark.thorough
 
 EVERY_S = 0.5
 PROMISED_S = 10 * PATIENCE + EVERY_S
@@ -32,7 +31,10 @@ PROMISED_S = 10 * PATIENCE + EVERY_S
 RECOVERED_S = 30 * PATIENCE
 """The same, if it includes a restart on the node itself, or corosync's recovery from a failure."""
 
-ROLES = [pytest.param("node1", id="leader"), pytest.param("node3", id="follower", marks=thorough)]
+ROLES = [
+    pytest.param("node1", id="leader"),
+    pytest.param("node3", id="follower", marks=pytest.mark.tier("release")),
+]
 """Of the nodes with the newest tree, the one with the lowest number leads a synchronisation."""
 
 
@@ -117,7 +119,7 @@ def test_all_nodes_renew_while_all_disks_are_stalled(lab):
         assert_renewed(clients, ["node1", "node3"], PROMISED_S)
 
 
-@thorough
+@pytest.mark.tier("release")
 def test_fsync_fails_while_most_disks_are_stalled_and_renewals_continue(lab):
     with renewing(lab) as clients:
         for node in ("node1", "node3"):
@@ -132,7 +134,10 @@ def test_fsync_fails_while_most_disks_are_stalled_and_renewals_continue(lab):
     [
         DiskFull("node3"),
         SlowSyncs("node3"),
-        *(pytest.param(kind("node1"), marks=thorough) for kind in (DiskFull, SlowSyncs, DiskStall)),
+        *(
+            pytest.param(kind("node1"), marks=pytest.mark.tier("release"))
+            for kind in (DiskFull, SlowSyncs, DiskStall)
+        ),
     ],
     ids=lambda fault: f"{fault.name}-{fault.node}",
 )
@@ -155,7 +160,7 @@ def test_a_node_that_cannot_store_a_copied_tree_does_not_block_a_rolling_restart
         assert_renewed(clients, [bystander], PROMISED_S)
 
 
-@thorough
+@pytest.mark.tier("release")
 def test_a_node_with_slow_syncs_renews_soon_after_a_partition(lab):
     with renewing(lab) as clients:
         Active(lab).inject(SlowSyncs("node3"))
@@ -165,7 +170,7 @@ def test_a_node_with_slow_syncs_renews_soon_after_a_partition(lab):
         assert_renewed(clients, lab.plan.names, 12 + 2 * PROMISED_S)
 
 
-@thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize(
     "side",
     [
@@ -232,7 +237,7 @@ def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab)
     assert_saved(lab, "acknowledged")
 
 
-@thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("sick", ROLES)
 def test_a_power_failure_of_a_stalled_node_loses_nothing_that_it_acknowledged(lab, sick):
     with renewing(lab) as clients:
@@ -245,7 +250,7 @@ def test_a_power_failure_of_a_stalled_node_loses_nothing_that_it_acknowledged(la
     assert_saved(lab, "acknowledged")
 
 
-@pytest.mark.parametrize("keep", [pytest.param(0.0, marks=thorough), 0.5])
+@pytest.mark.parametrize("keep", [pytest.param(0.0, marks=pytest.mark.tier("release")), 0.5])
 def test_an_fsynced_file_survives_a_power_failure_of_all_nodes_during_a_stall(lab, keep):
     with renewing(lab) as clients:
         stall(lab, "node1")
@@ -254,7 +259,7 @@ def test_an_fsynced_file_survives_a_power_failure_of_all_nodes_during_a_stall(la
     assert_saved(lab, "synced")
 
 
-@thorough
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(image="debian")
 def test_the_watchdog_resets_an_isolated_machine_but_not_one_with_a_stalled_disk(lab):
     def is_reset():

@@ -38,7 +38,7 @@ def status_of(lab, node):
     return json.loads(lab.exec(node, "pmxcfs-ctl", "status", "--json").stdout)["status"]
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.needs("reference")
 @pytest.mark.parametrize(
     ("case", "disk_ms"),
@@ -63,7 +63,7 @@ def test_no_writer_is_slowed_without_a_c_daemon(pmxcfs_cluster):
 
 
 @pytest.mark.parametrize(
-    "case", ["stopped-helpers", pytest.param("killed-helpers", marks=pytest.mark.thorough)]
+    "case", ["stopped-helpers", pytest.param("killed-helpers", marks=pytest.mark.tier("release"))]
 )
 def test_the_children_of_a_dead_daemon_block_neither_others_nor_its_successor(pmxcfs_cluster, case):
     lab = pmxcfs_cluster
@@ -84,7 +84,7 @@ def test_the_children_of_a_dead_daemon_block_neither_others_nor_its_successor(pm
     eventually(are_replaced, within_s=30 * PATIENCE)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_slow_daemon_is_named_and_keeps_the_changes_of_a_node_that_died(make_lab):
     lab = make_lab(2, options=Options(qdevice=True))
 

@@ -14,7 +14,7 @@ from pmxcfs_lab.faults.stalls import ColdCache, RootFreeze
 from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.provider import Capability
 
-pytestmark = [pytest.mark.thorough, pytest.mark.lab_has(Capability.NAMESPACES)]
+pytestmark = [pytest.mark.tier("release"), pytest.mark.lab_has(Capability.NAMESPACES)]
 
 EVERY_S = 0.5
 PROMISED_S = 10 * PATIENCE + EVERY_S

@@ -89,7 +89,7 @@ def _is_haunted(node, *, doomed):
         return False
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_stale_member_blocks_callers_only_until_timeout(lab, nodes, mixture, tmp_path):
     """The C daemon waits for a stale member until its node returns, so mixed clusters may stall."""
     write(nodes["node2"], "before", "known to all")

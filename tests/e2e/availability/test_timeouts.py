@@ -302,7 +302,7 @@ def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab,
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_change_waits_for_corosync_to_evict_a_dead_node(
     make_lab,
 ):

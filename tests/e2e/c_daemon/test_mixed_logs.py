@@ -18,7 +18,7 @@ from tests.e2e.nodes import PYTHON
 
 pytestmark = [
     pytest.mark.needs("reference"),
-    pytest.mark.thorough,
+    pytest.mark.tier("release"),
     pytest.mark.lab_has(Capability.NAMESPACES),
 ]
 

@@ -21,7 +21,7 @@ from tests.e2e.nodes import PYTHON, REPOSITORY, SETTLES_WITHIN_S, end, wait_for_
 from tests.support import ipc_tool
 from tests.support.recorded.recordings import cluster_in, recordings_in, relive, relive_status
 
-pytestmark = [pytest.mark.needs("reference"), pytest.mark.thorough]
+pytestmark = [pytest.mark.needs("reference"), pytest.mark.tier("release")]
 
 STATE = "/var/lib/pve-cluster"
 PROGRAM = """\

@@ -69,7 +69,7 @@ def test_every_call_succeeds_or_fails_as_with_the_c_daemon(pmxcfs_cluster, pmxcf
     }
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.needs("reference")
 def test_ansible_cannot_copy_to_a_new_file_as_with_the_c_daemon(pmxcfs_cluster, tmp_path):
     lab = pmxcfs_cluster

@@ -50,7 +50,7 @@ def test_removed_lock_is_free_on_all_nodes(lab, nodes, lock):
     lab.trees_are_equal()
 
 
-@pytest.mark.mixed_only
+@pytest.mark.tier("release")
 def test_lock_expires_after_120_s_without_refresh_and_not_before(lab, nodes, lock):
     """Each node tries to break a separate lock, and also a lock that its holder refreshes."""
     free_after_s = {}

@@ -7,7 +7,7 @@ from pmxcfs_lab.provider import Capability
 from tests.e2e.nodes import PYTHON
 from tests.support.races.rounds import PROGRAM, ROUNDS, race
 
-pytestmark = [pytest.mark.everyday, pytest.mark.lab_has(Capability.SHARED_FOLDERS)]
+pytestmark = [pytest.mark.tier("quick"), pytest.mark.lab_has(Capability.SHARED_FOLDERS)]
 
 FOLDER = "/etc/pve/races"
 

@@ -16,7 +16,7 @@ from pmxcfs_lab.provider import Capability
 from tests.e2e.consistency import turn_taker
 from tests.e2e.nodes import PYTHON
 
-pytestmark = [pytest.mark.everyday, pytest.mark.lab_has(Capability.SHARED_FOLDERS)]
+pytestmark = [pytest.mark.tier("quick"), pytest.mark.lab_has(Capability.SHARED_FOLDERS)]
 
 TURNS = int(os.environ.get("TURNS") or 100)
 """How often the lock passes from one node to the other."""

@@ -172,7 +172,10 @@ def test_a_healthy_cluster_under_load_raises_no_alarm(make_lab):
 
 @pytest.mark.parametrize(
     "words",
-    [pytest.param(each, marks=[] if each in IN_CI else pytest.mark.thorough) for each in FAULTS],
+    [
+        pytest.param(each, marks=[] if each in IN_CI else pytest.mark.tier("release"))
+        for each in FAULTS
+    ],
     ids=lambda words: words.partition(" program")[0].replace(" ", "-"),
 )
 def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
@@ -185,7 +188,7 @@ def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
         assert "PmxcfsDiskNearlyFull" in alerts["node3"]
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("kind", sorted(ON_LIGHT_NODES - NAMED))
 def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind):
     lab = make_lab(5, options=Options(disk=True))
@@ -238,7 +241,7 @@ def test_unmounted_node_is_read_only_until_advice_is_followed(lab, cook):
     follow_advice(cook, lab)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_kept_tree_is_announced_at_login_on_every_node_until_it_is_merged(lab, cook):
     def motd(node):
         return cook.run(node, f"{PYTHON} -P -m pmxcfs.tools.status.motd").decode()
@@ -258,7 +261,7 @@ def test_a_kept_tree_is_announced_at_login_on_every_node_until_it_is_merged(lab,
     assert [motd(node) for node in lab.plan.names] == ["", "", ""]
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_corrected_clock_is_no_longer_reported_in_an_idle_cluster(lab, cook):
     faked = {"FAKETIME_TIMESTAMP_FILE": "/run/offset", "FAKETIME_NO_CACHE": "1"}
     faked |= {"LD_PRELOAD": FAKETIME, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}

@@ -36,7 +36,7 @@ def wait_for_findings(lab, node, *codes, without=()):
     eventually(check, within_s=WITHIN_S)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(lab):
     stall, split = DiskStall("node3"), ForcedQuorum((("node3",),))
     troubles = ("disk-elsewhere", "unsaved-elsewhere")
@@ -51,7 +51,7 @@ def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(l
     wait_for_findings(lab, "node1", "unmerged-elsewhere", without=troubles)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=2)
 def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
     Active(lab).inject(DiskStall("node2"))
@@ -99,7 +99,7 @@ def test_the_history_survives_a_power_failure(lab):
     assert "unusable" not in shell(lab, "node1", "ls /var/lib/pve-cluster")
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=1, disk=False)
 def test_a_lack_of_inodes_is_reported_until_files_are_removed(lab):
     state = "/var/lib/pve-cluster"

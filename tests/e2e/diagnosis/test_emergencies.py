@@ -152,7 +152,7 @@ def wait_for_health(lab, cook, *, is_remembered=False, within_s=WITHIN_S):
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=[] if name in IN_CI else pytest.mark.thorough)
+        pytest.param(name, marks=[] if name in IN_CI else pytest.mark.tier("release"))
         for name in EMERGENCIES
     ],
 )
@@ -164,14 +164,14 @@ def test_the_first_finding_is_the_cause_and_its_advice_does_no_harm(start, name)
     wait_for_health(lab, cook, is_remembered=emergency.is_remembered, within_s=within_s)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("name", [name for name in IN_CI if EMERGENCIES[name].recipes])
 def test_the_recipes_that_ci_follows_delay_no_renewal(start, name):
     """CI's machine is too busy to time them."""
     handle(*start(EMERGENCIES[name].links), name, is_timed=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_the_judge_notices_a_step_that_stalls_the_healthy_nodes(start):
     lab, cook = start()
     stall = "pid=$(cat /run/pve-cluster.pid); kill -STOP $pid; sleep 11; kill -CONT $pid"
@@ -179,7 +179,7 @@ def test_the_judge_notices_a_step_that_stalls_the_healthy_nodes(start):
         cook.run("node1", stall)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_the_checks_of_recipes_that_do_not_apply_stop_them(start):
     _, cook = start()
 
@@ -219,7 +219,7 @@ def test_the_checks_of_recipes_that_do_not_apply_stop_them(start):
         cook.carry_out(recipe_named(*recipe.value))
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize(("name", "second"), PAIRS)
 def test_the_advice_for_two_faults_at_once_does_no_harm(start, name, second):
     """The second fault is on node2 or node3. SEED and PAIRS choose other pairs, or more."""
@@ -237,7 +237,7 @@ def test_the_advice_for_two_faults_at_once_does_no_harm(start, name, second):
         follow_named_recipes(cook, lab.plan.names, bystanders=bystanders)
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(4, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("count", [3, pytest.param(4, marks=pytest.mark.tier("release"))])
 def test_the_survivors_of_two_dead_hosts_become_writable_and_keep_their_guests(make_lab, count):
     lab = make_lab(count)
     cook = Cook(lab)
@@ -256,7 +256,7 @@ def test_the_survivors_of_two_dead_hosts_become_writable_and_keep_their_guests(m
     lab.down()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize(
     "name", [name for name, each in EMERGENCIES.items() if each.under_ha is not None]
 )
@@ -296,7 +296,7 @@ def story_of_the_fence(lab, machines):
     return reset
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("fault", [DiskStall, RootFreeze])
 def test_a_fence_after_a_disk_stall_is_blamed_on_the_disk(start, fault):
     """With a frozen root, the node's own journal ends before the stall."""
@@ -311,7 +311,7 @@ def test_a_fence_after_a_disk_stall_is_blamed_on_the_disk(start, fault):
     assert re.search("seen by node1: node3 has not renewed.*reaches it", str(reset["details"]))
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
     lab, machines = start(has_ha=True)
     lab.partition("3")
@@ -324,7 +324,7 @@ def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
     assert not explained(machines, "node3", "reset")
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_if_two_nodes_only_reach_the_third_its_advice_saves_the_majority(start):
     _, machines = start(has_ha=True)
     machines.run("node1", "ip route add blackhole 10.97.0.2")
@@ -335,7 +335,7 @@ def test_if_two_nodes_only_reach_the_third_its_advice_saves_the_majority(start):
     machines.assert_survive("node3", "node2" if left_out == "node1" else "node1")
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_an_unmount_is_told_from_a_stop(make_lab):
     lab = make_lab(1, options=Options(image=image()))
     for command, reason in (
@@ -347,7 +347,7 @@ def test_an_unmount_is_told_from_a_stop(make_lab):
         assert reason in lab.exec("node1", "pmxcfs-ctl", "explain").stdout
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_an_edit_that_restarts_corosync_is_refused_until_ha_is_stopped(start):
     lab, machines = start(has_ha=True)
     edit = "sed 's/secauth: on/secauth: off/; s/knet$/udpu/' /etc/pve/corosync.conf | "
@@ -366,7 +366,7 @@ def test_an_edit_that_restarts_corosync_is_refused_until_ha_is_stopped(start):
     wait_for_health(lab, machines)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_the_line_that_an_edit_prints_reaches_a_moved_host_or_restarts_nothing(start):
     lab, cook = start()
     cook.run("node3", "ip address flush dev eth0")
@@ -382,7 +382,7 @@ def test_the_line_that_an_edit_prints_reaches_a_moved_host_or_restarts_nothing(s
     wait_for_health(lab, cook, is_remembered=True)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_undo_restores_a_deleted_corosync_conf_on_a_node_that_has_restarted(start):
     lab, cook = start()
     cook.run("node3", *EMERGENCIES["corosync-conf-deleted"].scripts)
@@ -394,7 +394,7 @@ def test_undo_restores_a_deleted_corosync_conf_on_a_node_that_has_restarted(star
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_rolling_restarts_leave_no_warning(start):
     lab, cook = start(links=2)
     for node in lab.plan.names * 4:

@@ -15,7 +15,7 @@ from tests.e2e.diagnosis.pasting import as_on_proxmox, paste_all_advice
 from tests.e2e.nodes import PYTHON, stopped
 from tests.e2e.recipes import Cook
 
-pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.thorough]
+pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.tier("release")]
 
 DATABASE = "/var/lib/pve-cluster/config.db"
 QUIETLY = "</dev/null >/dev/null 2>&1 &"

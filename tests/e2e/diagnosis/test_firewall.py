@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.thorough, pytest.mark.lab_has("namespaces")]
+pytestmark = [pytest.mark.tier("release"), pytest.mark.lab_has("namespaces")]
 
 JUDGE = """
 import select, socket

@@ -202,7 +202,7 @@ def test_pending_fsync_is_shown_with_the_awaited_nodes(lab, nodes):
     eventually(is_counted, within_s=WITHIN_S)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
     victim = nodes["node3"]
     lab.stop("node3", [Service.PMXCFS])

@@ -3,7 +3,7 @@
 import pytest
 from pmxcfs_lab import Active, LabError
 
-pytestmark = pytest.mark.thorough  # test_provider_contract.py has the main cases
+pytestmark = pytest.mark.tier("release")  # test_provider_contract.py has the main cases
 
 NOTE, LAST_CHANGE = "/etc/pve/note", "/etc/pve/last-change"
 REFUSED = ("truncated", "bad_page")

@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 def test_every_node_serves_the_cluster_file_system(pmxcfs_nodes):

@@ -22,8 +22,8 @@ def running(lab, node):
     ("fault", "left"),
     [
         (Isolate("node1"), {"node2", "node3"}),
-        pytest.param(Halves(("node3",)), {"node1", "node2"}, marks=pytest.mark.thorough),
-        pytest.param(Partition((("node1",), ("node2",))), set(), marks=pytest.mark.thorough),
+        pytest.param(Halves(("node3",)), {"node1", "node2"}, marks=pytest.mark.tier("release")),
+        pytest.param(Partition((("node1",), ("node2",))), set(), marks=pytest.mark.tier("release")),
     ],
 )
 def test_only_a_side_with_a_majority_stays_quorate(lab, nodes, fault, left):
@@ -42,7 +42,9 @@ def test_only_a_side_with_a_majority_stays_quorate(lab, nodes, fault, left):
 @pytest.mark.parametrize(
     ("fault", "seen"),
     [
-        pytest.param(Kill("node2", "pmxcfs"), ("up", "exited 137"), marks=pytest.mark.thorough),
+        pytest.param(
+            Kill("node2", "pmxcfs"), ("up", "exited 137"), marks=pytest.mark.tier("release")
+        ),
         (Stop("node2"), ("down", "down")),
     ],
 )
@@ -55,7 +57,7 @@ def test_stopped_daemons_run_again_after_healing(lab, nodes, fault, seen):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_hung_daemon_stays_running_but_unresponsive(lab, nodes):
     active = Active(lab)
     active.inject(Hang("node3"))
@@ -65,7 +67,7 @@ def test_hung_daemon_stays_running_but_unresponsive(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_node_with_hung_corosync_loses_quorum(lab, nodes):
     active = Active(lab)
     active.inject(Hang("node1", "corosync"))
@@ -75,7 +77,7 @@ def test_node_with_hung_corosync_loses_quorum(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_trees_are_equal_after_a_restart_storm(lab, nodes):
     active = Active(lab)
     before = nodes["node2"].run("pidof corosync").stdout

@@ -79,7 +79,7 @@ def name():
     return f"host-{secrets.token_hex(4)}"
 
 
-@pytest.fixture(params=["light", pytest.param("machine", marks=pytest.mark.thorough)])
+@pytest.fixture(params=["light", pytest.param("machine", marks=pytest.mark.machines)])
 def image(request):
     return store.find("debian", print) if request.param == "machine" else ""
 
@@ -161,7 +161,7 @@ def test_unprivileged_user_can_use_subcommands_and_plugin(host, name):
     assert host.run("ls .local/state", "user") == ""
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_unprivileged_user_can_run_scenarios(host):
     host.run(f"useradd --create-home user; {OPEN_DEVICES}")
     assert "verdict: ok" in host.run("pmxcfs-lab run --scenario calm --minutes 0.1 -n 2", "user")

@@ -193,7 +193,7 @@ def test_node_has_its_own_processes_hostname_and_shared_memory(name):
         assert not Path(path).exists()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("victims", [(), ("switch",), ("node1", "qnetd")])
 def test_down_cleans_up_a_lab_with_all_features(name, victims):
@@ -227,7 +227,7 @@ def test_two_labs_side_by_side_do_not_see_each_other(make_lab):
     one.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_twenty_nodes_come_up(make_lab):
     lab = make_lab(20)

@@ -12,9 +12,9 @@ from pmxcfs_lab import Capability, LabError, open_lab, wait_until
 from tests.e2e.nodes import REPOSITORY
 from tests.e2e.runs import lab_command
 
-MARKS = {"rejoin": [], "mixed": [pytest.mark.thorough, pytest.mark.needs("reference")]}
+MARKS = {"rejoin": [], "mixed": [pytest.mark.tier("release"), pytest.mark.needs("reference")]}
 GALLERY = [
-    pytest.param(path, id=path.stem, marks=MARKS.get(path.stem, pytest.mark.thorough))
+    pytest.param(path, id=path.stem, marks=MARKS.get(path.stem, pytest.mark.tier("release")))
     for path in sorted(REPOSITORY.glob("examples/labs/*.yml"))
 ]
 
@@ -119,7 +119,7 @@ def test_a_slow_port_answers_late(lab):
         assert time.monotonic() - began_s >= 0.5
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_held_lock_is_renewed_and_that_of_another_holder_is_left_alone(lab):
     lock = "/etc/pve/priv/lock/file-user_cfg"
     with lab.fault("held_lock", node="pve1"):
@@ -132,7 +132,7 @@ def test_a_held_lock_is_renewed_and_that_of_another_holder_is_left_alone(lab):
 
 
 @pytest.mark.parametrize(
-    "lasting", ["", pytest.param("echo >>/etc/hosts", marks=pytest.mark.thorough)]
+    "lasting", ["", pytest.param("echo >>/etc/hosts", marks=pytest.mark.tier("release"))]
 )
 def test_reset_brings_back_the_first_files(lab, lasting):
     show = ("sh", "-c", "cd /etc/pve; find nodes priv/note -type f | sort | xargs tail; ls")
@@ -145,7 +145,7 @@ def test_reset_brings_back_the_first_files(lab, lasting):
     assert ask("--lab", lab.name, "save")["files"] == {"priv/note": "first"}
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_with_passes_on_a_failure_saves_the_logs_and_removes_its_lab(tmp_path):
     script = "echo $LAB; pmxcfs-lab exec 1 -- sh -c 'exit 7'"
     completed = lab_command("with", "-n1", f"--evidence={tmp_path}", "--", "sh", "-c", script)

@@ -151,20 +151,20 @@ def test_a_damaged_frame_is_dropped_by_the_receiving_kernel(lab):
     assert 20 <= len(arrived) <= 80
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_slow_link_carries_no_more_than_its_rate(lab):
     arrived = with_fault(lab, LinkQuality("node1", "node2", rate_kbit=800.0))
     assert max(one.took_s for one in arrived) > 0.3
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_jittery_link_delays_each_frame_differently(lab):
     took = [one.took_s for one in with_fault(lab, LinkQuality("node1", jitter_ms=60.0))]
     assert len(took) == COUNT
     assert max(took) - min(took) > 0.02
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_one_way_loss_applies_in_one_direction_only(lab):
     active = Active(lab)
     active.inject(OneWayLoss("node1", "node2"))
@@ -190,7 +190,7 @@ def test_cluster_survives_failure_of_one_of_two_links(lab):
     assert len(send(lab, "node1", "node2", 2)) == 2
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_only_the_bridge_reaches_both_sides(lab):
     active = Active(lab)
     active.inject(Bridge("node2", ("node1",)))
@@ -199,7 +199,7 @@ def test_only_the_bridge_reaches_both_sides(lab):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_ring_fault_lets_each_node_receive_only_from_its_predecessor(lab):
     active = Active(lab)
     active.inject(MajorityRing(lab.plan.names))
@@ -208,7 +208,7 @@ def test_ring_fault_lets_each_node_receive_only_from_its_predecessor(lab):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_isolation_loses_quorum_and_healing_it_keeps_overlapping_partition(
     lab,
 ):

@@ -20,7 +20,7 @@ from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.providers.machines import booting, keeper
 
 pytestmark = [
-    pytest.mark.thorough,
+    pytest.mark.machines,
     pytest.mark.lab_has(Capability.NAMESPACES),
     pytest.mark.pmxcfs(image="debian"),
 ]

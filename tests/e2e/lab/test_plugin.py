@@ -143,7 +143,7 @@ def test_keep_option_preserves_cluster_of_failed_test_with_xdist(tmp_path):
         lab.down()
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_the_cluster_is_removed_after_the_last_test_of_its_file(tmp_path):
     """A later file checks it, because the guard process also removes clusters when pytest exits."""
     (tmp_path / "test_later.py").write_text(CHECKS_REMOVAL)
@@ -156,8 +156,8 @@ def test_the_cluster_is_removed_after_the_last_test_of_its_file(tmp_path):
     [
         (signal.SIGINT, []),
         (signal.SIGKILL, []),
-        pytest.param(signal.SIGINT, ["-n2"], marks=pytest.mark.thorough),
-        pytest.param(signal.SIGTERM, ["-n2"], marks=pytest.mark.thorough),
+        pytest.param(signal.SIGINT, ["-n2"], marks=pytest.mark.tier("release")),
+        pytest.param(signal.SIGTERM, ["-n2"], marks=pytest.mark.tier("release")),
     ],
 )
 def test_cluster_is_removed_however_pytest_terminates(tmp_path, number, options):

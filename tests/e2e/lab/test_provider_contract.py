@@ -36,7 +36,7 @@ except (ConnectionRefusedError, TimeoutError) as error:
 
 
 def case(kind):
-    marks = [pytest.mark.thorough] if Capability.IMAGES in kind.capabilities else []
+    marks = [pytest.mark.machines] if Capability.IMAGES in kind.capabilities else []
     return pytest.param(kind, id=kind.__name__, marks=marks)
 
 

@@ -88,7 +88,7 @@ def test_seeded_run_passes_and_injects_the_scheduled_faults(seeded):
         assert invariant.examined > 0 or invariant.validator in SAYS_NOTHING, invariant
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_replay_of_first_release_run_has_same_faults_and_verdict(tmp_path):
     again = tmp_path / "again"
     completed = lab_command("replay", str(EARLIER), "--folder", str(again))
@@ -100,7 +100,7 @@ def test_replay_of_first_release_run_has_same_faults_and_verdict(tmp_path):
     assert all(event.frame is not None for event in events)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_run_detects_two_holders_of_a_lock(tmp_path):
     folder = tmp_path / "run"
     completed = perform(folder, "--seed", "1", "--plant", "holders")
@@ -121,7 +121,7 @@ scenario = Scenario("slow", "", (Program(__file__),), (During(4, 1, "held_lock")
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_faults_wait_for_a_slow_client_and_its_useless_calls_are_not_ok(tmp_path):
     (tmp_path / "own.py").write_text(SLOW_CLIENT)
     folder = tmp_path / "run"

@@ -23,7 +23,7 @@ LIGHT = {"disk": True, "local": True}
 MACHINE = {"disk": True, "image": "debian", "root_disk": True}
 SETTINGS = [
     pytest.param(LIGHT, id="light"),
-    pytest.param(MACHINE, id="machine", marks=pytest.mark.thorough),
+    pytest.param(MACHINE, id="machine", marks=pytest.mark.tier("release")),
 ]
 
 EXPIRE_WATCHDOG = """
@@ -80,7 +80,7 @@ def test_a_power_failure_empties_the_run_directory_and_a_kill_does_not(lab):
     active.heal_all()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_frozen_root_lasts_until_healing_a_reset_a_power_off_or_the_end(lab):
     def reset():
         lab.exec("node1", "python3", "-Bc", EXPIRE_WATCHDOG)
@@ -96,7 +96,7 @@ def test_a_frozen_root_lasts_until_healing_a_reset_a_power_off_or_the_end(lab):
             assert list(lab.fenced()) == ["node1"]
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_killing_a_machine_ends_its_programs_while_systemd_waits_for_the_frozen_root(lab):
     """Otherwise they would run on after the thaw, and write what a real reset loses."""
 
@@ -111,7 +111,7 @@ def test_killing_a_machine_ends_its_programs_while_systemd_waits_for_the_frozen_
             kill_namespace(pid_of(lab.layout.process("node1")))
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_thaw_from_inside_the_machine_is_noticed(lab):
     active = Active(lab)
     active.inject(RootFreeze("node1"))
@@ -121,7 +121,7 @@ def test_a_thaw_from_inside_the_machine_is_noticed(lab):
     assert "was thawed" in lapse
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_cold_cache_makes_services_read_their_files_again_and_slowly(lab):
     folder, count = "/var/tmp/files", 30
     lab.run("node1", "sh", "-c", f"mkdir {folder}; seq {count} | split -l1 - {folder}/")
@@ -133,7 +133,7 @@ def test_a_cold_cache_makes_services_read_their_files_again_and_slowly(lab):
     Active(lab).heal_all()
 
 
-@pytest.mark.parametrize("switch", [False, pytest.param(True, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("switch", [False, pytest.param(True, marks=pytest.mark.tier("release"))])
 def test_a_link_flaps_until_it_is_healed(pmxcfs_clusters, switch):
     lab = pmxcfs_clusters.make(2, local=True, switch=switch)
     fault = Flap(("node2",), down_s=0.5, up_s=0.5)

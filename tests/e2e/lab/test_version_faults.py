@@ -27,7 +27,7 @@ def test_clock_skew_shifts_the_timestamps_of_the_daemon(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_node_runs_another_binary_until_healed(lab, nodes):
     script = f'#!/bin/sh\necho $$ > /run/other.pid\nexec {PYTHON} -m pmxcfs "$@"\n'
     assert nodes["node3"].run("printf %%s %s > /run/other && chmod +x /run/other", script).rc == 0
@@ -47,7 +47,7 @@ def test_node_runs_another_binary_until_healed(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.needs("reference")
 def test_node_switches_to_the_c_daemon_and_back(lab, nodes):
     fault = OtherBinary("node3", os.environ["PMXCFS_REFERENCE"])
@@ -63,7 +63,7 @@ def test_node_switches_to_the_c_daemon_and_back(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_corosync_with_old_configuration_exits_and_other_nodes_continue(lab, nodes):
     active = Active(lab)
     active.inject(OldConfiguration("node1"))
@@ -77,7 +77,7 @@ def test_corosync_with_old_configuration_exits_and_other_nodes_continue(lab, nod
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_a_node_joins_a_running_cluster_and_another_leaves_it(make_lab):
     lab = make_lab(3)

@@ -50,7 +50,7 @@ def test_starting_daemon_waits_for_the_node_with_the_latest_change(lab, nodes, m
     assert read(nodes[stale], "last") == "acknowledged"
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_two_node_cluster_with_one_daemon_down_is_writable_after_ten_seconds(make_lab):
     lab = make_lab(2)
     for name in lab.plan.names:
@@ -108,7 +108,7 @@ def test_all_nodes_report_who_must_merge_after_stale_tree_wins(lab, nodes, mixtu
 SCENARIOS = [name for name in BY_NAME if name.startswith(("all-restart", "mute-node", "stale-"))]
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_no_scenario_loses_acknowledged_writes(scenario, tmp_path):

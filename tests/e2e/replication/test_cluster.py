@@ -23,7 +23,7 @@ from tests.e2e.nodes import (
 )
 from tests.support.clock_jumps import ClockJumpDaemon
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 RESTLESS = """
 import os, sys, threading

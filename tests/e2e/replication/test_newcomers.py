@@ -33,7 +33,7 @@ def write(lab, node, path, text):
     return ended.exit_status
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)

@@ -28,7 +28,7 @@ def test_surviving_node_of_two_stays_writable(pair):
     pair.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_node_that_reaches_neither_the_other_nor_the_device_loses_quorum(pair):
     active = Active(pair)
     active.inject(Isolate("node1"))

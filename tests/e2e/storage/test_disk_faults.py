@@ -75,7 +75,7 @@ def with_fault(lab, fault):
     active.heal(fault)
 
 
-@pytest.mark.parametrize("keep", [pytest.param(0.0, marks=pytest.mark.thorough), 0.5])
+@pytest.mark.parametrize("keep", [pytest.param(0.0, marks=pytest.mark.tier("release")), 0.5])
 def test_fsynced_writes_survive_cluster_wide_power_loss(lab, keep):
     assert write(lab, "node1", 100, "fsync").exit_status == 0
     write(lab, "node2", 200, "not")
@@ -93,7 +93,7 @@ def test_power_loss_drops_unsynced_writes_atomically_and_in_order(lab):
     assert "missing" in found, "the layer took nothing away"
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("fault", [LostWrites("node2"), TornWrites("node2", seed=3)])
 def test_node_recovers_lost_unsynced_writes_from_peers(lab, fault):
     assert write(lab, "node2", 400, "not").exit_status == 0
@@ -101,7 +101,7 @@ def test_node_recovers_lost_unsynced_writes_from_peers(lab, fault):
     assert read(lab, "node2", 400) == ["whole"] * COUNT
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_systemctl_starts_the_daemon_on_the_simulated_disk_after_a_power_failure(lab):
     LostWrites("node3").inject(lab)
     lab.run("node3", "systemctl", "start", "pve-cluster")
@@ -110,7 +110,7 @@ def test_systemctl_starts_the_daemon_on_the_simulated_disk_after_a_power_failure
     assert write(lab, "node3", 450, "fsync").exit_status == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_full_disk_blocks_changes_on_one_node_until_space_is_freed(lab):
     active = Active(lab)
     active.inject(DiskFull("node3"))
@@ -123,7 +123,7 @@ def test_full_disk_blocks_changes_on_one_node_until_space_is_freed(lab):
     assert read(lab, "node3", 500) == ["whole"] * COUNT
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_disk_write_errors_affect_only_their_node(lab):
     active = Active(lab)
     assert write(lab, "node3", 600, "not").exit_status == 0
@@ -140,7 +140,7 @@ def test_disk_write_errors_affect_only_their_node(lab):
     assert read(lab, "node3", 600) == ["whole"] * COUNT
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_slow_disk_delays_its_node(lab):
     active = Active(lab)
     active.inject(DiskSlow("node2", delay_ms=100.0))
@@ -159,7 +159,7 @@ os.unlink("/var/lib/pve-cluster/timed")
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("file", ["config.db", "config.db-wal"])
 def test_bit_flips_on_one_node_do_not_spread(lab, file):
     assert write(lab, "node1", 700, "not").exit_status == 0

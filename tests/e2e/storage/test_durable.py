@@ -140,7 +140,7 @@ def test_fsync_times_out_with_eio_when_two_of_three_daemons_hang(lab, nodes):
     lab.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_fsync_fails_on_an_isolated_node(lab, nodes):
     wait_for_promise(nodes["node3"], "majority")
     command = f'rm -f /tmp/go /tmp/late; {PYTHON} -c "$0" >/tmp/late 2>&1 & echo $!'

@@ -27,7 +27,7 @@ def is_read_only(cook, node):
     assert "READ-ONLY" in state_of(cook, node)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)
@@ -81,7 +81,7 @@ def test_unused_invitation_does_not_affect_quorum_and_can_be_revoked(
     cook.run("node1", "touch /etc/pve/writable")
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     make_lab,
 ):

@@ -53,7 +53,7 @@ def test_printed_override_command_works_in_any_locale(lab):
     assert "# café" in cook.run("node2", "cat /etc/corosync/corosync.conf").decode()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_documented_cluster_shutdown_and_startup_works(lab):
     [recipe] = recipes_in("cluster.md", "in a cluster of two")
     Cook(lab, after_change=judge).carry_out(recipe)

@@ -5,7 +5,7 @@ import re
 import pytest
 from pmxcfs_lab.eventually import PATIENCE, eventually
 
-pytestmark = [pytest.mark.everyday, pytest.mark.lab_has("namespaces")]
+pytestmark = [pytest.mark.tier("quick"), pytest.mark.lab_has("namespaces")]
 
 TREE_FILE, HOST_FILE = "/etc/pve/corosync.conf", "/etc/corosync/corosync.conf"
 

@@ -69,7 +69,7 @@ def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_na
     assert {*restored.splitlines()} == {*moved.replace(b"node1", b"spare").splitlines()}
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_host_without_a_cluster_is_renamed_as_the_manual_says(alone):
     alone.run("node1", "hostname node3; echo 10.97.0.1 node3 node3.test >/etc/hosts")
     alone.run("node1", "systemctl restart pve-cluster; pmxcfs-ctl move-node --rename -y old node3")
@@ -79,7 +79,7 @@ def test_a_host_without_a_cluster_is_renamed_as_the_manual_says(alone):
     alone.run("node1", "cd /etc/pve; ls qemu-server/100.conf && ! grep node3 *.cfg /etc/hosts")
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_the_restore_of_a_full_tree_needs_about_the_memory_that_the_manual_says(alone):
     alone.run("node1", "mkdir -p /etc/pve/nodes/node1; head -c 1M /dev/zero | tr '\\0' x >large")
     alone.run("node1", "for name in $(seq 120); do cp large /etc/pve/$name; done")
@@ -90,7 +90,7 @@ def test_the_restore_of_a_full_tree_needs_about_the_memory_that_the_manual_says(
     assert peak_mib < 450
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_move_that_is_killed_at_any_step_is_finished_by_the_next(alone):
     alone.run("node1", f"pmxcfs-ctl {RENAME}")
     moved = alone.run("node1", CONTENT)
@@ -103,7 +103,7 @@ def test_a_move_that_is_killed_at_any_step_is_finished_by_the_next(alone):
     assert step > 15
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_restore_that_is_killed_at_any_step_is_finished_by_the_next(alone):
     alone.run("node1", "pmxcfs-ctl cluster create demo --address 10.97.0.1")
     alone.run("node1", f"mkdir /etc/pve/nodes/node1; {BACK_UP}")
@@ -117,7 +117,7 @@ def test_a_restore_that_is_killed_at_any_step_is_finished_by_the_next(alone):
     assert step > 5
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_node_that_rejoins_from_an_old_backup_learns_of_a_rename(make_lab):
     lab = make_lab(3, options=Options(crypto=True))
     cook = Cook(lab)
@@ -131,7 +131,7 @@ def test_a_node_that_rejoins_from_an_old_backup_learns_of_a_rename(make_lab):
     lab.down()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_a_dead_node_rejoins_and_then_becomes_the_last_one(make_lab):
     lab = make_lab(3, options=Options(crypto=True))
     cook, guests = Cook(lab), "/etc/pve/nodes/node1/qemu-server"

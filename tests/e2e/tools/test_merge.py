@@ -77,7 +77,7 @@ def test_the_manuals_recipe_merges_the_changes_of_both_sides(lab):
         assert cook.run(node, "pmxcfs-ctl explain") == b"%b is writable.\n" % node.encode()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has("namespaces")
 def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
     cook = Cook(lab := make_lab(2))
@@ -122,7 +122,7 @@ def started_at_the_prompt(command):
     return f": >screen; ({waiting}; {report('running')}; echo y) | script -qefc '{command}' screen"
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 @pytest.mark.lab_has("namespaces")
 def test_only_a_new_sample_proves_that_a_guest_is_stopped(make_lab):
     cook = Cook(lab := make_lab(2))

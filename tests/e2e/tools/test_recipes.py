@@ -127,7 +127,7 @@ def test_the_document_has_all_recipes():
     assert all(recipe.steps for recipe in (*LIFE, *IN_A_CLUSTER.values(), *ALONE.values()))
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_documented_cluster_recovery_recipes_work(cluster):
     cook = Cook(cluster, after_change=judge)
     cook.run("node1", FURNISH)
@@ -139,7 +139,7 @@ def test_documented_cluster_recovery_recipes_work(cluster):
     cluster.trees_are_equal()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_documented_standalone_recovery_recipes_work(make_lab):
     lab = make_lab(1, options=Options(sample=True))
     cook = Cook(lab, after_change=judge)
@@ -151,7 +151,7 @@ def test_documented_standalone_recovery_recipes_work(make_lab):
     lab.down()
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_last_database_copy_restores_the_cluster_on_a_spare_host(spare):
     carry_out(Cook(spare, after_change=judge), LAST_COPY)
 
@@ -172,7 +172,7 @@ def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     carry_out(cook, LAST_COPY)
 
 
-@pytest.mark.thorough
+@pytest.mark.tier("release")
 def test_documented_cluster_lifecycle_works(hosts):
     cook = Cook(hosts)
     for number in (1, 2, 3):

@@ -33,7 +33,7 @@ done
 CALLS = ("read -r line <file", "test -e missing", ": *", "read -r line <../.version", "echo x >out")
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_the_daemon_answers_after_each_killed_caller(daemon, place):
     (place / "file").write_text("line\n")
     choices = random.Random(1)

@@ -17,7 +17,7 @@ from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from tests.fuse.calls import listed, put, refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 OLD = (Create(b"f"), Write(b"f", 0, b"old"))
 SAVES = {

@@ -18,7 +18,7 @@ from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Writ
 from tests.fuse.calls import put, refusal
 from tests.fuse.mounted_node import WITHIN_S
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 MAPPER = """
 import mmap, os, sys

@@ -8,7 +8,7 @@ import pytest
 from tests.support.races.model import Model
 from tests.support.races.rounds import PROGRAM, race
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 @pytest.fixture

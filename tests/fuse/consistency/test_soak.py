@@ -11,7 +11,7 @@ SEEDS = range(5)
 OPERATIONS = 500
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_operations_match_the_in_memory_model(place, seed):
     soak.run(place, f"test/{seed}", OPERATIONS)

@@ -11,7 +11,7 @@ import pytest
 from tests.support.daemon_tools import connect, proxy_of, shared_memory_of
 from tests.support.polling import until
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 ROOT, GROUP = 0, grp.getgrnam("www-data").gr_gid
 

@@ -151,7 +151,7 @@ def test_a_mount_point_that_is_not_empty_is_refused(new_daemon):
     assert not daemon.is_mounted
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemon, tmp_path):
     """Any program that writes during a daemon restart creates such files."""
     own_etc = """
@@ -176,7 +176,7 @@ def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemo
     assert daemon.stop() == 0
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_etc_pve_is_an_ordinary_directory_after_a_stop(new_daemon, tmp_path):
     """Repair scripts change its mode and remove it. Earlier releases left it immutable."""
     own_etc = """

@@ -17,7 +17,7 @@ from tests.fuse.calls import refusal
 from tests.support.daemon import Daemon
 from tests.support.daemon_tools import connect
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"
 WITHIN_S = 15

@@ -55,7 +55,7 @@ def start_in_background(daemon):
     )
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_command_daemonises_once_the_mount_is_usable(daemon):
     """The daemon has no controlling terminal, and keeps its working directory."""
     assert start_in_background(daemon).returncode == 0
@@ -77,7 +77,7 @@ def test_command_daemonises_once_the_mount_is_usable(daemon):
             assert select.select([ended], [], [], WITHIN_S)[0]
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_failed_background_start_returns_status_and_message_of_the_daemon(
     daemon,
 ):
@@ -122,7 +122,7 @@ def test_sigpipe_is_ignored(daemon):
     assert daemon.stop() == 0
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_the_restart_flag_is_set_after_a_crash_and_after_a_stop(daemon):
     flag = daemon.run_dir / "cfs-restart-flag"
     daemon.start("-l")
@@ -144,7 +144,7 @@ def policies_of(pid):
     return {os.sched_getscheduler(thread) & ~os.SCHED_RESET_ON_FORK for thread in threads}
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 @pytest.mark.parametrize(
     ("through", "policy"),
     [
@@ -180,7 +180,7 @@ def test_only_start_and_stop_have_real_time_priority(daemon, through, policy):
     assert daemon.wait() == 0
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_external_database_reader_causes_no_data_loss(daemon):
     """The C daemon loses rows here: it forks after opening the database, so it holds no locks."""
     daemon.start("-l")
@@ -209,7 +209,7 @@ def test_new_database_imports_host_corosync_conf_unless_in_local_mode(
         (daemon.mountpoint / "a").write_text("no corosync runs, so there is no quorum")
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_new_corosync_conf_takes_effect_at_the_next_start(daemon):
     daemon.start()
     assert (daemon.mountpoint / "local").readlink() == Path("nodes/testnode")
@@ -228,7 +228,7 @@ def test_new_corosync_conf_takes_effect_at_the_next_start(daemon):
     eventually(is_published, within_s=WITHIN_S)
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_member_joins_right_after_startup_and_reports_qdevice_votes(daemon, tmp_path):
     tool = tmp_path / "corosync-quorumtool"
     tool.write_text(QUORUMTOOL)
@@ -249,7 +249,7 @@ def test_member_joins_right_after_startup_and_reports_qdevice_votes(daemon, tmp_
     assert tried_s["status"] - tried_s["quorum"] < SERVED_S_MAX
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_unshared_since_survives_a_restart(daemon):
     """Otherwise a synchronisation would drop the unshared changes without keeping the tree."""
     since = set()
@@ -263,7 +263,7 @@ def test_unshared_since_survives_a_restart(daemon):
     assert len(since) == 1
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_each_start_has_unique_start_time_and_cluster_log_ids(daemon):
     seen, numbers = [], set()
     for _ in range(3):

@@ -22,7 +22,7 @@ from tests.fuse.service import Service
 from tests.support.daemon import NODE_NAME, WITHIN_S
 from tests.support.daemon_tools import connect
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 @contextmanager

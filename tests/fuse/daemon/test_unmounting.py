@@ -7,7 +7,7 @@ from pmxcfs.fuse import mount as session
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.process.files import mount_on
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 async def test_pending_requests_are_answered_before_unmount(node):

@@ -21,7 +21,7 @@ from pmxcfs.tools.client import ask
 from tests.support.daemon import WITHIN_S
 from tests.support.daemon_tools import resident_kib_of
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 MIB = 2**20
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.daemon import NODE_NAME
 from tests.support.daemon_tools import ask_as, connect
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 WWW_DATA, NOBODY, ROOT = 33, 65534, 0
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.fuse.storage import operator_model, operator_repairs
 
-pytestmark = [pytest.mark.needs("ext4"), pytest.mark.slow]
+pytestmark = pytest.mark.needs("ext4")
 
 
 @pytest.mark.parametrize("story", operator_model.STORIES)

@@ -339,7 +339,7 @@ def test_changes_are_refused_after_the_database_is_removed(daemon, how):
     aside.rename(daemon.database)
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_database_removal_is_detected_without_a_write_and_the_tree_is_kept(
     daemon,
 ):

@@ -85,7 +85,7 @@ async def _answers_through(binding, mountpoint):
         return await node.call(_answers, mountpoint)
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 async def test_both_bindings_give_the_same_results(tmp_path):
     ours = await _answers_through(FuseBinding.LOWLEVEL, tmp_path / "ours")
     theirs = await _answers_through(FuseBinding.PYFUSE3, tmp_path / "theirs")
@@ -127,7 +127,7 @@ async def test_aborted_connection_is_distinguished_from_unmount(tmp_path, bindin
     assert waiting.cancelled_caught
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 async def test_internal_error_returns_eio_to_one_caller_only(node, monkeypatch):
     async with node.running():
         monkeypatch.setattr(PmxcfsOperations, "statfs", lambda _: 1 / 0)
@@ -137,7 +137,7 @@ async def test_internal_error_returns_eio_to_one_caller_only(node, monkeypatch):
         assert await node.stat("local")
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_lock_refresh_works_at_any_fraction_of_a_second(mount):
     """Just after a full second, the kernel's coarse clock still shows the previous second."""
     lock = mount / "priv/lock/refreshed"
@@ -149,7 +149,7 @@ def test_lock_refresh_works_at_any_fraction_of_a_second(mount):
         lock.rmdir()
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_every_kind_of_change_is_recorded_with_its_program(daemon, place):
     with closing(follow(daemon.run_dir, "watch", path=place.name)) as watching:
         next(watching)
@@ -179,7 +179,7 @@ def test_a_write_is_recorded_with_its_own_program_after_the_opener_has_ended(dae
     assert written["login"] == created["login"]
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_a_fractional_mtime_is_rounded_down(place):
     os.utime(place, (10, 10))
     os.utime(place, (9.9, 9.9))

@@ -18,7 +18,7 @@ import pytest
 from tests.fuse.calls import refusal
 from tests.fuse.system_calls.conformance import furnish
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 MEBIBYTE = 1024 * 1024
 

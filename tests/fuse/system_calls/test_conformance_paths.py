@@ -15,7 +15,7 @@ import pytest
 
 from tests.fuse.system_calls.conformance import Row, assert_refused_without_effect, furnish, table
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 WWW_DATA = 33
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.fuse.system_calls.conformance import furnish, seen
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 WWW_DATA = 33
 NOBODY = 65534

@@ -9,7 +9,7 @@ import pytest
 
 from tests.fuse.calls import refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 GOOD = (Path(__file__).parents[2] / "golden" / "vectors" / "corosync.conf").read_text()
 BAD = GOOD.replace("nodeid: 3", "nodeid: 2")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.fuse.calls import listed, refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 def test_exactly_one_racer_creates_a_lock(place):

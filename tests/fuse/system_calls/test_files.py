@@ -9,7 +9,7 @@ import pytest
 
 from tests.fuse.calls import put, refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 
 def test_one_write_is_one_change_however_large(daemon, place):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.fuse.calls import put, refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 WWW_DATA = 33
 

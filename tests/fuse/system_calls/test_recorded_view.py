@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.recorded.recordings import unpack
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 VIEW = VECTORS / "views" / "08-node1.json"

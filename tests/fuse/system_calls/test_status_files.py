@@ -11,7 +11,7 @@ import pytest
 
 from tests.fuse.calls import listed, put, refusal
 
-pytestmark = pytest.mark.everyday
+pytestmark = pytest.mark.tier("quick")
 
 STATUS_FILES = {".version", ".members", ".vmlist", ".clusterlog", ".rrd"}
 

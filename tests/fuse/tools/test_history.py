@@ -277,7 +277,7 @@ def contents(directory):
     }
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_undo_restores_a_removed_directory_including_private_keys(ctl):
     node = ctl.mount / "nodes/node2"
     for name in ("qemu-server/100.conf", "lxc/101.conf", "priv/x", "pve-ssl.key", "lrm_status"):
@@ -294,7 +294,7 @@ def test_undo_restores_a_removed_directory_including_private_keys(ctl):
     assert "secret of pve-ssl" not in said
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_undo_restores_a_replaced_file(ctl):
     place = ctl.mount / "large.cfg"
     text = secrets.token_hex(100_000)

@@ -65,7 +65,7 @@ def watch(running, tmp_path):
         each.process.wait()
 
 
-@pytest.mark.everyday
+@pytest.mark.tier("quick")
 def test_command_runs_at_start_and_once_per_completed_save(running, watch):
     directory = running.mountpoint / "dir"
     watching = watch("dir", "--run", "sh", "-c", REPORT, ":")

@@ -23,7 +23,7 @@ def test(cluster: Lab, nodes: Hosts) -> None:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 @pytest.mark.timeout(600)
 def test_mypy_reports_each_typo_and_nothing_else(tmp_path):
     argv = [sys.executable, "-m", "mypy", f"--cache-dir={tmp_path}", "--no-site-packages"]

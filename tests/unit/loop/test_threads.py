@@ -71,7 +71,7 @@ def output_without_processes(program):
     return output
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 def test_stalled_loop_needs_no_new_thread():
     """A hung disk can stall the loop in this way."""
     assert output_without_processes(HELD_UP) == "ended\n"

@@ -28,7 +28,7 @@ def at(text):
     return datetime.fromisoformat(text).timestamp()
 
 
-@pytest.mark.slow
+@pytest.mark.tier("ci")
 @pytest.mark.parametrize("name", ZONES)
 def test_times_are_parsed_like_systemd(zone, name):
     assert shutil.which("systemd-analyze"), "make setup installs it"
