@@ -28,6 +28,7 @@ TAG =
 TEST_LIMIT_S ?= 2400
 TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse cluster e2e))
 KERNELS ?= 6.1 6.12 newest
+BINDINGS = pyfuse3 lowlevel
 MOUNT_TESTS := tests/e2e/consistency/test_turns.py $(wildcard $(patsubst %,tests/fuse/*/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
 # tests/tiers.py says which tests have which tier.
@@ -95,7 +96,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 	@$(PMXCFS_LAB) down
 	@ci/docker.sh stop
 
-test: setup ## run a selection of tests from all levels, including a mount and a cluster, in about six minutes; ARGS='-k lock' filters them
+test: setup ## run a selection of tests from all levels, including a mount and a cluster, in under five minutes; ARGS='-k lock' filters them
 	@$(PYTEST) $(if $(ARGS),$(UP_TO_CI),--tier=quick) $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
@@ -210,9 +211,9 @@ e2e-compiled: compile ## run the part of make test-all that needs a lab, with th
 	@$(PYTEST_COMPILED) --tier=ci -m 'not machines' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
-test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, about twelve minutes each: KERNELS='6.1 6.12 newest' TURNS=20
+test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, about twelve minutes each: KERNELS='6.1 6.12 newest' BINDINGS=pyfuse3 TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
-	@for kernel in $(KERNELS); do printf '%s\n' 'not lowlevel' lowlevel | xargs -P 2 -I CHOICE \
+	@for kernel in $(KERNELS); do printf '%s\n' $(subst pyfuse3,'not lowlevel',$(BINDINGS)) | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
 	    --tier=quick --both-bindings -k CHOICE $(SLOWEST) $(MOUNT_TESTS) $(ARGS) || exit; done
 
@@ -234,7 +235,8 @@ bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make 
 
 e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker
 	@PROVIDER=docker ci/docker.sh run $(BIN)/pytest --require=root,fuse,corosync $(SLOWEST) $(UP_TO_CI) \
-	    tests/e2e/{replication/test_cluster,consistency/test_locks,lab/test_lab,lab/test_provider_contract}.py $(ARGS)
+	    tests/e2e/replication/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins} \
+	    tests/e2e/lab/test_{lab,provider_contract}.py $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
 	@ci/example.sh $(ARGS)

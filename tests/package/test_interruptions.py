@@ -30,8 +30,9 @@ def check_boot_and_remedy(images):
             assert_c_daemon_is_restored(machine)
 
 
-@pytest.mark.tier("ci")
-@pytest.mark.parametrize("action", ["install", "upgrade", "remove"])
+@pytest.mark.parametrize(
+    "action", ["install", pytest.param("upgrade", marks=pytest.mark.tier("ci")), "remove"]
+)
 def test_a_daemon_starts_after_a_power_loss(c_image, release, action, pytestconfig, tmp_path):
     # By default, only stop when dpkg has installed, replaced or removed half of our modules.
     only = None if pytestconfig.getoption("--each-step") else "daemon.py"

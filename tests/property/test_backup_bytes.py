@@ -15,6 +15,8 @@ from pmxcfs.tools.database.backups import open_backup
 from pmxcfs.tools.database.repair import repaired_tree
 from tests.support.mutations import mutated, mutations
 
+pytestmark = pytest.mark.tier("ci")
+
 SETTINGS = settings(
     max_examples=40,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],

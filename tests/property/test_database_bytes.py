@@ -21,6 +21,8 @@ from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.state import Memdb
 from tests.support.damage import make_sound
 
+pytestmark = pytest.mark.tier("ci")
+
 PAGE = 4096
 
 SETTINGS = settings(
@@ -201,7 +203,6 @@ CREATE TABLE tree (inode INTEGER PRIMARY KEY NOT NULL, parent INTEGER, version I
 """
 
 
-@pytest.mark.tier("ci")
 @settings(SETTINGS, max_examples=200)
 @given(rows=tables)
 def test_arbitrary_rows_are_refused_or_load_and_repair_keeps_their_content(rows):

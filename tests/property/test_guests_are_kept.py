@@ -4,6 +4,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -11,6 +12,8 @@ from pmxcfs.storage.database import Database
 from pmxcfs.tools.database import snapshots
 from tests.support.command_line import CommandLine
 from tests.support.guest_inputs import assert_accounted_for, convert
+
+pytestmark = pytest.mark.tier("ci")
 
 
 @settings(

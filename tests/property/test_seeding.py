@@ -5,6 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.tier("ci")
+
 DRAW = """
 from hypothesis import given, strategies as st
 from tests.support.seeding import configure_hypothesis

@@ -4,6 +4,7 @@ import json
 import struct
 from contextlib import suppress
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -45,6 +46,7 @@ def test_log_entry_round_trips(entry):
     assert decode_entry(entry.encode()) == entry
 
 
+@pytest.mark.tier("ci")
 @given(NAMES, NAMES, NAMES, TEXTS)
 def test_any_logged_message_yields_a_valid_entry(node, ident, tag, text):
     entry = new_entry(
@@ -55,6 +57,7 @@ def test_any_logged_message_yields_a_valid_entry(node, ident, tag, text):
     assert all(32 <= byte < 127 for byte in entry.message)
 
 
+@pytest.mark.tier("ci")
 @given(NAMES, NAMES, TEXTS)
 def test_any_local_log_entry_is_rendered_as_json(ident, tag, text):
     status = ClusterStatus("node1")

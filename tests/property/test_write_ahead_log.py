@@ -187,6 +187,7 @@ def test_log_of_an_earlier_release_is_applied_after_an_interrupted_stop(monkeypa
     play(["change", "kill_during_stop", "begin_reading", "change"], Random(1))
 
 
+@pytest.mark.tier("ci")
 def test_random_steps_lose_no_transaction_and_damage_no_backup():
     rng = Random(SEED)
     for _ in range(100):

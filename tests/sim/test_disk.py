@@ -5,6 +5,8 @@ Each test starts a process that records its own writes.
 
 import re
 
+import pytest
+
 from tests.sim import disk_soak
 from tests.sim.planted import disk as planted_disk
 
@@ -13,6 +15,7 @@ def test_no_data_is_lost_after_a_kill_or_power_failure_at_any_instant():
     assert disk_soak.main(["--seed", "1", "--starts", "200"]) == 0
 
 
+@pytest.mark.tier("ci")
 def test_a_seed_repeats_a_run(capfd):
     for _ in range(2):
         assert disk_soak.main(["--seed", "7003", "--starts", "50"]) == 0
@@ -20,5 +23,6 @@ def test_a_seed_repeats_a_run(capfd):
     assert first == second
 
 
+@pytest.mark.tier("ci")
 def test_planted_bugs_are_found():
     assert planted_disk.main([]) == 0

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.tier("ci")
+
 REPOSITORY = Path(__file__).parents[2]
 WORKFLOW = (REPOSITORY / ".github/workflows/ci.yml").read_text()
 STAGES = re.search(r"stage: \[(.*)\]", WORKFLOW)[1].split(", ")

@@ -31,9 +31,10 @@ WATCH_S = 5
 DISK_WATCH_S = 25
 """A failing disk may only show after several writes."""
 
-IN_CI = ("isolate node=3", "hang node=3 service=corosync", "kill node=3 service=pmxcfs")
+IN_CI = ("isolate node=3", "kill node=3 service=pmxcfs")
 FAULTS = (
     *IN_CI,
+    "hang node=3 service=corosync",
     "kill node=3 service=corosync",
     "stop node=3",
     "hang node=3",
@@ -144,6 +145,7 @@ cp -a /run/state/. pve-cluster
 """A busy host's disk can stall, which deserves an alarm."""
 
 
+@pytest.mark.tier("release")
 def test_a_healthy_cluster_under_load_raises_no_alarm(make_lab):
     lab = make_lab(3)
     cook = Cook(lab)

@@ -34,7 +34,7 @@ from tests.support.recipes import is_printed, recipe_named
 pytestmark = pytest.mark.lab_has("namespaces")
 
 WITHIN_S = 60 * PATIENCE
-IN_CI = ("one-link-dead", "wrong-key", "corosync-conf-deleted", "peer-stopped-behind-a-set")
+IN_CI = ("wrong-key", "corosync-conf-deleted")
 ASIDE = "mkdir -p /root/forced && mv /var/lib/pve-cluster/config.db* /root/forced/"
 
 SECOND_FAULTS = {

@@ -330,6 +330,7 @@ def test_run_on_machines_produces_a_verdict(tmp_path):
     assert "verdict: ok" in succeed("run", "--image", "debian", *words)
 
 
+@pytest.mark.tier("release")
 def test_image_includes_extra_packages_and_the_current_daemon(tmp_path, pmxcfs_clusters):
     subprocess.run(["sh", "-ec", MAKE_REPOSITORY], cwd=tmp_path, check=True, umask=0o22)
     name, source = (

@@ -75,6 +75,7 @@ def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     assert (violation.validator, violation.node) == ("traffic", "node1")
 
 
+@pytest.mark.tier("release")
 def test_seeded_run_passes_and_injects_the_scheduled_faults(seeded):
     folder = seeded.folder
     run = read_run(folder)

@@ -1,6 +1,5 @@
 """A host joins a cluster manually while its corosync still runs Debian's sample configuration."""
 
-import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 
@@ -33,7 +32,6 @@ def write(lab, node, path, text):
     return ended.exit_status
 
 
-@pytest.mark.tier("quick")
 def test_newcomer_tree_never_replaces_the_cluster_tree(make_lab):
     lab = make_lab(2, options=Options(sample=True))
     cook = Cook(lab)

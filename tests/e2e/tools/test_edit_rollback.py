@@ -5,7 +5,7 @@ import re
 import pytest
 from pmxcfs_lab.eventually import PATIENCE, eventually
 
-pytestmark = [pytest.mark.tier("quick"), pytest.mark.lab_has("namespaces")]
+pytestmark = pytest.mark.lab_has("namespaces")
 
 TREE_FILE, HOST_FILE = "/etc/pve/corosync.conf", "/etc/corosync/corosync.conf"
 
@@ -15,7 +15,7 @@ from pmxcfs.tools.cluster import conf_update
 conf_update.LOAD_TIMEOUT_S = {4 * PATIENCE}
 command_line.main()
 """
-"""pmxcfs-ctl with a shorter timeout for the reload, so that this test fits into `make test`."""
+"""pmxcfs-ctl with a shorter timeout for the reload."""
 
 
 def settings(lab, node, path):

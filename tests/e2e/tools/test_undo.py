@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.usefixtures("nodes"
 
 
 @pytest.mark.parametrize(
-    ("is_calm", "rounds"), [pytest.param(True, 3, marks=pytest.mark.tier("quick")), (False, 4)]
+    ("is_calm", "rounds"), [(True, 3), pytest.param(False, 4, marks=pytest.mark.tier("release"))]
 )
 def test_undo_restores_an_earlier_tree_or_reports_the_differences(lab, is_calm, rounds):
     assert all(map(shutil.which, TOOLS)), f"make setup installs {TOOLS}"

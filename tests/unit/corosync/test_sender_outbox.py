@@ -3,6 +3,7 @@
 from itertools import count
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ class Model:
         return self.under_way[-1]
 
 
+@pytest.mark.tier("ci")
 @patch.multiple(sender, MESSAGES_IN_FLIGHT_MAX=MESSAGES_MAX, BYTES_IN_FLIGHT_MAX=BYTES_MAX)
 @settings(max_examples=500)
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.lists(st.integers(1, 12), max_size=4))))

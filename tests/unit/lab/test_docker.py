@@ -15,6 +15,7 @@ cli.main()
 """
 
 
+@pytest.mark.tier("ci")
 @pytest.mark.parametrize(("runs", "problem"), [(True, "is not responding"), (False, "make engine")])
 def test_broken_docker_engine_is_reported(runs, problem, tmp_path):
     path = f"{tmp_path}/docker.sock"

@@ -10,6 +10,8 @@ import pytest
 from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after
 
+pytestmark = pytest.mark.tier("ci")
+
 PACKAGING = Path(__file__).parents[3] / "packaging"
 STATE = "var/lib/pve-cluster"
 

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
+pytestmark = pytest.mark.tier("ci")
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -17,6 +17,8 @@ from pmxcfs_lab.runs.run_format import (
 
 from tests.support.synthetic_run import write_run
 
+pytestmark = pytest.mark.tier("ci")
+
 MARKUP = "</script><script>alert(1)</script>"
 
 RUN = Run(7, ("node1",), "namespaces", f"pmxcfs-lab run {MARKUP}", 1_795_000_000.0)

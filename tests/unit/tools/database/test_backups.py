@@ -12,6 +12,8 @@ import pytest
 from pmxcfs.tools.database import archives, sql_dump
 from pmxcfs.tools.database.import_extract import extract
 
+pytestmark = pytest.mark.tier("ci")
+
 DUMP = "sqlite3 config.db .dump"
 STATE = "host/var/lib/pve-cluster"
 TOOL = f"{sys.executable} -m pmxcfs.tools.db"

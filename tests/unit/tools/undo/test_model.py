@@ -21,6 +21,8 @@ from pmxcfs.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.tree.paths import is_within
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
+pytestmark = pytest.mark.tier("ci")
+
 FIRST, LAST = map(int, os.environ.get("UNDO_SEEDS", "1-12").split("-"))
 ROUNDS = 25
 
