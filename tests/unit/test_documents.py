@@ -8,6 +8,7 @@ import pytest
 from pmxcfs_lab.runs.scenario import BY_NAME
 
 from tests.support.doc_links import dead_links
+from tests.support.recipes import recipe_named
 
 REPOSITORY = Path(__file__).parents[2]
 DOCUMENTS = [
@@ -59,3 +60,10 @@ def test_the_tests_and_scenarios_that_the_guarantees_name_exist():
     assert {name for name in tests if f"def {name}(" not in sources} == set()
     assert {name for name in files if not (REPOSITORY / name).exists()} == set()
     assert scenarios <= BY_NAME.keys()
+
+
+def test_removing_a_host_deletes_only_its_own_directory():
+    steps = recipe_named("cluster.md", "Remove a host").steps
+    [leaving] = (step.node for step in steps if "cluster leave" in step.command)
+    deleted = [step.command.split()[-1] for step in steps if step.command.startswith("rm ")]
+    assert deleted == [f"/etc/pve/nodes/{leaving}"]

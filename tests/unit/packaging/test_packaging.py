@@ -63,27 +63,35 @@ class Host:
 
     def pretend_to_have(self, version):
         """Make dpkg report that this version of the package is installed."""
-        program = self._programs / "dpkg-query"
-        program.write_text(f"#!/bin/sh\nprintf {version}\n")
+        self.replace_program("dpkg-query", f"printf {version}")
+
+    def replace_program(self, name, script):
+        program = self._programs / name
+        program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
 
-    def run(self, script, *arguments):
+    def run(self, script, *arguments, status=0):
         """Run a maintainer script as dpkg does; return its output."""
         debian, program = PACKAGING / "debian", self._programs / script
         parts = ("diversions.sh", "last_changes.sh", "handover.sh")
         functions = "".join((debian / part).read_text() for part in parts)
         program.write_text((debian / script).read_text().replace("@FUNCTIONS@\n", functions))
         program.chmod(0o755)
+        return self.run_program(program, *arguments, status=status)
+
+    def run_program(self, program, *arguments, status=0):
+        """Run a program, which must exit with ``status``; return its output."""
         own = f"{self._programs}:{Path(sys.executable).parent}"
         on_a_copy = ["unshare", "--mount", "sh", "-ec", SCRATCH, str(self._root)]
         ended = subprocess.run(
             [*on_a_copy, program, *arguments],
-            env=os.environ | {"PATH": f"{own}:{os.environ['PATH']}"},
+            env=os.environ
+            | {"PATH": f"{own}:{os.environ['PATH']}", "DPKG_ADMINDIR": "/var/lib/dpkg"},
             stderr=subprocess.PIPE,
             text=True,
             check=False,
         )
-        assert ended.returncode == 0, ended.stderr
+        assert ended.returncode == status, ended.stderr
         self.calls = self._calls.read_text().splitlines()
         return ended.stderr
 
@@ -104,12 +112,67 @@ def test_a_purge_removes_no_data(host):
 @pytest.mark.needs("root")
 def test_removal_restores_c_daemon_files_and_settles_the_database(host):
     crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
-    host.c_daemon.parent.mkdir(parents=True)
-    host.c_daemon.with_suffix(".pve-cluster").write_text("the C daemon")
+    add_c_daemon(host)
     host.run("prerm", "remove")
     assert not (host.state / "config.db-wal").exists()
     assert host.c_daemon.read_text() == "the C daemon"
     assert any(call.endswith(" start pve-cluster.service") for call in host.calls)
+
+
+def add_c_daemon(host):
+    host.c_daemon.parent.mkdir(parents=True)
+    host.c_daemon.with_suffix(".pve-cluster").write_text("the C daemon")
+
+
+def strand_changes(host):
+    """Leave changes in a log, with no database that could take them."""
+    crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
+    (host.state / "config.db").unlink()
+
+
+def refusal_of(host, way_back):
+    """Try to leave this release, which must fail before the C daemon is in place."""
+    add_c_daemon(host)
+    host.pretend_to_have("0.10")
+    if way_back == "uninstall":
+        script = 'touch /usr/lib/pmxcfs/installed-files; PREFIX=/usr exec "$0" uninstall'
+        return host.run_program("sh", "-c", script, PACKAGING / "install.sh", status=1)
+    said = host.run("prerm", *way_back.split(), status=1)
+    assert host.c_daemon.with_suffix(".pve-cluster").exists()
+    return said
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("way_back", ["remove", "upgrade 0.1.0", "uninstall"])
+def test_this_release_stays_if_its_last_changes_cannot_be_settled(host, way_back):
+    strand_changes(host)
+    host.replace_program("dd", "true")  # the disk passes its check, however busy it is
+    assert "config.db lacks the last changes" in refusal_of(host, way_back)
+    assert (host.state / "config.db-wal").exists()
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("way_back", ["remove", "upgrade 0.4.0", "uninstall"])
+@pytest.mark.parametrize(
+    ("program", "status", "reason"), [("dd", 1, "is full"), ("timeout", 124, "has not responded")]
+)
+def test_the_daemon_is_not_stopped_on_a_full_or_stalled_disk(
+    host, way_back, program, status, reason
+):
+    host.replace_program(program, f"exit {status}")
+    assert reason in refusal_of(host, way_back)
+    assert [call for call in host.calls if {"stop", "restart"} & {*call.split()}] == []
+
+
+@pytest.mark.needs("root")
+def test_an_earlier_release_does_not_start_until_the_last_changes_are_settled(host):
+    crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
+    (host.state / "config.db").rename(host.state / "away")
+    host.replace_program("sleep", f"mv /{STATE}/away /{STATE}/config.db")
+    script = 'cp "$@" "$0" && exec sh "$0/before-downgrade"'
+    files = (PACKAGING / "before-downgrade", PACKAGING / "debian/last_changes.sh")
+    assert "cannot start yet" in host.run_program("sh", "-c", script, "/usr/lib/pmxcfs", *files)
+    assert not (host.state / "config.db-wal").exists()
 
 
 @pytest.mark.needs("root", "fuse")
