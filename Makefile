@@ -96,7 +96,7 @@ lab-down: $(LAB_SETUP) ## stop the cluster and delete its data
 	@$(PMXCFS_LAB) down
 	@ci/docker.sh stop
 
-test: setup ## run a selection of tests from all levels, including a mount and a cluster, in under five minutes; ARGS='-k lock' filters them
+test: setup ## run a selection of tests from all levels, including a mount and a cluster, in about five minutes; ARGS='-k lock' filters them
 	@$(PYTEST) $(if $(ARGS),$(UP_TO_CI),--tier=quick) $(TEST_LEVELS) $(ARGS) || $(OVERDUE)
 
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
