@@ -3,9 +3,8 @@
 import pytest
 from pmxcfs_lab.runs.report import write_report
 
+from tests.support.browser import browser
 from tests.support.synthetic_run import write_run
-
-from .browser import browser
 
 
 @pytest.fixture(scope="session")

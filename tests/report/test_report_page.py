@@ -5,9 +5,8 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.runs.report import write_report
 from pmxcfs_lab.runs.run_format import read_history, read_run
 
+from tests.support.browser import WITHIN_S
 from tests.support.synthetic_run import write_run
-
-from .browser import WITHIN_S
 
 pytestmark = pytest.mark.needs("chromium")
 

@@ -12,7 +12,7 @@ from pmxcfs_lab import make_plan, open_lab, wait_until
 from rich.console import Console
 from rich.text import Text
 
-from tests.report.browser import browser
+from tests.support.browser import browser
 
 PICTURES = Path(__file__).parents[2] / "docs/pictures"
 FIREWALL = """

@@ -4,7 +4,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from selenium.webdriver.support.wait import WebDriverWait
 
-from tests.report.browser import chromium_driver
+from tests.support.browser import chromium_driver
 
 pytestmark = pytest.mark.needs("chromium")
 
