@@ -27,7 +27,7 @@ DEB =
 TAG =
 TEST_LIMIT_S ?= 2400
 TEST_LEVELS := $(wildcard $(addprefix tests/,unit property golden sim fuse cluster e2e))
-KERNELS ?= 6.1 6.12 newest
+KERNELS ?= uml-6.1 uml-6.12 uml-newest
 BINDINGS = pyfuse3 lowlevel
 MOUNT_TESTS := tests/e2e/consistency/test_turns.py $(wildcard $(patsubst %,tests/fuse/*/test_%.py, \
     bindings conformance_* directories files killed_callers modes other_nodes page_cache refusals soak status_files unmounting))
@@ -211,7 +211,7 @@ e2e-compiled: compile ## run the part of make test-all that needs a lab, with th
 	@$(PYTEST_COMPILED) --tier=ci -m 'not machines' $(filter tests/e2e,$(TEST_LEVELS)) $(ARGS) $(NONE_CHOSEN) || $(OVERDUE)
 
 # Runs one VM per FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
-test-kernels: setup ## run the FUSE tests under Debian's kernels in qemu, about twelve minutes each: KERNELS='6.1 6.12 newest' BINDINGS=pyfuse3 TURNS=20
+test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab && $(BIN)/pytest -q --collect-only $(MOUNT_TESTS) >/dev/null
 	@for kernel in $(KERNELS); do printf '%s\n' $(subst pyfuse3,'not lowlevel',$(BINDINGS)) | xargs -P 2 -I CHOICE \
 	    ci/kernels.sh $$kernel env TURNS=$(or $(TURNS),20) $(BIN)/pytest -q --require=root,fuse,corosync \
@@ -277,7 +277,7 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 	@$(BARE_TOOLS) && ci/docker.sh run $(BIN)/pytest -v --require=root,fuse tests/bare $(ARGS)
 
 ON_ZFS := ci/kernels.sh zfs $(BIN)/python -m
-test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in half an hour; the first run also compiles ZFS
+test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in about an hour; the first run also compiles ZFS
 	@$(BIN)/python -m tests.fuse.storage.operator_model --rounds 0  # builds the earlier releases
 	@$(BIN)/python -m compileall -q pmxcfs lab/pmxcfs_lab tests/zfs tests/support build/releases/*/pmxcfs
 	@$(BIN)/pytest -v --require=root tests/zfs/test_reset.py

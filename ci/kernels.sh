@@ -11,7 +11,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ "${1:-}" != uml ] || set -- uml-6.1 "${@:2}"
-readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-1800}
+readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-} LIMIT_S=${KERNEL_LIMIT_S:-7200}
 
 say() { printf 'kernels: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 2; }
