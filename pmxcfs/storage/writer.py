@@ -203,17 +203,25 @@ class Writer:
     async def flush(self) -> None:
         """Wait until the database has all changes so far; raise StorageError if it cannot.
 
-        After ``database.sync``, they then survive a power failure.
+        After ``database.sync``, they then survive a power failure. A full disk gets one more try.
         """
-        await self.wait_for(self.request_commit())
+        batch, earlier = self.request_commit(), self.progress.trouble
+        while self.progress.stored < batch:
+            trouble = self.progress.trouble
+            if isinstance(trouble, FullDiskError) and trouble is not earlier:
+                raise FullDiskError(str(trouble))
+            await self._wait_for_progress()
 
     async def wait_for(self, batch: int) -> None:
-        """Like ``flush``, for the changes up to a result of ``request_commit``."""
+        """Like ``flush``, for a result of ``request_commit``. It also waits for a full disk."""
         while self.progress.stored < batch:
-            error = self._failure or self.progress.refusal
-            if error is not None:
-                raise type(error)(str(error))
-            await self._changed.wait()
+            await self._wait_for_progress()
+
+    async def _wait_for_progress(self) -> None:
+        error = self._failure or self.progress.refusal
+        if error is not None:
+            raise type(error)(str(error))
+        await self._changed.wait()
 
     def check_spool(self) -> None:
         """Rewrite the spool if it has grown too much, or was removed."""

@@ -3,11 +3,12 @@
 import subprocess
 import tracemalloc
 from math import inf
+from unittest.mock import patch
 
 import pytest
 import trio
 
-from pmxcfs.errors import StorageError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
@@ -185,3 +186,15 @@ def test_pending_status_in_a_directory_that_an_edit_deletes_is_dropped(options):
         sql(options, "DELETE FROM tree WHERE name = 'old'")
         put(stored.storage, stored.memdb, [Create(b"saved")])
     assert stored_names(options) == {"nodes", "saved"}
+
+
+async def test_fsync_does_not_wait_for_space_on_a_full_disk(running, autojump_clock):
+    """The kernel locks a directory during its fsync, so readers would wait too."""
+    storage = running.storage
+    with patch.object(running.database, "commit", side_effect=FullDiskError):
+        put(storage, running.memdb, [Create(b"a")])
+        for _ in range(2):
+            with trio.fail_after(2), pytest.raises(FullDiskError):
+                await storage.flush()
+        assert storage.progress.refusal is None, "HA must go on renewing its locks"
+    await storage.flush()
