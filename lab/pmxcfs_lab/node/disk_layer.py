@@ -304,10 +304,11 @@ class DiskLayer:
         new = UnsyncedWrites(found.st_size, shortest=found.st_size)
         unsynced = self._unsynced.setdefault(found.st_ino, new)
         behind = -(-(offset + length) // SECTOR_SIZE) if length else 0
-        for sector in range(offset // SECTOR_SIZE, behind):
-            if sector not in unsynced.sectors:
-                old = os.pread(descriptor, SECTOR_SIZE, sector * SECTOR_SIZE)
-                unsynced.sectors[sector] = old.ljust(SECTOR_SIZE, b"\0")
+        sectors = range(offset // SECTOR_SIZE, behind)
+        content = os.pread(descriptor, len(sectors) * SECTOR_SIZE, sectors.start * SECTOR_SIZE)
+        for index, sector in enumerate(sectors):
+            old = content[index * SECTOR_SIZE : (index + 1) * SECTOR_SIZE]
+            unsynced.sectors.setdefault(sector, old.ljust(SECTOR_SIZE, b"\0"))
         return unsynced
 
     def _commit_directory_changes(self) -> None:
@@ -344,6 +345,8 @@ def main() -> None:
     """Mount the file system, then serve it in the background."""
     from mfusepy import FUSE  # imported late, since it loads libfuse
 
+    with suppress(OSError):  # a real disk does not wait for a processor, but corosync comes first
+        os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
     os.umask(0)
     behind = os.open(FOLDER, os.O_RDONLY | os.O_DIRECTORY)
     layer = DiskLayer(Path(f"/proc/self/fd/{behind}"))  # the backing folder, below the mount
