@@ -24,6 +24,9 @@ SYMPTOMS = [
     ("deleted VM config", "faq.html", "deleted VM config"),
     ("corrupt config.db", "faq.html", "Corrupt config.db"),
     ("change IP address", "faq.html", "IP address of a node"),
+    ("remove a node", "faq.html", "remove a node"),
+    ("Login failed", "faq.html", "Login failed"),
+    ("can't lock file", "faq.html", "lock file"),
     ("split brain", "merge.html", "Split brain"),
     ("PmxcfsDiskBehind", "reference/alerts.html", "PmxcfsDiskBehind"),
 ]
