@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from math import inf
 from pathlib import Path
@@ -55,7 +55,7 @@ class Case:
     folder: str = "."
     is_locked: bool = False
     disk: str = "fast"
-    page_bytes: int = 4096  # of a database that a C daemon has created; ours have 1024
+    page_bytes: int = 4096
 
 
 NAMED = {
@@ -87,7 +87,6 @@ def draw(seed: int) -> Case:
         folder=chance.choice((".", "priv")),
         is_locked=chance.random() < 0.5,
         disk=chance.choice(DISKS),
-        page_bytes=chance.choice((1024, 4096)),
     )
 
 
@@ -236,6 +235,13 @@ def main() -> int:
         default=str(Path(sys.executable).with_name("pmxcfs")),
         help="another pmxcfs to judge, such as an earlier release",
     )
+    parser.add_argument(
+        "--page-bytes",
+        type=int,
+        choices=(4096, 1024),
+        default=4096,
+        help="of our nodes' databases; releases before 0.5.0 created them with 1024",
+    )
     wanted = parser.parse_args()
     if unknown := [name for name in wanted.cases if name not in NAMED and not name.isdecimal()]:
         parser.error(f"{unknown[0]} is neither a seed nor one of: {', '.join(NAMED)}")
@@ -245,7 +251,8 @@ def main() -> int:
         if not os.environ.get(variable):
             parser.error(f"set {variable} or OUTSIDE: see docs/testing.md")
     has_failed = False
-    for name, case in cases.items():
+    for name, drawn in cases.items():
+        case = replace(drawn, page_bytes=wanted.page_bytes)
         figures, failures = judge(case, wanted.seconds, wanted.daemon)
         print(f"{name}: {case}\n    {figures}: {'; '.join(failures) or 'passed'}", flush=True)
         has_failed |= bool(failures)

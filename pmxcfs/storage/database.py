@@ -54,7 +54,7 @@ ROW_BYTES = 512
 BUSY_TIMEOUT_MS = 1000
 """How long a transaction waits for locks of other processes. It runs in a worker thread."""
 
-PAGE_BYTES = 1024
+PAGE_BYTES = 4096
 """The page size of new databases; existing ones keep theirs. See docs/design.md."""
 
 CACHE_KIB = 4096
@@ -347,7 +347,8 @@ class Database:
     def _reserve(self) -> None:
         if self._files is not None and self.fingerprint is not None:
             self._has_reserve = self._files.reserve(RESERVED_BYTES)
-            self.room_bytes = RESERVED_BYTES - self.log_bytes if self._has_reserve else 0
+            usable_bytes = RESERVED_BYTES * 7 // 8  # even a small change can split several pages
+            self.room_bytes = usable_bytes - self.log_bytes if self._has_reserve else 0
 
     def _note_write(self, *, is_checkpoint: bool = False) -> None:
         self._reserve()
@@ -456,7 +457,7 @@ def _connection_to(
 
 
 def _size_bytes(change: Change) -> int:
-    return ROW_BYTES + (0 if change.after is None else len(change.after.data))
+    return ROW_BYTES + sum(len(each.data) for each in (change.before, change.after) if each)
 
 
 def _damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
@@ -521,6 +522,7 @@ def prepare(connection: apsw.Connection) -> None:
         )
     connection.pragma("synchronous", "normal")  # only checkpoints and ``Database.sync`` sync
     connection.pragma("wal_autocheckpoint", 0)
+    connection.pragma("secure_delete", "on")  # the default of Debian's SQLite, unlike apsw's
     connection.pragma("cache_size", -CACHE_KIB)
     connection.set_busy_timeout(BUSY_TIMEOUT_MS)
     # A power failure can bring back an empty rollback journal, which SQLite ignores for ever.

@@ -369,8 +369,8 @@ def run(seed):
         patch.object(writer, "in_thread", _without_thread),
         patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
         patch.object(schema, "ThreadPoolExecutor", lambda _: _InlineExecutor()),
-        patch.object(writer, "LOG_BYTES_MAX", 4 * SMALL_BYTES),
-        patch.object(database, "RESERVED_BYTES", SMALL_BYTES),
+        patch.object(writer, "LOG_BYTES_MAX", 16 * SMALL_BYTES),
+        patch.object(database, "RESERVED_BYTES", 4 * SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),
     ):
         world = World(seed, Path(directory))

@@ -19,8 +19,8 @@ from pmxcfs.storage.wal import WriteAheadLog, is_page_size, read_log
 from pmxcfs.tools.database.findings import ROWS_MAX
 
 MAGIC = b"SQLite format 3\0"
-PAGE_SIZES = (1024, 4096, 512, 2048, 8192, 16384, 32768, 65536)
-"""All page sizes that SQLite supports. This daemon uses 1024, and the C daemon 4096."""
+PAGE_SIZES = (4096, 1024, 512, 2048, 8192, 16384, 32768, 65536)
+"""All page sizes that SQLite supports. Both daemons use 4096, our earlier releases 1024."""
 
 SAMPLE_BYTES = 1024 * 1024
 

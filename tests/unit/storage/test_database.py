@@ -315,12 +315,23 @@ def test_a_small_change_writes_little(path, database):
 
 def test_existing_database_keeps_its_page_size(path, database):
     old = path.with_name("old.db")
-    sql(old, "PRAGMA page_size = 4096", schema.CREATE_TABLE)
+    sql(old, "PRAGMA page_size = 1024", schema.CREATE_TABLE)
     opened = Database.open(old, NOW_S)
     change(opened, Memdb(opened.load(), 0), Create(b"f"))
     opened.close()
-    assert sql(old, "PRAGMA page_size") == [(4096,)]
-    assert sql(path, "PRAGMA page_size") == [(1024,)]
+    assert sql(old, "PRAGMA page_size") == [(1024,)]
+    assert sql(path, "PRAGMA page_size") == [(4096,)]
+
+
+@pytest.mark.parametrize("repeats", [20, 20_000])
+def test_deleted_content_is_erased_from_the_file(path, database, repeats):
+    memdb = Memdb(database.load(), 0)
+    change(database, memdb, Create(b"key"), Write(b"key", 0, b"secret" * repeats))
+    database.checkpoint()
+    assert b"secret" in path.read_bytes()
+    change(database, memdb, Delete(b"key"))
+    database.checkpoint()
+    assert b"secret" not in path.read_bytes()
 
 
 # commits

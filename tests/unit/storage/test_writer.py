@@ -3,6 +3,7 @@
 import subprocess
 import tracemalloc
 from math import inf
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -12,7 +13,9 @@ from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
+from pmxcfs.storage.database import RESERVED_BYTES
 from pmxcfs.storage.logs import left_out_logs, spool_of
+from pmxcfs.storage.open_files import wal_bytes
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Write
 from tests.support.crashed_state import apply, options_for, put, started
@@ -149,6 +152,25 @@ async def test_without_a_reserve_the_only_copy_awaits_its_commit_only_if_space_i
     await trio.sleep(0.001)
     assert storage.awaited <= storage.progress.stored
     assert stored_names(options) == committed
+
+
+async def test_a_change_that_is_acknowledged_on_a_full_disk_fits_into_the_reserve(
+    options, running, monkeypatch
+):
+    monkeypatch.setattr(writer, "free_bytes", lambda directory: 0)
+    monkeypatch.setattr(writer, "MEASUREMENT_AGE_S_MAX", -inf)
+    monkeypatch.setattr(writer, "LOG_BYTES_MAX", RESERVED_BYTES)
+    monkeypatch.setattr("pmxcfs.storage.open_files.OpenFiles.reserve", lambda *_: True)
+    storage, chance, sizes = running.storage, Random(1), []
+    for _ in range(600):
+        name = b"%d" % chance.randrange(60)
+        edit = chance.choice([Delete(name), Write(name, 0, chance.randbytes(1500))])
+        operation = edit if running.memdb.tree.find(name) else Create(name)
+        storage.commit(apply(running.memdb, operation), is_only_copy=True)
+        is_acknowledged = storage.awaited <= storage.progress.stored
+        await storage.flush()
+        sizes += [wal_bytes(options.database)] * is_acknowledged
+    assert RESERVED_BYTES / 2 < max(sizes) <= RESERVED_BYTES
 
 
 def test_a_change_that_would_make_an_edited_database_invalid_is_kept_instead(options):
