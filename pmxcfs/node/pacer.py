@@ -3,8 +3,12 @@
 Each becomes a transaction of its own. So does each change of another paced node in the meantime,
 since a C daemon has to store them all. The database then rests half as long as it has worked,
 which leaves room for C daemons with slower disks, and for their own changes.
+
+A C daemon only writes as fast as it stores. So the wait also ends once the average one has written
+more than it is for. Otherwise their changes, which keep the database busy, would starve ours.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from math import inf
@@ -15,11 +19,11 @@ import trio
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import Member
 from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
-from pmxcfs.replication.pace import Pace
+from pmxcfs.replication.pace import ROW_BYTES, Pace
 from pmxcfs.storage.writer import COMMIT_DELAY_S, Writer
 
 WAIT_S_MAX = 1.0
-"""The longest rest, and the longest wait for a disk that is known to be stalled or failing."""
+"""The longest wait for a stalled or failing disk, and the longest rest after a shorter commit."""
 
 
 class Pacer:
@@ -37,6 +41,10 @@ class Pacer:
         self._pace, self._storage = pace, storage
         self._answered: set[Ticket] = set()
         self._has_answered, self._is_awaited = trio.Event(), trio.Event()
+        self._waiting, self._follows_c = trio.CancelScope(), False
+        self._counted_s = 0.0
+        self._awaited_bytes = self._credit_bytes = 0
+        self._transactions: Counter[int] = Counter()
 
     def commit(
         self, effects: list[Effect], commit: Callable[[list[Effect]], list[Effect]]
@@ -46,10 +54,13 @@ class Pacer:
         due: list[Effect] = []
         start = 0
         for end, effect in enumerate(effects, 1):
-            message = effect.message if isinstance(effect, Commit) else None
-            if message is not None and message.writer in c_nodes:  # those pace themselves
-                self._pace.is_storing = False  # the loop is busy anyway
-            elif message is not None:
+            if not isinstance(effect, Commit) or effect.message is None:
+                continue
+            writer = effect.message.writer
+            if writer in c_nodes:
+                self._note_c_change(effect, len(c_nodes))
+            elif self._needs_transaction(writer):
+                self._transactions[writer] += 1
                 self._storage.begin_transaction()
                 due += commit(effects[start:end])
                 start = end
@@ -66,21 +77,43 @@ class Pacer:
 
     async def run(self, release: Callable[[Collection[Ticket]], None]) -> None:
         """Pass the answered changes to ``release`` after each commit and rest, until cancelled."""
-        progress, counted_s = self._storage.progress, 0.0
         while True:
             await self._has_answered.wait()
             with trio.move_on_after(COMMIT_DELAY_S):
                 await self._is_awaited.wait()
             tickets, self._answered, self._has_answered = self._answered, set(), trio.Event()
             self._pace.is_storing = True
-            await self._wait_for_commit()
-            passed_s = monotonic() - self.released_s
-            worked_s, counted_s = min(progress.busy_s - counted_s, passed_s), progress.busy_s
-            rest_s = 0.5 * worked_s - (passed_s - worked_s)
-            if rest_s > 0:
-                await trio.sleep(min(rest_s, WAIT_S_MAX))
+            self._awaited_bytes = sum([self._pace.outstanding[each][1] for each in tickets])
+            self._waiting = trio.CancelScope()
+            with self._waiting:
+                await self._commit_and_rest()
+            self._follows_c = self._waiting.cancelled_caught
+            self._pace.credit_bytes, self._credit_bytes = self._credit_bytes, 0
+            self._transactions.clear()
             self.released_s, self._is_awaited = monotonic(), trio.Event()
             release(tickets)
+
+    def _needs_transaction(self, writer: int) -> bool:
+        """A much faster node does the work for both. Repeating it would starve this one."""
+        return not self._follows_c and self._transactions[writer] < 2 * len(self._pace.outstanding)
+
+    def _note_c_change(self, effect: Commit, c_nodes: int) -> None:
+        self._pace.is_storing = False  # the loop is busy anyway
+        sizes = [each.after.size for each in effect.changes if each.after is not None]
+        credit_bytes = (ROW_BYTES + sum(sizes)) // c_nodes
+        self._credit_bytes += credit_bytes
+        self._awaited_bytes -= credit_bytes
+        if self._awaited_bytes < 0:
+            self._waiting.cancel()
+
+    async def _commit_and_rest(self) -> None:
+        began_s = monotonic()
+        await self._wait_for_commit()
+        passed_s, busy_s = monotonic() - self.released_s, self._storage.progress.busy_s
+        worked_s, self._counted_s = min(busy_s - self._counted_s, passed_s), busy_s
+        rest_s = 0.5 * worked_s - (passed_s - worked_s)
+        if rest_s > 0:
+            await trio.sleep(min(rest_s, max(WAIT_S_MAX, monotonic() - began_s)))
 
     async def _wait_for_commit(self) -> None:
         storage = self._storage

@@ -36,6 +36,8 @@ class Pace:
         outstanding: the kind and the size of each change.
         is_storing: whether the database works or rests. Each window then takes only one change:
             a busy writer would compete with that thread for the GIL, which slows both.
+        credit_bytes: what the average C daemon wrote between the last two releases. Held changes
+            of half this size pass together, since a C daemon serves its programs in parallel.
         delayed: how many changes have been held since the start.
     """
 
@@ -43,7 +45,7 @@ class Pace:
         self.fsync_members: Callable[[], Collection[Member]] | None = None
         self.outstanding: dict[Ticket, tuple[type, int]] = {}
         self.held: dict[Ticket, Operation] = {}
-        self.delayed = 0
+        self.delayed = self.credit_bytes = 0
         self.is_storing = False
         self._application = application
         self._group_without_c = _NOBODY
@@ -71,6 +73,7 @@ class Pace:
         used_bytes = self._used_bytes.get(kind, 0)
         nodes = len(self._application.members) - len(self.c_members)
         is_full = used_bytes > 0 if self.is_storing else used_bytes * nodes >= WINDOW_BYTES
+        is_full &= is_new or 2 * used_bytes >= self.credit_bytes
         # Changes name their file by its path, so those of one path must stay in order.
         if is_full or not self._held_paths.isdisjoint(paths):
             self.held[ticket] = operation

@@ -5,7 +5,6 @@ The storage is real. Its thread is simulated, and takes ``commit_s`` for each tr
 
 from contextlib import asynccontextmanager
 from errno import EACCES
-from functools import partial
 
 import pytest
 import trio
@@ -34,7 +33,7 @@ class Scene:
     """A node in a group of three, whose messages are delivered at once."""
 
     def __init__(self, stored, ours):
-        self.commit_s = self.done = 0
+        self.commit_s = self.done = self.received = 0
         self.database = stored.database
         replica = Replica(stored.memdb, node_name="node1", standalone=False)
         self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
@@ -58,6 +57,17 @@ class Scene:
             await self.timed(*operations)
             self.done += len(operations)
             await trio.sleep(0.001)
+
+    def receive(self, sender, operation):
+        subtype, payload = encode_operation(operation)
+        self.received += 1
+        header = wire.encode_normal(subtype, 1, NOW_S, self.received)
+        self.driver.feed([Delivered(sender, header + payload)])
+
+    async def keep_receiving(self, sender, operation, every_s):
+        while True:
+            self.receive(sender, operation)
+            await trio.sleep(every_s)
 
     async def timed(self, *operations):
         began_s = trio.current_time()
@@ -149,17 +159,50 @@ async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
         assert max(waits_s[2:]) == pytest.approx(1)
 
 
-@pytest.mark.parametrize(("sender", "transactions"), [(OTHER, 21), (THIRD, 1)])
+@pytest.mark.parametrize(("sender", "transactions"), [(OTHER, 30), (THIRD, 10)])
 async def test_changes_of_other_paced_nodes_count_but_not_those_of_c_daemons(
     running, autojump_clock, sender, transactions
 ):
     async with running(0.01, ours=[OTHER]) as scene:
-        (subtype, payload), mark = encode_operation(SMALL), scene.database.mark
-        header = partial(wire.encode_normal, subtype, 1, NOW_S)
-        await scene.timed(SMALL)
-        scene.driver.feed([Delivered(sender, header(count) + payload) for count in range(1, 21)])
+        mark = scene.database.mark
+        await scene.timed(*10 * [SMALL])
+        for _ in range(20):
+            scene.receive(sender, SMALL)
         await trio.sleep(1)
         assert scene.database.mark - mark == transactions
+
+
+async def test_a_faster_paced_node_does_not_starve_this_one(running, autojump_clock):
+    async with running(0.1, ours=[OTHER]) as scene:
+        scene.start(scene.keep_receiving, OTHER, SMALL, 0.05)
+        assert max([await scene.timed(LARGE) for _ in range(10)]) < 1.5
+
+
+@pytest.mark.parametrize(("theirs", "least", "most"), [(LARGE, 30, 50), (SMALL, 2, 6)])
+async def test_a_writer_gets_up_to_the_rate_of_the_average_c_daemon(
+    running, autojump_clock, theirs, least, most
+):
+    async with running(2) as scene:
+        scene.start(scene.keep_receiving, THIRD, theirs, 0.1)
+        scene.start(scene.keep_writing, LARGE)
+        await trio.sleep(10)
+        assert least <= scene.done <= most
+
+
+@pytest.mark.parametrize(("theirs", "passing"), [(0, 1), (16, 4)])
+async def test_held_changes_pass_together_if_c_daemons_have_made_many(
+    running, autojump_clock, theirs, passing
+):
+    async with running(1) as scene:
+        results = []
+        await scene.timed(LARGE)
+        for _ in range(8):
+            scene.driver.begin(LARGE, results.append)
+        for _ in range(theirs):
+            scene.receive(THIRD, LARGE)
+        while not results:
+            await trio.sleep(0.1)
+        assert len(results) == passing
 
 
 async def test_nothing_is_delayed_if_no_member_is_a_c_daemon(running, autojump_clock):
