@@ -165,6 +165,7 @@ def test_io_error_during_the_page_check_refuses_the_database(path, monkeypatch):
 
 
 def test_rows_that_share_their_pages_cannot_fill_the_memory(path):
+    sql(path, "PRAGMA page_size = 1024", schema.CREATE_TABLE)
     Database.open(path, NOW_S).close()
     for inode in (2, 3, 4):
         sql(path, f"{ROW} ({inode}, 0, {inode}, 0, 0, 8, 'f{inode}', zeroblob(61200))")
@@ -310,7 +311,7 @@ def test_a_small_change_writes_little(path, database):
         change(database, memdb, Create(b"%d" % number), Write(b"%d" % number, 0, b"name: x\n"))
     sql(path, "PRAGMA wal_checkpoint(TRUNCATE)")
     change(database, memdb, Write(b"50", 0, b"name: y\n"))
-    assert path.with_name("config.db-wal").stat().st_size <= 32 + 2 * (24 + 1024)
+    assert path.with_name("config.db-wal").stat().st_size <= 32 + 2 * (24 + 4096)
 
 
 def test_existing_database_keeps_its_page_size(path, database):
