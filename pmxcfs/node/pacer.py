@@ -1,11 +1,12 @@
 """Does a C daemon's work for the changes that ``pmxcfs.replication.pace`` counts as outstanding.
 
-Each becomes a transaction of its own. So does each change of another paced node in the meantime,
+Each becomes a transaction of its own. So does each change of another node in the meantime,
 since a C daemon has to store them all. The database then rests half as long as it has worked,
 which leaves room for C daemons with slower disks, and for their own changes.
 
-A C daemon only writes as fast as it stores. So the wait also ends once the average one has written
-more than it is for. Otherwise their changes, which keep the database busy, would starve ours.
+A C daemon only writes as fast as it stores. So two thirds of what the average one writes are
+*credit*, which can end that wait early. Otherwise their changes, which keep the database busy,
+would starve this node's.
 """
 
 from collections import Counter
@@ -41,10 +42,10 @@ class Pacer:
         self._pace, self._storage = pace, storage
         self._answered: set[Ticket] = set()
         self._has_answered, self._is_awaited = trio.Event(), trio.Event()
-        self._waiting, self._follows_c = trio.CancelScope(), False
+        self._waiting = trio.CancelScope()
         self._counted_s = 0.0
         self._awaited_bytes = self._credit_bytes = 0
-        self._transactions: Counter[int] = Counter()
+        self._transactions: Counter[int] = Counter()  # by node id, since the awaited commit
 
     def commit(
         self, effects: list[Effect], commit: Callable[[list[Effect]], list[Effect]]
@@ -59,7 +60,8 @@ class Pacer:
             writer = effect.message.writer
             if writer in c_nodes:
                 self._note_c_change(effect, len(c_nodes))
-            elif self._needs_transaction(writer):
+            # Repeating all the work of a much faster node would starve this one.
+            if self._transactions[writer] < 2 * len(self._pace.outstanding):
                 self._transactions[writer] += 1
                 self._storage.begin_transaction()
                 due += commit(effects[start:end])
@@ -87,20 +89,14 @@ class Pacer:
             self._waiting = trio.CancelScope()
             with self._waiting:
                 await self._commit_and_rest()
-            self._follows_c = self._waiting.cancelled_caught
             self._pace.credit_bytes, self._credit_bytes = self._credit_bytes, 0
-            self._transactions.clear()
             self.released_s, self._is_awaited = monotonic(), trio.Event()
             release(tickets)
-
-    def _needs_transaction(self, writer: int) -> bool:
-        """A much faster node does the work for both. Repeating it would starve this one."""
-        return not self._follows_c and self._transactions[writer] < 2 * len(self._pace.outstanding)
 
     def _note_c_change(self, effect: Commit, c_nodes: int) -> None:
         self._pace.is_storing = False  # the loop is busy anyway
         sizes = [each.after.size for each in effect.changes if each.after is not None]
-        credit_bytes = (ROW_BYTES + sum(sizes)) // c_nodes
+        credit_bytes = 2 * (ROW_BYTES + sum(sizes)) // (3 * c_nodes)
         self._credit_bytes += credit_bytes
         self._awaited_bytes -= credit_bytes
         if self._awaited_bytes < 0:
@@ -109,6 +105,7 @@ class Pacer:
     async def _commit_and_rest(self) -> None:
         began_s = monotonic()
         await self._wait_for_commit()
+        self._transactions.clear()
         passed_s, busy_s = monotonic() - self.released_s, self._storage.progress.busy_s
         worked_s, self._counted_s = min(busy_s - self._counted_s, passed_s), busy_s
         rest_s = 0.5 * worked_s - (passed_s - worked_s)

@@ -7,7 +7,8 @@ same work (``node/pacer.py``), and only a few of its changes may be *outstanding
 stored yet. That is a window, in which the local database gives the acknowledgements.
 
 Each kind of operation has its own window. While a rename waits, the kernel locks its directory, and
-HA cannot renew a lock below it. So it must not queue behind the writes.
+HA cannot renew a lock below it. So it must not queue behind the writes. They wait for it instead,
+so that the next rename of their program finds its window empty.
 
 Source: docs/protocol/replication.md, "Flow control".
 """
@@ -36,8 +37,8 @@ class Pace:
         outstanding: the kind and the size of each change.
         is_storing: whether the database works or rests. Each window then takes only one change:
             a busy writer would compete with that thread for the GIL, which slows both.
-        credit_bytes: what the average C daemon wrote between the last two releases. Held changes
-            of half this size pass together, since a C daemon serves its programs in parallel.
+        credit_bytes: what the C daemons' changes earned between the last two releases. Held changes
+            of this size pass together, since a C daemon serves its programs in parallel.
         delayed: how many changes have been held since the start.
     """
 
@@ -70,10 +71,11 @@ class Pace:
         kind, paths = type(operation), [operation.path]
         if isinstance(operation, Rename):
             paths.append(operation.target)
-        used_bytes = self._used_bytes.get(kind, 0)
+        own_bytes = self._used_bytes.get(kind, 0)
+        used_bytes = own_bytes + (self._used_bytes.get(Rename, 0) if kind is Write else 0)
         nodes = len(self._application.members) - len(self.c_members)
         is_full = used_bytes > 0 if self.is_storing else used_bytes * nodes >= WINDOW_BYTES
-        is_full &= is_new or 2 * used_bytes >= self.credit_bytes
+        is_full &= is_new or used_bytes >= self.credit_bytes
         # Changes name their file by its path, so those of one path must stay in order.
         if is_full or not self._held_paths.isdisjoint(paths):
             self.held[ticket] = operation
@@ -84,7 +86,7 @@ class Pace:
         end = operation.offset + len(operation.data) if isinstance(operation, Write) else 0
         size_bytes = ROW_BYTES + max(end, 0 if entry is None else entry.size)
         self.outstanding[ticket] = kind, size_bytes
-        self._used_bytes[kind] = used_bytes + size_bytes
+        self._used_bytes[kind] = own_bytes + size_bytes
         return True
 
     def release(self, tickets: Iterable[Ticket]) -> None:

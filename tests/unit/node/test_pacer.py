@@ -143,6 +143,14 @@ async def test_ha_and_a_rename_pass_the_waiting_writers_of_which_none_times_out(
         assert scene.done > 40
 
 
+async def test_a_program_that_saves_large_files_waits_in_its_writes_only(running, autojump_clock):
+    async with running(1) as scene:
+        for _ in range(5):
+            await scene.timed(LARGE)
+            await trio.sleep(0.1)
+            assert await scene.timed(Rename(LARGE.path, SMALL.path), Create(LARGE.path)) == 0
+
+
 async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
     async with running(0.1) as scene:
         await scene.timed(LARGE)
@@ -159,17 +167,15 @@ async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
         assert max(waits_s[2:]) == pytest.approx(1)
 
 
-@pytest.mark.parametrize(("sender", "transactions"), [(OTHER, 30), (THIRD, 10)])
-async def test_changes_of_other_paced_nodes_count_but_not_those_of_c_daemons(
-    running, autojump_clock, sender, transactions
-):
+@pytest.mark.parametrize("sender", [OTHER, THIRD], ids=["paced", "C"])
+async def test_changes_of_other_nodes_get_transactions_too(running, autojump_clock, sender):
     async with running(0.01, ours=[OTHER]) as scene:
         mark = scene.database.mark
         await scene.timed(*10 * [SMALL])
         for _ in range(20):
             scene.receive(sender, SMALL)
         await trio.sleep(1)
-        assert scene.database.mark - mark == transactions
+        assert scene.database.mark - mark == 30
 
 
 async def test_a_faster_paced_node_does_not_starve_this_one(running, autojump_clock):
@@ -178,8 +184,8 @@ async def test_a_faster_paced_node_does_not_starve_this_one(running, autojump_cl
         assert max([await scene.timed(LARGE) for _ in range(10)]) < 1.5
 
 
-@pytest.mark.parametrize(("theirs", "least", "most"), [(LARGE, 30, 50), (SMALL, 2, 6)])
-async def test_a_writer_gets_up_to_the_rate_of_the_average_c_daemon(
+@pytest.mark.parametrize(("theirs", "least", "most"), [(LARGE, 20, 34), (SMALL, 2, 6)])
+async def test_a_writer_gets_two_thirds_of_the_rate_of_the_average_c_daemon(
     running, autojump_clock, theirs, least, most
 ):
     async with running(2) as scene:
@@ -189,7 +195,7 @@ async def test_a_writer_gets_up_to_the_rate_of_the_average_c_daemon(
         assert least <= scene.done <= most
 
 
-@pytest.mark.parametrize(("theirs", "passing"), [(0, 1), (16, 4)])
+@pytest.mark.parametrize(("theirs", "passing"), [(0, 1), (12, 4)])
 async def test_held_changes_pass_together_if_c_daemons_have_made_many(
     running, autojump_clock, theirs, passing
 ):
@@ -200,8 +206,7 @@ async def test_held_changes_pass_together_if_c_daemons_have_made_many(
             scene.driver.begin(LARGE, results.append)
         for _ in range(theirs):
             scene.receive(THIRD, LARGE)
-        while not results:
-            await trio.sleep(0.1)
+        await trio.sleep(2)
         assert len(results) == passing
 
 
