@@ -200,14 +200,14 @@ async def test_held_changes_pass_together_if_c_daemons_have_made_many(
     running, autojump_clock, theirs, passing
 ):
     async with running(1) as scene:
-        results = []
+        passed_s = []
         await scene.timed(LARGE)
         for _ in range(8):
-            scene.driver.begin(LARGE, results.append)
+            scene.driver.begin(LARGE, lambda result: passed_s.append(trio.current_time()))
         for _ in range(theirs):
             scene.receive(THIRD, LARGE)
-        await trio.sleep(2)
-        assert len(results) == passing
+        await trio.sleep(10)
+        assert passed_s.count(passed_s[0]) == passing
 
 
 async def test_nothing_is_delayed_if_no_member_is_a_c_daemon(running, autojump_clock):
