@@ -42,7 +42,7 @@ class Pacer:
         self._pace, self._storage = pace, storage
         self._answered: set[Ticket] = set()
         self._has_answered, self._is_awaited = trio.Event(), trio.Event()
-        self._waiting = trio.CancelScope()
+        self._waiting, self._follows_c = trio.CancelScope(), False
         self._counted_s = 0.0
         self._awaited_bytes = self._credit_bytes = 0
         self._transactions: Counter[int] = Counter()  # by node id, since the awaited commit
@@ -60,8 +60,7 @@ class Pacer:
             writer = effect.message.writer
             if writer in c_nodes:
                 self._note_c_change(effect, len(c_nodes))
-            # Repeating all the work of a much faster node would starve this one.
-            if self._transactions[writer] < 2 * len(self._pace.outstanding):
+            if self._needs_transaction(writer):
                 self._transactions[writer] += 1
                 self._storage.begin_transaction()
                 due += commit(effects[start:end])
@@ -89,9 +88,14 @@ class Pacer:
             self._waiting = trio.CancelScope()
             with self._waiting:
                 await self._commit_and_rest()
+            self._follows_c = self._waiting.cancelled_caught
             self._pace.credit_bytes, self._credit_bytes = self._credit_bytes, 0
             self.released_s, self._is_awaited = monotonic(), trio.Event()
             release(tickets)
+
+    def _needs_transaction(self, writer: int) -> bool:
+        """Not while others set the pace: repeating all their work would starve this node."""
+        return not self._follows_c and self._transactions[writer] < 2 * len(self._pace.outstanding)
 
     def _note_c_change(self, effect: Commit, c_nodes: int) -> None:
         self._pace.is_storing = False  # the loop is busy anyway
