@@ -36,9 +36,9 @@ from pmxcfs.storage.schema import CREATE_TABLE
 CLIENT = Path(__file__).with_name("writers_client.pl")
 RENEWAL_S_MAX, AGENT_PAUSE_S, SLOWDOWN_MAX = 10.0, 1.0, 3.0
 RECOVERED_S_MAX = 60.0
-SYNC_MS, CALL_MS = 30, 0.5
+SYNC_MS = 30
 DISKS = ("fast", "slow syncs", "slow calls", "stalled")
-"""Only the first node's disk stalls. The other kinds are those of all nodes."""
+"""Only the first node's disk stalls. The other kinds are those of all nodes, or ``slow_node``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +55,8 @@ class Case:
     folder: str = "."
     is_locked: bool = False
     disk: str = "fast"
+    call_ms: float = 0.5
+    slow_node: str | None = None
     page_bytes: int = 4096
 
 
@@ -69,6 +71,12 @@ NAMED = {
     "large-slow-syncs": Case(2**20, 2**17, disk="slow syncs"),
     "large-slow-calls": Case(2**20, 2**17, disk="slow calls"),
     "stalled": Case(2048, 2048, disk="stalled"),
+    "very-slow": Case(2048, 2048, folder="priv", disk="slow calls", call_ms=50),
+    "large-very-slow": Case(2**19, 2**19, folder="priv", disk="slow calls", call_ms=5),
+    "our-disk-slow": Case(
+        2048, 2048, folder="priv", disk="slow calls", call_ms=100, slow_node="node1"
+    ),
+    "c-disk-slow": Case(2**16, 2**16, writing=2, disk="slow calls", slow_node="node3"),
 }
 
 
@@ -147,7 +155,8 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
         "The programs have not started",
     )
     for node in names if case.disk == "slow calls" else ():
-        DiskSlow(node, CALL_MS).inject(lab)
+        if case.slow_node in (None, node):
+            DiskSlow(node, case.call_ms).inject(lab)
     if case.disk == "stalled":
         DiskStall(names[0]).inject(lab)
         del agents[0]

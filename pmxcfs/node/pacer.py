@@ -20,11 +20,14 @@ import trio
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import Member
 from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
-from pmxcfs.replication.pace import ROW_BYTES, Pace
+from pmxcfs.replication.pace import CHANGES_MIN, ROW_BYTES, Pace
 from pmxcfs.storage.writer import COMMIT_DELAY_S, Writer
 
 WAIT_S_MAX = 1.0
 """The longest wait for a stalled or failing disk, and the longest rest after a shorter commit."""
+
+ROUND_S = 1.0
+"""A round takes as many changes as the one before has released in this time."""
 
 
 class Pacer:
@@ -79,7 +82,8 @@ class Pacer:
     async def run(self, release: Callable[[Collection[Ticket]], None]) -> None:
         """Pass the answered changes to ``release`` after each commit and rest, until cancelled."""
         while True:
-            await self._has_answered.wait()
+            await self._wait_for_answer()
+            began_s = monotonic()
             with trio.move_on_after(COMMIT_DELAY_S):
                 await self._is_awaited.wait()
             tickets, self._answered, self._has_answered = self._answered, set(), trio.Event()
@@ -91,7 +95,15 @@ class Pacer:
             self._follows_c = self._waiting.cancelled_caught
             self._pace.credit_bytes, self._credit_bytes = self._credit_bytes, 0
             self.released_s, self._is_awaited = monotonic(), trio.Event()
+            rounds = ROUND_S / max(self.released_s - began_s, COMMIT_DELAY_S)
+            self._pace.changes_max = max(CHANGES_MIN, int(len(tickets) * rounds))
             release(tickets)
+
+    async def _wait_for_answer(self) -> None:
+        with trio.move_on_after(ROUND_S):
+            return await self._has_answered.wait()
+        self._pace.changes_max = CHANGES_MIN  # the disks can become slow during a pause
+        return await self._has_answered.wait()
 
     def _needs_transaction(self, writer: int) -> bool:
         """Not while others set the pace: repeating all their work would starve this node."""

@@ -25,6 +25,9 @@ WINDOW_BYTES: Final = 256 * 1024
 ROW_BYTES: Final = 8 * 1024
 """A change counts this and the size of its file. The paced nodes share the window equally."""
 
+CHANGES_MIN: Final = 4
+"""How many changes may be outstanding after a pause, and on the slowest disk."""
+
 _NOBODY: Final[frozenset[Member]] = frozenset()
 
 
@@ -35,6 +38,8 @@ class Pace:
         fsync_members: returns the members of the fsync group, which the C daemon never joins.
             Nothing is paced until a ``Pacer`` has set it.
         outstanding: the kind and the size of each change.
+        changes_max: with this many outstanding, each window takes only one change. On a slow
+            disk, full windows would be a backlog of a minute.
         is_storing: whether the database works or rests. Each window then takes only one change:
             a busy writer would compete with that thread for the GIL, which slows both.
         credit_bytes: what the C daemons' changes earned between the last two releases. Held changes
@@ -47,6 +52,7 @@ class Pace:
         self.outstanding: dict[Ticket, tuple[type, int]] = {}
         self.held: dict[Ticket, Operation] = {}
         self.delayed = self.credit_bytes = 0
+        self.changes_max = CHANGES_MIN
         self.is_storing = False
         self._application = application
         self._group_without_c = _NOBODY
@@ -74,7 +80,8 @@ class Pace:
         own_bytes = self._used_bytes.get(kind, 0)
         used_bytes = own_bytes + (self._used_bytes.get(Rename, 0) if kind is Write else 0)
         nodes = len(self._application.members) - len(self.c_members)
-        is_full = used_bytes > 0 if self.is_storing else used_bytes * nodes >= WINDOW_BYTES
+        takes_one = self.is_storing or len(self.outstanding) >= self.changes_max
+        is_full = used_bytes > 0 if takes_one else used_bytes * nodes >= WINDOW_BYTES
         is_full &= is_new or used_bytes >= self.credit_bytes
         # Changes name their file by its path, so those of one path must stay in order.
         if is_full or not self._held_paths.isdisjoint(paths):

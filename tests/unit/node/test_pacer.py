@@ -34,7 +34,7 @@ class Scene:
 
     def __init__(self, stored, ours):
         self.commit_s = self.done = self.received = 0
-        self.database = stored.database
+        self.database, self.progress = stored.database, stored.storage.progress
         replica = Replica(stored.memdb, node_name="node1", standalone=False)
         self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
         self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: ours)
@@ -50,7 +50,10 @@ class Scene:
     async def in_thread(self, call, thread):
         mark = self.database.mark
         call()
-        await trio.sleep((self.database.mark - mark) * self.commit_s)
+        await trio.lowlevel.checkpoint()
+        for _ in range(self.database.mark - mark if self.commit_s else 0):
+            await trio.sleep(self.commit_s)
+            self.progress.note_response()
 
     async def keep_writing(self, *operations):
         while True:
@@ -149,6 +152,21 @@ async def test_a_program_that_saves_large_files_waits_in_its_writes_only(running
             await scene.timed(LARGE)
             await trio.sleep(0.1)
             assert await scene.timed(Rename(LARGE.path, SMALL.path), Create(LARGE.path)) == 0
+
+
+@pytest.mark.parametrize("commit_s", [0.1, 0.5, 2])
+async def test_a_burst_leaves_a_short_backlog_on_disks_that_have_become_slow(
+    running, autojump_clock, commit_s
+):
+    save = Create(b"new"), Write(b"new", 0, b"x"), Rename(b"new", SMALL.path)
+    async with running(0.001) as scene:
+        await scene.timed(*50 * save)
+        await trio.sleep(2)
+        scene.commit_s, began_s = commit_s, trio.current_time()
+        for count, operation in enumerate(30 * save, 1):
+            assert await scene.timed(operation) < 1 + 8 * commit_s
+            backlog_s = count * commit_s - (trio.current_time() - began_s)
+            assert backlog_s < 1 + 5 * commit_s
 
 
 async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
