@@ -18,8 +18,13 @@ def write_and_reset(pool, daemon):
     # Without regular transaction groups, more depends on the intent log, and so on our syncs.
     Path("/sys/module/zfs/parameters/zfs_txg_timeout").write_text("3600")
     daemon.start("-l")
-    for number in range(SYNCED + 5):
-        save(daemon, number, SIZE_BYTES, is_synced=number == SYNCED - 1)
+    try:
+        for number in range(SYNCED + 5):
+            save(daemon, number, SIZE_BYTES, is_synced=number == SYNCED - 1)
+    except OSError:
+        daemon.stop()  # or the machine would wait for it
+        print(f"file {number} could not be saved", *daemon.log, sep="\n")
+        raise
     Path("/proc/sysrq-trigger").write_text("b")
 
 

@@ -26,7 +26,8 @@ def test_synced_changes_survive_a_reset(tmp_path):
             check=False,
         )
 
-    assert "the command did not finish" in boot("write").stdout
+    written = boot("write")
+    assert "the command did not finish" in written.stdout, written.stdout
     checked = boot("check")
     assert checked.returncode == 0, checked.stdout
     assert "files have survived" in checked.stdout
