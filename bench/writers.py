@@ -72,6 +72,7 @@ NAMED = {
     "large-slow-calls": Case(2**20, 2**17, disk="slow calls"),
     "stalled": Case(2048, 2048, disk="stalled"),
     "very-slow": Case(2048, 2048, folder="priv", disk="slow calls", call_ms=50),
+    "parallel-slow": Case(2**17, 2**17, programs=16, folder="priv", disk="slow calls", call_ms=2),
     "large-very-slow": Case(2**19, 2**19, folder="priv", disk="slow calls", call_ms=5),
     "our-disk-slow": Case(
         2048, 2048, folder="priv", disk="slow calls", call_ms=100, slow_node="node1"

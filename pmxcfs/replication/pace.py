@@ -8,25 +8,30 @@ stored yet. That is a window, in which the local database gives the acknowledgem
 
 Each kind of operation has its own window. While a rename waits, the kernel locks its directory, and
 HA cannot renew a lock below it. So it must not queue behind the writes. They wait for it instead,
-so that the next rename of their program finds its window empty.
+so that programs which save files wait in their writes, and lock no directory.
 
 Source: docs/protocol/replication.md, "Flow control".
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from pmxcfs.ids import Member
 from pmxcfs.replication.events import Ticket
 from pmxcfs.replication.tree_group import TreeApplication
-from pmxcfs.tree.operations import Operation, Rename, Write
+from pmxcfs.tree.operations import Create, Operation, Rename, Write
 
 WINDOW_BYTES: Final = 256 * 1024
 ROW_BYTES: Final = 8 * 1024
 """A change counts this and the size of its file. The paced nodes share the window equally."""
 
-CHANGES_MIN: Final = 4
+CHANGES_MIN: Final = 3
 """How many changes may be outstanding after a pause, and on the slowest disk."""
+
+ROOM_PER_WRITE: Final = 3
+"""Each outstanding write lets this many creates and renames pass. A save needs only one of each,
+but then the kernel's queue for a directory would never get shorter."""
 
 _NOBODY: Final[frozenset[Member]] = frozenset()
 
@@ -57,6 +62,7 @@ class Pace:
         self._application = application
         self._group_without_c = _NOBODY
         self._used_bytes: dict[type, int] = {}
+        self._counts: Counter[type] = Counter()
         self._held_paths: set[bytes] = set()
 
     @property
@@ -83,6 +89,8 @@ class Pace:
         takes_one = self.is_storing or len(self.outstanding) >= self.changes_max
         is_full = used_bytes > 0 if takes_one else used_bytes * nodes >= WINDOW_BYTES
         is_full &= is_new or used_bytes >= self.credit_bytes
+        if kind in (Create, Rename):
+            is_full &= self._counts[kind] > ROOM_PER_WRITE * self._counts[Write]
         # Changes name their file by its path, so those of one path must stay in order.
         if is_full or not self._held_paths.isdisjoint(paths):
             self.held[ticket] = operation
@@ -94,6 +102,7 @@ class Pace:
         size_bytes = ROW_BYTES + max(end, 0 if entry is None else entry.size)
         self.outstanding[ticket] = kind, size_bytes
         self._used_bytes[kind] = own_bytes + size_bytes
+        self._counts[kind] += 1
         return True
 
     def release(self, tickets: Iterable[Ticket]) -> None:
@@ -102,6 +111,7 @@ class Pace:
         for ticket in tickets:
             kind, size_bytes = self.outstanding.pop(ticket)
             self._used_bytes[kind] -= size_bytes
+            self._counts[kind] -= 1
 
     def take_held(self) -> dict[Ticket, Operation]:
         """Remove and return the held changes."""

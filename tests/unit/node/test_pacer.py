@@ -169,6 +169,35 @@ async def test_a_burst_leaves_a_short_backlog_on_disks_that_have_become_slow(
             assert backlog_s < 1 + 5 * commit_s
 
 
+@pytest.mark.parametrize("size_bytes", [2**11, 2**16, 2**17])
+async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemon(
+    running, autojump_clock, size_bytes
+):
+    directory, programs, commit_s = trio.Lock(), 16, 0.3
+
+    async def keep_saving(path):
+        while True:
+            async with directory:
+                await scene.timed(Create(path))
+                await trio.sleep(0.001)
+            await scene.timed(Write(path, size_bytes, b"x"))
+            async with directory:
+                await scene.timed(Rename(path, SMALL.path))
+                await trio.sleep(0.001)
+
+    async with running(commit_s) as scene:
+        for number in range(programs):
+            scene.start(keep_saving, b"new%d" % number)
+        waits_s, until_s = [], trio.current_time() + 250 * commit_s
+        while trio.current_time() < until_s:
+            await trio.sleep(commit_s)
+            began_s = trio.current_time()
+            async with directory:
+                waits_s.append(trio.current_time() - began_s)
+        assert max(waits_s) < 2 * programs * commit_s  # a create and a write of each
+        assert max(waits_s[-50:]) < commit_s
+
+
 async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
     async with running(0.1) as scene:
         await scene.timed(LARGE)
