@@ -34,7 +34,7 @@ from bench.slow_disk import SlowDisk
 from pmxcfs.storage.schema import CREATE_TABLE
 
 CLIENT = Path(__file__).with_name("writers_client.pl")
-RENEWAL_S_MAX, AGENT_PAUSE_S, SLOWDOWN_MAX = 10.0, 1.0, 3.0
+RENEWAL_S_MAX, SLOWDOWN_MAX = 10.0, 3.0
 RECOVERED_S_MAX = 60.0
 SYNC_MS = 30
 DISKS = ("fast", "slow syncs", "slow calls", "stalled")
@@ -57,6 +57,7 @@ class Case:
     disk: str = "fast"
     call_ms: float = 0.5
     slow_node: str | None = None
+    agent_pause_s: int = 1
     page_bytes: int = 4096
 
 
@@ -71,7 +72,8 @@ NAMED = {
     "large-slow-syncs": Case(2**20, 2**17, disk="slow syncs"),
     "large-slow-calls": Case(2**20, 2**17, disk="slow calls"),
     "stalled": Case(2048, 2048, disk="stalled"),
-    "very-slow": Case(2048, 2048, folder="priv", disk="slow calls", call_ms=50),
+    # Agents are not paced. With a shorter pause than HA's, they alone would overload these disks.
+    "very-slow": Case(2048, 2048, folder="priv", disk="slow calls", call_ms=50, agent_pause_s=5),
     "parallel-slow": Case(2**17, 2**17, programs=16, folder="priv", disk="slow calls", call_ms=2),
     "large-very-slow": Case(2**19, 2**19, folder="priv", disk="slow calls", call_ms=5),
     "our-disk-slow": Case(
@@ -141,7 +143,7 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
     """Write for ``seconds``, and then until each node has made its count of writes."""
     names = lab.plan.names
     manner = (case.size_bytes, case.block_bytes, int(case.renames), int(case.is_locked))
-    agents = [_Client(lab, node, "agent") for node in names]
+    agents = [_Client(lab, node, "agent", case.agent_pause_s) for node in names]
     by_node = [
         [
             _Client(lab, node, "writer", f"/etc/pve/{case.folder}/{node}-{number}", *manner)
@@ -176,10 +178,10 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
     written_s = writes_s()
     for each in writers:
         each.input.close()
-    _wait_for_calls(agents, time.monotonic() + AGENT_PAUSE_S)
+    _wait_for_calls(agents, time.monotonic() + case.agent_pause_s)
     rounds_s = [b - a for each in agents for a, b in pairwise([*each.done_s, time.monotonic()])]
     errors = {error for each in agents + writers for error in each.errors}
-    return Result(written_s, max(rounds_s) - AGENT_PAUSE_S, errors)
+    return Result(written_s, max(rounds_s) - case.agent_pause_s, errors)
 
 
 def _with_page_size(daemon: str, page_bytes: int, folder: Path) -> str:

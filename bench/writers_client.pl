@@ -1,6 +1,6 @@
 # The programs of bench/writers.py. Each prints a line for each event, until its input is closed.
 #
-#   agent                                      renews a lock and saves a status file, as HA does
+#   agent PAUSE                                renews a lock and saves a status file, as HA does
 #   writer PATH SIZE BLOCK RENAMES IS_LOCKED   saves a file again and again
 use strict;
 use warnings;
@@ -16,6 +16,7 @@ sub is_stopped {
 }
 
 sub agent {
+    my ($pause) = @_;
     my ($lock, $status) = ("/etc/pve/priv/lock/ha_agent_${node}_lock", "/etc/pve/nodes/$node/lrm_status");
     mkdir $_ for '/etc/pve/nodes', "/etc/pve/nodes/$node", '/etc/pve/priv', '/etc/pve/priv/lock', $lock;
     until (is_stopped()) {
@@ -24,7 +25,7 @@ sub agent {
         my $file;
         (open($file, '>', "$status.tmp.$$") && syswrite($file, time()) && close($file) && rename("$status.tmp.$$", $status))
             or print "status: $!\n";
-        sleep 1;
+        sleep $pause;
     }
 }
 
@@ -51,4 +52,4 @@ sub writer {
     }
 }
 
-shift eq 'agent' ? agent() : writer(@ARGV);
+shift eq 'agent' ? agent(@ARGV) : writer(@ARGV);
