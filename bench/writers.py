@@ -163,6 +163,8 @@ def _run_programs(lab: Lab, case: Case, seconds: float, counts: list[int]) -> Re
     if case.disk == "stalled":
         DiskStall(names[0]).inject(lab)
         del agents[0]
+    if case.slow_node in names[case.ours :]:  # it falls behind for as long as any C node writes
+        del agents[names.index(case.slow_node)]
     began_s = time.monotonic()
 
     def writes_s() -> list[list[float]]:
