@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 from tests import tiers
 from tests.support import time_limits
@@ -171,7 +172,8 @@ def pytest_collection_finish():
 
 def pytest_runtest_setup(item):
     is_repeatable = tiers.level_of(item) in IN_PROCESS or tiers.declared_tier(item) == "quick"
-    random.seed(f"{SEED} {item.name}" if is_repeatable else None)
+    for generator in (random, trio._core._run._r):  # trio's shuffles the tasks that are ready
+        generator.seed(f"{SEED} {item.name}" if is_repeatable else None)
     needed = {str(name) for mark in item.iter_markers("needs") for name in mark.args}
     if unknown := sorted(needed - PROBES.keys()):
         pytest.fail(f"needs: unknown capability {', '.join(unknown)}")

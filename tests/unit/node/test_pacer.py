@@ -195,7 +195,7 @@ async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemo
             async with directory:
                 waits_s.append(trio.current_time() - began_s)
         assert max(waits_s) < 2 * programs * commit_s  # a create and a write of each
-        assert max(waits_s[-50:]) < commit_s
+        assert max(waits_s[10:]) < 3 * commit_s  # later, at most the three changes of a save
 
 
 async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
