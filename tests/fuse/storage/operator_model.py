@@ -94,7 +94,7 @@ class Operator:
         self._host = host
         self._changes = {name: [Change(None, {"database"})] for name in NAMES}
         self._serial = 0
-        self._backup = self._put_back = None
+        self._backup = self._put_back = self._stale_wal = None
         self._old_databases = []
         self._crash_marks = set()
         self._may_leave_out = self._was_c_killed = self._has_lost_journal = False
@@ -250,6 +250,8 @@ class Operator:
         release = host.subject if release == "this" else release
         if release not in SPOOLING or not DATABASE.exists():
             host.free()
+        if release == "C" and content_of(DATABASE) == self._stale_wal:
+            WAL.unlink(missing_ok=True)  # the C daemon would apply it to the backup
         extracted = host.extract(DATABASE) if release == host.subject else None
         if not host.start(release):
             raise ViolationError("start", f"{release} does not start")
@@ -316,6 +318,7 @@ class Operator:
             if self._was_c_killed:  # its WAL names no database
                 WAL.unlink(missing_ok=True)
             shell(f'cp "$1" "$1.copy" && {how} "$1.copy" "$2"', self._backup, DATABASE)
+            self._stale_wal = content_of(DATABASE)
         # A copy from the moment of a crash cannot be told from the crashed database.
         is_exact = how == "restore" or not mark or mark not in self._crash_marks
         if how != "restore":
