@@ -1,5 +1,5 @@
 #!/bin/sh
-# test.sh REASON [VARIABLE=VALUE...]: run `make test` on a copy of this checkout, in a container.
+# test.sh REASON [ARGUMENT...]: run `make test` on a copy of this checkout, in a container. The arguments go to pytest.
 set -eu
 cd "$(dirname "$0")/../.."
 . lab/container/engine.sh
@@ -14,8 +14,8 @@ terminal=
 # shellcheck disable=SC2046  # several options
 container=$("$ENGINE" create $(privileges) $terminal --network none --shm-size 2g --volume /tmp --volume /var/tmp \
     --cap-add IPC_LOCK --cap-add LINUX_IMMUTABLE --cap-add SYS_PTRACE \
-    --env CI --env "PMXCFS_LAB_PATIENCE=${PMXCFS_LAB_PATIENCE:-1}" --env PMXCFS_LAB_CONTAINER=no "$image" \
-    tini -g -- sh -c 'chown -R root: . && ln -s /opt/pmxcfs .venv && exec make -o setup test "$@"' sh "$@")
+    --env CI --env TEST_LIMIT_S --env "PMXCFS_LAB_PATIENCE=${PMXCFS_LAB_PATIENCE:-1}" --env PMXCFS_LAB_CONTAINER=no "$image" \
+    tini -g -- sh -c 'chown -R root: . && ln -s /opt/pmxcfs .venv && exec ci/suite.sh test "$@"' sh "$@")
 trap '"$ENGINE" rm --force --volumes "$container" >/dev/null' EXIT
 trap 'exit 130' HUP INT TERM
 

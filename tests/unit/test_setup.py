@@ -39,7 +39,7 @@ def test_missing_compiler_is_reported():
 
 
 def test_unknown_provider_is_refused_before_anything_is_installed(tmp_path):
-
+    (tmp_path / "lab").symlink_to(ROOT / "lab")
     command = ["make", "-f", ROOT / "Makefile", "lab-up", "PROVIDER=podman"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert 'There is no provider "podman"' in done.stderr

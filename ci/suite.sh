@@ -1,0 +1,185 @@
+#!/usr/bin/env bash
+# suite.sh TARGET [ARGUMENT...]: run the tests of a make target, after its setup. The arguments go to pytest.
+#
+# `make help-all` describes each target with its variables, which come from the environment.
+# tests/tiers.py says which tests have which tier.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+readonly TARGET=${1:-} BIN=$PWD/.venv/bin LIMIT_S=${TEST_LIMIT_S:-2400}
+readonly ARGUMENTS=("${@:2}") UP_TO_CI=('--tier=quick,ci' -m 'not machines')
+readonly SLOWEST=(${CI:+--durations=25 --durations-min=1})
+readonly WITHOUT_LAB=(tests/{unit,property,golden,sim,fuse,cluster})
+
+has_arguments() { [ ${#ARGUMENTS[@]} != 0 ]; }
+
+# pytest CAPABILITIES WORD...: a test fails instead of being skipped if it lacks one of these capabilities.
+pytest() { "$BIN/pytest" --require="$1" "${SLOWEST[@]}" "${@:2}" "${ARGUMENTS[@]}"; }
+
+# The same with a Docker engine. The tests use no registry.
+pytest_with_engine() {
+    ci/docker.sh run sh -c 'lab/base-image.sh >/dev/null && exec "$@"' sh \
+        "$BIN/pytest" --require="$1" "${SLOWEST[@]}" "${@:2}" "${ARGUMENTS[@]}"
+}
+
+# in_parallel WORKERS DISTRIBUTION COMMAND...: run a pytest within the time limit. With arguments it has a single worker.
+in_parallel() {
+    local workers=() status=0
+    has_arguments || workers=(-n "$1" --dist "$2")
+    # The hash seed fixes the order of sets, so that each run of a test is the same.
+    PYTHONHASHSEED=0 timeout --foreground --kill-after=20 "$LIMIT_S" "${@:3}" "${workers[@]}" "${SLOWEST[@]}" \
+        --require=root,fuse,corosync,rrdcached "${ARGUMENTS[@]}" || status=$?
+    [ $status != 124 ] || echo "make $TARGET: not finished within $LIMIT_S s"
+    return $status
+}
+
+# `make test-all ARGS=...` has two parts, and the arguments may choose no test of one of them.
+may_choose_none() { "$@" || { [ $? = 5 ] && has_arguments; }; }
+
+want_machines() { ci/want.sh --packages mmdebstrap debian-archive-keyring openssh-client; }
+want_bare_machines() { ci/want.sh --packages mmdebstrap debian-archive-keyring slirp4netns; }
+
+# --- In CI -------------------------------------------------------------------------------------------
+
+# One worker for the mounts and one for the clusters, which both wait much of the time, and one for the rest.
+suite_test() {
+    local tiers=(--tier=quick)
+    if has_arguments; then tiers=("${UP_TO_CI[@]}"); fi
+    in_parallel 3 loadgroup "$BIN/pytest" "${tiers[@]}" "${WITHOUT_LAB[@]}" tests/e2e
+}
+
+suite_test-slow() {
+    may_choose_none in_parallel 3 loadgroup "$BIN/pytest" --tier=ci "${WITHOUT_LAB[@]}"
+}
+
+# The daemon is compiled, as it is in the packages. The tests of a file share their labs.
+suite_e2e-compiled() {
+    PYTHONSAFEPATH=1 may_choose_none in_parallel 2 loadfile build/compiled/bin/python -m pytest -o pythonpath= \
+        --tier=ci -m 'not machines' tests/e2e
+}
+
+# One VM for each FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
+suite_test-kernels() {
+    local kernel bindings tests=(
+        tests/e2e/consistency/test_turns.py
+        tests/fuse/*/test_{bindings,conformance_*,directories,files,killed_callers,modes}.py
+        tests/fuse/*/test_{other_nodes,page_cache,refusals,soak,status_files,unmounting}.py
+    )
+    read -ra bindings <<<"${BINDINGS:-pyfuse3 lowlevel}"
+    "$BIN/python" -m compileall -q pmxcfs lab/pmxcfs_lab
+    "$BIN/pytest" -q --collect-only "${tests[@]}" >/dev/null
+    for kernel in ${KERNELS:-uml-6.1 uml-6.12 uml-newest}; do
+        printf '%s\n' "${bindings[@]/pyfuse3/not lowlevel}" | xargs -P 2 -I CHOICE \
+            ci/kernels.sh "$kernel" env TURNS="${TURNS:-20}" "$BIN/pytest" -q --require=root,fuse,corosync \
+            --tier=quick --both-bindings -k CHOICE "${SLOWEST[@]}" "${tests[@]}" "${ARGUMENTS[@]}"
+    done
+}
+
+suite_e2e-machines() {
+    want_machines
+    env -C examples/ansible "$BIN/pytest" -p no:cacheprovider --pmxcfs-evidence="$PWD/build/evidence"
+    pytest root,fuse,corosync --tier=ci -m machines tests/e2e
+}
+
+suite_deb-test-quick() {
+    want_machines
+    pytest root,fuse -v --tier=ci tests/package --release "${RELEASE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}"
+}
+
+suite_bare-test-quick() {
+    want_bare_machines
+    RELEASE=${RELEASE:-bookworm} pytest root,fuse -v --tier=ci tests/bare
+}
+
+suite_e2e-containers() {
+    PROVIDER=docker pytest_with_engine root,fuse,corosync "${UP_TO_CI[@]}" \
+        tests/e2e/replication/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins} \
+        tests/e2e/lab/test_{lab,provider_contract}.py tests/containers
+}
+
+suite_vagrant-validate() {
+    ci/want.sh vagrant vagrant
+    for nodes in 3 4 5; do
+        env -C lab NODES=$nodes VAGRANT_CHECKPOINT_DISABLE=1 vagrant validate --ignore-provider
+    done
+}
+
+# --- Long integration tests --------------------------------------------------------------------------
+
+suite_e2e() {
+    if [ "${PROVIDER:-}" = docker ]; then
+        pytest_with_engine root,fuse,corosync tests/e2e
+    else
+        ci/want.sh qemu-system-x86_64 qemu-system-x86
+        ci/want.sh iptables iptables
+        ci/want.sh ping iputils-ping
+        pytest root,fuse,corosync tests/e2e
+    fi
+}
+
+suite_test-pve() {
+    want_machines
+    pytest root,fuse,corosync -v tests/pve
+}
+
+suite_deb-test() {
+    want_machines
+    ci/want.sh lintian lintian
+    pytest root,fuse -s tests/package ${RELEASE:+--release "$RELEASE"}
+}
+
+suite_bare-test() {
+    want_bare_machines
+    pytest_with_engine root,fuse -v tests/bare
+}
+
+suite_container-test() {
+    want_bare_machines
+    ci/want.sh npm npm
+    pytest_with_engine root,fuse -v tests/containers
+}
+
+suite_vagrant-test() {
+    ci/libvirt.sh "$BIN/pytest" -v --require=root,libvirt --pmxcfs-provider=vagrant tests/vagrant "${ARGUMENTS[@]}"
+    has_arguments || PROVIDER=vagrant ci/libvirt.sh "$BIN/pytest" -v --require=root,fuse,corosync --timeout=0 \
+        tests/e2e/lab/test_provider_contract.py
+}
+
+suite_diagnosis() {
+    pytest root,fuse,corosync tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py
+}
+
+suite_staleness() {
+    TURNS=${TURNS:-2000} SEED=${SEED:-} STALENESS_READS=${READS:-200000} \
+        pytest root,fuse,corosync -s tests/e2e/consistency/test_{turns,staleness}.py
+}
+
+# --- Randomized tests --------------------------------------------------------------------------------
+
+suite_races() { ROUNDS=${ROUNDS:-2000} pytest root,fuse,corosync --timeout=0 tests/{fuse,e2e}/consistency/test_races.py; }
+
+suite_sim() {
+    local module
+    for module in soak restarts durable_soak status_soak; do
+        "$BIN/python" -m tests.sim.$module ${SEED:+--seed "$SEED"} ${STEPS:+--steps "$STEPS"} ${NODES:+--nodes "$NODES"}
+    done
+    for module in disk_soak live_soak; do "$BIN/python" -m tests.sim.$module ${SEED:+--seed "$SEED"}; done
+}
+
+suite_sim-programs() {
+    "$BIN/python" -m tests.sim.soak --world-steps 50 --steps $((50 * ${EXAMPLES:-200})) ${SEED:+--seed "$SEED"}
+}
+
+# The arguments name bugs.
+suite_run-selftest() {
+    local bug bugs
+    bugs=${ARGUMENTS[*]:-$("$BIN/python" -m pmxcfs_lab.runs.planted)}
+    for bug in $bugs; do
+        "$BIN/pmxcfs-lab" run --seed 1 --plant "$bug" || { echo "not found: $bug"; exit 1; }
+    done
+}
+
+if ! declare -F "suite_$TARGET" >/dev/null; then
+    echo "usage: ci/suite.sh $(compgen -A function suite_ | sed 's/^suite_//' | paste -sd '|') [ARGUMENT...]" >&2
+    exit 2
+fi
+"suite_$TARGET"

@@ -1,0 +1,46 @@
+#!/bin/sh
+# targets.sh up | down | setup | provider: the Makefile's targets lab-up and so on. Their variables come from the environment.
+#
+# This keeps to POSIX sh, for hosts that only have a container engine.
+set -eu
+cd "$(dirname "$0")/.."
+
+is_native() { ! lab/container/needed.sh lab >/dev/null; }
+is_on() { [ "$1" = 1 ] || [ "$1" = on ]; }
+lab() { ./pmxcfs-lab --lab "${LAB:-lab}" "$@"; }
+fail() { echo "$1" >&2; exit 1; }
+
+# Runs before the setup, so that a mistake is reported at once.
+provider() {
+    case ${PROVIDER:-} in
+    '') ;;
+    vagrant) command -v vagrant >/dev/null || fail 'Vagrant is not installed: see docs/vagrant.md.' ;;
+    *) grep -rqE "^    name(: .*)? = \"$PROVIDER\"" lab/pmxcfs_lab/providers ||
+        fail "There is no provider \"$PROVIDER\": docs/lab.md lists the providers, and docs/containers.md explains Podman." ;;
+    esac
+}
+
+setup() { if is_native; then ci/setup.sh lab; fi; }
+
+up() {
+    qdevice=
+    if is_on "${QDEVICE:-}"; then qdevice=--qdevice; fi
+    if is_native; then lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice"; fi
+    [ -n "${FILE:-}${NODES:-}" ] || set -- --nodes 3
+    if is_on "${CRYPTO:-}"; then set -- "$@" --crypto; fi
+    if is_on "${SWITCH:-}"; then set -- "$@" --switch; fi
+    if is_on "${DISK:-}"; then set -- "$@" --disk; fi
+    if is_on "${FOLDERS:-}"; then set -- "$@" --folders; fi
+    lab up "$@" $qdevice ${FILE:+"--file=$FILE"} ${NODES:+"--nodes=$NODES"} ${TOKEN:+"--token=$TOKEN"} \
+        ${LINKS:+"--links=$LINKS"} ${IMAGE:+"--image=$IMAGE"}
+}
+
+down() {
+    lab down
+    if is_native; then ci/docker.sh stop; fi
+}
+
+case ${1:-} in
+up | down | setup | provider) "$1" ;;
+*) fail 'usage: lab/targets.sh up | down | setup | provider' ;;
+esac
