@@ -74,7 +74,7 @@ deb: ## build the Debian packages pmxcfs and pmxcfs-tools of the last commit in 
 	@packaging/build-deb.sh $(RELEASE)
 
 release-check: ## run all suites that a release must pass, in two and a half hours; it can be stopped and resumed: OUTSIDE=folder, ARGS=--help
-	@exec python3 ci/release_check.py $(ARGS)
+	@exec python3 -B ci/release_check.py $(ARGS)
 
 help: ## show the everyday targets
 	@ci/help.sh 1

@@ -29,11 +29,15 @@ ACCEPTED = {"ffbc2992": ["standalone: read .version, µs"]}
 """The losses against a release that were the price of a repair. docs/performance.md says why."""
 
 BUILD = """
-mkdir -p "$2"
-git archive "$1" | tar -xC "$2"
+[ -d "$2/.git" ] || { rm -rf "$2"; git clone --quiet --shared --no-checkout . "$2"; }
+git -C "$2" checkout --quiet "$1"
+mkdir -p "$2/build" "$2/.git/info"
+echo .venv >"$2/.git/info/exclude"
 ln -sfn "$PWD/.venv" "$2/.venv"
+ln -sfn "$PWD/build/deb/${1:0:7}" "$2/build/deb"
 "$2/ci/compile.sh"
 """
+"""Compiles the commit $1 in the folder $2, or takes the wheel that ``make deb-test`` has built."""
 
 
 def losses(table: Table, accepted: Collection[str] = ()) -> list[str]:

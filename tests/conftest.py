@@ -20,9 +20,10 @@ import pytest
 import trio
 
 from tests import tiers
-from tests.support import repetition, time_limits
+from tests.support import pairwise, repetition, time_limits
 from tests.support.cgroups import parent_of_limits
 from tests.support.passed_tests import PassedTests
+from tests.support.progress import Progress
 from tests.support.seeding import SEED, configure_hypothesis
 
 configure_hypothesis()
@@ -130,6 +131,7 @@ PROBES = {
 
 
 def pytest_addoption(parser, pluginmanager):
+    pluginmanager.register(pairwise)
     pluginmanager.register(repetition)
     tiers.add_options(parser)
     parser.addoption(
@@ -146,10 +148,12 @@ def pytest_configure(config):
     config.pluginmanager.register(tiers)
     if record := os.environ.pop("PMXCFS_PASSED_TESTS", None):  # not for a pytest that a test runs
         config.pluginmanager.register(PassedTests(Path(record), config.rootpath))
+        config.pluginmanager.register(Progress(config))
     config.addinivalue_line(
         "markers", f"needs(*names): skip without these capabilities ({', '.join(PROBES)})"
     )
     config.addinivalue_line("markers", "unmounts: a test that unmounts a daemon from outside")
+    config.addinivalue_line("markers", "in_sequence: needs the state that the test before has left")
     required = frozenset(filter(None, config.getoption("--require").split(",")))
     if unknown := sorted(required - PROBES.keys()):
         raise pytest.UsageError(f"--require: unknown capability {', '.join(unknown)}")

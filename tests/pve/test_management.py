@@ -66,8 +66,9 @@ class Cluster:
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param(name, marks=[pytest.mark.needs("reference")] if theirs else [])
-        for name, theirs in CLUSTERS.items()
+        "ours",
+        pytest.param("mixed", marks=pytest.mark.needs("reference")),
+        pytest.param("theirs", marks=[pytest.mark.needs("reference"), pytest.mark.tier("full")]),
     ],
 )
 def cluster(request):

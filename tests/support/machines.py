@@ -5,7 +5,7 @@ import secrets
 import shutil
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE, eventually
@@ -106,6 +106,7 @@ def package_for(release, revision="", *, is_compiled=True):
             environment |= {"OUT": str(BUILT / revision / "uncompiled"), "PMXCFS_MYPYC": ""}
             environment["DPKG_DEB_COMPRESSOR_LEVEL"] = "0"
             environment |= {"CFLAGS": "-O0 -g0", "PIP_NO_CACHE_DIR": "1"}  # mainly for pyfuse3
+        _share_build_roots(Path(environment["OUT"]))
         if not sources.exists():
             clone = ["git", "clone", "--quiet", "--shared", "--no-checkout", REPOSITORY, sources]
             subprocess.run(clone, check=True)
@@ -120,6 +121,14 @@ def package_for(release, revision="", *, is_compiled=True):
     )
     assert ended.returncode == 0, ended.stdout[-2000:]
     return Path(ended.stdout.split()[-1])
+
+
+def _share_build_roots(folder):
+    """Offer our chroots' archives to another build. Their names have a hash of their packages."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for archive in BUILT.glob("*-build-*.tar"):
+        with suppress(FileExistsError):
+            (folder / archive.name).hardlink_to(archive)
 
 
 def tools_beside(package):

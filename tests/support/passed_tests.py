@@ -1,7 +1,8 @@
 """A pytest plugin that lets ``make release-check`` resume a long suite between two tests.
 
 It records each test that passes, with a hash of the files that the test can depend on. A later run
-deselects the test while that hash is the same.
+deselects the test while that hash is the same. It also records failures, so that the later run can
+name the tests that it repeats.
 """
 
 import hashlib
@@ -40,6 +41,12 @@ def can_affect(path, module):
     return is_shared and not path.name.startswith("test_")
 
 
+def unit_of(item):
+    """Return what is only repeated as a whole: a test, or a sequence with the same parameters."""
+    is_in_sequence = item.get_closest_marker("in_sequence")
+    return (item.path, item.name.partition("[")[2]) if is_in_sequence else item
+
+
 class PassedTests:
     def __init__(self, record, checkout):
         self._record, self._checkout = record, checkout
@@ -48,6 +55,7 @@ class PassedTests:
         self._hashes = {}
         self._passed_call = None
         self._earlier_count = 0
+        self._repeated = []
 
     def _line_for(self, test_id):
         module = PurePath(test_id.partition("::")[0])
@@ -59,24 +67,32 @@ class PassedTests:
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config, items):
         recorded = set(self._record.read_text().splitlines()) if self._record.exists() else set()
-        passed = [item for item in items if self._line_for(item.nodeid) in recorded]
+        lines = {item: self._line_for(item.nodeid) for item in items}
+        self._repeated = [item.nodeid for item in items if f"failed {lines[item]}" in recorded]
+        due = {unit_of(item) for item in items if lines[item] not in recorded}
+        passed = [item for item in items if unit_of(item) not in due]
         config.hook.pytest_deselected(items=passed)
         items[:] = [item for item in items if item not in passed]
         self._earlier_count = len(passed)
 
     def pytest_terminal_summary(self, terminalreporter):
         terminalreporter.write_line(f"Passed in earlier runs: {self._earlier_count}")
+        for test_id in self._repeated:
+            terminalreporter.write_line(f"Repeated: {test_id}")
 
     def pytest_runtest_logreport(self, report):
         if report.when == "call" and report.passed:
             self._passed_call = report.nodeid
         has_passed = report.when == "teardown" and report.passed
-        if has_passed and report.nodeid == self._passed_call and self._is_checkout_unchanged():
-            with self._record.open("a") as file:
-                print(self._line_for(report.nodeid), file=file)
+        if report.failed:
+            self._append(f"failed {self._line_for(report.nodeid)}")
+        elif has_passed and report.nodeid == self._passed_call:
+            self._append(self._line_for(report.nodeid))
 
-    def _is_checkout_unchanged(self):
-        return self._commit is not None and clean_commit(self._checkout) == self._commit
+    def _append(self, line):
+        if self._commit is not None and clean_commit(self._checkout) == self._commit:
+            with self._record.open("a") as file:
+                print(line, file=file)
 
     def pytest_sessionfinish(self, session, exitstatus):
         if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._earlier_count:

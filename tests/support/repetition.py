@@ -21,7 +21,7 @@ TIMEOUTS = (
     *(WaitTimeoutError, LabTimeoutError, subprocess.TimeoutExpired, TimeoutError),
     *(trio.TooSlowError, trio.Cancelled),
 )
-REAL_PROGRAMS = re.compile(r"tests/(fuse|cluster|e2e|package|report|site)/")
+REAL_PROGRAMS = re.compile(r"tests/(fuse|cluster|e2e|package|pve|containers|report|site)/")
 MODELS = re.compile(r"(races|turns|model|soak)\.py::")
 FUNCTIONS_MAX = 3
 

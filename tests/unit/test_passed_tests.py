@@ -1,6 +1,7 @@
 """Resuming a suite, with the real pytest and git in a small checkout."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -71,6 +72,22 @@ def test_only_a_test_that_has_passed_on_the_commit_is_not_repeated(checkout, act
     assert run(checkout, **actions)[1] == ["test_a", "test_b"]
     (checkout / "edited").unlink(missing_ok=True)
     assert run(checkout) == (0, ["test_b"])
+
+
+def test_a_test_that_has_failed_is_named_by_all_later_runs(checkout, capfd):
+    run(checkout, test_b="assert False")
+    assert "Repeated" not in capfd.readouterr().out
+    for _ in range(2):
+        run(checkout)
+        repeated = re.findall("Repeated: (.*)", capfd.readouterr().out)
+        assert repeated == ["tests/e2e/test_b.py::test_b"]
+
+
+def test_a_sequence_is_repeated_from_its_beginning(checkout):
+    addition = MODULE.replace("NAME", "c") + "pytestmark = pytest.mark.in_sequence"
+    commit(checkout, {"tests/e2e/test_b.py": addition})
+    run(checkout, test_c="assert False")
+    assert run(checkout) == (0, ["test_b", "test_c"])
 
 
 def test_a_change_repeats_the_tests_that_it_can_affect(checkout):

@@ -14,14 +14,16 @@ import pytest
 from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[2]
-SUITES = list(runpy.run_path(str(REPOSITORY / "ci/release_check.py"))["SUITES"])
+PLAN = runpy.run_path(str(REPOSITORY / "ci/release_suites.py"))
+SUITES = sorted(PLAN["SUITES"])
 PARTS = (
     "pmxcfs perl/auto/PVE/IPCC/IPCC.so packages/bookworm collection/galaxy.yml image/etc "
     "ha-image/etc"
 )
 SUITE = """#!/bin/sh
-echo "${1:-ci}" >>build/ran
-[ "${1:-ci}" != "$TARGET" ] || eval "$ACTION"
+suite=$(basename "$(readlink /proc/$$/fd/1)" .log | sed 's/-[0-9]*$//')
+echo "$suite" >>build/ran
+[ "$suite" != "$TARGET" ] || eval "$ACTION"
 """
 
 pytestmark = [pytest.mark.needs("root"), pytest.mark.tier("ci")]
@@ -33,7 +35,8 @@ class Checkout:
         files = {"bin/make": SUITE, "bin/micromamba": "", ".ci/run": SUITE, ".gitignore": "build"}
         files["bin/perl"] = '#!/bin/sh\n[ "$TARGET" != perl ]\n'
         files |= {
-            name: (REPOSITORY / name).read_text() for name in ("Makefile", "ci/release_check.py")
+            name: (REPOSITORY / name).read_text()
+            for name in ("Makefile", "ci/release_check.py", "ci/release_suites.py")
         }
         files |= {f"../outside/{name}": "" for name in PARTS.split()} | {"build/ran": ""}
         self.folder.mkdir()
@@ -68,7 +71,7 @@ class Checkout:
 
     @property
     def ran(self):
-        return (self.folder / "build/ran").read_text().split()
+        return sorted((self.folder / "build/ran").read_text().split())
 
 
 @pytest.fixture
@@ -78,7 +81,8 @@ def checkout(tmp_path):
 
 def test_every_suite_is_a_make_target():
     targets = re.findall(r"^([a-z0-9-]+):", (REPOSITORY / "Makefile").read_text(), re.M)
-    assert set(SUITES) - set(targets) == {"ci"}
+    commands = "\n".join(suite.command for suite in PLAN["SUITES"].values())
+    assert set() < set(re.findall(r"make (\S+)", commands)) <= set(targets)
 
 
 def test_all_suites_run_once_for_each_content(checkout):
@@ -100,6 +104,35 @@ def test_a_failed_suite_does_not_stop_the_others_and_runs_again(checkout):
     assert re.search(r"^sim +failed .*sim\.log$", checkout.output, re.M)
     assert checkout.check()
     assert checkout.ran == ["sim"]
+    assert re.search(r"^sim +passed +0 +2$", checkout.output, re.M)
+
+
+@pytest.mark.parametrize(("again", "outcome"), [("exit 0", "passed"), (":", "failed")])
+def test_failures_that_load_explains_are_repeated_once_and_shown(checkout, again, outcome):
+    action = (
+        f"mkdir build/once || {{ echo Repeated: tests/a.py::test_b; {again}; }}; "
+        'touch "$PMXCFS_REPEATABLE"; false'
+    )
+    assert checkout.check(target="e2e", action=action) == (outcome == "passed")
+    assert checkout.ran == sorted([*SUITES, "e2e"])
+    row = rf"^e2e +{outcome} +0 +2.*\n +repeated tests/a.py::test_b$"
+    assert re.search(row, checkout.output, re.M)
+
+
+def test_a_test_that_ci_has_repeated_is_shown(checkout):
+    assert checkout.check(target="ci", action="echo 'ci: FLAKY:  tests/a.py::test_b'")
+    assert re.search(r"^ci +passed.*\n +repeated tests/a.py::test_b$", checkout.output, re.M)
+
+
+def test_lanes_run_side_by_side_but_not_beside_the_benchmark(checkout):
+    action = "until grep -qx deb-test build/ran; do sleep 0.1; done; ! grep bench build/ran"
+    assert checkout.check(target="e2e", action=action)
+
+
+def test_everything_has_results_of_its_own_and_leaves_no_test_out(checkout):
+    assert checkout.check(target="deb-test", action='echo "$2" | grep -e --pairwise')
+    assert checkout.check("ARGS=--everything", target="deb-test", action="[ $# = 1 ]")
+    assert checkout.ran == SUITES
 
 
 def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
@@ -114,7 +147,7 @@ def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
 
 def test_perl_modules_that_do_not_load_count_as_missing(checkout):
     assert not checkout.check(target="perl")
-    assert checkout.output.splitlines()[1].endswith("cannot load: for ci, bench-check, test-pve")
+    assert checkout.output.splitlines()[1].endswith("cannot load: for ci, test-pve, bench-check")
 
 
 def test_a_mistyped_folder_is_refused(checkout):
@@ -157,7 +190,7 @@ def test_a_suite_during_which_the_code_changed_does_not_count(checkout):
     assert not checkout.check(target="sim", action="touch new")
     (checkout.folder / "new").unlink()
     assert checkout.check()
-    assert checkout.ran == SUITES[SUITES.index("sim") :]
+    assert {"ci", "sim"} & set(checkout.ran) == {"sim"}
 
 
 def test_an_interrupted_check_ends_its_suite_and_resumes_there(checkout):
@@ -169,7 +202,7 @@ def test_an_interrupted_check_ends_its_suite_and_resumes_there(checkout):
         assert "resumes" in process.communicate()[0]
     assert not Path("/proc", pid_file.read_text().strip()).exists()
     assert checkout.check()
-    assert checkout.ran == SUITES[SUITES.index("e2e") :]
+    assert {"ci", "e2e"} & set(checkout.ran) == {"e2e"}
 
 
 def test_help_is_short_and_help_all_lists_every_target():

@@ -1,0 +1,143 @@
+"""The suites of the release check: what each needs, how much of it runs, and when."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Need:
+    """Something that a suite cannot install by itself."""
+
+    description: str
+    is_met: Callable[[], bool]
+
+
+def outside(variable: str, name: str, content: str = "") -> Need:
+    """Return the need for a part that the Makefile finds in the folder ``OUTSIDE``."""
+
+    def is_met() -> bool:
+        value = os.environ.get(variable)
+        return bool(value) and (not content or Path(value, content).exists())
+
+    return Need(f"OUTSIDE/{name}, or {variable}", is_met)
+
+
+PERL_PROBE = "use PVE::CLI::qm; use PVE::CLI::pvecm; use PVE::CLI::ha_manager; use PVE::Jobs"
+
+
+@cache
+def perl_modules_load() -> bool:
+    """Return whether this machine has all that Proxmox's modules use. Their absence is ``PERL``."""
+    command = ["perl", "-I", os.environ.get("PVE_PERL_LIB", ""), "-e", PERL_PROBE]
+    return not PERL.is_met() or subprocess.call(command, stderr=subprocess.DEVNULL) == 0
+
+
+ROOT = Need("root", lambda: os.geteuid() == 0)
+ACTIONLINT = Need(
+    "actionlint, or micromamba to fetch it",
+    lambda: any(map(shutil.which, ("actionlint", "micromamba"))),
+)
+MICROMAMBA = Need("micromamba, to fetch other Pythons", lambda: bool(shutil.which("micromamba")))
+C_DAEMON = outside("PMXCFS_REFERENCE", "pmxcfs", ".")
+PERL = outside("PVE_PERL_LIB", "perl", "auto/PVE/IPCC/IPCC.so")
+PERL_DEPENDENCIES = Need(
+    f"the module that `perl -I OUTSIDE/perl -e '{PERL_PROBE}'` cannot load", perl_modules_load
+)
+PACKAGES = outside("PVE_PACKAGES", "packages", "bookworm")
+COLLECTION = outside("PVE_COLLECTION", "collection", "galaxy.yml")
+IMAGE = outside("PVE_IMAGE", "image")  # the variable may name an image of the lab's store
+HA_IMAGE = outside("PVE_HA_IMAGE", "ha-image")
+
+
+@dataclass(frozen=True)
+class Suite:
+    """A row of the check's table.
+
+    Attributes:
+        command: without quoting. It takes make's variables as further arguments.
+        always: the variables for a suite that is only a part of its make target.
+        shorter: further variables, unless everything runs. They are appended to ``always``.
+        is_resumable: it is a single run of pytest, so that a test's name identifies its result.
+    """
+
+    command: str
+    needs: tuple[Need, ...] = (ROOT,)
+    always: Mapping[str, str] = field(default_factory=dict)
+    shorter: Mapping[str, str] = field(default_factory=dict)
+    is_resumable: bool = False
+
+    def argv(self, *, is_whole: bool) -> list[str]:
+        """Return the command with its variables."""
+        variables = dict(self.always)
+        if not is_whole:
+            for name, value in self.shorter.items():
+                variables[name] = f"{variables.get(name, '')} {value}".strip()
+        return [*self.command.split(), *map("=".join, variables.items())]
+
+    def missing(self) -> list[str]:
+        """Return the descriptions of the needs that this machine does not meet."""
+        return [need.description for need in self.needs if not need.is_met()]
+
+
+WITH_C = (ROOT, C_DAEMON)
+WITH_PERL = (PERL, PERL_DEPENDENCIES)
+BEYOND_CI = {"ARGS": "--pairwise --tier=release"}
+IN_OTHER_SETTINGS = "--pairwise --tier=quick,ci,release"
+"""For the suites that also run CI's tests, on another Debian or beside the C daemon."""
+
+PRIVATE_MOUNTS = "unshare --mount"
+"""A lab that starts in another lane would keep alive the mounts that a suite unmounts."""
+
+SUITES = {
+    "lint-workflows": Suite("make lint-workflows", (ACTIONLINT,)),
+    "ci": Suite(".ci/run", (*WITH_C, *WITH_PERL, PACKAGES)),
+    "e2e": Suite("make e2e", WITH_C, {"ARGS": "-k 'not diagnosis'"}, BEYOND_CI, is_resumable=True),
+    "e2e-diagnosis": Suite(
+        "make e2e", WITH_C, {"ARGS": "-k diagnosis"}, BEYOND_CI, is_resumable=True
+    ),
+    # Its tests without a layout run in "ci" and "e2e".
+    "mixed": Suite(
+        "make mixed", WITH_C, shorter={"ARGS": f"{IN_OTHER_SETTINGS} -k theirs_"}, is_resumable=True
+    ),
+    "deb-test": Suite(
+        "make deb-test", (*WITH_C, PACKAGES), shorter={"ARGS": IN_OTHER_SETTINGS}, is_resumable=True
+    ),
+    "test-pve": Suite(
+        "make test-pve",
+        (*WITH_C, *WITH_PERL, IMAGE, COLLECTION, HA_IMAGE),
+        shorter=BEYOND_CI,
+        is_resumable=True,
+    ),
+    "container-test": Suite("make container-test", shorter=BEYOND_CI, is_resumable=True),
+    "sim": Suite("make sim", (), shorter={"STEPS": "20000"}),
+    "operator-model": Suite("make operator-model", WITH_C, shorter={"ROUNDS": "15"}),
+    # CI has Python 3.11, and the package for Debian 13 has 3.13.
+    "test-versions": Suite(
+        f"{PRIVATE_MOUNTS} make test-versions",
+        (ROOT, MICROMAMBA),
+        shorter={"VERSIONS": "3.14 lowest"},
+    ),
+    # CI has pyfuse3 under Linux 6.1.
+    "test-kernels": Suite("make test-kernels BINDINGS=pyfuse3", shorter={"KERNELS": "uml-newest"}),
+    "test-lowlevel": Suite("make test-kernels BINDINGS=lowlevel", shorter={"KERNELS": "uml-6.12"}),
+    "test-zfs": Suite("make test-zfs", shorter={"PARTS": "reset pools"}),
+    "vagrant-test": Suite("make vagrant-test", shorter=BEYOND_CI),
+    "bench-check": Suite("make bench-check", (ROOT, *WITH_PERL)),
+}
+
+STAGES = (
+    [["lint-workflows", "ci"]],  # builds the package and the images that the others use
+    [
+        ["e2e", "container-test"],  # e2e checks the host's network, which Docker changes
+        ["e2e-diagnosis", "mixed", "operator-model", "test-versions", "sim"],
+        ["deb-test", "vagrant-test"],
+        ["test-pve", "test-kernels", "test-lowlevel", "test-zfs"],
+    ],
+    [["bench-check"]],  # needs an idle machine
+)
+"""The stages run in this order. The lanes of a stage run side by side, since labs mostly wait."""
