@@ -5,6 +5,25 @@ checksums. The first releases had another format of ``config.db-redo``, and
 ``config.db-base`` with checksums of ``config.db``, which reveal whether that was replaced.
 
 These formats can no longer change, so this module shares no code with the present spool.
+
+The journal has two halves of 8 MiB, which were filled alternately. The mark is the number of the
+first half that the database lacks. Each half begins with a header:
+
+======  =====  ======================================================================
+offset  bytes  what
+======  =====  ======================================================================
+0       8      ``pmxjrnl1``
+8       4      number of the half, one more than that of the previous half
+12      4      checksum of the last record of the previous half
+16      8      not 0 once ``config.db`` has everything before this half on disk
+24      8      the writer: a random id for each run of the daemon; zeros before 0.4.0
+32      16     ignored
+48      4      CRC-32 of the header
+======  =====  ======================================================================
+
+Its records are the spool's messages. Each CRC continues the previous one, and the first the half's
+number. 0.3.0's ``config.db-spool`` begins with ``pmxspol1`` and the kernel's boot id, has no CRCs,
+and is read until the next reboot.
 """
 
 import struct
@@ -33,7 +52,6 @@ _RECORD = struct.Struct("<IQ5I")
 _CHECKED_RECORD = struct.Struct("<IQ6I")
 _HALF_BYTES = 8 * 1024 * 1024
 _HALF = struct.Struct("<8sIIQ8s16xI")
-"""Source: docs/protocol/filesystem.md, "Logs of earlier releases"."""
 
 Messages = list[AppliedMessage]
 

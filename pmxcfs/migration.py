@@ -2,6 +2,14 @@
 
 Such a log is replayed if the marks and the root show that the database's last writer wrote it.
 
+Of the logs that meet these conditions, the one that reaches furthest is replayed:
+
+- It has the database's mark. In the redo log that is the number of the last half, or also of the
+  previous one, unless the last says at offset 16 that the database has caught up.
+- Each record matches the root exactly, as the previous one leaves it.
+- If the redo log has the mark too, a spool must not contradict its messages. If the mark is not the
+  spool's first, both must also have the same writer.
+
 Source: docs/protocol/filesystem.md, "Logs of earlier releases".
 """
 

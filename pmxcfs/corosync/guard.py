@@ -6,6 +6,9 @@ member that never answers, and the next synchronisation would stop every node.
 
 The daemon starts the guard as ``python -m pmxcfs.corosync.guard CHANNEL PID``, and sends it a
 duplicate of each group's socket. When the daemon dies, the guard shuts them down and exits.
+
+It moves itself to the root cgroup, so that it survives ``systemctl kill``. When the daemon's own
+descriptors close, the kernel kills the guard, and wakes any other stopped child.
 """
 
 # ruff: noqa: PTH123 - pathlib would add to the memory of this process

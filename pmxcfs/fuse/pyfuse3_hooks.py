@@ -4,6 +4,9 @@ pyfuse3 cannot choose its reply to INIT, and with libfuse's defaults a truncatio
 appends. It also omits the caller and the flags of a write. So our C extension defines two functions
 of libfuse itself, and calls the real ones (symbol interposition). That relies on libfuse's public
 interface only. Import pyfuse3 from here: the dynamic linker binds its calls at the first import.
+
+The hooks also free a buffer that pyfuse3 leaks when the kernel withdraws a request. The daemon
+refuses to start if they are bypassed.
 """
 
 import ctypes

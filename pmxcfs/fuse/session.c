@@ -11,7 +11,18 @@
 enum { PMXCFS_INTERFACE = 14 };  /* see mount.py */
 
 /* Choose the reply to INIT. The defaults differ between versions of libfuse, so none is used.
-   docs/protocol/system-calls.md, "Terms with the kernel", gives the reason for each choice. */
+   A test compares all its bytes, with libfuse 3.14 and 3.17. None of this needs fusectl.
+
+   - No ATOMIC_O_TRUNC: the kernel then truncates under its inode lock, which appends take too.
+   - No READDIRPLUS: a listing creates no inodes.
+   - No ASYNC_DIO: a program cannot queue many direct reads at once.
+   - AUTO_INVAL_DATA: a new mtime drops the cached pages of an open file.
+   - ASYNC_READ and CACHE_SYMLINKS save requests and waits.
+   - PARALLEL_DIROPS: libfuse 3.14 cannot send it. Lookups in one directory then take turns, but
+     none of them waits for the cluster.
+   - max_write: a whole file fits into one change. Requests are never spliced.
+   - max_background: requests are served in order of arrival. With the default of 12, busy readers'
+     closes would pile up, and delay all readahead. */
 static void on_init(void *userdata, struct fuse_conn_info *connection)
 {
     connection->want = connection->capable & (FUSE_CAP_ASYNC_READ | FUSE_CAP_AUTO_INVAL_DATA |

@@ -1,4 +1,8 @@
-"""Looks up the author of a change in /proc: the program, the login and the session."""
+"""Looks up the author of a change in /proc: the program, the login and the session.
+
+Only a program's name is recorded, since passwords are passed both as options and as positional
+arguments. The tools of Proxmox VE are known well enough to record their first arguments.
+"""
 
 import pwd
 import re

@@ -1,5 +1,7 @@
 """Sends and receives the corosync messages that say which program and user made each change.
 
+The C daemon's messages have no field for an author, so these have a separate process group.
+
 Source: docs/protocol/history.md, "Authors".
 """
 

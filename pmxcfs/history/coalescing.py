@@ -3,6 +3,9 @@
 All writes that belong to one save of a file form one step. Writing a temporary file and renaming it
 over its target is one step too. Changes to locks and to HA status files are left out, since they
 are so frequent that they would push people's changes out of the history.
+
+Every other finished state is stored, however often a file is saved, because an omitted one may be
+the one that somebody needs.
 """
 
 from collections.abc import Callable, Iterable, Mapping

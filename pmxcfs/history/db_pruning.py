@@ -2,6 +2,13 @@
 
 Sizes are the pages that SQLite uses. For short texts, most of those hold digests and indexes.
 
+A part that exceeds its share (``SHARES``) is pruned:
+
+- The oldest revisions go, with the contents that only they use. If one file is saved so often that
+  it can spare them, only that file loses revisions.
+- The file with the most bytes in old revisions loses its oldest content first. The last content of
+  a removed file below 64 KiB is dropped last.
+
 Source: docs/protocol/history.md, "The size limit".
 """
 

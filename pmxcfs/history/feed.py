@@ -2,6 +2,11 @@
 
 The receivers are watching clients and the history. Each has a bounded queue, and never delays the
 daemon: changes that do not fit are counted as missed.
+
+The history is notified of changes in batches. Modules outside the write path are not compiled.
+After an idle period, such cold code takes as long as the whole change, so it runs after the change
+is acknowledged. ``tests/e2e/replication/test_compiled_write_path.py`` fails if any of it runs
+earlier.
 """
 
 from collections.abc import Callable, Iterator, Sequence

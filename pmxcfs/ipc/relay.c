@@ -1,5 +1,7 @@
 /* The IPC proxy's inner loop: moves a request from libqb to the daemon, and the response back.
 
+   In Python, this loop would take a quarter of all CPU time.
+
    It decides nothing. The daemon says how long a response may be repeated (freshness.py), and all
    else returns to libqb.py. Like the C daemon, it serves one request at a time. The structures are
    declared in corosync/ffi_build.py, and channel.py has the daemon's side of the frames. */

@@ -10,6 +10,11 @@ An entry *holds* what belongs to it. For example, a guest holds its disks. It is
 side removes a disk, and the other side attaches that disk to another guest.
 
 All of these are also found in files that are not well formed.
+
+Any word in the value of a guest's or a section's setting counts as a reference to a storage, realm,
+mapping, CPU model, HA group or SDN object of that name, which may cause a needless conflict.
+Comments, tags, a guest's own name, a storage's ``content`` and the components of paths do not
+count.
 """
 
 import re

@@ -7,6 +7,9 @@ them in order.
 Each event or request is processed at once, without yielding to the event loop.
 
 ``Wiring`` says where the effects go. For storage and its errors, see ``pmxcfs.node.committer``.
+
+A change is applied, spooled and acknowledged in one step. So while ``/run`` has space, no program
+sees a change that a crash would lose.
 """
 
 from collections import deque

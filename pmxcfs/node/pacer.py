@@ -1,12 +1,27 @@
 """Does a C daemon's work for the changes that ``pmxcfs.replication.pace`` counts as outstanding.
 
-Each becomes a transaction of its own. So does each change of another node in the meantime,
-since a C daemon has to store them all. The database then rests half as long as it has worked,
-which leaves room for C daemons with slower disks, and for their own changes.
+The cost of a change for a C daemon depends on the file's size, the disk and the other writers, and
+no formula fits all of them. So this node does the same work. It does so for a few changes at a
+time, since handing each one to the database's thread would cost more than the transaction.
+
+A local change is outstanding from when it is sent until its *round* ends:
+
+1. Each change, of this node and of the others, becomes a transaction of its own. Another node gets
+   at most two transactions for each outstanding change, so that a faster one does not starve this
+   one.
+2. The transactions are committed after the usual delay, or as soon as a change is held. If the
+   database is locked or full, or the disk has been silent for 3 s, this step ends after a second.
+3. The database rests until it has been idle half as long as it has worked, which leaves room for C
+   daemons with slower disks, and for their own changes. The rest lasts at most a second, or as long
+   as step 2 took.
 
 A C daemon only writes as fast as it stores. So two thirds of what the average one writes are
 *credit*, which can end that wait early. Otherwise their changes, which keep the database busy,
 would starve this node's.
+
+- Steps 2 and 3 end early once the credit earned during them exceeds the changes that they wait for.
+  The next round's changes then share their transaction.
+- After each round, held changes up to its credit pass together, even if they exceed the window.
 """
 
 from collections import Counter

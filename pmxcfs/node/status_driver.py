@@ -2,6 +2,9 @@
 
 No method blocks. Status values that local programs publish are set at once, and sent to the other
 nodes shortly afterwards.
+
+Metrics come last. They never raise the priority of the event loop, and sending begins when their
+publisher pauses for 0.25 s, or after 5 s.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -5,6 +5,12 @@ have room for it, and that call cannot fail any more. Any other change is *store
 only gets it after its commit has succeeded. Later changes wait behind it.
 
 The release of a lock needs no room, since a refusal would leave the lock without an owner.
+
+Only a real commit shows whether a change fits on a nearly full disk. Taking it back afterwards
+would be too late for readers, watches and the history. In a cluster this is impossible, since the
+other nodes apply it anyway.
+
+If the disk is full, a checkpoint frees the write-ahead log, and the commit is tried once more.
 """
 
 from collections.abc import Callable

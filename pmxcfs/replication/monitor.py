@@ -12,6 +12,9 @@ A group can list members that no longer exist. If a node's corosync joins the ri
 its processes can stay in the group forever (corosync pull request 828). They never send their
 state, so no synchronisation would finish. Such a stale member is detected because its node is
 missing from the ring that the quorum service reports.
+
+A node ignores such a member only from the *next* synchronisation on, after a configuration change
+that all nodes see. So nodes that disagree about a member never get into sync with each other.
 """
 
 from collections import deque

@@ -10,6 +10,19 @@ Each kind of operation has its own window. While a rename waits, the kernel lock
 HA cannot renew a lock below it. So it must not queue behind the writes. They wait for it instead,
 so that programs which save files wait in their writes, and lock no directory.
 
+The first row that applies decides. ``node/pacer.py`` has the steps of a round.
+
+=========================================================================  ==========
+if                                                                         the change
+=========================================================================  ==========
+it is a lock's first renewal in this second, or a status file of HA        passes
+its window is empty                                                        passes
+its window is full                                                         is held
+as many changes are outstanding as the last round has released per second  is held
+the round is in step 2 or 3, and no C daemon writes                        is held
+none of these                                                              passes
+=========================================================================  ==========
+
 Source: docs/protocol/replication.md, "Flow control".
 """
 

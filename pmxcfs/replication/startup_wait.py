@@ -10,6 +10,9 @@ waits again while it has quorum.
 A waiting daemon announces this with a WAITING message. A member that has not sent one counts as
 writable. That also fits the C daemon, which never waits and never sends WAITING.
 
+Changes are refused rather than queued during the wait, because a queued ``create`` blocks all
+listings of its directory, and a queued ``rmdir`` leaves its lock held.
+
 Source: docs/protocol/replication.md, "Startup wait".
 """
 

@@ -11,6 +11,10 @@ result depends on a path in doubt. So it acknowledges nothing that the sender ha
 version never gets ahead of the sender's. An unknown operation could concern any path, and makes it
 leave at once.
 
+The C daemon 9.1.6 crashes when it reads or sends a file without content. So this daemon first sends
+an empty write, which resets the size to 0 there, and only rejoins 3 s after the last such
+truncation.
+
 Source: docs/protocol/c-daemon.md, "Newer versions".
 """
 

@@ -4,6 +4,31 @@ The daemon writes to it only from a worker thread (see ``writer``).
 Only modules of this package may open the file. If any other code in the process opens and closes
 the file or its ``-shm``, the POSIX locks are lost, and another process that reads the database may
 delete the write-ahead log.
+
+**A commit does not queue behind a sync.** A reboot flushes the page cache, but deletes the spool.
+So a second thread syncs for the checkpoint, whose steps run with SQLite's own syncs off:
+
+1. Sync the write-ahead log, and copy it into ``config.db``.
+2. Sync ``config.db``. Meanwhile a read transaction keeps every program from overwriting the log.
+3. Truncate the log, and sync that. The next commit need not sync the log's new header, since a
+   truncated log has no old frames that could become valid again.
+
+A commit between two steps makes the checkpoint begin again. After three such attempts, or with over
+4 MiB of log, commits wait for it instead, unless the daemon is stopping.
+
+A checkpoint waits for no reader, and does not lock other programs out while it syncs. ``fsync``
+commits at once, and syncs the write-ahead log.
+
+**A failed sync is fatal until a restart.** The kernel may have dropped the dirty pages, and a
+second sync would wrongly succeed.
+
+**SQLite has the C daemon's settings:** pages of 4 KiB, and ``secure_delete``, which Debian's build
+turns on. A deleted key is thus erased from the file, and flow control does as much work for a
+change as a C daemon. Pages of 1 KiB would save few disk writes, and need four times the system
+calls for a large file.
+
+This module is not compiled: it works long in a thread, and compiled code would keep the event loop
+from running.
 """
 
 import os
@@ -62,7 +87,7 @@ BUSY_TIMEOUT_MS = 1000
 """How long a transaction waits for locks of other processes. It runs in a worker thread."""
 
 PAGE_BYTES = 4096
-"""The page size of new databases; existing ones keep theirs. See docs/design.md."""
+"""The page size of new databases; existing ones keep theirs."""
 
 CACHE_KIB = 4096
 """The size of the page cache, twice SQLite's default. With the default, many small files take a

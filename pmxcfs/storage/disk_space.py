@@ -4,6 +4,13 @@ SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a re
 SQLite allocates one disk block for each memory page of the index. That is not enough if blocks are
 smaller than pages, or on btrfs, where each write needs a new block. If no block is free, the kernel
 cannot return an error, so it kills the process with SIGBUS.
+
+A save in place only begins if the largest file could follow. That takes 5 MiB of the reserve, or
+else 3.3 MiB of the reserve and the free space together, of which 1.1 MiB are free. On btrfs it
+takes 9 MiB.
+
+Each commit stores a whole file. So a nearly full disk checkpoints after each large commit, or waits
+a second for the next piece of a large file if that fits into the reserve.
 """
 
 import ctypes

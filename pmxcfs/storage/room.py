@@ -1,4 +1,9 @@
-"""Decides whether the disk is known to have room for a change, without waiting for the disk."""
+"""Decides whether the disk is known to have room for a change, without waiting for the disk.
+
+A standalone node applies and acknowledges a change at once only if the spool has room, and the
+change fits into the reserve, or the disk had 128 MiB to spare within the last 0.1 s, or when it
+last responded.
+"""
 
 from time import monotonic
 

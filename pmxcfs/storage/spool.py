@@ -3,6 +3,12 @@
 The run directory is in memory, so the event loop can write to it. The spool survives a crash of the
 daemon, but not a reboot. Most records are the messages that made the changes.
 
+The spool names a fingerprint of the rows that it continues. A version or a counter would not notice
+an edit by ``sqlite3``.
+
+The spool is rewritten with coalesced changes after each transaction, when it has doubled and grown
+by another 16 MiB, and when it was removed. A clean stop removes it.
+
 Source: docs/protocol/filesystem.md, "Spool".
 """
 

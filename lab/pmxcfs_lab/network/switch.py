@@ -5,6 +5,10 @@ example is "wait 50 ms, forward three more frames, then cut the link".
 
 `python -m pmxcfs_lab.network.switch SOCKET` runs until killed, and its interfaces disappear with
 it. It accepts control requests on the socket: see `links.SwitchControl`.
+
+Some kernels cannot delay or reorder frames, and none can report after which frame a fault began.
+The switch numbers all frames, so the same seed injects a fault at the same frame number in each
+run.
 """
 
 import fcntl

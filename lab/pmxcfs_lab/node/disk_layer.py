@@ -2,6 +2,11 @@
 
 `python -m pmxcfs_lab.node.disk_layer` mounts it over the folder of a node's database, and serves it
 in the background until it is unmounted. The lab requests faults through the Unix socket disk.sock.
+
+It simulates power failures. Killing a process loses nothing, since the kernel's page cache
+survives. The layer rolls back all sectors and names that were not flushed. It works with any
+daemon, including the C daemon. It assumes that the file system makes a truncation atomic: if only
+the start of a truncated write-ahead log came back, the daemon would refuse the database.
 """
 
 # ruff: noqa: D102  (libfuse documents the operations)

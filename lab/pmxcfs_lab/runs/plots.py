@@ -3,6 +3,9 @@
 Every colour has a contrast ratio of at least 3 on both the light and the dark theme. Shapes or
 hatching carry the same information as the colours, so that readers with red-green colour blindness
 can tell outcomes apart.
+
+Bokeh's pages work offline, are about 2 MB in size, and can zoom into thousands of data points.
+Plotly's script alone is 4.8 MB.
 """
 
 import math

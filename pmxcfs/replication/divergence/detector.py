@@ -12,6 +12,15 @@ is involved.
 
 Start reading at ``Past.note_copy``. For the overview, see ``pmxcfs/storage/kept/__init__.py``.
 
+Without a lineage of the winner, the loser uses the last version that one of the winning nodes has
+received: a later change of another node, or an ECHO, has confirmed it. For its own changes it uses
+the last version that all of them have received. An entry that is the same in both trees proves that
+they were the same until its version.
+
+The tree is kept if a path that it has changed since then differs in the winning tree.
+``config.db.past`` has the lineage and the version at which each node left. It is written when an
+era begins or ends, and flushed to disk before the changes that follow it are written.
+
 Source: docs/protocol/replication.md, "Lineage".
 """
 

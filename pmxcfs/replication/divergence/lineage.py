@@ -9,6 +9,15 @@ The last changes of an era are the exception. When the network partitions, each 
 own in-flight messages, but not the other side's. So an era also stores *fingerprints* (cheap
 checksums) of its last tree states.
 
+The loser uses the lineages whose version and fingerprint are those of the winning tree, and adopts
+them. If the fingerprints are unknown, the side with the shorter era has only fallen behind if it
+stopped or crashed. Otherwise it is uncertain whether it has diverged.
+
+If a partition begins during a synchronisation, both sides may apply the same queued messages, each
+in its own era. So the trees also count as the same for as long as their later fingerprints are
+equal. If those are no longer known, after a crash, 512 more changes in that era or eight more eras,
+the queued messages count as changes of both sides.
+
 Source: docs/protocol/replication.md, "Lineage".
 """
 

@@ -12,6 +12,12 @@ built by rolling back the kept tree or a snapshot, and stored as ``config.db.los
 Without a merge base, nothing is merged automatically.
 
 See ``__init__.py`` for the overview.
+
+Version numbers cannot replace a merge base: a file that was saved through a temporary file and
+``mv`` looks new, and both sides assign the same inode numbers. So at the first change that an
+absent node misses, a thread stores the whole tree, with undo records for its last 512 changes. A
+log of all old entries would be smaller, but would have to be consistent with the database after
+every crash.
 """
 
 import json

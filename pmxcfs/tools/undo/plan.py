@@ -6,6 +6,8 @@ then only shown as a warning. Removing a file or directory needs ``--exact``. Sw
 another volume, removing a guest that is in use, or overwriting a change that the history did not
 record, needs ``--force``.
 
+The command that overrides a refusal is found by planning it, so it covers all reasons at once.
+
 Source: docs/protocol/history.md, "The plan".
 """
 

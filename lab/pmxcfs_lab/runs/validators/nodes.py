@@ -13,7 +13,7 @@ from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
 from pmxcfs_lab.runs.validators.availability import STALLS
 
 OWN_DISK_WITHIN_S = 60.0
-"""How long an fsync waits for its own node's disk. Source: docs/protocol/timeouts.md."""
+"""How long an fsync waits for its own node's disk. Source: docs/protocol/system-calls.md."""
 
 CLOCK_STEP_S = 1.0
 """The precision of a daemon's start time."""
