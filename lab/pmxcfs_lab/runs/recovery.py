@@ -1,6 +1,12 @@
 """Checks that each client of a run works in the end, when all faults are healed.
 
 The traffic goes on until each client's latest call has worked, or that client's time is up.
+
+The traffic goes on until every client has had a success after the last healing, and after its last
+failure. It gets 10 s and one of its pauses for that, counted from 120 s after the last healing at
+the earliest, since a fault can orphan a lock. The ``renewals`` clients are left to their invariant.
+A program that returns by itself only fails this check if it ends with three failures in a row, the
+last of them after the healing.
 """
 
 import time

@@ -1,11 +1,4 @@
-"""Checks that a run has tested something. Without calls, every invariant would hold.
-
-The traffic goes on until every client has had a success after the last healing, and after its last
-failure. It gets 10 s and one of its pauses for that, counted from 120 s after the last healing at
-the earliest, since a fault can orphan a lock. The ``renewals`` clients are left to their invariant.
-A program that returns by itself only fails this check if it ends with three failures in a row, the
-last of them after the healing.
-"""
+"""Checks that a run has tested something. Without calls, every invariant would hold."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
