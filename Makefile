@@ -3,6 +3,7 @@
 # This file only names things: the logic is in scripts, which get make's variables in their environment.
 # It keeps to POSIX sh and GNU make 3.81, for hosts that only have a container engine.
 
+SHELL := $(or $(wildcard /bin/bash),/bin/sh)
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
 .NOTPARALLEL:

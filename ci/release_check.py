@@ -21,13 +21,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-from release_suites import STAGES, SUITES
+from release_suites import PATIENCE, STAGES, SUITES
 
 RESULTS = Path("build/release-check")
 
 FILTERS = """
     MAKEFLAGS MAKELEVEL MFLAGS ARGS PYTEST_ADDOPTS KERNELS BINDINGS PARTS RELEASE PROVIDER VERSIONS
     SEED STEPS TURNS NODES ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE PMXCFS_PASSED_TESTS PMXCFS_REPEATABLE
+    FIREWALL_IMAGE PAIRS
 """
 """Variables that would make a suite run in part, or on other code. The suites do not get them."""
 
@@ -36,6 +37,13 @@ CLOSING_LINE = re.compile(r"^(?:=+ )?((?:\d+ \w+(?:, )?)+) in [\d.]+s", re.MULTI
 
 REPEATED = re.compile(r"^(?:Repeated:|ci: FLAKY:) +(tests/.*)", re.MULTILINE)
 """How a resumed suite and CI name a test that has failed before."""
+
+FAILED = re.compile(r"^(?:FAILED|ERROR) (tests/.*?)(?: - .*)?$", re.MULTILINE)
+"""A line of pytest's summary."""
+
+COLOUR = re.compile(r"\x1b\[[\d;]*m")
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Outcome = Literal["passed", "failed", "skipped"]
 
@@ -73,9 +81,15 @@ def count_tests(output: str, outcome: str) -> int:
 
 
 def interrupt(*_: object) -> None:
-    """Handle SIGINT and SIGTERM. make passes SIGTERM on, so that one can arrive twice."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    """Handle the first signal to stop. A further one would abandon the suites during clean-up."""
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt
+
+
+def output_in(log: Path) -> str:
+    """Return a suite's output as plain text."""
+    return COLOUR.sub("", log.read_text(errors="replace"))
 
 
 def judge(status: int, output: str, log: Path) -> tuple[Outcome, str]:
@@ -91,8 +105,9 @@ def judge(status: int, output: str, log: Path) -> tuple[Outcome, str]:
 
 
 def say(suite: str, text: str) -> None:
-    """Print a line of progress."""
-    print(f"{time.strftime('%H:%M')} {suite}: {text}", flush=True)
+    """Print a line of progress, unless the terminal is gone."""
+    with suppress(OSError):
+        print(f"{time.strftime('%H:%M')} {suite}: {text}", flush=True)
 
 
 @dataclass(frozen=True)
@@ -119,7 +134,7 @@ class Check:
     def result_of(self, suite: str) -> Result:
         """Return a suite's recorded result, or else why it has none."""
         try:
-            return Result(**json.loads((self._folder / f"{suite}.json").read_text()))
+            return Result(**json.loads(self._record_of(suite).read_text()))
         except (FileNotFoundError, ValueError):  # a reset can leave an empty file
             missing = SUITES[suite].missing()
             return Result("skipped", f"needs {'; '.join(missing)}" if missing else "not run")
@@ -139,6 +154,13 @@ class Check:
             self._run_lanes([[suite for suite in due if self._repeatable(suite).exists()]])
         finally:
             self._stop()
+
+    def _record_of(self, suite: str) -> Path:
+        return self._folder / f"{suite}.{SUITES[suite].conditions()}.json"
+
+    def _logs_of(self, suite: str) -> list[Path]:
+        """Return the logs of all runs, also of the interrupted ones."""
+        return list(self._folder.glob(f"{suite}.*.log"))
 
     def _repeatable(self, suite: str) -> Path:
         """Return the file that pytest writes if load can explain all failures of its run."""
@@ -160,9 +182,9 @@ class Check:
         if SUITES[suite].is_resumable:
             self._repeatable(suite).unlink(missing_ok=True)
             environment["PMXCFS_REPEATABLE"] = str(self._repeatable(suite))
-            environment["PMXCFS_PASSED_TESTS"] = str(RESULTS.resolve() / f"{suite}.passed")
-        runs = self.result_of(suite).runs
-        log = self._folder / (f"{suite}-{runs + 1}.log" if runs else f"{suite}.log")
+            passed = RESULTS.resolve() / f"{suite}.{SUITES[suite].conditions()}.passed"
+            environment["PMXCFS_PASSED_TESTS"] = str(passed)
+        log = self._folder / f"{suite}.{len(self._logs_of(suite)) + 1}.log"
         say(suite, f"running, with its output in {log}")
         with log.open("wb") as file:
             process = subprocess.Popen(
@@ -178,14 +200,16 @@ class Check:
     def _record(self, run: Run, status: int) -> None:
         if checked_out_tree() != self._tree:
             raise CheckoutChangedError(run.suite)
-        before, output = self.result_of(run.suite), run.log.read_text(errors="replace")
+        logs = self._logs_of(run.suite)
+        output = output_in(run.log)
+        earlier = "\n".join(output_in(log) for log in logs if log != run.log)
         result = Result(
             *judge(status, output, run.log),
-            duration_s=before.duration_s + time.monotonic() - run.began_s,
-            runs=before.runs + 1,
-            repeated=sorted(set(REPEATED.findall(output))),
+            duration_s=self.result_of(run.suite).duration_s + time.monotonic() - run.began_s,
+            runs=len(logs),
+            repeated=sorted({*FAILED.findall(earlier), *REPEATED.findall(f"{earlier}\n{output}")}),
         )
-        (self._folder / f"{run.suite}.json").write_text(json.dumps(asdict(result)))
+        self._record_of(run.suite).write_text(json.dumps(asdict(result)))
         say(run.suite, result.outcome)
 
     def _stop(self) -> None:
@@ -219,11 +243,13 @@ def print_table(results: dict[str, Result]) -> None:
     outcomes = [result.outcome for result in results.values()]
     totals = (f"{outcomes.count(word)} {word}" for word in ("passed", "failed", "skipped"))
     print(f"\nSuites: {', '.join(totals)}.")
+    if patience := os.environ.get(PATIENCE):
+        print(f"All timeouts were multiplied by {PATIENCE}={patience}.")
 
 
 def run_until_stopped(check: Check, suites: list[str]) -> None:
     """Run a check, and say how long it took or why it has stopped."""
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in STOP_SIGNALS:
         signal.signal(number, interrupt)
     began_s = time.monotonic()
     try:

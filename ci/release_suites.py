@@ -1,5 +1,6 @@
 """The suites of the release check: what each needs, how much of it runs, and when."""
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -8,6 +9,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
+PATIENCE = "PMXCFS_LAB_PATIENCE"
+
 
 @dataclass(frozen=True)
 class Need:
@@ -15,6 +18,13 @@ class Need:
 
     description: str
     is_met: Callable[[], bool]
+    variable: str = ""
+
+    def identity(self) -> str:
+        """Return a text that changes when a part of Proxmox VE is replaced."""
+        value = os.environ.get(self.variable, "")
+        is_path = bool(value) and Path(value).exists()
+        return f"{value} {Path(value).stat().st_mtime_ns}" if is_path else value
 
 
 def outside(variable: str, name: str, content: str = "") -> Need:
@@ -24,7 +34,7 @@ def outside(variable: str, name: str, content: str = "") -> Need:
         value = os.environ.get(variable)
         return bool(value) and (not content or Path(value, content).exists())
 
-    return Need(f"OUTSIDE/{name}, or {variable}", is_met)
+    return Need(f"OUTSIDE/{name}, or {variable}", is_met, variable)
 
 
 PERL_PROBE = "use PVE::CLI::qm; use PVE::CLI::pvecm; use PVE::CLI::ha_manager; use PVE::Jobs"
@@ -78,6 +88,11 @@ class Suite:
             for name, value in self.shorter.items():
                 variables[name] = f"{variables.get(name, '')} {value}".strip()
         return [*self.command.split(), *map("=".join, variables.items())]
+
+    def conditions(self) -> str:
+        """Return a hash of what a result depends on outside the checkout."""
+        conditions = [os.environ.get(PATIENCE), *(need.identity() for need in self.needs)]
+        return hashlib.sha256(repr(conditions).encode()).hexdigest()[:8]
 
     def missing(self) -> list[str]:
         """Return the descriptions of the needs that this machine does not meet."""

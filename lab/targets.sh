@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 
 is_native() { ! lab/container/needed.sh lab >/dev/null; }
 is_on() { [ "$1" = 1 ] || [ "$1" = on ]; }
-lab() { ./pmxcfs-lab --lab "${LAB:-lab}" "$@"; }
+lab() { ./pmxcfs-lab --lab "${LAB-lab}" "$@"; }
 fail() { echo "$1" >&2; exit 1; }
 
 # Runs before the setup, so that a mistake is reported at once.
@@ -40,6 +40,7 @@ down() {
     if is_native; then ci/docker.sh stop; fi
 }
 
+[ -n "${LAB-lab}" ] || fail 'LAB is empty: give it the name of a lab, or leave it out.'
 case ${1:-} in
 up | down | setup | provider) "$1" ;;
 *) fail 'usage: lab/targets.sh up | down | setup | provider' ;;

@@ -21,7 +21,7 @@ PARTS = (
     "ha-image/etc"
 )
 SUITE = """#!/bin/sh
-suite=$(basename "$(readlink /proc/$$/fd/1)" .log | sed 's/-[0-9]*$//')
+suite=$(basename "$(readlink /proc/$$/fd/1)" | cut -d. -f1)
 echo "$suite" >>build/ran
 [ "$suite" != "$TARGET" ] || eval "$ACTION"
 """
@@ -99,12 +99,12 @@ def test_all_suites_run_once_for_each_content(checkout):
 
 
 def test_a_failed_suite_does_not_stop_the_others_and_runs_again(checkout):
-    assert not checkout.check(target="sim", action="false")
+    assert not checkout.check(target="sim", action="echo FAILED tests/a.py::b - why; false")
     assert checkout.ran == SUITES
-    assert re.search(r"^sim +failed .*sim\.log$", checkout.output, re.M)
+    assert re.search(r"^sim +failed .*sim\.1\.log$", checkout.output, re.M)
     assert checkout.check()
     assert checkout.ran == ["sim"]
-    assert re.search(r"^sim +passed +0 +2$", checkout.output, re.M)
+    assert re.search(r"^sim +passed +0 +2\n +repeated tests/a.py::b$", checkout.output, re.M)
 
 
 @pytest.mark.parametrize(("again", "outcome"), [("exit 0", "passed"), (":", "failed")])
@@ -150,6 +150,13 @@ def test_perl_modules_that_do_not_load_count_as_missing(checkout):
     assert checkout.output.splitlines()[1].endswith("cannot load: for ci, test-pve, bench-check")
 
 
+def test_a_replaced_part_repeats_the_suites_that_need_it(checkout):
+    assert checkout.check()
+    (checkout.outside / "packages/trixie").touch()
+    assert checkout.check()
+    assert checkout.ran == ["ci", "deb-test"]
+
+
 def test_a_mistyped_folder_is_refused(checkout):
     assert not checkout.check("OUTSIDE=/opt/outsdie")
     assert "/opt/outsdie is not a folder" in checkout.output
@@ -161,7 +168,7 @@ def test_a_variable_takes_precedence_over_the_folder(checkout):
     assert checkout.check("PMXCFS_REFERENCE=/bin/true", target="mixed", action=action)
 
 
-@pytest.mark.parametrize("option", ["-q", "-v"])
+@pytest.mark.parametrize("option", ["-q", "-v", "--color=yes"])
 def test_a_suite_with_a_skipped_test_does_not_pass(checkout, tmp_path, option):
     (tmp_path / "test_it.py").write_text(
         "import pytest\ndef test_one(): pass\ndef test_two(): pytest.skip()\n"
@@ -176,7 +183,7 @@ def test_a_resumed_suite_counts_the_tests_that_had_passed_before(checkout):
     action = f'echo "$PMXCFS_PASSED_TESTS" >build/record; printf "{output}"'
     assert checkout.check(target="e2e", action=action)
     assert re.search(r"^e2e +passed .* 7 tests, 5 of them earlier$", checkout.output, re.M)
-    assert (checkout.folder / "build/record").read_text().endswith("/e2e.passed\n")
+    assert (checkout.folder / "build/record").read_text().endswith(".passed\n")
 
 
 def test_some_suites_are_not_a_whole_check_and_get_no_filter(checkout):
@@ -193,12 +200,13 @@ def test_a_suite_during_which_the_code_changed_does_not_count(checkout):
     assert {"ci", "sim"} & set(checkout.ran) == {"sim"}
 
 
-def test_an_interrupted_check_ends_its_suite_and_resumes_there(checkout):
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_an_interrupted_check_ends_its_suite_and_resumes_there(checkout, number):
     pid_file = checkout.folder / "build/pid"
     action = "echo $$ >build/new; mv build/new build/pid; exec sleep 600"
     with checkout.start(target="e2e", action=action) as process:
         until(pid_file.exists)
-        os.killpg(process.pid, signal.SIGTERM)
+        os.killpg(process.pid, number)
         assert "resumes" in process.communicate()[0]
     assert not Path("/proc", pid_file.read_text().strip()).exists()
     assert checkout.check()

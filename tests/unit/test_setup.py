@@ -46,6 +46,13 @@ def test_unknown_provider_is_refused_before_anything_is_installed(tmp_path):
     assert "setup.sh" not in done.stderr
 
 
+def test_an_empty_name_does_not_remove_the_default_lab():
+    command = ["make", "-C", ROOT, "lab-down", "LAB="]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "LAB is empty" in done.stderr
+
+
 def test_every_module_that_is_listed_for_compilation_exists():
     modules = runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]()
     assert modules
