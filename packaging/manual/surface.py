@@ -2,6 +2,7 @@
 
 import argparse
 import enum
+import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -108,7 +109,7 @@ def _arguments(parameters: list[Any]) -> Iterator[Argument]:
     for parameter in parameters:
         if parameter.param_type_name == "argument":
             kind = _kind_of(parameter)
-            metavar = (parameter.metavar or parameter.name.upper()).strip("[]")
+            metavar = re.sub(r"^\[(.*)\]", r"\1", parameter.metavar or parameter.name.upper())
             yield Argument(
                 metavar,
                 parameter.help or "",
