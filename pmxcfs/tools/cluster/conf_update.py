@@ -41,7 +41,8 @@ RELOAD_PERIOD_S = 2.0
 
 def tree_text() -> str:
     """Return the content of /etc/pve/corosync.conf; empty if it is missing or pmxcfs is down."""
-    return Mount(MOUNTPOINT).call(host.conf_text, TREE_CONF) if host.is_mounted() else ""
+    text = Mount(MOUNTPOINT).text(COROSYNC_CONF) if host.is_mounted() else b""
+    return text.decode(errors="surrogateescape")
 
 
 def current_conf() -> str:

@@ -60,9 +60,9 @@ def require_corosync() -> None:
         raise CommandError("corosync is not installed. Install it with: apt-get install corosync")
 
 
-def conf_text(path: Path = CONF) -> str:
-    """Return the content of a corosync.conf, by default this host's; empty if it is missing."""
-    return read_conf(path).decode(errors="surrogateescape")
+def conf_text() -> str:
+    """Return the content of this host's corosync.conf; empty if it is missing."""
+    return read_conf(CONF).decode(errors="surrogateescape")
 
 
 def own_address() -> str:

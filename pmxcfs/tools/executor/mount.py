@@ -19,6 +19,8 @@ T = TypeVar("T")
 STALL_S = 30.0
 """How long a call may wait for the C daemon. Ours has timeouts of its own."""
 
+REREADS_MAX = 10
+
 
 class Mount:
     """The mounted /etc/pve. Its methods raise OSError."""
@@ -35,7 +37,7 @@ class Mount:
     def read(self, path: bytes) -> Content:
         """Return what is at a path."""
         try:
-            return self.call((self.root / os.fsdecode(path)).read_bytes)
+            return self.call(_read, self.root / os.fsdecode(path))
         except IsADirectoryError:
             return DIRECTORY
         except (FileNotFoundError, NotADirectoryError):
@@ -62,6 +64,17 @@ class Mount:
             self.call(sync, process.deleted_log(database) or Path(f"{database}-wal"))
 
 
+def _read(place: Path) -> bytes:
+    """Read a file. The C daemon also answers ENOENT if a rename replaces it during the read."""
+    for _ in range(REREADS_MAX):
+        try:
+            return place.read_bytes()
+        except FileNotFoundError:
+            if not place.exists():
+                raise
+    return place.read_bytes()
+
+
 def _read_all(root: Path) -> Snapshot:
     from pmxcfs.tools.database.import_extract import VIRTUAL_FILES  # importing SQLite is slow
 
@@ -75,7 +88,7 @@ def _read_all(root: Path) -> Snapshot:
                 waiting += place.iterdir()
                 directories.add(path)
             else:
-                files[path] = place.read_bytes()
+                files[path] = _read(place)
     return Snapshot(files, frozenset(directories))
 
 
