@@ -21,14 +21,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-from release_suites import PATIENCE, STAGES, SUITES
+from release_suites import EMULATED, PATIENCE, STAGES, SUITES
 
 RESULTS = Path("build/release-check")
 
 FILTERS = """
     MAKEFLAGS MAKELEVEL MFLAGS ARGS PYTEST_ADDOPTS KERNELS BINDINGS PARTS RELEASE PROVIDER VERSIONS
     SEED STEPS TURNS NODES ROUNDS PMXCFS_MYPYC PVE_HA_PACKAGE PMXCFS_PASSED_TESTS PMXCFS_REPEATABLE
-    FIREWALL_IMAGE PAIRS
+    FIREWALL_IMAGE PAIRS OUT
 """
 """Variables that would make a suite run in part, or on other code. The suites do not get them."""
 
@@ -243,6 +243,8 @@ def print_table(results: dict[str, Result]) -> None:
     outcomes = [result.outcome for result in results.values()]
     totals = (f"{outcomes.count(word)} {word}" for word in ("passed", "failed", "skipped"))
     print(f"\nSuites: {', '.join(totals)}.")
+    if left_out := [suite for suite in SUITES if suite not in results]:
+        print(f"Left out: {', '.join(left_out)}. ARGS can name them.")
     if patience := os.environ.get(PATIENCE):
         print(f"All timeouts were multiplied by {PATIENCE}={patience}.")
 
@@ -273,7 +275,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := [suite for suite in arguments.suites if suite not in SUITES]:
         parser.error(f"there is no suite {unknown[0]}: choose from {', '.join(SUITES)}")
-    suites = arguments.suites or list(SUITES)
+    required = [suite for suite in SUITES if arguments.everything or suite not in EMULATED]
+    suites = arguments.suites or required
     print_missing(suites)
     if (tree := checked_out_tree()) is None:
         parser.exit(2, "A release is a commit: commit or stash what `git status` lists.\n")
@@ -285,7 +288,11 @@ def main() -> int:
             except BlockingIOError:
                 parser.exit(2, "Another check is running in this checkout.\n")
             run_until_stopped(check, suites)
-    results = {suite: check.result_of(suite) for suite in SUITES}
+    results = {
+        suite: result
+        for suite in SUITES
+        if (result := check.result_of(suite)).runs or suite in (*required, *suites)
+    }
     print_table(results)
     return int(any(result.outcome != "passed" for result in results.values()))
 

@@ -102,8 +102,7 @@ class Suite:
 WITH_C = (ROOT, C_DAEMON)
 WITH_PERL = (PERL, PERL_DEPENDENCIES)
 BEYOND_CI = {"ARGS": "--pairwise --tier=release"}
-IN_OTHER_SETTINGS = "--pairwise --tier=quick,ci,release"
-"""For the suites that also run CI's tests, on another Debian or beside the C daemon."""
+UPGRADES = "test_upgrading or test_in_a_cluster"
 
 PRIVATE_MOUNTS = "unshare --mount"
 """A lab that starts in another lane would keep alive the mounts that a suite unmounts."""
@@ -117,10 +116,22 @@ SUITES = {
     ),
     # Its tests without a layout run in "ci" and "e2e".
     "mixed": Suite(
-        "make mixed", WITH_C, shorter={"ARGS": f"{IN_OTHER_SETTINGS} -k theirs_"}, is_resumable=True
+        "make mixed", WITH_C, shorter={"ARGS": "--pairwise -k theirs_"}, is_resumable=True
     ),
+    "dist": Suite("make dist"),
     "deb-test": Suite(
-        "make deb-test", (*WITH_C, PACKAGES), shorter={"ARGS": IN_OTHER_SETTINGS}, is_resumable=True
+        "make deb-test",
+        (*WITH_C, PACKAGES),
+        {"ARGS": f"-k 'not ({UPGRADES})'"},
+        {"ARGS": "--pairwise"},
+        is_resumable=True,
+    ),
+    "deb-upgrades": Suite(
+        "make deb-test",
+        WITH_C,
+        {"ARGS": f"-k '{UPGRADES}'"},
+        {"ARGS": "--pairwise"},
+        is_resumable=True,
     ),
     "test-pve": Suite(
         "make test-pve",
@@ -141,18 +152,24 @@ SUITES = {
     "test-kernels": Suite("make test-kernels BINDINGS=pyfuse3", shorter={"KERNELS": "uml-newest"}),
     "test-lowlevel": Suite("make test-kernels BINDINGS=lowlevel", shorter={"KERNELS": "uml-6.12"}),
     "test-zfs": Suite("make test-zfs", shorter={"PARTS": "reset pools"}),
-    "vagrant-test": Suite("make vagrant-test", shorter=BEYOND_CI),
+    "vagrant-test": Suite("make vagrant-test"),
     "bench-check": Suite("make bench-check", (ROOT, *WITH_PERL)),
 }
 
 STAGES = (
     [["lint-workflows", "ci"]],  # builds the package and the images that the others use
+    # Builds and simulations use a whole core each. Beside labs they would get a fraction of one.
+    [["dist", "test-kernels", "test-lowlevel"], ["test-versions", "sim", "operator-model"]],
     [
         ["e2e", "container-test"],  # e2e checks the host's network, which Docker changes
-        ["e2e-diagnosis", "mixed", "operator-model", "test-versions", "sim"],
-        ["deb-test", "vagrant-test"],
-        ["test-pve", "test-kernels", "test-lowlevel", "test-zfs"],
+        ["deb-upgrades", "e2e-diagnosis"],
+        ["deb-test", "mixed"],
+        ["test-pve"],
     ],
+    [["test-zfs"], ["vagrant-test"]],
     [["bench-check"]],  # needs an idle machine
 )
-"""The stages run in this order. The lanes of a stage run side by side, since labs mostly wait."""
+"""The stages run in this order. The lanes of a stage run side by side."""
+
+EMULATED = ("test-zfs", "vagrant-test")
+"""These only run by name, or with ``--everything``: without KVM they would not fit the budget."""

@@ -1,9 +1,8 @@
-"""The one rule for when a test runs: each test has one of four tiers.
+"""The one rule for when a test runs: each test has one of three tiers.
 
 - ``quick``: in ``make test``, and so in CI.
 - ``ci``: in CI, but not in ``make test``.
-- ``release``: in the release check, and in the long suites, such as ``make e2e``.
-- ``full``: only in the long suites, and in a release check with ``--everything``.
+- ``release``: only in the long suites, such as ``make e2e`` and ``make deb-test``.
 
 A test has the tier of its folder, unless ``@pytest.mark.tier(NAME)`` on its parameter, function or
 module names another. ``pytest --tier=quick,ci`` selects tiers. Without that option all tests run.
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-TIERS = ("quick", "ci", "release", "full")
+TIERS = ("quick", "ci", "release")
 
 TIER_OF_FOLDER = {
     **dict.fromkeys(("unit", "property", "golden", "sim"), "quick"),

@@ -70,13 +70,11 @@ def assert_no_needless_fencing(name, outcome):
         assert SICK in with_c["fenced"]
 
 
-@pytest.mark.tier("full")
 @pytest.mark.parametrize("name", CASES)
 def test_the_c_daemon_ends_with_each_guest_running_once(name):
     assert all(len(nodes) == 1 for nodes in play(name, "c")["guests"].values())
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("name", CASES)
 def test_ours_gets_no_node_fenced_that_is_healthy_or_that_c_keeps_up(name, package):
     case = CASES[name]
@@ -84,13 +82,11 @@ def test_ours_gets_no_node_fenced_that_is_healthy_or_that_c_keeps_up(name, packa
     assert_no_needless_fencing(name, play(name, "ours", package, nodes))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", OUR_NODES_IF_MIXED)
 def test_a_healthy_c_node_in_a_mixed_cluster_causes_no_fencing(name, package):
     assert_no_needless_fencing(name, play(name, "mixed", package, OUR_NODES_IF_MIXED[name]))
 
 
-@pytest.mark.tier("full")
 def test_a_guest_that_runs_twice_is_noticed(tmp_path):
     def check():
         assert cluster.run_twice == {"102"}

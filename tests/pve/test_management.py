@@ -66,9 +66,8 @@ class Cluster:
 @pytest.fixture(
     scope="module",
     params=[
-        "ours",
-        pytest.param("mixed", marks=pytest.mark.needs("reference")),
-        pytest.param("theirs", marks=[pytest.mark.needs("reference"), pytest.mark.tier("full")]),
+        pytest.param(name, marks=[pytest.mark.needs("reference")] if theirs else [])
+        for name, theirs in CLUSTERS.items()
     ],
 )
 def cluster(request):

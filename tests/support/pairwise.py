@@ -4,22 +4,28 @@ A *setting* is a parameter that says where a test runs, such as Debian's release
 parameters make its *cases*. Each case runs with at least one combination of settings, and each pair
 of their values occurs in some test.
 
-- ``@pytest.mark.sample(N)`` runs only N cases of a test. Each minor release takes the next ones.
-- ``@pytest.mark.every_setting`` keeps the product, as does an entry in ``critical_fixes.txt``.
+``release_samples.txt`` limits the number of cases of the slowest tests. Each minor release takes
+the next ones. The number ``all`` keeps the product, as does an entry in ``critical_fixes.txt``.
 """
 
+import re
 from collections import Counter, defaultdict
 from itertools import combinations_with_replacement
+from pathlib import Path
 
 import pytest
 
 from pmxcfs import RELEASE
 
 SETTINGS = ("release", "c_version", "earlier", "mixture")
+TESTS = Path(__file__).parents[1]
 
 
-def _function_of(item):
-    return item.nodeid.partition("[")[0]
+def samples():
+    """Return the number of cases for each regular expression, in the order of precedence."""
+    critical = re.findall(r"^tests/\S+", (TESTS / "critical_fixes.txt").read_text(), re.M)
+    rows = re.findall(r"^(\w+) +(.*)", (TESTS / "release_samples.txt").read_text(), re.M)
+    return dict.fromkeys(critical, "all") | {expression: count for count, expression in rows}
 
 
 def _parameters_of(item):
@@ -33,7 +39,7 @@ def _settings_of(item):
 
 def _case_of(item):
     others = [each for each in _parameters_of(item).items() if each[0] not in SETTINGS]
-    return _function_of(item), repr(others)
+    return item.nodeid.partition("[")[0], repr(others)
 
 
 def _pairs_of(item):
@@ -41,19 +47,11 @@ def _pairs_of(item):
     return set(combinations_with_replacement(_settings_of(item), 2))
 
 
-def _sampled(items, turn):
-    cases = defaultdict(dict)
-    for item in items:
-        known = cases[_function_of(item)]
-        known.setdefault(_case_of(item), len(known))
-
-    def is_drawn(item):
-        if (mark := item.get_closest_marker("sample")) is None:
-            return True
-        known, (count,) = cases[_function_of(item)], mark.args
-        return (known[_case_of(item)] - turn * count) % len(known) < count
-
-    return list(filter(is_drawn, items))
+def _sampled(items, count, turn):
+    """Return the tests of ``count`` cases. Successive turns go round all cases."""
+    cases = sorted(set(map(_case_of, items)))
+    drawn = {cases[(turn * count + number) % len(cases)] for number in range(count)}
+    return [item for item in items if _case_of(item) in drawn]
 
 
 def _batches_of(items):
@@ -66,7 +64,7 @@ def _batches_of(items):
     return list(batches.values())
 
 
-def choose(items, required, turn):
+def choose(items, required):
     """Return the set of tests to run, by a greedy cover: first of the cases, then of the pairs."""
     chosen, cases, pairs = set(), set(), Counter()
 
@@ -79,7 +77,7 @@ def choose(items, required, turn):
         return sorted(pairs[pair] for pair in _pairs_of(batch[0]))
 
     take(required)
-    batches = _batches_of(_sampled(items, turn))
+    batches = _batches_of(items)
     with_case = defaultdict(list)
     for batch in batches:
         for item in batch:
@@ -99,21 +97,19 @@ def pytest_addoption(parser):
     )
 
 
-def pytest_configure(config):
-    config.addinivalue_line("markers", "sample(count): --pairwise runs only this many cases")
-    config.addinivalue_line("markers", "every_setting: --pairwise leaves none of its runs out")
-
-
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     if not config.getoption("--pairwise"):
         return
-    critical = (config.rootpath / "tests/critical_fixes.txt").read_text().split()
-    required = [
-        item
-        for item in items
-        if _function_of(item) in critical or item.get_closest_marker("every_setting")
-    ]
-    chosen = choose(items, required, turn=int(RELEASE.split(".")[1]))
+    counts, groups = samples(), defaultdict(list)
+    for item in items:
+        groups[next((each for each in counts if re.search(each, item.nodeid)), None)].append(item)
+    candidates, required = groups.pop(None, []), []
+    for expression, group in groups.items():
+        if counts[expression] == "all":
+            required += group
+        else:
+            candidates += _sampled(group, int(counts[expression]), turn=int(RELEASE.split(".")[1]))
+    chosen = choose(candidates, required)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]

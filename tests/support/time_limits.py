@@ -42,7 +42,7 @@ SLOW_S = 20 * MINUTE_S
 """The minimum for the tier ``ci``."""
 
 LONG_RUN_S = 6 * HOUR_S
-"""The minimum for tiers beyond ``ci``, for machines, and with one of ``LONG_RUN_VARIABLES``."""
+"""The minimum for the tier ``release``, for machines, and with one of ``LONG_RUN_VARIABLES``."""
 
 LONG_RUN_VARIABLES = (
     *("KILLS", "SEEDS", "STALENESS_READS", "TEXTS", "TURNS", "UNDO_SEEDS"),  # repetitions
@@ -64,7 +64,7 @@ def set_limit(item, level, tier):
     limit_s = LIMITS_S[level]
     if tier == "ci":
         limit_s = max(limit_s, SLOW_S)
-    is_long = tier in ("release", "full") or item.get_closest_marker("machines")
+    is_long = tier == "release" or item.get_closest_marker("machines")
     if is_long or any(map(os.environ.get, LONG_RUN_VARIABLES)):
         limit_s = max(limit_s, LONG_RUN_S)
     item.add_marker(pytest.mark.timeout(limit_s * PATIENCE))

@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.machines import RELEASED
+from tests.support.pairwise import samples
 
 pytestmark = pytest.mark.tier("ci")
 
 TESTS = Path(__file__).parents[1]
-SETTING = re.compile(rf"\b(?:bookworm|trixie|standin|pve8|pve9|{'|'.join(RELEASED)})\b")
-SAMPLED = "test_a_stall_that_begins_with_the_stop_loses_nothing"
+# As a test's later parameter, an earlier release is a case.
+SETTING = re.compile(rf"bookworm|trixie|standin|pve8|pve9|(?<=\[)(?:{'|'.join(RELEASED)})")
 AS_RELEASE = "import sys, pytest, pmxcfs; pmxcfs.RELEASE = sys.argv.pop(); sys.exit(pytest.main())"
 
 
@@ -29,12 +30,18 @@ def pairs_in(names):
     return {pair for each in settings for pair in combinations_with_replacement(each, 2)}
 
 
-def test_each_case_and_each_pair_of_settings_runs_in_half_the_tests():
-    arguments = ("tests/package", "-k", f"not {SAMPLED}")
-    every, chosen = collected(*arguments), collected(*arguments, "--pairwise")
-    assert {SETTING.sub("", name) for name in chosen} == {SETTING.sub("", name) for name in every}
-    assert pairs_in(chosen) == pairs_in(every) > {("pve9", "trixie")}
-    assert len(chosen) <= len(every) / 2
+def cases_in(names):
+    return {SETTING.sub("", name) for name in names}
+
+
+def test_each_case_without_a_sample_and_each_pair_of_settings_runs():
+    every, chosen = collected("tests/package"), collected("tests/package", "--pairwise")
+    sampled = "|".join(samples())
+    left_out = "|".join(expression for expression, count in samples().items() if count == "0")
+    assert cases_in(chosen) > cases_in(name for name in every if not re.search(sampled, name))
+    assert pairs_in(chosen) == pairs_in(name for name in every if not re.search(left_out, name))
+    assert ("pve9", "trixie") in pairs_in(chosen)
+    assert len(chosen) < len(every) / 2
 
     critical = (TESTS / "critical_fixes.txt").read_text().split()
     assert set() < {name for name in every if name.partition("[")[0] in critical} <= chosen
@@ -42,8 +49,13 @@ def test_each_case_and_each_pair_of_settings_runs_in_half_the_tests():
 
 
 def test_successive_releases_sample_all_cases():
-    test = f"tests/package/test_way_back.py::{SAMPLED}"
-    arguments = (test, "-k", "bookworm and standin")
-    samples = [collected(*arguments, "--pairwise", release=f"0.{n}.0") for n in (6, 7, 8)]
-    assert [len(sample) for sample in samples] == [3, 3, 3]
-    assert set().union(*samples) == collected(*arguments)
+    module = "tests/pve/test_clients.py"
+    one, other = (collected(module, "--pairwise", release=each) for each in ("0.6.0", "0.7.0"))
+    assert len(one) == len(other) == 2
+    assert one | other == collected(module)
+
+
+def test_each_sample_names_existing_tests():
+    names = "\n".join(collected("tests/e2e", "tests/package", "tests/pve"))
+    expressions = [each for each in samples() if not each.startswith("tests/")]
+    assert [each for each in expressions if not re.search(each, names)] == []

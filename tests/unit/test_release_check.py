@@ -15,7 +15,7 @@ from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[2]
 PLAN = runpy.run_path(str(REPOSITORY / "ci/release_suites.py"))
-SUITES = sorted(PLAN["SUITES"])
+SUITES = sorted(PLAN["SUITES"].keys() - PLAN["EMULATED"])
 PARTS = (
     "pmxcfs perl/auto/PVE/IPCC/IPCC.so packages/bookworm collection/galaxy.yml image/etc "
     "ha-image/etc"
@@ -130,9 +130,17 @@ def test_lanes_run_side_by_side_but_not_beside_the_benchmark(checkout):
 
 
 def test_everything_has_results_of_its_own_and_leaves_no_test_out(checkout):
-    assert checkout.check(target="deb-test", action='echo "$2" | grep -e --pairwise')
-    assert checkout.check("ARGS=--everything", target="deb-test", action="[ $# = 1 ]")
-    assert checkout.ran == SUITES
+    assert checkout.check(target="mixed", action='echo "$2" | grep -e --pairwise')
+    assert checkout.check("ARGS=--everything", target="mixed", action="[ $# = 1 ]")
+    assert checkout.ran == sorted(PLAN["SUITES"])
+
+
+def test_an_emulated_suite_runs_by_name_and_its_failure_then_counts(checkout):
+    assert checkout.check()
+    assert "Left out: test-zfs, vagrant-test." in checkout.output
+    assert not checkout.check("ARGS=test-zfs", target="test-zfs", action="false")
+    assert not checkout.check()
+    assert checkout.check("ARGS=test-zfs")
 
 
 def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):

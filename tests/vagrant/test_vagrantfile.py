@@ -37,7 +37,6 @@ def vagrant_in(clone, *words, **settings):
     )
 
 
-@pytest.mark.tier("full")
 def test_vagrant_up_in_a_new_clone_makes_a_cluster_and_destroy_removes_it(clone):
     vagrant = partial(vagrant_in, clone)
     try:

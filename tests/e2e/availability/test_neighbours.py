@@ -38,7 +38,6 @@ def status_of(lab, node):
     return json.loads(lab.exec(node, "pmxcfs-ctl", "status", "--json").stdout)["status"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.tier("release")
 @pytest.mark.needs("reference")
 @pytest.mark.parametrize(

@@ -145,7 +145,6 @@ def test_a_frozen_machine_does_not_block_a_restart_of_corosync(lab, clients, sic
     assert_renewed(clients, [healthy], HANG_S_MAX)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_daemon_that_cannot_exit_leaves_the_groups(lab, clients, ending):
     freeze(lab, LEADER)

@@ -77,7 +77,6 @@ def take_next_step(cook, node):
     cook.run(node, line)
 
 
-@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", STOCK)
 def test_an_emergency_gets_its_cause_and_the_advice_does_no_harm(start, name):
     emergency = STOCK[name]

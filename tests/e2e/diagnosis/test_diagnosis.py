@@ -172,7 +172,6 @@ def test_a_healthy_cluster_under_load_raises_no_alarm(make_lab):
     lab.down()
 
 
-@pytest.mark.sample(9)
 @pytest.mark.parametrize(
     "words",
     [
@@ -191,7 +190,6 @@ def test_diagnosis_is_correct_and_its_advice_fixes_the_fault(lab, cook, words):
         assert "PmxcfsDiskNearlyFull" in alerts["node3"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.tier("release")
 @pytest.mark.parametrize("kind", sorted(ON_LIGHT_NODES - NAMED))
 def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind):

@@ -149,7 +149,6 @@ def wait_for_health(lab, cook, *, is_remembered=False, within_s=WITHIN_S):
         eventually(lambda node=node: cook.run(node, check), within_s=within_s, every_s=2)
 
 
-@pytest.mark.sample(13)
 @pytest.mark.parametrize(
     "name",
     [
@@ -220,7 +219,6 @@ def test_the_checks_of_recipes_that_do_not_apply_stop_them(start):
         cook.carry_out(recipe_named(*recipe.value))
 
 
-@pytest.mark.sample(2)
 @pytest.mark.tier("release")
 @pytest.mark.parametrize(("name", "second"), PAIRS)
 def test_the_advice_for_two_faults_at_once_does_no_harm(start, name, second):
@@ -258,7 +256,6 @@ def test_the_survivors_of_two_dead_hosts_become_writable_and_keep_their_guests(m
     lab.down()
 
 
-@pytest.mark.sample(4)
 @pytest.mark.tier("release")
 @pytest.mark.parametrize(
     "name", [name for name, each in EMERGENCIES.items() if each.under_ha is not None]

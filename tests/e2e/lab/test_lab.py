@@ -227,7 +227,7 @@ def test_two_labs_side_by_side_do_not_see_each_other(make_lab):
     one.trees_are_equal()
 
 
-@pytest.mark.tier("full")
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_twenty_nodes_come_up(make_lab):
     lab = make_lab(20)

@@ -43,7 +43,6 @@ def ask(*words):
     return json.loads(completed.stdout)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("path", GALLERY)
 def test_each_lab_of_the_gallery_passes_its_run(path, tmp_path):

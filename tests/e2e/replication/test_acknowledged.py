@@ -108,7 +108,6 @@ def test_all_nodes_report_who_must_merge_after_stale_tree_wins(lab, nodes, mixtu
 SCENARIOS = [name for name in BY_NAME if name.startswith(("all-restart", "mute-node", "stale-"))]
 
 
-@pytest.mark.sample(5)
 @pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("scenario", SCENARIOS)
