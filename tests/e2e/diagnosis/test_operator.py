@@ -206,14 +206,14 @@ def test_pending_fsync_is_shown_with_the_awaited_nodes(lab, nodes):
 def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
     victim = nodes["node3"]
     lab.stop("node3", [Service.PMXCFS])
-    run(victim, f"cp -a {STATE} /tmp/state && mount -t tmpfs -o size=8m small {STATE}")
+    run(victim, f"cp -a {STATE} /tmp/state && mount -t tmpfs -o size=48m small {STATE}")
     try:
         run(victim, f"cp -a /tmp/state/. {STATE}")
         lab.start("node3", [Service.PMXCFS])
         lab.wait()
         victim.run(f"dd if=/dev/zero of={STATE}/filler bs=4k")
         # This exceeds the space that the write-ahead log has reserved.
-        run(nodes["node1"], "for i in 1 2 3 4 5; do head -c 1M /dev/zero >/etc/pve/large$i; done")
+        run(nodes["node1"], "for i in $(seq 9); do head -c 1M /dev/zero >/etc/pve/large$i; done")
         [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "full" in cause["details"][0]
         assert f"df -h {STATE}/config.db" in cause["commands"]
