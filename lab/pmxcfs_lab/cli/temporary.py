@@ -26,3 +26,4 @@ def guarded(lab: Lab) -> Iterator[None]:
         finally:
             if lab.is_disowned or not lab.folder.exists():
                 guard.kill()
+            guard.communicate()  # after Ctrl-C, `with` would not wait for it
