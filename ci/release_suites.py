@@ -141,7 +141,7 @@ SUITES = {
     ),
     "container-test": Suite("make container-test", shorter=BEYOND_CI, is_resumable=True),
     "sim": Suite("make sim", (), shorter={"STEPS": "20000"}),
-    "operator-model": Suite("make operator-model", WITH_C, shorter={"ROUNDS": "15"}),
+    "operator-model": Suite("make operator-model", WITH_C, shorter={"ROUNDS": "30"}),
     # CI has Python 3.11, and the package for Debian 13 has 3.13.
     "test-versions": Suite(
         f"{PRIVATE_MOUNTS} make test-versions",
