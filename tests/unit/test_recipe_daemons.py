@@ -10,9 +10,9 @@ TYPED = tomllib.loads((TESTS / "typed_recipes.toml").read_text())
 
 DAEMONS = {"either": {"ours", "stock"}, "ours": {"ours"}, "stock": {"stock"}}
 STATEMENT = re.compile(
-    r"\*\*Daemon:\*\* (?:(?P<either>either\.)"
-    r"|(?P<ours>ours\. With the C daemon, \S)"
-    r"|(?P<stock>the C daemon\. With ours, \S))"
+    r"\*\*Applies to:\*\* (?:(?P<either>both daemons\.)"
+    r"|(?P<ours>Python pmxcfs only\. With the C daemon, \S)"
+    r"|(?P<stock>the C daemon only\. With Python pmxcfs, \S))"
 )
 NEEDS_THE_C_DAEMON = re.compile(r'NEEDS_C|EITHER_DAEMON|"reference"|"pve-packages"|\bc_image')
 
@@ -36,7 +36,9 @@ def test_each_recipe_is_typed_with_the_daemons_that_it_claims():
     for name, opening in recipes():
         if "has no automated test" in opening:
             continue
-        kind = "ours" if "only tested with ours" in opening else STATEMENT.match(opening).lastgroup
+        kind = STATEMENT.match(opening).lastgroup
+        if "only tested with Python pmxcfs" in opening:
+            kind = "ours"
         claimed |= {(name, daemon) for daemon in DAEMONS[kind]}
     typed = set()
     for by_kind in TYPED.values():
