@@ -30,7 +30,7 @@ BIN := .venv/bin
 COMPILED := build/compiled/bin
 PMXCFS_LAB := ./pmxcfs-lab --lab $(LAB)
 SUITE = ci/suite.sh $@ $(ARGS)
-BROWSER := ci/want.sh chromedriver chromium chromium-driver fonts-dejavu-core
+BROWSER := dependencies/apt-install.sh chromedriver chromium chromium-driver fonts-dejavu-core
 quoted = '$(subst ','\'',$(1))'
 
 # The parts of Proxmox VE that the long suites need, see docs/testing.md. A variable that is set takes precedence.
@@ -96,10 +96,10 @@ box: ## build a Vagrant box for libvirt with the last commit's package (or DEB=p
 	@lab/build-box.sh
 
 engine: ## install and start Docker, for PROVIDER=docker
-	@ci/docker.sh start
+	@lab/docker-engine.sh start
 
 engine-stop: ## stop Docker, if this checkout started it and no container is running
-	@ci/docker.sh stop
+	@lab/docker-engine.sh stop
 
 lab-provider:
 	@lab/targets.sh provider
@@ -110,7 +110,7 @@ lab-setup:
 ### Building and installing
 
 setup: ## install Debian packages, and build .venv with the C extensions (other targets call it; PYTHON=python3.12)
-	@ci/setup.sh
+	@dependencies/setup.sh
 
 compile: setup ## compile pmxcfs with mypyc, in a separate environment: build/compiled/bin/pmxcfs
 	@ci/compile.sh
@@ -139,7 +139,7 @@ pictures: setup ## remake the manual's pictures of a terminal and of a report, f
 	@$(BROWSER) && $(BIN)/python -m tests.site.pictures $(ARGS)
 
 lock: ## pin all Python packages with hashes, within the ranges of pyproject.toml; UPGRADE=1 takes the newest versions
-	@ci/lock.sh
+	@dependencies/lock.sh
 
 clean: ## remove .venv, build and all caches
 	@ci/clean.sh
@@ -206,7 +206,7 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 container-test: setup ## test the lab in a container: its image, the launcher, jobs for CI, Testcontainers and Podman
 	@$(SUITE)
 
-test-guest: setup ## run in a guest kernel what the last make test has left out for lack of privileges
+test-guest: setup ## run in a nested kernel what the last make test has left out for lack of privileges
 	@$(SUITE)
 
 test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in about an hour; the first run also compiles ZFS: PARTS='reset pools space storage model'

@@ -1,5 +1,5 @@
 #!/bin/sh
-# make clean: remove .venv, build and all caches. Running labs stay, except in a guest kernel, which needs these files.
+# make clean: remove .venv, build and all caches. Running labs stay, except in a nested kernel, which needs these files.
 set -eu
 cd "$(dirname "$0")/.."
 for lab in $(.venv/bin/pmxcfs-lab list 2>/dev/null); do
@@ -7,10 +7,10 @@ for lab in $(.venv/bin/pmxcfs-lab list 2>/dev/null); do
 done
 CHECKOUT=$(pwd -P)
 . lab/container/engine.sh
-if guest_is_running; then
-    say "Ending the guest kernel of $CHECKOUT, with its labs."
-    . lab/guest/place.sh
-    end_guest
+if nested_kernel_is_running; then
+    say "Ending the nested kernel of $CHECKOUT, with its labs."
+    . lab/nested-kernel/place.sh
+    end_nested_kernel
 fi
 rm -rf .venv build ./*.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 for extension in pmxcfs/_corosync pmxcfs/_libfuse; do rm -f "$extension"*.so "$extension".c "$extension"*.o; done

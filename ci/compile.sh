@@ -28,7 +28,7 @@ sys.exit(not sys.argv[2].startswith(recorded["REVISION"]))' "$wheel" "$(git rev-
 # The pyfuse3 in .venv is only lightly optimized. Benchmarks need it as the packages have it.
 install_pyfuse3() {
     local from=("${source%/*}"/dependencies/pyfuse3-*.whl) pinned
-    pinned=$(sed -n '/^pyfuse3==/,/# via/p' ci/locked/daemon.txt)
+    pinned=$(sed -n '/^pyfuse3==/,/# via/p' dependencies/locked/daemon.txt)
     [ "$(cat "$INTO/pyfuse3.txt" 2>/dev/null)" != "$pinned" ] || return 0
     echo "$pinned" >"$INTO/pyfuse3.new"
     [ -f "${from[0]}" ] || from=(--require-hashes -r "$INTO/pyfuse3.new")

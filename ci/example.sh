@@ -11,13 +11,13 @@ readonly AWAY
 trap 'rm -rf --one-file-system "$AWAY"' EXIT
 
 # Only pinned packages, as everywhere. pip chooses among them below, so the extra "lab" has to name all that is needed.
-pinned=$(cat ci/locked/{lab,daemon}.txt | sha256sum)
+pinned=$(cat dependencies/locked/{lab,daemon}.txt | sha256sum)
 if [ "$(cat "$DEPENDENCIES/.made-for" 2>/dev/null)" != "$pinned" ]; then
     echo "example: making wheels of the dependencies"
     rm -rf "$DEPENDENCIES"
     # Optimizing pyfuse3 would take longer than the tests. The result is kept out of pip's cache.
     CFLAGS='-O0 -g0' "$BIN/pip" wheel -q --no-cache-dir --no-deps --no-build-isolation --require-hashes \
-        -r ci/locked/lab.txt -r ci/locked/daemon.txt -w "$DEPENDENCIES"
+        -r dependencies/locked/lab.txt -r dependencies/locked/daemon.txt -w "$DEPENDENCIES"
     echo "$pinned" >"$DEPENDENCIES/.made-for"
 fi
 

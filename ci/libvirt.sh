@@ -58,7 +58,7 @@ fi
 [ $# != 0 ] || fail "usage: ci/libvirt.sh COMMAND..."
 [ "$(uname -m)" = x86_64 ] || fail 'our box is for x86-64. On this machine, `make e2e` tests the lab without Vagrant'
 [ "$(id -u)" = 0 ] || fail "this needs root: use sudo"
-ci/want.sh --packages vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils \
+dependencies/apt-install.sh --packages vagrant vagrant-libvirt libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils \
     dnsmasq-base iproute2 iptables rsync openssh-client
 box=$(lab/build-box.sh)
 exec 9>"$FOLDER.lock"

@@ -9,7 +9,7 @@ readonly BIN=$PWD/.venv/bin
 mutmut() { "$BIN/python" -m mutmut "$@"; }
 
 "$BIN/python" -c 'import mutmut' 2>/dev/null ||
-    "$BIN/python" -m pip install -q --disable-pip-version-check --no-deps --require-hashes -r ci/locked/mutants.txt
+    "$BIN/python" -m pip install -q --disable-pip-version-check --no-deps --require-hashes -r dependencies/locked/mutants.txt
 
 pattern=${MODULES:-pmxcfs/*}
 pattern=${pattern%.py}

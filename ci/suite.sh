@@ -18,7 +18,7 @@ pytest() { "$BIN/pytest" --require="$1" "${SLOWEST[@]}" "${@:2}" "${ARGUMENTS[@]
 
 # The same with a Docker engine. The tests use no registry.
 pytest_with_engine() {
-    ci/docker.sh run sh -c 'lab/base-image.sh >/dev/null && exec "$@"' sh \
+    lab/docker-engine.sh run sh -c 'lab/base-image.sh >/dev/null && exec "$@"' sh \
         "$BIN/pytest" --require="$1" "${SLOWEST[@]}" "${@:2}" "${ARGUMENTS[@]}"
 }
 
@@ -36,8 +36,8 @@ in_parallel() {
 # `make test-all ARGS=...` has two parts, and the arguments may choose no test of one of them.
 may_choose_none() { "$@" || { [ $? = 5 ] && has_arguments; }; }
 
-want_machines() { ci/want.sh --packages mmdebstrap debian-archive-keyring openssh-client; }
-want_bare_machines() { ci/want.sh --packages mmdebstrap debian-archive-keyring slirp4netns; }
+want_machines() { dependencies/apt-install.sh --packages mmdebstrap debian-archive-keyring openssh-client; }
+want_bare_machines() { dependencies/apt-install.sh --packages mmdebstrap debian-archive-keyring slirp4netns; }
 
 # --- In CI -------------------------------------------------------------------------------------------
 
@@ -103,7 +103,7 @@ suite_e2e-containers() {
 }
 
 suite_vagrant-validate() {
-    ci/want.sh vagrant vagrant
+    dependencies/apt-install.sh vagrant vagrant
     for nodes in 3 4 5; do
         env -C lab NODES=$nodes VAGRANT_CHECKPOINT_DISABLE=1 vagrant validate --ignore-provider
     done
@@ -115,9 +115,9 @@ suite_e2e() {
     if [ "${PROVIDER:-}" = docker ]; then
         pytest_with_engine root,fuse,corosync tests/e2e
     else
-        ci/want.sh qemu-system-x86_64 qemu-system-x86
-        ci/want.sh iptables iptables
-        ci/want.sh ping iputils-ping
+        dependencies/apt-install.sh qemu-system-x86_64 qemu-system-x86
+        dependencies/apt-install.sh iptables iptables
+        dependencies/apt-install.sh ping iputils-ping
         pytest root,fuse,corosync tests/e2e
     fi
 }
@@ -129,7 +129,7 @@ suite_test-pve() {
 
 suite_deb-test() {
     want_machines
-    ci/want.sh lintian lintian
+    dependencies/apt-install.sh lintian lintian
     pytest root,fuse -s tests/package ${RELEASE:+--release "$RELEASE"}
 }
 
@@ -140,7 +140,7 @@ suite_bare-test() {
 
 suite_container-test() {
     want_bare_machines
-    ci/want.sh npm npm
+    dependencies/apt-install.sh npm npm
     pytest_with_engine root,fuse -v tests/containers
 }
 
@@ -150,7 +150,7 @@ suite_test-guest() {
     [ -s build/left-out.txt ] || { echo 'make test-guest: run `make test` first. It has left out no tests so far.' >&2; exit 2; }
     ci/kernels.sh $kernel --prepare || kernel=uml-6.12
     mapfile -t files < <(cut -d: -f1 build/left-out.txt | sort -u)
-    # The tests mount overlays, whose upper layers cannot be on the guest's own overlay.
+    # The tests mount overlays, whose upper layers cannot be on the nested kernel's own overlay.
     KERNEL_MEMORY_MB=4096 ci/kernels.sh $kernel env PMXCFS_LAB_TOKEN_MS=3000 \
         sh -ec 'mount --mkdir -t tmpfs tmpfs /scratch; TMPDIR=/scratch exec "$@"' sh \
         "$BIN/pytest" "${needs[@]}" --only=build/left-out.txt "${files[@]}" "${ARGUMENTS[@]}"

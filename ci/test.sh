@@ -1,11 +1,11 @@
 #!/bin/sh
 # make test: on the host where that is possible, or else in a container. Arguments go to pytest.
 #
-# A guest kernel is slow. So without either, this runs what the machine allows, and `make test-guest` runs the rest.
+# A nested kernel is slow. So without either, this runs what the machine allows, and `make test-guest` runs the rest.
 set -eu
 cd "$(dirname "$0")/.."
 place=$(lab/where.sh tests)
 [ "${place%% *}" != container ] || exec lab/container/test.sh "${place#* }" "$@"
-ci/setup.sh
+dependencies/setup.sh
 [ "$place" = host ] || exec ci/suite.sh test-unprivileged "$@"
 exec ci/suite.sh test "$@"

@@ -47,19 +47,19 @@ prepare() {
     find "$copy" -mindepth 1 -name .venv -prune -o -type f ! -name '*.so' ! -name '*.pyc' -exec rm {} +
     git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -xC "$copy"
     cd "$copy"
-    fingerprint=$({ "$python" -VV; cat pyproject.toml setup.py ci/locked/*.txt pmxcfs/*/ffi_build.py pmxcfs/*/*.c; } | sha256sum)
+    fingerprint=$({ "$python" -VV; cat pyproject.toml setup.py dependencies/locked/*.txt pmxcfs/*/ffi_build.py pmxcfs/*/*.c; } | sha256sum)
     [ "$(cat .venv/.made-for 2>/dev/null)" != "$fingerprint" ] || return 0
 
     # The system's compiler and linker, which find the system's libraries. Without optimisation they are much faster.
     local -x CC=gcc LDSHARED='gcc -shared' CFLAGS=-O0 VIRTUAL_ENV=$copy/.venv
-    "$ROOT/ci/uv.sh" venv --clear --python "$python" .venv
+    "$ROOT/dependencies/uv.sh" venv --clear --python "$python" .venv
     for list in "${lists[@]}"; do
         # The packages that are built from source need the others.
-        sed -E '/^(pyfuse3|rrdtool-bindings)==/,/# via/d' "ci/locked/$list.txt" |
-            "$ROOT/ci/uv.sh" pip install --no-deps --require-hashes -r -
-        "$ROOT/ci/uv.sh" pip install --no-deps --require-hashes --no-build-isolation -r "ci/locked/$list.txt"
+        sed -E '/^(pyfuse3|rrdtool-bindings)==/,/# via/d' "dependencies/locked/$list.txt" |
+            "$ROOT/dependencies/uv.sh" pip install --no-deps --require-hashes -r -
+        "$ROOT/dependencies/uv.sh" pip install --no-deps --require-hashes --no-build-isolation -r "dependencies/locked/$list.txt"
     done
-    "$ROOT/ci/uv.sh" pip install --no-deps --no-build-isolation -e .
+    "$ROOT/dependencies/uv.sh" pip install --no-deps --no-build-isolation -e .
     echo "$fingerprint" >.venv/.made-for
 }
 

@@ -23,7 +23,7 @@ RUN apt-get -q update && apt-get -q -y --no-install-recommends install gcc libc6
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_TRUSTED_HOST
-COPY ci/locked/build.txt ci/locked/daemon.txt /locked/
+COPY dependencies/locked/build.txt dependencies/locked/daemon.txt /locked/
 # Optimizing pyfuse3 would take a minute, and its code is a small part of a request.
 RUN python3 -m venv /opt/pmxcfs \
     && pip install -q --no-compile --no-deps --require-hashes --target /build-tools -r /locked/build.txt \
@@ -67,7 +67,7 @@ RUN apt-get -q update && apt-get -q -y --no-install-recommends install bindfs co
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_TRUSTED_HOST
-COPY ci/locked/lab.txt /tmp/
+COPY dependencies/locked/lab.txt /tmp/
 # Only what each command imports gets bytecode.
 RUN pip install -q --no-compile --no-deps --require-hashes -r /tmp/lab.txt && rm /tmp/lab.txt \
     && python3 -c 'import jinja2, msgspec, pytest, testinfra, yaml'
@@ -80,12 +80,12 @@ ENTRYPOINT ["tini", "-s", "--", "lab-entrypoint"]
 CMD ["up"]
 
 FROM dependencies AS tests
-COPY ci/apt-packages.txt /tmp/
+COPY dependencies/apt-packages.txt /tmp/
 RUN apt-get -q update && apt-get -q -y --no-install-recommends install git make tini $(sed 's/#.*//' /tmp/apt-packages.txt)
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_TRUSTED_HOST
-COPY ci/locked /locked
+COPY dependencies/locked /locked
 RUN for list in build lab development; do \
         pip install -q --no-compile --no-deps --no-build-isolation --require-hashes -r /locked/$list.txt || exit; \
     done

@@ -9,7 +9,7 @@ readonly ENGINE=${CONTAINER_ENGINE:-docker} IMAGE=pmxcfs-lab-base:$RELEASE AUTHO
 
 if ! "$ENGINE" image inspect "$IMAGE" >/dev/null 2>&1; then
     echo "making $IMAGE from this machine's apt sources (a minute)" >&2
-    ci/want.sh mmdebstrap mmdebstrap
+    dependencies/apt-install.sh mmdebstrap mmdebstrap
     options=(--quiet --dpkgopt=force-unsafe-io --aptopt='Dir::Cache { pkgcache ""; srcpkgcache ""; }' --aptopt='Acquire::Languages "none"'
         '--dpkgopt=path-exclude=/usr/share/'{doc,info,locale,man}'/*' '--dpkgopt=path-include=/usr/share/doc/*/copyright')
     [ ! -d $AUTHORITIES ] ||

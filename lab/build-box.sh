@@ -20,12 +20,12 @@ fail() { say "$@"; exit 1; }
 install_tools() {
     [ "$(id -u) $(uname -sm)" = "0 Linux x86_64" ] ||
         fail "building a box needs root on Linux for x86-64. Use \`make lab-up\`, which needs no box, or set BOX_URL: see docs/vagrant.md"
-    ci/want.sh mmdebstrap mmdebstrap
-    ci/want.sh qemu-img qemu-utils
-    ci/want.sh syslinux syslinux syslinux-common mtools
-    ci/want.sh sfdisk fdisk
-    ci/want.sh mke2fs e2fsprogs
-    ci/want.sh vagrant vagrant
+    dependencies/apt-install.sh mmdebstrap mmdebstrap
+    dependencies/apt-install.sh qemu-img qemu-utils
+    dependencies/apt-install.sh syslinux syslinux syslinux-common mtools
+    dependencies/apt-install.sh sfdisk fdisk
+    dependencies/apt-install.sh mke2fs e2fsprogs
+    dependencies/apt-install.sh vagrant vagrant
 }
 
 # Vagrant's well-known public key, which it replaces at the first boot of a machine.

@@ -6,10 +6,10 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-ci/setup.sh lab
+dependencies/setup.sh lab
 .venv/bin/pmxcfs-lab images >/dev/null  # fails without root, before the long build
-ci/want.sh mmdebstrap mmdebstrap
-ci/want.sh ssh openssh-client
+dependencies/apt-install.sh mmdebstrap mmdebstrap
+dependencies/apt-install.sh ssh openssh-client
 deb=${DEB:-$(packaging/build-deb.sh "${RELEASE:-}" | tee >(cat >&2) | tail -n 1)}
 
 options=(${RELEASE:+--release "$RELEASE"})

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# prepare.sh FILE IMAGE QDEVICE: install what a native lab needs beyond `ci/setup.sh lab`. Each argument may be empty.
+# prepare.sh FILE IMAGE QDEVICE: install what a native lab needs beyond `dependencies/setup.sh lab`. Each argument may be empty.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 provider='' image='' qdevice=''
@@ -13,6 +13,6 @@ print(spec.provider or "", spec.corosync.qdevice or "", spec.image or "", sep="|
 PYTHON
 ) || true
 
-[ -z "$3$qdevice" ] || ci/setup.sh
+[ -z "$3$qdevice" ] || dependencies/setup.sh
 [ "${2:-$image}" != debian ] || .venv/bin/pmxcfs-lab images | grep '^debian:' >/dev/null || make lab-image
-[ "${PROVIDER:-$provider}" != docker ] || ci/docker.sh start
+[ "${PROVIDER:-$provider}" != docker ] || lab/docker-engine.sh start

@@ -21,7 +21,7 @@ provider() {
 
 setup() {
     place=$(lab/where.sh lab)
-    case $place in host) ci/setup.sh lab ;; guest*) ci/setup.sh guest ;; esac
+    case $place in host) dependencies/setup.sh lab ;; nested-kernel*) dependencies/setup.sh nested-kernel ;; esac
 }
 
 up() {
@@ -30,7 +30,7 @@ up() {
     setup
     case $place in
     host) lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice" ;;
-    guest*) if [ -n "$qdevice" ] || grep -qs qdevice "${FILE:-}"; then ci/setup.sh; fi ;;
+    nested-kernel*) if [ -n "$qdevice" ] || grep -qs qdevice "${FILE:-}"; then dependencies/setup.sh; fi ;;
     esac
     [ -n "${FILE:-}${NODES:-}" ] || set -- --nodes 3
     if is_on "${CRYPTO:-}"; then set -- "$@" --crypto; fi
@@ -44,7 +44,7 @@ up() {
 down() {
     setup
     lab down
-    [ "$place" != host ] || ci/docker.sh stop
+    [ "$place" != host ] || lab/docker-engine.sh stop
 }
 
 [ -n "${LAB-lab}" ] || fail 'LAB is empty: give it the name of a lab, or leave it out.'

@@ -1,5 +1,5 @@
 #!/bin/sh
-# where.sh lab | tests: print where these run: "host", or "container" or "guest" and the reason. Nothing else decides that.
+# where.sh lab | tests: print where these run: "host", or "container" or "nested-kernel" and the reason. Nothing else decides that.
 #
 # A lab stays where it is. Otherwise the first place that works is taken. PMXCFS_LAB_PLACE overrides this.
 # If none can work, this says what to do, and fails.
@@ -15,7 +15,7 @@ fail() { say "pmxcfs-lab: $1"; shift; [ $# = 0 ] || say "$@"; exit 1; }
 is_root() { [ "$(id -u)" = 0 ]; }
 is_debian() { grep -qx ID=debian /etc/os-release 2>/dev/null; }
 is_set_up() { [ -x .venv/bin/pmxcfs-lab ]; }
-lacks_packages() { [ -z "${SKIP_APT:-}" ] && [ -n "$(ci/packages.sh missing "$1")" ]; }
+lacks_packages() { [ -z "${SKIP_APT:-}" ] && [ -n "$(dependencies/apt-list.sh missing "$1")" ]; }
 
 python_is_too_old() {
     [ -z "${PYTHON:-}" ] && [ ! -x .venv/bin/python ] && has python3 || return
@@ -53,15 +53,15 @@ kernel_obstacle() {
     if [ "$WHAT" = tests ] && ! is_root; then echo 'You are not root'
     elif ! as_node true >/dev/null; then echo 'You may not create namespaces'
     elif ! can_create_networks; then echo 'You may not create networks'
-    elif ! ci/fuse-device.sh; then echo 'You may not open /dev/fuse'
+    elif ! lab/fuse-device.sh; then echo 'You may not open /dev/fuse'
     elif [ "$WHAT" = tests ] && as_node pivot_root '' '' | grep -q 'not permitted'; then echo 'You may not call pivot_root'
     fi
 }
 
-# setup_obstacle lab | guest | all: print why ci/setup.sh cannot do that here.
+# setup_obstacle lab | nested-kernel | all: print why dependencies/setup.sh cannot do that here.
 setup_obstacle() {
     if [ "$(uname -s)" != Linux ]; then echo 'This is not Linux'
-    elif [ "$1" = guest ] && ! has apt-get; then echo 'This is not Debian'
+    elif [ "$1" = nested-kernel ] && ! has apt-get; then echo 'This is not Debian'
     elif [ "$1" != all ] && is_set_up; then return
     elif python_is_too_old; then echo 'Python is older than 3.11'
     elif ! has apt-get && [ -z "${SKIP_APT:-}" ]; then echo 'This is not Debian'
@@ -70,12 +70,12 @@ setup_obstacle() {
     fi
 }
 
-# way_on OBSTACLE lab | guest | all
+# way_on OBSTACLE lab | nested-kernel | all
 way_on() {
     case $1 in
     *'packages are missing')
         echo 'Install them, and try again:'
-        echo "    sudo apt-get update && sudo apt-get install -y --no-install-recommends uidmap $(ci/packages.sh missing "$2" | xargs)" ;;
+        echo "    sudo apt-get update && sudo apt-get install -y --no-install-recommends uidmap $(dependencies/apt-list.sh missing "$2" | xargs)" ;;
     *checkout) echo 'Clone it into a folder of yours, and try again there.' ;;
     Python*) echo 'Name a newer one, as in PYTHON=python3.12, or use an image of Debian 12 or 13, or start Docker or Podman.' ;;
     *Linux) echo 'Install and start Docker or Podman.' ;;
@@ -91,8 +91,9 @@ engine_answers() {
 case ${PMXCFS_LAB_PLACE:-} in
 '') ;;
 host) choose host ;;
-container | guest) choose "$PMXCFS_LAB_PLACE" 'PMXCFS_LAB_PLACE is set' ;;
-*) fail "PMXCFS_LAB_PLACE must be host, container or guest, not \"$PMXCFS_LAB_PLACE\"." ;;
+container | nested-kernel) choose "$PMXCFS_LAB_PLACE" 'PMXCFS_LAB_PLACE is set' ;;
+guest) choose nested-kernel 'PMXCFS_LAB_PLACE is set' ;;  # its earlier name
+*) fail "PMXCFS_LAB_PLACE must be host, container or nested kernel, not \"$PMXCFS_LAB_PLACE\"." ;;
 esac
 case ${PMXCFS_LAB_CONTAINER:-no} in no | 0 | false | off) ;; *) choose container 'PMXCFS_LAB_CONTAINER is set' ;; esac
 
@@ -105,7 +106,7 @@ if [ "$WHAT" = lab ]; then
         fail "The provider $PROVIDER needs the lab's programs on this host. $obstacle." "$advice" \
             'Without PROVIDER, or with `docker compose up` in lab/, an engine is enough.'
     fi
-    if guest_is_running; then choose guest 'Another lab is there'; fi
+    if nested_kernel_is_running; then choose nested-kernel 'Another lab is there'; fi
     if [ -z "$obstacle" ] && has_native_labs; then choose host; fi
 fi
 
@@ -118,8 +119,8 @@ if [ -z "$obstacle" ]; then
 fi
 if engine_answers; then choose container "$obstacle"; fi
 
-if [ "$WHAT" = lab ]; then needs=guest; else needs=all; fi
+if [ "$WHAT" = lab ]; then needs=nested-kernel; else needs=all; fi
 last_obstacle=$(setup_obstacle $needs)
-[ -n "$last_obstacle" ] || choose guest "$obstacle, and no container engine will do"
+[ -n "$last_obstacle" ] || choose nested-kernel "$obstacle, and no container engine will do"
 if [ "$WHAT" = lab ] && is_set_up; then choose host; fi  # the lab itself names the privilege that it lacks
 fail "$last_obstacle. No container engine answers either: ${refusal%.}." "$(way_on "$last_obstacle" $needs)"

@@ -3,7 +3,7 @@
 # pmxcfs-tools beside it. The last line of the output is the path of the former.
 #
 # The package for the host's release is built on the host, the other one in a chroot (mmdebstrap). Building needs apt,
-# which installs the build dependencies (as root), and PyPI, whose packages are pinned with hashes (ci/locked).
+# which installs the build dependencies (as root), and PyPI, whose packages are pinned with hashes (dependencies/locked).
 # OUT=directory holds the packages, and the wheels and object files that the next build reuses. Checkouts can share it.
 # PMXCFS_MYPYC= (empty) skips mypyc: a quick build of a slower daemon, with "pure" in its version (version.sh).
 # The wheel that a package contains is kept in PACKAGE.wheel/, and those that PyPI lacks in its folder dependencies/.
@@ -95,7 +95,7 @@ build_root() {
 build_in_chroot() {
     local root=$OUT/$RELEASE-root
     [ "$(id -u)" = 0 ] || fail "only root can build for a Debian release other than the host's: use sudo"
-    ci/want.sh --packages mmdebstrap debian-archive-keyring mount ca-certificates
+    dependencies/apt-install.sh --packages mmdebstrap debian-archive-keyring mount ca-certificates
     build_root "$root"
     mkdir -p "$root$OUT"
     # The caller's TMPDIR does not exist in the chroot.
@@ -125,7 +125,7 @@ export SOURCE_DATE_EPOCH OUT DEB_BUILD_OPTIONS=noautodbgsym
 readonly STAGING=$OUT/$RELEASE
 prepare_source "$STAGING/source"
 if [ "$RELEASE" = "$HERE" ]; then
-    ci/want.sh --packages "${BUILD_DEPENDS[@]}"
+    dependencies/apt-install.sh --packages "${BUILD_DEPENDS[@]}"
     (build_in "$STAGING/source")
 else
     build_in_chroot "$STAGING/source"

@@ -34,7 +34,7 @@ done
 packaging/repository.sh --check-key
 [ -z "${MERGE:-}" ] || check_merge
 [ "$(id -u)" = 0 ] || fail "only root can build for both Debian releases: use sudo"
-ci/want.sh --packages apt-utils unzip
+dependencies/apt-install.sh --packages apt-utils unzip
 
 mkdir -p build
 exec 7>build/dist.lock

@@ -6,7 +6,7 @@
 # which must be new or empty. SIGNING_KEY names a secret key of GnuPG; without it nothing is signed.
 set -euo pipefail
 umask 022  # apt reads the repository as the user _apt
-WANT=$(dirname "$0")/../ci/want.sh
+WANT=$(dirname "$0")/../dependencies/apt-install.sh
 readonly WANT
 
 fail() { printf 'repository: %s\n' "$*" >&2; exit 1; }

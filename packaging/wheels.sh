@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # wheels.sh DIRECTORY: build wheels of pmxcfs and its dependencies, and a virtual environment with pip to install them.
 #
-# Dependencies are pinned with their hashes (ci/locked), and built once. PYTHON=python3 chooses the interpreter.
+# Dependencies are pinned with their hashes (dependencies/locked), and built once. PYTHON=python3 chooses the interpreter.
 # Compiled modules of pmxcfs are only rebuilt if they have changed. PMXCFS_MYPYC= compiles none, which takes seconds.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -11,7 +11,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignor
 
 say() { printf 'wheels: %s (%s s)\n' "$*" "$SECONDS" >&2; }
 fail() { printf 'wheels: %s\n' "$*" >&2; exit 1; }
-fingerprint() { cat ci/locked/build.txt ci/locked/daemon.txt packaging/wheels.sh | sha256sum; "$PYTHON" --version; echo "$INTO"; }
+fingerprint() { cat dependencies/locked/build.txt dependencies/locked/daemon.txt packaging/wheels.sh | sha256sum; "$PYTHON" --version; echo "$INTO"; }
 
 command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found: install the packages in docs/building.md, \"Libraries\"."
 "$PYTHON" -c 'import ensurepip' 2>/dev/null || fail "$PYTHON cannot create a virtual environment: install python3-venv."
@@ -21,9 +21,9 @@ if [ "$(cat "$INTO/done" 2>/dev/null)" != "$(fingerprint)" ]; then
     rm -rf "$INTO"
     mkdir -p "$INTO"
     "$PYTHON" -m venv "$INTO/venv"
-    "$PIP" install -q --no-deps --require-hashes -r ci/locked/build.txt
+    "$PIP" install -q --no-deps --require-hashes -r dependencies/locked/build.txt
     "$INTO/venv/bin/python" -Bc 'import setup; setup.check()'  # names missing libraries before a compiler fails on them
-    "$PIP" wheel -q --no-deps --no-build-isolation --require-hashes -r ci/locked/daemon.txt -w "$INTO"
+    "$PIP" wheel -q --no-deps --no-build-isolation --require-hashes -r dependencies/locked/daemon.txt -w "$INTO"
     # mypyc needs their type hints: without trio's, it treats the code after `with trio.move_on_after(...)` as unreachable.
     "$PIP" install -q --no-index --no-deps "$INTO"/*.whl
     fingerprint >"$INTO/done"

@@ -35,7 +35,7 @@ jobs:
               apt-get -q update
               apt-get -q -y --no-install-recommends install ca-certificates git make
               git config --system --add safe.directory "*"
-              ci/nest-cgroups.sh
+              lab/container/nest-cgroups.sh
               exec .ci/run ${{ matrix.stage }}'
       - name: Make the results readable
         if: ${{ !cancelled() }}

@@ -34,7 +34,7 @@ unpack_native_programs() {
 build_root() {
     rm -rf --one-file-system "$ROOT.new"
     emulate lab/pmxcfs_lab/debian-root.sh --host-mirrors trixie "$ROOT.new" \
-        "busybox-static debhelper git kmod make $(sed 's/#.*//' ci/apt-packages.txt | xargs)" \
+        "busybox-static debhelper git kmod make $(sed 's/#.*//' dependencies/apt-packages.txt | xargs)" \
         --mode=root --architectures=arm64 --skip=check/qemu --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/man/*/*' \
         --extract-hook="cp -al ${NATIVE@Q} \"\$1/native\"" \
         --extract-hook='ln -s /native/wrappers/dpkg-deb "$1/usr/sbin"' --customize-hook='rm "$1/usr/sbin/dpkg-deb"'

@@ -91,7 +91,7 @@ check_host() {
 }
 
 prepare_root() {
-    ci/want.sh --packages debian-archive-keyring mmdebstrap
+    dependencies/apt-install.sh --packages debian-archive-keyring mmdebstrap
     ci/arm64/root.sh "$FOLDER" true
     git init --quiet "$ROOT$CLONE"
     git -C "$ROOT$CLONE" fetch --quiet --update-shallow "$PWD" "$commit"

@@ -1,5 +1,5 @@
 # shellcheck shell=sh disable=SC2034,SC2154
-# What the scripts on the host know about container engines and the guest kernel. They all keep to POSIX sh, for macOS.
+# What the scripts on the host know about container engines and the nested kernel. They all keep to POSIX sh, for macOS.
 
 say() { printf '%s\n' "$@" >&2; }
 has() { command -v "$1" >/dev/null 2>&1; }
@@ -41,17 +41,17 @@ privileges() {
 # Print a checksum of the sources that the lab runs.
 sources_checksum() (
     cd "$CHECKOUT" || exit
-    find pmxcfs lab/pmxcfs_lab lab/container/lab-* lab/Dockerfile lab/image-packages.txt ci/apt-packages.txt \
-        ci/locked pyproject.toml setup.py -name __pycache__ -prune -o -type f ! -path 'pmxcfs/_*.c' \
+    find pmxcfs lab/pmxcfs_lab lab/container/lab-* lab/Dockerfile lab/image-packages.txt dependencies/apt-packages.txt \
+        dependencies/locked pyproject.toml setup.py -name __pycache__ -prune -o -type f ! -path 'pmxcfs/_*.c' \
         ! -name '*.so' ! -name '*.o' -exec cksum {} + | LC_ALL=C sort | cksum
 )
 
-# A guest belongs to a user and a checkout. Its folder is elsewhere, since a workspace's file system may refuse sockets.
-guest_folder() { echo "/tmp/pmxcfs-lab-guest.$(id -u).$(echo "$CHECKOUT" | cksum | cut -d ' ' -f 1)"; }
+# A nested kernel belongs to a user and a checkout. Its folder is elsewhere, since a workspace's file system may refuse sockets.
+nested_kernel_folder() { echo "/tmp/pmxcfs-lab-guest.$(id -u).$(echo "$CHECKOUT" | cksum | cut -d ' ' -f 1)"; }
 is_own_folder() { [ -d "$1" ] && [ "$(stat -c %u "$1")" = "$(id -u)" ]; }
 
-guest_is_running() {
-    set -- "$(guest_folder)"
+nested_kernel_is_running() {
+    set -- "$(nested_kernel_folder)"
     is_own_folder "$1" && ! flock -n -s "$1/pid" true
 }
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# launch.sh PLACE REASON ARGUMENT...: run pmxcfs-lab in the user's container or guest kernel. lab-session is the other side.
+# launch.sh PLACE REASON ARGUMENT...: run pmxcfs-lab in the user's container or nested kernel. lab-session is the other side.
 #
 # The first command starts the place, and it is removed once it has neither a lab nor a command.
 # lab/PLACE/place.sh has what differs between the two.
@@ -19,7 +19,7 @@ fail() {
     [ $# -lt 2 ] || say "$2"
     case $verb in exec | with) exit 125 ;; ssh) exit 255 ;; esac
     [ -z "$wants_json" ] ||
-        echo '{"error": {"message": "The container or guest kernel of the lab has failed.", "hint": "See standard error.", "line": null, "exit_status": 1}}'
+        echo '{"error": {"message": "The container or nested kernel of the lab has failed.", "hint": "See standard error.", "line": null, "exit_status": 1}}'
     exit 1
 }
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# ssh.sh OPTION... NODE COMMAND: what Ansible runs in place of ssh, for a lab in a container or a guest kernel.
+# ssh.sh OPTION... NODE COMMAND: what Ansible runs in place of ssh, for a lab in a container or a nested kernel.
 while [ $# -gt 2 ]; do
     case $1 in
     Lab=*) export LAB="${1#*=}" ;;

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.lab import Lab, open_lab
-from pmxcfs_lab.plan import IN_GUEST
+from pmxcfs_lab.plan import IN_NESTED_KERNEL
 from pmxcfs_lab.provider import Capability
 
 GROUP = "pmxcfs"
@@ -28,7 +28,7 @@ SSH_OPTIONS = (
 """ssh options that skip host key checks, since later labs reuse the local ports with new keys."""
 
 LAUNCHER_CHECKOUT = os.environ.get("PMXCFS_LAB_CHECKOUT")
-"""Set if the user, and so Ansible, is outside of the container or guest that the lab runs in."""
+"""Set if the user, and so Ansible, is outside of the container or nested kernel of the lab."""
 
 UNREACHABLE = 255
 """The exit status by which ssh reports its own failure."""
@@ -107,7 +107,8 @@ def _ssh_program(lab: Lab) -> Path:
 
 
 def _without_ssh(lab: Lab, _node: str) -> dict[str, object]:
-    launcher_options = f"-o Lab={lab.name} -o Place={'guest' if IN_GUEST else 'container'}"
+    place = "nested-kernel" if IN_NESTED_KERNEL else "container"
+    launcher_options = f"-o Lab={lab.name} -o Place={place}"
     return {
         "ansible_ssh_executable": str(_ssh_program(lab)),
         "ansible_ssh_transfer_method": "piped",

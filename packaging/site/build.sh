@@ -2,7 +2,7 @@
 # build.sh DIRECTORY [--strict]: replace DIRECTORY with the manual as a site, which needs neither a server nor a network.
 #
 # With --strict, a dead link or anchor fails the build. This needs Python, but neither git nor pmxcfs itself.
-# SITE_TOOLS=build/site-tools is where the generator is installed on first use, from ci/locked/site.txt.
+# SITE_TOOLS=build/site-tools is where the generator is installed on first use, from dependencies/locked/site.txt.
 set -euo pipefail
 INTO=$(realpath -m "$1")
 shift
@@ -14,14 +14,14 @@ trap 'rm -rf "$WORK"' EXIT
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1 PIP_ROOT_USER_ACTION=ignore
 unset PYTHONPATH
 
-fingerprint() { sha256sum <ci/locked/site.txt; "$PYTHON" --version; echo "$TOOLS"; }
+fingerprint() { sha256sum <dependencies/locked/site.txt; "$PYTHON" --version; echo "$TOOLS"; }
 
 install_tools() {
-    "$PYTHON" -c 'import ensurepip' 2>/dev/null || ci/want.sh --packages ca-certificates python3-venv
+    "$PYTHON" -c 'import ensurepip' 2>/dev/null || dependencies/apt-install.sh --packages ca-certificates python3-venv
     [ "$(cat "$TOOLS/done" 2>/dev/null)" != "$(fingerprint)" ] || return 0
     echo "site: installing the generator" >&2
     "$PYTHON" -m venv --clear "$TOOLS"
-    "$TOOLS/bin/pip" install -q --no-compile --no-deps --require-hashes -r ci/locked/site.txt
+    "$TOOLS/bin/pip" install -q --no-compile --no-deps --require-hashes -r dependencies/locked/site.txt
     fingerprint >"$TOOLS/done"
 }
 

@@ -137,9 +137,10 @@ def test_an_engine_without_tap_devices_only_lacks_the_switch(user):
     [("ubuntu", "docker", "container"), ("ubuntu", "false", "host"), ("debian", "docker", "host")],
 )
 def test_root_on_a_relative_of_debian_prefers_an_engine(tmp_path, system, engine, place):
-    for folder in ("ci", "lab/container"):
+    for folder in ("dependencies", "lab/container"):
         shutil.copytree(REPOSITORY / folder, tmp_path / folder)
-    shutil.copy(REPOSITORY / "lab/where.sh", tmp_path / "lab")
+    for script in ("where.sh", "fuse-device.sh"):
+        shutil.copy(REPOSITORY / "lab" / script, tmp_path / "lab")
     (tmp_path / "os-release").write_text(f"ID={system}\n")
     answer = subprocess.check_output(
         ["unshare", "--mount", "sh", "-ec", WHERE_ON_A_NEW_SYSTEM],

@@ -23,7 +23,7 @@ from tests.support.pages import blocks, typed
 pytestmark = pytest.mark.needs("root")
 
 (CLONE, UP, *GREETING), (*PARTITION, DOWN) = typed("README.md", "Try it")
-IN_GUEST = "so the lab runs in a guest kernel."
+IN_NESTED_KERNEL = "so the lab runs in a nested kernel."
 
 MIRROR_SETTINGS = ("Acquire::Check-Valid-Until", "Acquire::Check-Date")
 """The containers use the host's mirror as the host does."""
@@ -101,7 +101,7 @@ def on(*releases):
 
 @on("trixie", pytest.param("bookworm", marks=pytest.mark.tier("ci")))
 def test_the_readmes_demo_works(root):
-    assert IN_GUEST in root.run(f"ulimit -Sn 1024; {UP}")  # as many engines set it
+    assert IN_NESTED_KERNEL in root.run(f"ulimit -Sn 1024; {UP}")  # as many engines set it
     follow(root, [*GREETING, *PARTITION])
     root.run(f"./pmxcfs-lab exec 1 -- sh -c {shlex.quote(READ_MANY_FILES)}")
     root.run("./pmxcfs-lab exec 1 -- cat </usr/bin/make | cmp - /usr/bin/make")
@@ -145,12 +145,12 @@ def test_files_streams_statuses_signals_and_ports_pass_through(root):
     assert root.attempt(CTRL_C)[0] == 130
     root.run("script -qec './pmxcfs-lab exec 1 -- test -t 0 -a -e /tmp/interrupted' /dev/null")
     kinds = json.loads(root.run("./pmxcfs-lab faults --json"))["kinds"]
-    assert any("runs in a guest kernel" in (kind["reason"] or "") for kind in kinds)
+    assert any("runs in a nested kernel" in (kind["reason"] or "") for kind in kinds)
 
 
 @on("trixie")
 @pytest.mark.parametrize("victim", ["$keeper", "$(pgrep -P $keeper)"], ids=["keeper", "kernel"])
-def test_a_guest_that_has_died_leaves_no_process_and_no_lab(root, victim):
+def test_a_nested_kernel_that_has_died_leaves_no_process_and_no_lab(root, victim):
     root.run("./pmxcfs-lab up --local -n 1")
     root.run(f"keeper=$(cat /tmp/pmxcfs-lab-guest.*/pid); kill -9 {victim}")
     wait_until(lambda: not processes(root), within_s=WITHIN_S)
@@ -184,9 +184,9 @@ def test_make_test_passes_and_names_the_command_that_runs_the_others(root):
 
 
 @on("trixie")
-def test_help_checks_and_simulations_need_no_guest(root):
+def test_help_checks_and_simulations_need_no_nested_kernel(root):
     commands = "./pmxcfs-lab --help; ./pmxcfs-lab up --help; make check; make sim STEPS=100"
-    assert IN_GUEST not in root.run(commands)
+    assert IN_NESTED_KERNEL not in root.run(commands)
 
 
 def test_the_job_for_ci_passes_beside_a_dead_engine_and_another_python():
@@ -197,7 +197,7 @@ def test_the_job_for_ci_passes_beside_a_dead_engine_and_another_python():
         root.run(OTHER_PYTHON)
         root.folder = "/srv/origin/examples/shell"
         assert "All tests have passed." in root.run("\n".join(job["script"]))
-        assert root.run("/tmp/pmxcfs/ci/setup.sh lab") == ""
+        assert root.run("/tmp/pmxcfs/dependencies/setup.sh lab") == ""
 
         root.run("sed -i 's/exit 3/exit 0/' set-option.sh")
         status, output = root.attempt(job["script"][-1])
@@ -214,12 +214,12 @@ def test_a_user_without_any_place_gets_one_command_that_is_enough():
         assert status != 0
         (advice,) = re.findall("sudo .*", output)
         root.run(advice.replace("sudo ", ""))
-        assert IN_GUEST in user.run(UP)
+        assert IN_NESTED_KERNEL in user.run(UP)
         follow(user, [*GREETING, "./pmxcfs-lab snapshot 1 copy.db && test -O copy.db", DOWN])
         assert processes(root) == []
 
 
-def test_a_container_with_only_some_privileges_gets_a_guest_or_the_missing_option():
+def test_a_container_with_only_some_privileges_gets_a_nested_kernel_or_the_missing_option():
     with plain_container("bookworm", "--cap-add=SYS_ADMIN", "--device=/dev/fuse") as root:
-        assert IN_GUEST in in_clone(root).run("make lab-up NODES=1")
+        assert IN_NESTED_KERNEL in in_clone(root).run("make lab-up NODES=1")
         assert "--cap-add NET_ADMIN" in root.attempt("PMXCFS_LAB_PLACE=host make lab-up")[1]

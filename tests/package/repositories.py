@@ -38,7 +38,9 @@ def build_repository(directory, *files, key=None):
 @contextmanager
 def signing_key(home):
     """Create a key in an empty directory, and yield the environment that selects it."""
-    subprocess.run([REPOSITORY / "ci/want.sh", "--packages", "gpg", "gpg-agent"], check=True)
+    subprocess.run(
+        [REPOSITORY / "dependencies/apt-install.sh", "--packages", "gpg", "gpg-agent"], check=True
+    )
     home.chmod(0o700)
     name = "release@example.invalid"
     generate = ["--batch", "--passphrase=", "--quick-generate-key", name, "ed25519", "sign"]

@@ -61,7 +61,7 @@ def test_lists_and_tables_are_rendered_as_on_github(pages):
 
 @pytest.mark.parametrize("link", ["nowhere.md", "../CHANGELOG.md#nowhere"])
 def test_a_dead_link_fails_the_build(site, tmp_path, link):
-    for folder in ("packaging/site", "ci/locked"):
+    for folder in ("packaging/site", "dependencies/locked"):
         shutil.copytree(REPOSITORY / folder, tmp_path / folder)
     settings = (REPOSITORY / "mkdocs.yml").read_text().partition("\nnav:")[0]
     (tmp_path / "mkdocs.yml").write_text(settings)

@@ -18,7 +18,7 @@ PRIVILEGES = {
 }
 """The capabilities that are privileges, in the words of that line."""
 
-OF_GUEST = {"root", "namespaces", "fuse", "mlock"}
+OF_NESTED_KERNEL = {"root", "namespaces", "fuse", "mlock"}
 
 
 def pytest_addoption(parser):
@@ -45,14 +45,14 @@ class _Summary:
 
     def pytest_unconfigure(self):
         tests = self._lacking_only(PRIVILEGES.keys())
-        for_guest = self._lacking_only(OF_GUEST)
-        self._path.write_text("".join(f"{test}\n" for test in for_guest))
+        for_nested_kernel = self._lacking_only(OF_NESTED_KERNEL)
+        self._path.write_text("".join(f"{test}\n" for test in for_nested_kernel))
         if not tests:
             return
         why = sorted({PRIVILEGES[name] for test in tests for name in self._lacking[test]})
         print(
             f"{len(tests)} tests were left out for lack of privileges ({', '.join(why)}): "
-            f"`make test-guest` runs {len(for_guest)} of them here, "
+            f"`make test-guest` runs {len(for_nested_kernel)} of them here, "
             "and `sudo make test` on a Debian host runs all."
         )
 

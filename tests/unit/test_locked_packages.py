@@ -1,4 +1,4 @@
-"""ci/locked: every Python package is pinned with hashes, and fits what pyproject.toml asks for."""
+"""Every Python package is pinned with hashes, and fits what pyproject.toml asks for."""
 
 import re
 import tomllib
@@ -10,7 +10,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
-LOCKED = ROOT / "ci/locked"
+LOCKED = ROOT / "dependencies/locked"
 FILES = ("build", "daemon", "development", "lab", "lowest", "mutants", "site", "uv")
 
 _PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)

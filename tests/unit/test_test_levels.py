@@ -21,7 +21,10 @@ def test_a_folder_uses_only_its_own_modules_and_the_shared_ones(folder):
 
 
 def test_one_script_builds_debian_systems():
-    folders = [TESTS.with_name(name) for name in ("bench", "ci", "lab", "packaging", "tests")]
+    folders = [
+        TESTS.with_name(name)
+        for name in ("bench", "ci", "dependencies", "lab", "packaging", "tests")
+    ]
     files = [path for folder in folders for kind in ("*.py", "*.sh") for path in folder.rglob(kind)]
     call = re.compile(r"""mmdebstrap(?: --| "\$|", ["*])""")
     assert [path.name for path in files if call.search(path.read_text())] == ["debian-root.sh"]

@@ -22,7 +22,7 @@ from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S, eventually, wait_w
 from pmxcfs_lab.host.processes import pid_of
 from pmxcfs_lab.network.links import cut_pairs
 from pmxcfs_lab.node.log_stamps import without_stamps
-from pmxcfs_lab.plan import IN_GUEST, Nodes
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, Nodes
 from pmxcfs_lab.provider import Provider, Service, on_all
 
 COROSYNC_WITHIN_S = 30.0 * PATIENCE
@@ -33,7 +33,7 @@ DAY_S = 86_400
 TREES_POLL_S = 0.5 * PATIENCE
 RESTARTED_WITHIN_S = 10.0 * PATIENCE
 
-COROSYNC_POLL_S = (6.0 if IN_GUEST else 2.0) * PATIENCE
+COROSYNC_POLL_S = (6.0 if IN_NESTED_KERNEL else 2.0) * PATIENCE
 """How often a wait asks corosync. Each request costs it some 30 ms, at real-time priority."""
 
 MAY_FAIL = "PMXCFS_LAB_MAY_FAIL"
@@ -84,7 +84,7 @@ def quick_statuses(
 class Sampler:
     """Returns a node's status again and again.
 
-    In a guest kernel, questions to corosync would take most of the processor. Since corosync logs
+    In a nested kernel, questions to corosync would take most of the processor. Since corosync logs
     each new ring, it is only asked there when its log has grown.
     """
 
@@ -96,7 +96,7 @@ class Sampler:
 
     def __call__(self) -> NodeStatus:
         """Probe the node."""
-        if not (IN_GUEST and self._log.exists()):
+        if not (IN_NESTED_KERNEL and self._log.exists()):
             return quick_statuses(self._provider, self._node)[0]
         size = self._log.stat().st_size
         [row] = quick_statuses(self._provider, self._node, with_corosync=size not in self._rings)

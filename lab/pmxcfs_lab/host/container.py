@@ -1,4 +1,4 @@
-"""What differs when the lab's host is a container, or the guest kernel of `pmxcfs_lab.guest`."""
+"""What differs when the lab's host is a container or a nested kernel."""
 
 import ctypes
 import errno
@@ -11,12 +11,12 @@ from typing import Any
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S
 from pmxcfs_lab.node import control
-from pmxcfs_lab.plan import IN_GUEST, Plan
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, Plan
 
 IN_IMAGE = bool(os.environ.get("PMXCFS_LAB_IN_IMAGE"))
-IS_NATIVE = not (IN_IMAGE or IN_GUEST)
+IS_NATIVE = not (IN_IMAGE or IN_NESTED_KERNEL)
 
-PLACE = "guest kernel" if IN_GUEST else "container"
+PLACE = "nested kernel" if IN_NESTED_KERNEL else "container"
 ONLY_LIGHT_NODES = f"The lab runs in a {PLACE}, which only has light nodes."
 
 KEEPER_SOCKET = Path("/run/lab-keeper.sock")
@@ -30,7 +30,7 @@ CAPABILITIES = {
 
 
 def require_native(what: str) -> None:
-    """Raise LabError in the lab's image or guest kernel."""
+    """Raise LabError in the lab's image or nested kernel."""
     if not IS_NATIVE:
         raise LabError(
             ONLY_LIGHT_NODES,
@@ -55,12 +55,12 @@ def require_published(plan: Plan) -> None:
 
 
 def ask_keeper(verb: str, **arguments: object) -> Any:  # noqa: ANN401  # any JSON value
-    """Send a request from the guest kernel to its process on the host."""
+    """Send a request from the nested kernel to its process on the host."""
     return control.request(KEEPER_SOCKET, "The host", {"verb": verb, **arguments}, SETTLED_WITHIN_S)
 
 
-def port_outside_guest(port: int) -> int:
-    """Return this port, or any for 0, if it is free on the guest's host. Raise OSError if not."""
+def port_on_host(port: int) -> int:
+    """Return this port, or any for 0, if it is free on the outer host. Raise OSError if not."""
     answer = ask_keeper("try_port", port=port)
     if "errno" in answer:
         raise OSError(answer["errno"], os.strerror(answer["errno"]))

@@ -14,7 +14,7 @@ from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.host import container, processes
 from pmxcfs_lab.host.record import Layout, existing_labs, lab_lock, read_record
 from pmxcfs_lab.node import forward
-from pmxcfs_lab.plan import IN_GUEST, Plan
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, Plan
 
 HOST = "127.0.0.1"
 LISTEN = os.environ.get("PMXCFS_LAB_LISTEN") or HOST
@@ -159,8 +159,8 @@ def _fixed_socket(node: str, port: int) -> socket.socket:
 
 def bound_socket(port: int) -> socket.socket:
     """Return a socket that holds a port, or any free one for 0, but does not listen."""
-    if IN_GUEST:
-        port = container.port_outside_guest(port)
+    if IN_NESTED_KERNEL:
+        port = container.port_on_host(port)
     with socket.socket() as bound:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((LISTEN, port))

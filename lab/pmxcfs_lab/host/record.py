@@ -22,7 +22,7 @@ _USER_STATE_HOME = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").ex
 # Not XDG_RUNTIME_DIR: that differs between a user's sessions, and labs outlive a logout.
 RUN_ROOT = Path("/run/pmxcfs-lab") if IS_ROOT else _USER_STATE_HOME / "pmxcfs-lab.run"
 STATE_ROOT = (Path("/var/lib") if IS_ROOT else _USER_STATE_HOME) / "pmxcfs-lab"
-if _elsewhere := os.environ.get("PMXCFS_LAB_STATE"):  # a guest kernel's /var/lib is the host's
+if _elsewhere := os.environ.get("PMXCFS_LAB_STATE"):  # a nested kernel's /var/lib is the host's
     STATE_ROOT = Path(_elsewhere)
     RUN_ROOT = STATE_ROOT.with_suffix(".run")
 

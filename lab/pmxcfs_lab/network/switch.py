@@ -31,7 +31,7 @@ import msgspec
 
 from pmxcfs_lab.network.links import Direction, Quality, Rule, ethernet_address, table
 from pmxcfs_lab.node import control
-from pmxcfs_lab.plan import GUEST_NICE, IN_GUEST
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, NESTED_KERNEL_NICE
 
 TICKS_PER_S = 100
 FRAMES_PER_TICK = 1000
@@ -336,8 +336,8 @@ def serve(listener: socket.socket) -> None:
 
 def main() -> None:
     """Run the switch until it is killed."""
-    if IN_GUEST:
-        os.nice(GUEST_NICE)
+    if IN_NESTED_KERNEL:
+        os.nice(NESTED_KERNEL_NICE)
     with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(PRIORITY))
     serve(control.listen(Path(sys.argv[1])))

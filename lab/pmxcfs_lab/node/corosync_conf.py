@@ -1,6 +1,6 @@
 """Generates corosync.conf and /etc/hosts from a lab's list of nodes and its settings."""
 
-from pmxcfs_lab.plan import GUEST_NICE, IN_GUEST, WITNESS, NodePlan, Plan
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, NESTED_KERNEL_NICE, WITNESS, NodePlan, Plan
 
 CONF = "/etc/corosync/corosync.conf"
 
@@ -61,7 +61,9 @@ DEVICE = """
 def corosync_conf(plan: Plan, config_version: int = 1) -> str:
     """Return the corosync.conf that all nodes of the plan share."""
     settings = dict(plan.options.corosync)
-    if IN_GUEST:  # 30 idle rotations of the token after each message would fill its processor
+    if (
+        IN_NESTED_KERNEL
+    ):  # 30 idle rotations of the token after each message would fill its processor
         settings.setdefault("totem.seqno_unchanged_const", "3")  # `explain` warns of fewer
     cluster_name = settings.pop("totem.cluster_name", plan.lab)
     sections = {"totem": "", "quorum": ""}
@@ -71,7 +73,7 @@ def corosync_conf(plan: Plan, config_version: int = 1) -> str:
     return TEMPLATE.format(
         **sections,
         cluster_name=cluster_name,
-        priority=f"\n  sched_rr: no\n  priority: {GUEST_NICE}" if IN_GUEST else "",
+        priority=f"\n  sched_rr: no\n  priority: {NESTED_KERNEL_NICE}" if IN_NESTED_KERNEL else "",
         plan=plan,
         version=config_version,
         secauth="on" if plan.options.crypto else "off",

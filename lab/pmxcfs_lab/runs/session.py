@@ -18,7 +18,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from pmxcfs_lab.plan import IN_GUEST
+from pmxcfs_lab.plan import IN_NESTED_KERNEL
 from pmxcfs_lab.runs.text import FILES
 
 Result = TypeVar("Result")
@@ -34,9 +34,9 @@ UNKNOWN = frozenset(
 )
 """Errors after which a change may have taken effect. Source: docs/protocol/system-calls.md."""
 
-GUEST_SLOWDOWN = 10
-GUEST_PAUSE_S_MAX = 2.0
-"""In a guest kernel, clients pause longer. At their usual pace, even faults would have to wait."""
+NESTED_KERNEL_SLOWDOWN = 10
+NESTED_KERNEL_PAUSE_S_MAX = 2.0
+"""In a nested kernel, clients pause longer. At their usual pace, even faults would have to wait."""
 
 PAUSE_WITHOUT_MOUNT_S = 0.2
 
@@ -159,8 +159,8 @@ class Session:
         Sleep for about `pause_s` seconds, and then wait until /etc/pve is mounted.
         """
         self._begin()
-        if IN_GUEST and pause_s < GUEST_PAUSE_S_MAX:
-            pause_s = min(GUEST_SLOWDOWN * pause_s, GUEST_PAUSE_S_MAX)
+        if IN_NESTED_KERNEL and pause_s < NESTED_KERNEL_PAUSE_S_MAX:
+            pause_s = min(NESTED_KERNEL_SLOWDOWN * pause_s, NESTED_KERNEL_PAUSE_S_MAX)
         if self._is_over.wait(pause_s * (0.5 + self.chance.random())):
             return False
         while not self.mount.is_there():

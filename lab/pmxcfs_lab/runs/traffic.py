@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pmxcfs_lab.plan import IN_GUEST, references
+from pmxcfs_lab.plan import IN_NESTED_KERNEL, references
 from pmxcfs_lab.runs import cache_consistency, text
 from pmxcfs_lab.runs.polling import GET_FILE, GET_GUESTS, GET_MEMBERS, GET_STATUS, SET_STATUS, poll
 from pmxcfs_lab.runs.renewing import Renewer
@@ -142,7 +142,7 @@ def deposits(every_s: float = 0.5) -> Updates:
 
 def big_files(on: tuple[str, ...] = ("node2",)) -> Updates:
     """A workload that updates files close to the size limit of 1 MiB."""
-    every_s = 20.0 if IN_GUEST else 2.0  # there, each takes seconds
+    every_s = 20.0 if IN_NESTED_KERNEL else 2.0  # there, each takes seconds
     return Updates(every_s=every_s, files=2, lines=40_000, sync_one_in=4, on=on, name="big")
 
 

@@ -24,9 +24,9 @@ class Clone:
         self._time_s = 1_800_000_000
         shutil.copytree(ROOT / "packaging", path / "packaging")
         (path / "pmxcfs").mkdir()
-        (path / "ci").mkdir()
+        (path / "dependencies").mkdir()
         shutil.copy(ROOT / "setup.py", path)
-        (path / "ci/want.sh").symlink_to(shutil.which("true"))  # install nothing
+        (path / "dependencies/apt-install.sh").symlink_to(shutil.which("true"))  # install nothing
         self.output("git init --quiet")
 
     def run(self, command):

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What ci/kernels.sh runs in the lab's guest, in the checkout.
+# What pmxcfs_lab/nested_kernel/boot.sh runs in the lab's nested kernel, in the checkout.
 set -eu
 
 # qemu's shared folders are slow without a cache. With one, they show stale files, so only programs get it.
@@ -16,6 +16,6 @@ mount -t tmpfs tmpfs /run/lab-state
 
 unset TMPDIR
 export PATH="$PWD/.venv/bin:$PWD/lab/container:/usr/local/sbin:/usr/local/bin:$PATH" PMXCFS_LAB_IN_GUEST=1 PMXCFS_LAB_STATE=/run/lab-state/labs PMXCFS_LAB_HOST_FOLDERS=/
-prlimit --pid $$ --nice=30  # down to -10: see GUEST_NICE
+prlimit --pid $$ --nice=30  # down to -10: see NESTED_KERNEL_NICE
 # Without these two, corosync does not lock its memory, and so need not touch all of it.
-exec setpriv --bounding-set -ipc_lock,-sys_resource python -Pm pmxcfs_lab.guest.server
+exec setpriv --bounding-set -ipc_lock,-sys_resource python -Pm pmxcfs_lab.nested_kernel.server

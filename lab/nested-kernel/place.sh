@@ -1,22 +1,22 @@
 # shellcheck shell=sh disable=SC2034,SC2154
-# The guest kernel as a place for lab/container/launch.sh. pmxcfs_lab/guest/__init__.py has a picture.
+# The nested kernel as a place for lab/container/launch.sh. pmxcfs_lab/nested_kernel/__init__.py has a picture.
 
-NAME=$(guest_folder)
-readonly PYTHON_OF_LAB="$CHECKOUT/.venv/bin/python" GUEST_LOG="$CHECKOUT/build/log/guest.log"
+NAME=$(nested_kernel_folder)
+readonly PYTHON_OF_LAB="$CHECKOUT/.venv/bin/python" CONSOLE_LOG="$CHECKOUT/build/log/guest.log"
 
-become_exec() { exec ${wrapper:-} "$PYTHON_OF_LAB" -IPm pmxcfs_lab.guest.client "$@"; }
+become_exec() { exec ${wrapper:-} "$PYTHON_OF_LAB" -IPm pmxcfs_lab.nested_kernel.client "$@"; }
 inner_path() { printf '%s\n' "$1"; }
-set_up() { [ -x "$CHECKOUT/.venv/bin/pmxcfs-lab" ] || "$CHECKOUT/ci/setup.sh" "$1" >&2 || fail; }
+set_up() { [ -x "$CHECKOUT/.venv/bin/pmxcfs-lab" ] || "$CHECKOUT/dependencies/setup.sh" "$1" >&2 || fail; }
 
 # The caller holds the lock `turn`.
-end_guest() {
+end_nested_kernel() {
     rm -f "$NAME/socket"
     flock -s "$NAME/pid" true
 }
 
 close_session() {
     [ -S "$NAME/socket" ] || return 0
-    { flock 9 && [ "$(session close)" != idle ] || end_guest; } 9>"$NAME/turn"
+    { flock 9 && [ "$(session close)" != idle ] || end_nested_kernel; } 9>"$NAME/turn"
 }
 
 # with_progress LABEL COMMAND...
@@ -33,11 +33,11 @@ with_progress() {
 
 # boot TITLE KERNEL [VARIABLE=VALUE]
 boot() {
-    with_progress "getting $1" "$CHECKOUT/ci/kernels.sh" "$2" --prepare || return
+    with_progress "getting $1" "$CHECKOUT/lab/pmxcfs_lab/nested_kernel/boot.sh" "$2" --prepare || return
     say "booting $1"
     with_progress booting env "KERNEL_MEMORY_MB=$memory_mb" ${3:+"$3"} \
-        "$PYTHON_OF_LAB" -IPm pmxcfs_lab.guest.keeper "$NAME" "$2" "$GUEST_LOG" && return
-    say "$1 does not boot here:" "$(tail -n 3 "$GUEST_LOG" | sed 's/^/  | /')"
+        "$PYTHON_OF_LAB" -IPm pmxcfs_lab.nested_kernel.keeper "$NAME" "$2" "$CONSOLE_LOG" && return
+    say "$1 does not boot here:" "$(tail -n 3 "$CONSOLE_LOG" | sed 's/^/  | /')"
     return 1
 }
 
@@ -58,33 +58,33 @@ boot_qemu() {
     boot 'Linux in qemu without KVM, which is slow' 6.12
 }
 
-start_guest() {
+start_nested_kernel() {
     memory_mb=${PMXCFS_LAB_GUEST_MB:-4096}
     [ "$memory_mb" -ge 512 ] 2>/dev/null || fail "PMXCFS_LAB_GUEST_MB must be a number, at least 512, not \"$memory_mb\"."
     case ${PMXCFS_LAB_GUEST:-uml} in uml | qemu) ;; *) fail "PMXCFS_LAB_GUEST must be uml or qemu, not \"$PMXCFS_LAB_GUEST\"." ;; esac
     if [ "${PMXCFS_LAB_GUEST:-}" = uml ] && [ "$(uname -m)" != x86_64 ]; then
         fail 'Debian only has User-mode Linux for x86-64.' 'Set PMXCFS_LAB_GUEST=qemu.'
     fi
-    say "$REASON, so the lab runs in a guest kernel."
-    set_up guest
+    say "$REASON, so the lab runs in a nested kernel."
+    set_up nested-kernel
     # shellcheck disable=SC2046  # one argument per package
-    "$CHECKOUT/ci/want.sh" --packages $("$CHECKOUT/ci/packages.sh" missing guest) || fail
-    mkdir -p "${GUEST_LOG%/*}"
+    "$CHECKOUT/dependencies/apt-install.sh" --packages $("$CHECKOUT/dependencies/apt-list.sh" missing nested-kernel) || fail
+    mkdir -p "${CONSOLE_LOG%/*}"
     sources_checksum >"$NAME/sources"
     for machine in ${PMXCFS_LAB_GUEST:-uml qemu}; do
         if "boot_$machine"; then
-            grep -a '^note:' "$GUEST_LOG" >&2 || true
+            grep -a '^note:' "$CONSOLE_LOG" >&2 || true
             return
         fi
     done
-    fail 'No guest kernel could be started: see above.' 'Without one, the lab needs Docker, Podman, or a container with `--privileged`.'
+    fail 'No nested kernel could be started: see above.' 'Without one, the lab needs Docker, Podman, or a container with `--privileged`.'
 }
 
-# Without a guest there is no lab, and the host can say so, or do whatever else needs none.
+# Without a nested kernel there is no lab, and the host can say so, or do whatever else needs none.
 prepare_place() {
-    if [ -z "$starts_lab" ] && ! guest_is_running; then
+    if [ -z "$starts_lab" ] && ! nested_kernel_is_running; then
         if is_own_folder "$NAME" && [ -S "$NAME/socket" ]; then
-            say "note: the guest kernel has died, and its labs with it. Its console is in $GUEST_LOG."
+            say "note: the nested kernel has died, and its labs with it. Its console is in $CONSOLE_LOG."
             [ "$verb" != down ] || flock -n "$NAME/turn" rm -f "$NAME/socket" || true
         fi
         set_up lab
@@ -93,13 +93,13 @@ prepare_place() {
     # With a longer token, a run's faults would go unnoticed, and its invariants would not hold.
     case $verb in run | replay) export PMXCFS_LAB_TOKEN_MS=1000 ;; esac
     mkdir -m 700 "$NAME" 2>/dev/null || is_own_folder "$NAME" || fail "$NAME is not a folder of yours."
-    case $HERE/ in /dev/* | /proc/* | /run/* | /sys/*) fail "The guest kernel does not see $HERE." 'Run this in another folder.' ;; esac
+    case $HERE/ in /dev/* | /proc/* | /run/* | /sys/*) fail "The nested kernel does not see $HERE." 'Run this in another folder.' ;; esac
 }
 
 open_session() {
     {
-        flock -n 9 || { [ -S "$NAME/socket" ] || say 'waiting for another command to start the guest kernel'; flock 9; }
-        if [ -n "$starts_lab" ] && ! guest_is_running; then start_guest 9>&-; fi
+        flock -n 9 || { [ -S "$NAME/socket" ] || say 'waiting for another command to start the nested kernel'; flock 9; }
+        if [ -n "$starts_lab" ] && ! nested_kernel_is_running; then start_nested_kernel 9>&-; fi
         folder_is=$(session open "$inside") || fail
     } 9>"$NAME/turn"
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Manage a Docker engine for the lab: docker.sh start | stop | run COMMAND...
+# Manage a Docker engine for the lab: docker-engine.sh start | stop | run COMMAND...
 #
 # start  installs docker.io and docker-compose if they are missing (Debian, root), and starts the engine if none
 #        is running: through systemd if present, otherwise by running dockerd directly.
@@ -27,8 +27,8 @@ install() {
     command -v docker >/dev/null && has_compose && { answers || command -v dockerd >/dev/null; } && return
     local compose=docker-compose
     ! grep -qx ID=ubuntu /etc/os-release || compose=docker-compose-v2  # its version 1 does not run on Python 3.12
-    ci/want.sh --packages docker.io $compose iptables || exit
-    ci/want.sh docker docker-cli || exit  # a package of its own since Debian 13
+    dependencies/apt-install.sh --packages docker.io $compose iptables || exit
+    dependencies/apt-install.sh docker docker-cli || exit  # a package of its own since Debian 13
 }
 
 start() {
@@ -42,7 +42,7 @@ start() {
         local forward bridge=new
         forward=$(iptables -S FORWARD 2>/dev/null | sed -n 's/^-P FORWARD //p')
         [ ! -e /sys/class/net/docker0 ] || bridge=old
-        ci/nest-cgroups.sh || exit
+        lab/container/nest-cgroups.sh || exit
         setsid env -u PMXCFS_CI_RUN dockerd >"$LOG" 2>&1 </dev/null 9>&- &
         printf '%s %s %s %s\n' $! "$(started_ticks $!)" "${forward:-ACCEPT}" "$bridge" >"$RECORD"
     fi

@@ -1,4 +1,4 @@
-"""Commands and connections pass through the guest's tunnel. Both of its ends run on this host."""
+"""Commands and connections pass through the nested kernel's tunnel. Both ends run here."""
 
 import os
 import random
@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab.guest import command
-from pmxcfs_lab.guest.tunnel import SERVICE, Tunnel, in_thread
+from pmxcfs_lab.nested_kernel import command
+from pmxcfs_lab.nested_kernel.tunnel import SERVICE, Tunnel, in_thread
 from pmxcfs_lab.node import control
 from pmxcfs_lab.node.forward import RESET_ON_CLOSE
 
@@ -43,7 +43,7 @@ def shell(forward):
     """Return a function that runs a script, in which `$THERE` is the client."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a socket's path must be short
         forward(control.listen(Path(folder, "socket")), SERVICE)
-        there = f"{sys.executable} -m pmxcfs_lab.guest.client -i -e WORD {folder}"
+        there = f"{sys.executable} -m pmxcfs_lab.nested_kernel.client -i -e WORD {folder}"
         variables = os.environ | {"THERE": there}
         yield partial(subprocess.run, shell=True, cwd=folder, env=variables, capture_output=True)
 
@@ -78,13 +78,13 @@ def test_a_command_whose_output_is_closed_gets_sigpipe(shell):
     assert shell(script, input=b"").stdout == b"y\n141\n"
 
 
-def test_a_guest_that_is_gone_is_the_labs_own_failure_and_a_cause_is_suggested(shell):
+def test_a_nested_kernel_that_is_gone_is_the_labs_own_failure_and_a_cause_is_suggested(shell):
     done = shell("rm socket; $THERE true", input=b"")
     assert done.returncode == 125
     assert b"memory limit" in done.stderr
 
 
-def test_a_command_that_cannot_start_is_not_taken_for_the_end_of_the_guest(shell):
+def test_a_command_that_cannot_start_is_not_taken_for_the_end_of_the_kernel(shell):
     done = shell("$THERE /absent", input=b"unread")
     assert done.returncode == 125
     assert b"cannot start a command: No such file" in done.stderr

@@ -1,6 +1,6 @@
-"""Runs a command in the guest, with the options of `docker exec`.
+"""Runs a command in the nested kernel, with the options of `docker exec`.
 
-    python -m pmxcfs_lab.guest.client [-i] [-t] [-e NAME[=VALUE]]... FOLDER COMMAND...
+    python -m pmxcfs_lab.nested_kernel.client [-i] [-t] [-e NAME[=VALUE]]... FOLDER COMMAND...
 
 FOLDER is the keeper's. This runs three times for each command of the user, so it imports little.
 """
@@ -18,15 +18,15 @@ import threading
 import tty
 from contextlib import ExitStack, suppress
 
-from pmxcfs_lab.guest.frames import CHUNK_BYTES, Kind, Line, write_all
+from pmxcfs_lab.nested_kernel.frames import CHUNK_BYTES, Kind, Line, write_all
 
 GONE = 125
 NOTE_AFTER_S = 30
 
 HAS_ENDED = """\
-pmxcfs-lab: The guest kernel has ended, so there is no lab.
+pmxcfs-lab: The nested kernel has ended, so there is no lab.
 A container's memory limit can cause this. Allow 2 GB for three nodes, and set
-PMXCFS_LAB_GUEST_MB below the limit. The guest's console is in the clone's build/log/guest.log."""
+PMXCFS_LAB_GUEST_MB below the limit. Its console is in the clone's build/log/guest.log."""
 
 
 class Input:
@@ -96,7 +96,7 @@ def main() -> int:
         line.send(Kind.START, data=json.dumps(request).encode())
         if not select.select([connection], [], [], NOTE_AFTER_S)[0]:
             advice = f"`kill -9 $(cat {folder}/pid)` ends it, with its labs."
-            print(f"note: still waiting for the guest kernel. {advice}", file=sys.stderr)
+            print(f"note: still waiting for the nested kernel. {advice}", file=sys.stderr)
         if (status := _attach(line, flags)) is not None:
             return status
     print(HAS_ENDED, file=sys.stderr)

@@ -26,12 +26,12 @@ __attribute__((constructor)) static void prepare(void)
 int open64(const char *path, int flags, int mode)
 {
     if ((flags & O_TMPFILE) == O_TMPFILE)
-        return memfd_create("guest", MFD_CLOEXEC);
+        return memfd_create("nested-kernel", MFD_CLOEXEC);
     return syscall(SYS_openat, AT_FDCWD, path, flags, mode);
 }
 
 /* Up to 6.12, its buffer for the registers ends before those of AMX, and the host only accepts a whole one.
- * The guest's programs cannot use AMX, so the rest is zero. */
+ * The nested kernel's programs cannot use AMX, so the rest is zero. */
 long ptrace(int request, pid_t pid, void *address, void *data)
 {
     static char whole[1 << 15];

@@ -1,4 +1,4 @@
-"""The guest's main process: runs the clients' commands, and tells the keeper the labs' ports."""
+"""The nested kernel's main process: runs the clients' commands, and reports the labs' ports."""
 
 import os
 import socket
@@ -9,18 +9,18 @@ from contextlib import suppress
 from functools import partial
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.guest import command
-from pmxcfs_lab.guest.tunnel import Tunnel, in_thread
 from pmxcfs_lab.host.container import KEEPER_SOCKET, ask_keeper
 from pmxcfs_lab.host.ports import host_ports
 from pmxcfs_lab.host.record import STATE_ROOT, Layout
+from pmxcfs_lab.nested_kernel import command
+from pmxcfs_lab.nested_kernel.tunnel import Tunnel, in_thread
 from pmxcfs_lab.node import control, forward
 
 POLL_S = 0.05
 
 
 class Ports:
-    """Makes the host's ports accept or refuse connections as those in the guest do."""
+    """Makes the host's ports accept or refuse connections as those in the nested kernel do."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

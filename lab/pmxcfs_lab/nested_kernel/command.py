@@ -1,4 +1,4 @@
-"""The guest's side of one client: runs its command, and passes on the standard streams."""
+"""The nested kernel's side of one client: runs its command, and passes on the standard streams."""
 
 import fcntl
 import json
@@ -14,8 +14,8 @@ from io import FileIO
 from queue import SimpleQueue
 from typing import Any
 
-from pmxcfs_lab.guest.frames import CHUNK_BYTES, Kind, Line
-from pmxcfs_lab.guest.tunnel import in_thread
+from pmxcfs_lab.nested_kernel.frames import CHUNK_BYTES, Kind, Line
+from pmxcfs_lab.nested_kernel.tunnel import in_thread
 
 PATIENCE = "PMXCFS_LAB_PATIENCE"
 NOT_STARTED = 125
@@ -44,7 +44,7 @@ def serve(connection: socket.socket, publish: Callable[[], None]) -> None:
 
 def _refuse(line: Line, error: OSError) -> None:
     message = (
-        f"pmxcfs-lab: The guest kernel cannot start a command: {error.strerror}.\n"
+        f"pmxcfs-lab: The nested kernel cannot start a command: {error.strerror}.\n"
         "Raise the container's limit of processes, or PMXCFS_LAB_GUEST_MB.\n"
     )
     line.send(Kind.OUTPUT, 2, message.encode())

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Install Debian packages that only some targets need. What every target needs is in ci/apt-packages.txt.
+# Install Debian packages that only some targets need. What every target needs is in dependencies/apt-packages.txt.
 #
-# want.sh COMMAND PACKAGE...      installs the packages if the command is missing
-# want.sh --packages PACKAGE...   installs those that are missing
+# apt-install.sh COMMAND PACKAGE...      installs the packages if the command is missing
+# apt-install.sh --packages PACKAGE...   installs those that are missing
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 readonly COMMAND=$1 LOG=build/${1#--}-apt.log
 shift
 export DEBIAN_FRONTEND=noninteractive
 
-say() { printf 'want: %s\n' "$*" >&2; }
+say() { printf 'apt-install: %s\n' "$*" >&2; }
 fail() { say "$@"; exit 1; }
 is_installed() { dpkg-query -W -f='${db:Status-Status}\n' "$1" 2>/dev/null | grep -qx installed; }
 

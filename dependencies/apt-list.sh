@@ -1,12 +1,12 @@
 #!/bin/sh
-# packages.sh wanted|missing lab|guest|all: print the Debian packages that ci/setup.sh installs for that purpose.
+# apt-list.sh wanted|missing lab|nested-kernel|all: print the Debian packages that dependencies/setup.sh installs for that purpose.
 set -eu
 cd "$(dirname "$0")"
 
 listed() { sed -e "$1" -e 's/#.*//' -e 's/[[:space:]]//g' -e '/^$/d' apt-packages.txt; }
 
-# What ci/kernels.sh needs for the guest kernel that is tried first.
-for_guest() {
+# What pmxcfs_lab/nested_kernel/boot.sh needs for the nested kernel that is tried first.
+for_nested_kernel() {
     printf '%s\n' debian-archive-keyring kmod
     command -v busybox >/dev/null || echo busybox-static
     case $(uname -m) in x86_64) echo patchelf ;; aarch64) echo qemu-system-arm ;; esac
@@ -14,7 +14,7 @@ for_guest() {
 
 wanted() {
     if [ "$1" = all ]; then listed ''; else listed '/^# ---/,$d'; fi
-    [ "$1" != guest ] || for_guest
+    [ "$1" != nested-kernel ] || for_nested_kernel
 }
 
 missing() {

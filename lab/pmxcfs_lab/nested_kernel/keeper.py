@@ -1,8 +1,8 @@
-"""The host's process for a guest: boots it, and serves its clients and its forwarded ports.
+"""The host's process for a nested kernel: boots it, and serves its clients and its forwarded ports.
 
-    python -m pmxcfs_lab.guest.keeper FOLDER KERNEL LOG
+    python -m pmxcfs_lab.nested_kernel.keeper FOLDER KERNEL LOG
 
-This returns when the guest is ready, and stays in the background. It then holds a lock on
+This returns when the nested kernel is ready, and stays in the background. It then holds a lock on
 FOLDER/pid. If either of the two dies, so does the other. Both end when FOLDER/socket is deleted.
 """
 
@@ -21,13 +21,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE
-from pmxcfs_lab.guest.tunnel import Tunnel, in_thread
 from pmxcfs_lab.host.ports import bound_socket
 from pmxcfs_lab.host.processes import write_own_pid_file
 from pmxcfs_lab.host.tether import PR_SET_CHILD_SUBREAPER
+from pmxcfs_lab.nested_kernel.tunnel import Tunnel, in_thread
 from pmxcfs_lab.node import control, forward
 
 CHECKOUT = Path(__file__).parents[3]
+BOOT = Path(__file__).with_name("boot.sh")
 BOOTED_WITHIN_S = 90 * PATIENCE
 EMULATED_WITHIN_S = 900 * PATIENCE
 POLL_S = 0.1
@@ -41,11 +42,11 @@ TOKEN_MS_PER_PATIENCE = 600
 
 
 def timeouts(boot_s: float) -> dict[str, str]:
-    """Return the guest's variables. The time of its boot shows how slow it is on this host."""
+    """Return the nested kernel's variables. Its boot time shows how slow it is here."""
     measured = min(max(round(PATIENCE_PER_BOOT_S * boot_s), PATIENCE_MIN), PATIENCE_MAX)
     print(f"The boot took {boot_s:.1f} s, so timeouts are {measured} times as long.", flush=True)
     if measured >= 2 * PATIENCE_MIN:
-        print("note: the guest is slow here, so nodes take minutes to start.", flush=True)
+        print("note: the nested kernel is slow here, so nodes take minutes to start.", flush=True)
     return {
         "PMXCFS_LAB_PATIENCE": str(measured),
         "PMXCFS_LAB_TOKEN_MS": str(TOKEN_MS_PER_PATIENCE * measured),
@@ -54,7 +55,7 @@ def timeouts(boot_s: float) -> dict[str, str]:
 
 
 class Keeper:
-    """Answers the guest's requests."""
+    """Answers the nested kernel's requests."""
 
     def __init__(self, channel: socket.socket) -> None:
         self.tunnel = Tunnel(channel.fileno(), self._serve, is_host=True)
@@ -74,7 +75,7 @@ class Keeper:
             "publish": self._publish,
         }
         with connection:
-            select.select([connection], [], [])  # however slow the guest is
+            select.select([connection], [], [])  # however slow the nested kernel is
             verb, arguments = control.read(connection)
             control.reply(connection, lambda: verbs[verb](**arguments))
 
@@ -102,7 +103,7 @@ class Keeper:
 
 
 def keep(folder: Path, kernel: str, caller: socket.socket) -> None:
-    """Run a guest to its end. The caller gets a byte when it is ready."""
+    """Run a nested kernel to its end. The caller gets a byte when it is ready."""
     ours, theirs = socket.socketpair()
     keeper = Keeper(ours)
     with theirs:
@@ -135,10 +136,10 @@ def keep(folder: Path, kernel: str, caller: socket.socket) -> None:
 def _boot(job: Path, kernel: str, channel: socket.socket) -> subprocess.Popen[bytes]:
     shutil.rmtree(job, ignore_errors=True)
     job.mkdir()
-    # User-mode Linux has a process for each of the guest's. A container's init may not reap them.
+    # User-mode Linux has a process for each nested one. A container's init may not reap them.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     return subprocess.Popen(
-        ["setpriv", "--pdeathsig=KILL", "ci/kernels.sh", kernel, "lab/guest/init.sh"],
+        ["setpriv", "--pdeathsig=KILL", str(BOOT), kernel, "lab/nested-kernel/init.sh"],
         env=os.environ | {"KERNEL_CHANNEL": str(channel.fileno()), "KERNEL_JOB": str(job)},
         pass_fds=[channel.fileno()],
         start_new_session=True,
@@ -146,7 +147,7 @@ def _boot(job: Path, kernel: str, channel: socket.socket) -> subprocess.Popen[by
 
 
 def main() -> int:
-    """Start the keeper in the background, and return 0 if its guest has booted."""
+    """Start the keeper in the background, and return 0 if its nested kernel has booted."""
     folder, kernel, log = sys.argv[1:]
     os.closerange(3, 1024)  # a caller may wait until its pipes are closed
     signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -2,7 +2,7 @@
 # Make this checkout ready to build, test and run: Debian packages, .venv, the cffi extension.
 #
 # setup.sh lab: a faster setup with only the dependencies of a local lab. Other targets install the rest when they need it.
-# setup.sh guest: the same, with the packages that boot a guest kernel.
+# setup.sh nested-kernel: the same, with the packages that boot a nested kernel.
 # apt installs Python first, then the compiler, then the rest, so that each is used while apt goes on. Nothing is built twice.
 # It is idempotent, safe to run concurrently, and resumes after a kill -9. If nothing has changed, it takes under a second.
 # PYTHON=python3.12 chooses the interpreter; the default is the system's, if supported. SKIP_APT=1 installs no Debian packages.
@@ -20,7 +20,7 @@ pip_needs='ca-certificates python3 python3-venv'
 readonly OR_CONTAINER='Or install Docker or Podman: `make lab-up` and `make test` then need nothing else.'
 readonly STEPS=3
 readonly PYFUSE3_NEEDS=(gcc libc6-dev libfuse3-dev pkg-config python3-dev)
-readonly PYFUSE3_LINES='/^pyfuse3==/,/# via/' RRDTOOL_LINES='/^rrdtool-bindings==/,/# via/'  # in ci/locked; they lack wheels
+readonly PYFUSE3_LINES='/^pyfuse3==/,/# via/' RRDTOOL_LINES='/^rrdtool-bindings==/,/# via/'  # in dependencies/locked; they lack wheels
 LOG=/dev/null
 child=
 beside=  # the background jobs
@@ -76,8 +76,8 @@ stop() { fail "interrupted; run it again to resume"; }
 
 # --- Debian packages ---------------------------------------------------------------------------------
 
-wanted_packages() { ci/packages.sh wanted "$FOR"; }
-missing_packages() { ci/packages.sh missing "$FOR"; }
+wanted_packages() { dependencies/apt-list.sh wanted "$FOR"; }
+missing_packages() { dependencies/apt-list.sh missing "$FOR"; }
 
 # install_packages PACKAGE...: install those that are missing.
 install_packages() {
@@ -199,7 +199,7 @@ uv_install() {
     [ -z "${pip[index-url]:-}" ] || local -x UV_DEFAULT_INDEX=${pip[index-url]}
     [ -z "${pip[cert]:-}" ] || local -x SSL_CERT_FILE=${pip[cert]}
     [ -z "${pip[proxy]:-}" ] || local -x ALL_PROXY=${pip[proxy]}
-    run "pip install: uv" "$VENV/bin/python" -m pip install --progress-bar off --only-binary :all: --require-hashes -r ci/locked/uv.txt &&
+    run "pip install: uv" "$VENV/bin/python" -m pip install --progress-bar off --only-binary :all: --require-hashes -r dependencies/locked/uv.txt &&
         run "uv: Python packages" "$VENV/bin/uv" --no-config --system-certs pip install --python "$VENV" --link-mode copy --no-build "$@"
 }
 
@@ -208,16 +208,16 @@ install_wheels() {
     local wanted=(--no-deps --require-hashes -r build/wheels.txt)
     ensure_venv
     touch "$HALF_MADE"
-    sed -e "${PYFUSE3_LINES}d" -e "${RRDTOOL_LINES}d" "ci/locked/$([ "$FOR" != all ] && echo lab || echo development).txt" >build/wheels.txt
-    uv_install "${wanted[@]}" -r ci/locked/build.txt && return
+    sed -e "${PYFUSE3_LINES}d" -e "${RRDTOOL_LINES}d" "dependencies/locked/$([ "$FOR" != all ] && echo lab || echo development).txt" >build/wheels.txt
+    uv_install "${wanted[@]}" -r dependencies/locked/build.txt && return
     say "      uv could not install the packages; using pip, which is slower"
-    pip_install "build tools" --no-compile --no-deps --require-hashes -r ci/locked/build.txt
+    pip_install "build tools" --no-compile --no-deps --require-hashes -r dependencies/locked/build.txt
     pip_install "Python packages" --no-compile --no-build-isolation "${wanted[@]}"
 }
 
 # build_package NAME LINES [OPTION...]: compile a dependency, unless that version is installed.
 build_package() {
-    sed -n "$2p" ci/locked/daemon.txt >"build/$1.txt"
+    sed -n "$2p" dependencies/locked/daemon.txt >"build/$1.txt"
     pip_install "$1" "${@:3}" --no-compile --no-deps --no-build-isolation --require-hashes -r "build/$1.txt"
 }
 
@@ -265,7 +265,7 @@ fingerprint() {
     {
         say "$ROOT"
         python_place "$PYTHON"
-        cat pyproject.toml setup.py pmxcfs/corosync/ffi_build.py pmxcfs/fuse/ffi_build.py pmxcfs/*/*.c ci/apt-packages.txt ci/locked/*.txt ci/setup.sh
+        cat pyproject.toml setup.py pmxcfs/corosync/ffi_build.py pmxcfs/fuse/ffi_build.py pmxcfs/*/*.c dependencies/apt-packages.txt dependencies/locked/*.txt dependencies/setup.sh
     } 2>/dev/null | sha256sum | cut -d' ' -f1
 }
 
@@ -291,7 +291,7 @@ take_lock() {
 main() {
     [ "$(uname -s)" = Linux ] || fail "this needs Linux: use a virtual machine or containers, see docs/lab.md, \"Hosts\"."
     choose_python
-    ci/fuse-device.sh || true  # for the tests and labs that follow. The setup itself needs no privilege.
+    lab/fuse-device.sh || true  # for the tests and labs that follow. The setup itself needs no privilege.
     if is_done; then return 0; fi
     mkdir -p "$ROOT/build/log" || fail "cannot write $ROOT/build"
     take_lock
@@ -306,11 +306,11 @@ main() {
     install_packages $pip_needs
     choose_python
     check_python
-    step 2 "Python packages (ci/locked), and the compiler at the same time"
+    step 2 "Python packages (dependencies/locked), and the compiler at the same time"
     in_background install_wheels
     install_packages "${PYFUSE3_NEEDS[@]}"
     wait_for_background
-    step 3 "What is compiled, and Debian's packages (ci/apt-packages.txt) at the same time"
+    step 3 "What is compiled, and Debian's packages (dependencies/apt-packages.txt) at the same time"
     in_background build_pyfuse3
     ensure_packages
     build_the_rest

@@ -1,4 +1,4 @@
-"""Carries any number of connections, opened from either side, over the guest's serial line.
+"""Carries any number of connections, opened from either side, over the nested kernel's serial line.
 
 Each has its own flow control, so a client that does not read delays no other.
 """
@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import count
 from queue import SimpleQueue
 
-from pmxcfs_lab.guest.frames import CHUNK_BYTES, Kind, Line
+from pmxcfs_lab.nested_kernel.frames import CHUNK_BYTES, Kind, Line
 from pmxcfs_lab.node.forward import RESET_ON_CLOSE
 
 SERVICE = 0
@@ -18,7 +18,7 @@ SERVICE = 0
 
 CHUNKS_IN_FLIGHT = 2
 
-TO_GUEST_BYTES = 3584
+TO_KERNEL_BYTES = 3584
 """User-mode Linux stops reading a serial line for good once about 4 KiB are waiting in it."""
 
 
@@ -60,7 +60,7 @@ class Tunnel:
     """One end. `serve` gets each connection that the other end opens to SERVICE."""
 
     def __init__(self, fd: int, serve: Callable[[socket.socket], None], *, is_host: bool) -> None:
-        self._line = _SerialLine(fd, TO_GUEST_BYTES if is_host else CHUNK_BYTES)
+        self._line = _SerialLine(fd, TO_KERNEL_BYTES if is_host else CHUNK_BYTES)
         self._serve = serve
         self._numbers = count(1 if is_host else 2, 2)
         self._streams: dict[int, _Stream] = {}

@@ -1,11 +1,11 @@
-r"""A guest kernel in which the unchanged lab runs, for hosts that grant no privilege.
+r"""A nested kernel in which the unchanged lab runs, for hosts that grant no privilege.
 
     host:   launch.sh -> client -> keeper     forwarded ports
                                       |       /
                                       tunnel         one serial line
                                       |       \
-    guest:      lab-session <-     server     the lab's own forwarders
+    nested:     lab-session <-     server     the lab's own forwarders
 
-`ci/kernels.sh` boots the guest, with the host's files as its root. For lab/container/launch.sh,
+`boot.sh` boots the nested kernel, with the host's files as its root. For lab/container/launch.sh,
 `keeper` takes the place of `docker run`, and `client` that of `docker exec`.
 """

@@ -1,9 +1,0 @@
-#!/usr/bin/env bash
-# Run uv, which is installed in build/uv on first use.
-set -euo pipefail
-root=$(realpath "$(dirname "$0")/..")
-tools=$root/build/uv/$(grep -oP '^uv==\K\S+' "$root/ci/locked/uv.txt")
-
-[ -x "$tools/bin/uv" ] ||
-    { "${PYTHON:-python3}" -m venv "$tools" && "$tools/bin/pip" install -q --require-hashes -r "$root/ci/locked/uv.txt"; }
-exec "$tools/bin/uv" --quiet --no-config "$@"
