@@ -53,6 +53,7 @@ nav:
       - guarantees.md
       - compatibility.md
       - security.md
+      - security-policy.md
       - limitations.md
   - The lab:
       - First steps: lab.md

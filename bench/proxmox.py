@@ -41,7 +41,7 @@ def both_daemons(parser: argparse.ArgumentParser) -> Programs:
     for name in ("PMXCFS_REFERENCE", "PVE_PERL_LIB"):
         if not os.environ.get(name):
             parser.error(f"set {name} or OUTSIDE: see docs/testing.md")
-    return {C_DAEMON: os.environ["PMXCFS_REFERENCE"], "this daemon": None}
+    return {C_DAEMON: os.environ["PMXCFS_REFERENCE"], "Python pmxcfs": None}
 
 
 def measure(programs: Programs, turns: int, guests: int = GUESTS) -> Table:

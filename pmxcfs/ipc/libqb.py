@@ -8,7 +8,7 @@ unread. If the process runs out of file descriptors, new clients have to wait.
 """
 
 # A client puts each request into shared memory, and announces it with one byte on its socket.
-# libqb's read of that byte can block forever. So libqb is only called when the socket is readable,
+# The proxy must never block on that byte. So libqb is only called when the socket is readable,
 # and is set to process one request per call (QB_IPCS_RATE_SLOW).
 
 import math

@@ -7,9 +7,8 @@ are inherited file descriptors: the connection to the daemon, and the memory sha
 the libqb service name, GID the group that may connect, and FORMAT that of the daemon's frames. The
 proxy exits when the daemon does.
 
-When a client disconnects, libqb deletes the connection's files. It reads their names from shared
-memory, so a malicious client could make it delete other files. Therefore this process first drops
-most capabilities, and access to all files except shared memory.
+This process shares memory with unprivileged clients. So before it accepts one, it drops most
+capabilities, and access to all files except shared memory.
 
 Source: docs/protocol/hardening.md.
 """
@@ -88,7 +87,7 @@ def confine() -> None:
     inside = NEW_ROOT + SHARED_MEMORY
     os.makedirs(inside)  # noqa: PTH103 - importing pathlib takes a tenth of the startup time
     _check(libc.mount, SHARED_MEMORY.encode(), inside.encode(), None, _MS_BIND, None)
-    # No symlinks: libqb chowns a directory to its client, and then chowns the files in it by name.
+    # Clients can write to this file system, so never follow a symlink in it.
     flags |= _MS_BIND | _MS_REMOUNT | _MS_NOSYMFOLLOW
     _check(libc.mount, None, inside.encode(), None, flags, None)
     os.chdir(NEW_ROOT)

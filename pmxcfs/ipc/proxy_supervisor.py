@@ -214,8 +214,7 @@ async def _wait_for_exit(process: _Process) -> None:
 def _remove_shared_memory(pid: int) -> None:
     """Remove the libqb shared memory files that an exited proxy process has left behind.
 
-    Files remain if the proxy was killed, or if a client has corrupted libqb's record of their
-    names.
+    Files remain if the proxy was killed, or if a connection did not end cleanly.
     """
     for directory in SHARED_MEMORY.glob(f"qb-{pid}-*"):
         shutil.rmtree(directory, ignore_errors=True)

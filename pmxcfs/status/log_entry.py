@@ -189,8 +189,7 @@ def escape_message(text: bytes, limit: int) -> bytes:
         characters = "".join(chr(code) if code < _DELETE else "?" for code in text)
     message = ""
     for piece in map(_escape, characters):
-        # Other nodes would reject an entry with a longer overhang. The C daemon lacks this check,
-        # and can produce such entries.
+        # Other nodes would reject an entry with a longer overhang.
         if len(message) >= limit or len(message) + len(piece) > limit + OVERHANG_MAX:
             break
         message += piece

@@ -195,7 +195,7 @@ def decode_ip(value: bytes) -> bytes:
 def decode_update(payload: bytes) -> Update:
     """Decode a status message with a key-value update: a 256-byte key field, then the value.
 
-    The bytes after the key's NUL are ignored, because the C daemon leaves them uninitialised.
+    The bytes after the key's NUL are unspecified, and are ignored.
 
     Raises:
         ProtocolError: the payload is too short, or its key is not NUL-terminated.

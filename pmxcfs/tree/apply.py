@@ -305,7 +305,7 @@ def rename(work: Workspace, operation: Rename) -> int:
     _check_source(work, source, operation)
     target = work.tree.find(operation.target)
     parent = _check_target(work, target, operation.target)
-    # The kernel never requests the next two cases. They crash the C daemon or corrupt its tree.
+    # The kernel never requests the next two cases, but a message from another node could.
     if target is not None and target.inode == source.inode:
         return 0
     if parent == source.inode:

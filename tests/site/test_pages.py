@@ -65,7 +65,7 @@ def test_a_dead_link_fails_the_build(site, tmp_path, link):
         shutil.copytree(REPOSITORY / folder, tmp_path / folder)
     settings = (REPOSITORY / "mkdocs.yml").read_text().partition("\nnav:")[0]
     (tmp_path / "mkdocs.yml").write_text(settings)
-    for name in ("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE"):
+    for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE"):
         (tmp_path / name).write_text("# Title\n")
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs/index.md").write_text(f"# Title\n\n[dead]({link})\n")

@@ -1,7 +1,7 @@
 """Our daemon and the C daemon give the same IPC responses, errors included.
 
-Needs the C daemon's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. The comparison excludes cases
-where the C daemon reads beyond the end of a request, or behaves worse: those have separate tests.
+Needs the C daemon's executable: PMXCFS_REFERENCE=/path/to/its/pmxcfs. The comparison excludes
+requests for which the C daemon's response is unspecified.
 """
 
 import os
@@ -116,9 +116,8 @@ def test_value_published_on_one_implementation_is_readable_on_the_other(lab):
         eventually(check, within_s=WITHIN_S)
 
 
-def test_www_data_can_read_private_keys_only_from_the_c_daemon(lab):
+def test_www_data_cannot_read_private_keys(lab):
     question = [(FILE, b"nodes//x/priv/key\0")]
-    assert ask(lab, THEIRS, question, WWW_DATA, WWW_DATA) == [(0, b"secret")]
     assert ask(lab, OURS, question, WWW_DATA, WWW_DATA) == [(EPERM, b"")]
 
 

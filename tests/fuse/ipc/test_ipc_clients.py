@@ -65,7 +65,7 @@ for header in glob.glob(f"/dev/shm/qb-*-{os.getpid()}-*/qb-{sys.argv[2]}-*-heade
     break
 else:
     sys.exit("there is no such ring")
-os._exit(0)  # libqb would follow its own pointers
+os._exit(0)  # skip the client library's cleanup
 """
 
 
@@ -153,10 +153,6 @@ def test_idle_client_does_not_block_others(daemon):
 
 @pytest.mark.parametrize(("requests", "flags"), [(1, socket.MSG_OOB), (2, 0)])
 def test_requests_without_their_wake_up_bytes_do_not_hang_the_proxy(own_daemon, requests, flags):
-    """libqb blocks for one wake-up byte per request.
-
-    An out-of-band byte wakes it, but is not read.
-    """
     client = connect(own_daemon)
     fd = _socket_descriptors(own_daemon)[-1]
     one, other_end = socket.socketpair()
@@ -171,7 +167,6 @@ def test_requests_without_their_wake_up_bytes_do_not_hang_the_proxy(own_daemon, 
 
 
 def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
-    """Truncating the shared memory kills the proxy with SIGBUS. The C daemon itself dies of it."""
     proxy = proxy_of(own_daemon)
     client = connect(own_daemon)
     for directory in shared_memory_of(proxy):
@@ -191,7 +186,6 @@ def test_a_hostile_client_may_end_the_proxy_but_not_the_file_system(own_daemon):
 @pytest.mark.parametrize("number", [0, 1, 2], ids=["write", "read", "size"])
 @pytest.mark.parametrize("value", [0x0007_FFFF, 0x7FFF_FFFF, 0xFFFF_FFFF])
 def test_corrupted_ring_pointers_do_not_affect_other_clients(pointed_at, ring, number, value):
-    """libqb does not validate the pointers, so it accesses other memory, or crashes."""
     daemon = pointed_at
     until(lambda: _is_listened(daemon), within_s=WITHIN_S)
     script = Path(ipc_client.__file__).read_text() + POINTING
@@ -235,7 +229,6 @@ def _is_listened(daemon):
 
 
 def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_path):
-    """libqb, running as root, removes the files named in shared memory, which clients can write."""
     victim = tmp_path / "victim"
     victim.write_text("mine")
     client, proxy = connect(own_daemon), proxy_of(own_daemon)

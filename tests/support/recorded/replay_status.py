@@ -1,8 +1,8 @@
 """Replays a recorded C daemon process of the status group through a StatusNode.
 
 The node gets every event that the process received. Each message that the process sent must equal
-the node's next message byte for byte, except for the header's time and the bytes that the C daemon
-leaves uninitialised. Requests of local clients are reconstructed from the messages they caused.
+the node's next message byte for byte, except for the header's time and the padding bytes, which are
+unspecified. Requests of local clients are reconstructed from the messages they caused.
 """
 
 from collections import Counter, deque
@@ -142,7 +142,7 @@ class StatusProcess:
 
 
 def definite(data):
-    """Return a message without its time, its count and the C daemon's uninitialised bytes."""
+    """Return a message without its time, its count and its unspecified padding."""
     header, payload = data[:8], data[24:]
     if decode_base(data).type == MessageType.STATE:
         return header + data[16:32] + definite_ring(data[32:])
