@@ -76,7 +76,7 @@ async def _listen(path: Path, gid: int) -> list[trio.SocketListener]:
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         server.bind(str(path))
-        os.chown(path, 0, gid, follow_symlinks=False)
+        os.chown(path, -1, gid, follow_symlinks=False)
         path.chmod(0o660)  # noqa: ASYNC240  # no client can connect before listen()
         server.listen(16)
     except OSError:

@@ -32,6 +32,7 @@ class Ctl:
         return subprocess.run(
             [
                 sys.executable,
+                "-P",  # or a folder named pmxcfs in `cwd` would hide the package
                 "-m",
                 "pmxcfs.tools.ctl",
                 subcommand,

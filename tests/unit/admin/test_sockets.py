@@ -30,7 +30,7 @@ async def test_socket_creation_is_retried_after_a_failure(tmp_path, nursery, aut
     place = tmp_path / "run"
     with capture_logs() as logs:
         await nursery.start(
-            serve_socket, place / "status.sock", 0, partial(send_line, lambda: b"line")
+            serve_socket, place / "status.sock", os.getgid(), partial(send_line, lambda: b"line")
         )
         place.mkdir()
         await trio.sleep(IDLE_PERIOD_S + 1)

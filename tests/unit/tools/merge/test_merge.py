@@ -4,6 +4,7 @@ import os
 import shlex
 import subprocess
 import time
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
@@ -57,7 +58,8 @@ class Scene:
 
     def show(self, cluster):
         write_database(self.state / "config.db", cluster.tree.entries())
-        list(extract(cluster.tree, b"", self.mount))
+        with mock.patch("os.geteuid", os.getuid):  # the real user owns the directory
+            list(extract(cluster.tree, b"", self.mount))
 
     def merge(self, *options, answer=""):
         places = ("--state-dir", str(self.state), "--mountpoint", str(self.mount))
