@@ -121,6 +121,15 @@ install: ## install commands, manual pages and the service: PREFIX=/usr/local, D
 uninstall: ## remove the files of make install, and keep the data
 	@packaging/install.sh uninstall
 
+install-tools: ## build the Debian package pmxcfs-tools and install it, as root. This is safe on a Proxmox VE host (docs/tools.md)
+	@packaging/tools/install-deb.sh
+
+deb-tools: ## build only the Debian package pmxcfs-tools in build/deb, within a minute and without a compiler: RELEASE=bookworm or trixie
+	@packaging/tools/build-deb.sh $(RELEASE)
+
+wheel-tools: ## build the wheel of pmxcfs-tools in build/wheel, for pipx or uv, without a compiler
+	@packaging/tools/build-wheel.sh build/wheel
+
 dist: ## build the source archive, wheels and both Debian packages as an apt repository in build/dist: SIGNING_KEY=fingerprint, MERGE=the other architecture's build/dist
 	@packaging/dist.sh
 

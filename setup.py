@@ -16,6 +16,9 @@ from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
+ROOT = Path(__file__).resolve().parent
+"""The source directory. packaging/tools/setup.py reads this file through a symbolic link."""
+
 REVISION_MODULE = Path("pmxcfs/_revision.py")
 
 LIBRARIES = {
@@ -88,7 +91,9 @@ def check() -> None:
             "pmxcfs needs a C compiler and the headers of Python, libfuse 3, corosync, libqb and "
             "librrd. Install the missing Debian packages:\n"
             f"    apt-get install {' '.join(packages)}\n"
-            'See docs/building.md: "Libraries" for other systems, and "Without a compiler".'
+            'See docs/building.md: "Libraries" for other systems, and "Without a compiler".\n'
+            "pmxcfs-db and pmxcfs-ctl need none of this. To install only these tools, install the "
+            "directory packaging/tools, or append #subdirectory=packaging/tools to the git URL."
         )
 
 
@@ -124,19 +129,20 @@ def compiled() -> list[Extension]:
 
 def output_of(*command: str) -> str:
     """Return the output of a command that needs git; empty without git or outside a checkout."""
-    if not Path(".git").exists() or not shutil.which("git"):
+    if not (ROOT / ".git").exists() or not shutil.which("git"):
         return ""
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return ended.stdout.strip()
 
 
 def version_and_revision() -> tuple[str, str]:
     """Return the version and commit: as a source archive recorded them, or else from git."""
-    if REVISION_MODULE.exists():
-        recorded = runpy.run_path(str(REVISION_MODULE))
+    if (ROOT / REVISION_MODULE).exists():
+        recorded = runpy.run_path(str(ROOT / REVISION_MODULE))
         return recorded["VERSION"], recorded["REVISION"]
     version = output_of("packaging/version.sh")
     if not version:  # an unidentified copy of the source must not pass for the release
-        return runpy.run_path("pmxcfs/__init__.py")["RELEASE"] + ".dev0", "unknown"
+        return runpy.run_path(str(ROOT / "pmxcfs/__init__.py"))["RELEASE"] + ".dev0", "unknown"
     revision = output_of("git", "describe", "--always", "--dirty", "--exclude=*")
     return version + ("+dirty" if revision.endswith("-dirty") else ""), revision
 

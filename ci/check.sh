@@ -16,7 +16,7 @@ run_check() {
 # Shell scripts are named *.sh, or name a shell in their first line.
 check_scripts() {
     dependencies/apt-install.sh shellcheck shellcheck || return
-    find .ci bench ci dependencies examples lab packaging pmxcfs-lab tests -type f \( -name '*.sh' -o -name '*.p*inst' -o -name '*.p*rm' -o ! -name '*.*' \) \
+    find .ci bench ci dependencies examples lab packaging pmxcfs-ctl pmxcfs-db pmxcfs-lab tests -type f \( -name '*.sh' -o -name '*.p*inst' -o -name '*.p*rm' -o ! -name '*.*' \) \
         -exec awk 'FILENAME ~ /\.sh$/ || /^#!.*[ \/](ba)?sh( |$)/ { printf "%s%c", FILENAME, 0 } { nextfile }' {} + |
         xargs -0 shellcheck --severity=warning
 }

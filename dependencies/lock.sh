@@ -17,6 +17,7 @@ pin() {
 
 pin development pyproject.toml --extra dev
 pin daemon pyproject.toml --constraint dependencies/locked/development.txt
+pin tools packaging/tools/pyproject.toml --constraint dependencies/locked/daemon.txt
 pin build dependencies/locked/build.in --constraint dependencies/locked/development.txt
 pin lab pyproject.toml --extra lab dependencies/locked/lab.in --no-emit-package rrdtool-bindings --no-emit-package pyfuse3 \
     --constraint dependencies/locked/build.txt

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # build-deb.sh [RELEASE]: build build/deb/pmxcfs_VERSION~debN_ARCH.deb from the last commit, for bookworm or trixie, and
-# pmxcfs-tools beside it. The last line of the output is the path of the former.
+# pmxcfs-tools beside it (tools/build-deb.sh). The last line of the output is the path of the former.
 #
 # The package for the host's release is built on the host, the other one in a chroot (mmdebstrap). Building needs apt,
 # which installs the build dependencies (as root), and PyPI, whose packages are pinned with hashes (dependencies/locked).
@@ -34,7 +34,7 @@ prepare_source() {
     find "$1" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
     packaging/export.sh "$1"
     cp -r packaging/debian "$1/debian"
-    rm "$1/debian/control.in" "$1"/debian/*.sh
+    rm "$1/debian/control.in" "$1"/debian/pmxcfs-tools.* "$1"/debian/*.sh
     sed "s/@PYTHON@/${PYTHON##*/}/" packaging/debian/control.in >"$1/debian/control"
     sed -i -e '/@FUNCTIONS@/{r packaging/debian/diversions.sh' -e 'r packaging/debian/last_changes.sh' \
         -e 'r packaging/debian/handover.sh' -e 'd}' "$1"/debian/{pre,post}{inst,rm}
@@ -124,6 +124,7 @@ export SOURCE_DATE_EPOCH OUT DEB_BUILD_OPTIONS=noautodbgsym
 # Build in a staging directory, so that files in $OUT are always complete.
 readonly STAGING=$OUT/$RELEASE
 prepare_source "$STAGING/source"
+env -u PYTHON OUT="$STAGING" packaging/tools/build-deb.sh "$RELEASE" >/dev/null
 if [ "$RELEASE" = "$HERE" ]; then
     dependencies/apt-install.sh --packages "${BUILD_DEPENDS[@]}"
     (build_in "$STAGING/source")
@@ -135,5 +136,5 @@ install -D -m 644 -t "$OUT/$package.wheel" "$OUT/wheels-$RELEASE"/pmxcfs-*.whl
 install -D -m 644 -t "$OUT/$package.wheel/dependencies" "$OUT/wheels-$RELEASE"/{pyfuse3,rrdtool_bindings}-*.whl
 mv "$STAGING/pmxcfs-tools_${package#pmxcfs_}.deb" "$STAGING/$package.deb" "$OUT"
 find "$STAGING/source" -mindepth 1 -maxdepth 1 ! -name build -exec rm -rf {} +
-rm -f "$STAGING"/pmxcfs_*
+rm -f "$STAGING"/pmxcfs[_-]*
 link_package

@@ -52,6 +52,7 @@ done
 if [ -n "${MERGE:-}" ]; then
     while read -r _ file; do files+=("$MERGE/$file"); done < <(grep -E '\.(deb|whl)$' "$MERGE/SHA256SUMS")
 fi
+files+=("$(packaging/tools/build-wheel.sh "$WORK")")  # the same for all architectures, so it replaces that of MERGE
 [ "$(git rev-parse HEAD)" = "$commit" ] || fail "the checkout moved to another commit during the build: run it again"
 
 # A source distribution has the same metadata as its wheels.

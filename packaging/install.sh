@@ -3,7 +3,7 @@
 #
 # PREFIX=/usr/local, DESTDIR= (prefix of every path), PYTHON=python3, UNITDIR=PREFIX/lib/systemd/system.
 # COMMANDS: the commands to install. WHEELS: a directory from packaging/wheels.sh, otherwise they are built.
-# `install.sh tools` fills DESTDIR for the Debian package pmxcfs-tools, which has no daemon.
+# `install.sh tools` adds commands, units and manual pages to the Debian package pmxcfs-tools (tools/build-deb.sh).
 # Installing again upgrades. Uninstalling keeps data, and a modified /etc/default/pmxcfs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -93,7 +93,7 @@ LAUNCHER
 add_manual() {
     local made name
     made=$(mktemp -d)
-    PYTHONPATH=packaging PYTHONDONTWRITEBYTECODE=1 "$TARGET/bin/python" -m manual "$made" $COMMANDS
+    PYTHONPATH=packaging PYTHONDONTWRITEBYTECODE=1 "${MANUAL_PYTHON:-$TARGET/bin/python}" -m manual "$made" $COMMANDS
     for name in "$made"/man/*; do
         place "$name" "$PREFIX/share/man/man${name##*.}/${name##*/}" 644
     done
@@ -154,16 +154,8 @@ install_all() {
     say "pmxcfs is installed in $DESTDIR$PREFIX. Next: docs/install.md, \"The first start\"."
 }
 
-# Without the daemon's extensions, the package needs no library that apt could upgrade under a running Proxmox VE.
+# MANUAL_PYTHON generates the manual pages, because the package may be for another Python than this host has.
 install_tools() {
-    local site
-    make_environment "${WHEELS:?}"
-    site=$(echo "$TARGET"/lib/python3.*/site-packages)
-    rm -rf "$site"/{pyfuse3*,_pyfuse3*,rrdtool*,pmxcfs_lab} "$site"/pmxcfs/{__main__,daemon,launch}.py
-    find "$site"/pmxcfs* -name '*.so' -delete
-    "$TARGET/bin/python" -IB -c 'import importlib, pkgutil, pmxcfs.tools as tools
-for each in pkgutil.walk_packages(tools.__path__, "pmxcfs.tools."): importlib.import_module(each.name)' ||
-        fail "the tools cannot be imported without the daemon"
     add_commands
     add_units pmxcfs-backup.{service,timer}
     add_manual

@@ -33,7 +33,6 @@ _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10
 _MNT_DETACH = 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_libc.umount2.argtypes = (ctypes.c_char_p, ctypes.c_int)
 
 
 class MountError(Exception):

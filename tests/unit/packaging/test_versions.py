@@ -22,7 +22,7 @@ class Clone:
     def __init__(self, path):
         self.path = path
         self._time_s = 1_800_000_000
-        shutil.copytree(ROOT / "packaging", path / "packaging")
+        shutil.copytree(ROOT / "packaging", path / "packaging", symlinks=True)
         (path / "pmxcfs").mkdir()
         (path / "dependencies").mkdir()
         shutil.copy(ROOT / "setup.py", path)
