@@ -1,8 +1,12 @@
 """Runs a frequent job directly in the event loop, with a timer and a lock that it can wait for.
 
 Each time that a trio task wakes, trio's own thread has to be interrupted and started again. That
-costs more than a small commit. A direct job only waits for a ``Future``, an ``Alarm``, ``Turns``
-and ``in_thread``. Tasks can use all of these too, so under plain ``trio.run`` the job is a task.
+costs more than a small commit. A direct job can only wait for a ``Future``, an ``Alarm``, a
+``FairLock`` and ``in_thread``. Tasks can use all of these too.
+
+The job runs in a ``CoroutineRunner`` under plain ``trio.run`` as well, so tests and simulators have
+the same limits as the daemon. ``tests/unit/loop/test_direct.py`` checks the branches that no test
+reaches.
 """
 
 from collections import deque
@@ -14,17 +18,10 @@ import trio
 from pmxcfs.loop.cleanup import with_cleanup
 from pmxcfs.loop.coroutines import CoroutineRunner, Future
 from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
-from pmxcfs.loop.threads import call_soon_of_run
 
 
 async def run_directly(job: Callable[[], Awaitable[None]], ask_to_end: Callable[[], None]) -> None:
     """Run a job to its end, and raise what it raises. A cancellation calls ``ask_to_end``."""
-    if call_soon_of_run.get(None) is None:
-        try:
-            await job()
-        finally:
-            ask_to_end()
-        return
     ended = trio.Event()
     errors: list[Exception] = []
 
@@ -99,8 +96,8 @@ class Alarm:
         self.update()
 
 
-class Turns:
-    """A fair lock, for ``async with``."""
+class FairLock:
+    """A first-come, first-served lock that both tasks and direct jobs can wait for."""
 
     def __init__(self) -> None:
         self._queue: deque[Future[None]] = deque()

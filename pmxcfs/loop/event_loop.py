@@ -23,6 +23,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import copy_context
 from enum import Enum
 from time import monotonic
 from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
@@ -116,8 +117,11 @@ class CallbackScheduler:
     """Runs callbacks after a delay. It can be used from code that is not async.
 
     The daemon's event loop subclasses it. This base class is the fallback under plain ``trio.run``,
-    and starts a system task for each callback.
+    and starts a system task for each callback, with the context variables of its creator.
     """
+
+    def __init__(self) -> None:
+        self._context = copy_context()
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Schedule ``call`` to run after ``delay_s`` seconds. The callback must not raise."""
@@ -126,7 +130,7 @@ class CallbackScheduler:
             await trio.sleep(delay_s)
             call()
 
-        trio.lowlevel.spawn_system_task(wait)
+        trio.lowlevel.spawn_system_task(wait, context=self._context.copy())
 
     def raise_priority(self) -> None:
         """Do nothing; the daemon's event loop overrides this to raise its scheduling priority."""
@@ -159,6 +163,7 @@ class _Loop(CallbackScheduler):
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.calls: deque[Callable[[], object]] = deque()
         self._servers: dict[int, _ReadHandler] = {}
         self._order: dict[int, int] = {}

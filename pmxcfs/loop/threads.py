@@ -69,8 +69,7 @@ async def in_thread(
 def _submit_directly(call: Callable[[], Result], thread: "ReserveThread") -> Future[Result]:
     """Begin a call whose result reaches the event loop without trio."""
     done: Future[Result] = Future()
-    call_soon = call_soon_of_run.get()
-    assert call_soon is not None
+    call_soon = call_soon_of_run.get(None) or trio.lowlevel.current_trio_token().run_sync_soon
 
     def run(on_return: Callable[[], None]) -> None:
         try:

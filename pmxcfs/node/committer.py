@@ -13,7 +13,7 @@ import trio
 
 from pmxcfs.errors import StorageError
 from pmxcfs.log import get_logger
-from pmxcfs.node.write_ahead import WriteAhead
+from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.replication.events import Answer, Effect, Ticket
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
@@ -28,7 +28,7 @@ class Committer:
     Attributes:
         held: the answers that wait for the disk, each with its batch; see ``Writer.awaited``.
         unconfirmed: the last held changes that were answered with EIO, although they are applied.
-        write_ahead: takes the local changes of a standalone node.
+        commit_first: takes the local changes of a standalone node.
         accepting: unset while changes are refused until the disk works again.
         failed: set once the storage has failed permanently.
         refusal: why changes are refused; None if they are accepted.
@@ -40,7 +40,7 @@ class Committer:
         self._clock = clock
         self.held: deque[tuple[int, Answer]] = deque()
         self.unconfirmed: set[Ticket] = set()
-        self.write_ahead: WriteAhead | None = None
+        self.commit_first: CommitFirst | None = None
         self.refusal: StorageError | None = None
         self.failed = trio.Event()
         self.accepting = trio.Event()
@@ -106,5 +106,5 @@ class Committer:
     def _fail_held(self) -> list[Effect]:
         held, self.held = self.held, deque()
         self.unconfirmed = {answer.ticket for _, answer in held}
-        effects = [] if self.write_ahead is None else self.write_ahead.fail_waiting()
+        effects = [] if self.commit_first is None else self.commit_first.fail_waiting()
         return [*effects, *[Answer(answer.ticket, -EIO) for _, answer in held]]

@@ -196,7 +196,7 @@ class Driver:
     @property
     def queued(self) -> int:
         """The number of local changes that are not acknowledged before they are on disk."""
-        ahead = self.committer.write_ahead
+        ahead = self.committer.commit_first
         return len(self.committer.held) if ahead is None else len(ahead.waiting)
 
     @property
@@ -236,7 +236,7 @@ class Driver:
         if self.replica.gate.withdraw(ticket):
             self._orphaned.on_refused(operation)
             return -EBUSY
-        ahead = self.committer.write_ahead
+        ahead = self.committer.commit_first
         if ahead is not None and ahead.waiting.pop(ticket, None) is not None:
             self._orphaned.on_refused(operation)
         elif is_lock_path(operation.path):
@@ -302,7 +302,7 @@ class Driver:
         Call this about every second while there may be such callers.
         """
         limit_s = self.replica.monitor.own_message_s_max
-        ahead = self.committer.write_ahead
+        ahead = self.committer.commit_first
         overdue_s = monotonic() - limit_s
         pacer = self.wiring.pacer
         # While the pace or the disk lets changes through, the others only wait for their turn.
@@ -356,8 +356,8 @@ class Driver:
 
     async def store_ahead(self) -> None:
         """On a standalone node, make the changes that wait for the disk, until cancelled."""
-        if self.committer.write_ahead is not None:
-            await self.committer.write_ahead.run(self._pump)
+        if self.committer.commit_first is not None:
+            await self.committer.commit_first.run(self._pump)
 
     def publish_corosync_conf(self) -> None:
         """Queue /etc/pve/corosync.conf for copying to /etc/corosync, when a cluster node starts."""
@@ -398,7 +398,7 @@ class Driver:
         self._is_pumping = True
         committer = self.committer
         pacer = self.wiring.pacer
-        ahead = self.committer.write_ahead
+        ahead = self.committer.commit_first
         has_events = begin is not None  # a request changes nothing until it is delivered
         try:
             if begin is not None:

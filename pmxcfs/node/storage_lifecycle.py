@@ -12,10 +12,10 @@ from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, value
 from pmxcfs.log import get_logger
 from pmxcfs.loop.threads import in_thread
+from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.timer import now_s
-from pmxcfs.node.write_ahead import WriteAhead
 from pmxcfs.options import Options
 from pmxcfs.process.files import DirectoryWatch
 from pmxcfs.process.instance import StartError
@@ -200,7 +200,7 @@ async def run_storage(
     """
     storage = stored.storage
     if driver.replica.is_standalone:
-        driver.committer.write_ahead = WriteAhead(driver.replica, storage, now_s)
+        driver.committer.commit_first = CommitFirst(driver.replica, storage, now_s)
 
     def on_check() -> None:
         storage.pending.check_spool()  # in a stall it has the only copy, even if no change follows

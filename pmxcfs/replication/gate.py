@@ -17,7 +17,7 @@ it would exceed a limit of the tree            ENOSPC or EFBIG
 it moves a directory that has or gets entries  ENOTEMPTY
 =============================================  ==================================================
 
-A standalone node may then store the change before it applies it (``node/write_ahead.py``).
+A standalone node may then store the change before it applies it (``node/commit_first.py``).
 Every member applies a change that was sent. Its caller can then still wait:
 
 - for corosync to accept the message (``corosync/sender.py``), and to deliver it (``monitor.py``),

@@ -18,7 +18,7 @@ place         file                     has a change                 survives
 ``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread, and lets the spool drop
 it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
 behind that this node must refuse changes. On a standalone node, a change that may not fit
-is committed before it is applied (``node/write_ahead.py``).
+is committed before it is applied (``node/commit_first.py``).
 Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 ``database.py`` names the files that work in the thread.
 

@@ -15,7 +15,7 @@ import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
-from pmxcfs.loop.direct import Alarm, Turns, run_directly
+from pmxcfs.loop.direct import Alarm, FairLock, run_directly
 from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.process.counters import Durations
 from pmxcfs.replication.events import (
@@ -78,7 +78,7 @@ class Writer:
         self.commit_durations = Durations()
         self.durations = Durations()
         self.merge_jobs = MergeJobs()
-        self._merge_lock = Turns()
+        self._merge_lock = FairLock()
         self._kept_trees = kept_trees
         self._has_log_beside = has_log_beside
         self._schedule = Schedule()
@@ -207,7 +207,7 @@ class Writer:
             self.awaited = self.progress.added
             self._schedule.note_change(monotonic(), may_wait=False)
             try:
-                await self._database_lane.call(partial(self._write_ahead, chain, room_bytes))
+                await self._database_lane.call(partial(self._write_with_room, chain, room_bytes))
             except TemporaryStorageError:
                 # The batch stays as an empty transaction. It shows whether the database takes any.
                 self.request_commit()
@@ -220,7 +220,7 @@ class Writer:
             self.progress.note_stored(self.progress.take())
             self._wake()
 
-    def _write_ahead(self, chain: list[Backlog], room_bytes: int) -> None:
+    def _write_with_room(self, chain: list[Backlog], room_bytes: int) -> None:
         self.database.checkpoints.require_room(room_bytes)
         self._write(chain)
 
@@ -474,11 +474,11 @@ class Writer:
 
     async def _empty_log(self) -> None:
         checkpoints = self.database.checkpoints
-        await self._database_lane.call_in_turn(checkpoints.begin)
+        await self._database_lane.call_with_lock(checkpoints.begin)
         await self._sync_lane.call(checkpoints.sync)
-        await self._database_lane.call_in_turn(checkpoints.copy_log)
+        await self._database_lane.call_with_lock(checkpoints.copy_log)
         await self._sync_lane.call(checkpoints.sync)
-        await self._database_lane.call_in_turn(checkpoints.end)
+        await self._database_lane.call_with_lock(checkpoints.end)
 
     async def _do_merge_job(self, lane: "_Lane") -> None:
         async with self._merge_lock:
@@ -489,15 +489,15 @@ class Writer:
 
 
 class _Lane:
-    """A thread for calls that can block on the disk. Tasks take turns by its ``lock``."""
+    """A thread for calls that can block on the disk. Its users share it by ``lock``."""
 
     def __init__(self, progress: DiskProgress) -> None:
-        self.lock = Turns()
+        self.lock = FairLock()
         self.thread = ReserveThread()
         self.running = DiskCall()
         self._progress = progress
 
-    async def call_in_turn(self, call: Callable[[], None]) -> None:
+    async def call_with_lock(self, call: Callable[[], None]) -> None:
         async with self.lock:
             await self.call(call)
 

@@ -35,6 +35,7 @@ from pmxcfs.tree.operations import (
 from pmxcfs.tree.state import AppliedMessage
 from pmxcfs.tree.tree import Tree
 from tests.support.crashed_state import options_for
+from tests.support.simulated_threads import simulate_threads
 
 State = frozenset[Entry]
 
@@ -104,7 +105,6 @@ class Daemon:
                 (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
                 (trio._core._run, "_r", self._rng),
                 (schedule, "RETRY_S", 0.05),  # so a locked database is complete when quiet
-                (writer, "in_thread", self._in_thread),
                 (writer, "monotonic", trio.current_time),
                 (progress, "monotonic", trio.current_time),
                 (spool, "_write", self._filling(spool._write)),
@@ -115,6 +115,9 @@ class Daemon:
                 (backlog, "is_recorded", lambda path: path not in (b"/e", b"/f")),  # these wait
             ):
                 stack.enter_context(patch.object(module, name, value))
+            simulate_threads(
+                lambda *what: stack.enter_context(patch.object(*what)), self._in_thread
+            )
             trio.run(self._live, clock=MockClock(autojump_threshold=0))
 
     def _recording(self, method):

@@ -27,6 +27,7 @@ from pmxcfs.storage.database import write_database
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
 from tests.sim.live.disk import Disk, intercept
+from tests.support.simulated_threads import simulate_threads
 
 EPOCH_S = 1_700_000_000
 WATCHDOG_S = 20.5
@@ -260,6 +261,7 @@ def simulate(patch):
         if module_name.startswith(("pmxcfs.node.", "pmxcfs.storage.", "pmxcfs.corosync.")):
             for name in replacements.keys() & vars(module):
                 patch.setattr(module, name, replacements[name])
+    simulate_threads(patch.setattr, _call_disk)
     patch.setattr("pmxcfs.corosync.handle.in_thread", _call_corosync)
     notify = Ticker._notify
     patch.setattr(Ticker, "_notify", lambda *tick: _current.get().awake.is_set() and notify(*tick))

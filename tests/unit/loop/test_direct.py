@@ -1,18 +1,23 @@
-"""A direct job behaves alike in the daemon's event loop and as a task, which the simulators use."""
+"""A direct job behaves alike in the daemon's event loop and under plain trio, as in simulators."""
 
+import ast
 import threading
 from contextlib import closing
+from pathlib import Path
 from time import monotonic
 
 import pytest
 import trio
 
 from pmxcfs.loop import event_loop
-from pmxcfs.loop.direct import Alarm, Turns, run_directly
+from pmxcfs.loop.direct import Alarm, FairLock, run_directly
 from pmxcfs.loop.threads import ReserveThread, in_thread
 from tests.support.polling import until_async
 
-pytestmark = pytest.mark.parametrize("run", [event_loop.run, trio.run], ids=["direct", "task"])
+
+@pytest.fixture(params=[event_loop.run, trio.run], ids=["daemon", "trio"])
+def run(request):
+    return request.param
 
 
 @pytest.fixture
@@ -72,16 +77,16 @@ def test_an_earlier_deadline_wakes_the_job_after_its_caller_has_finished(run, de
     assert steps == ["sleeps", "updated", "woken"]
 
 
-def test_a_cancelled_task_passes_its_turn_on(run):
-    steps, turns = [], Turns()
+def test_a_cancelled_task_passes_the_lock_on(run):
+    steps, lock = [], FairLock()
 
     async def job():
         steps.append("waits")
-        async with turns:
+        async with lock:
             steps.append("has it")
 
     async def main():
-        async with trio.open_nursery() as nursery, turns:
+        async with trio.open_nursery() as nursery, lock:
             with trio.move_on_after(0):
                 await job()
             nursery.start_soon(run_directly, job, lambda: None)
@@ -90,3 +95,49 @@ def test_a_cancelled_task_passes_its_turn_on(run):
 
     run(main)
     assert steps == ["waits", "waits", "releases", "has it"]
+
+
+def test_a_job_cannot_await_trio_under_either_loop(run):
+    with pytest.raises(TypeError, match="can only await a Future"):
+        run(run_directly, trio.lowlevel.checkpoint, lambda: None)
+
+
+WRITER = Path(__file__).parents[3] / "pmxcfs/storage/writer.py"
+DIRECT_WAITS = {"in_thread", "alarm.wait", "step", "self._database_lane.lock", "self._merge_lock"}
+"""What the commit job may wait for, apart from its module's own coroutines. ``step`` is one."""
+
+
+def waits_of_the_commit_job(source):
+    """Return all that any branch of the job awaits or enters, outside of its own module."""
+    functions = [each for each in ast.walk(ast.parse(source)) if type(each) is ast.AsyncFunctionDef]
+    own = {function.name: function for function in functions}
+    reached, waits = ["_repeat", "_update"], set()
+    for name in reached:
+        for awaited in _awaited_in(own[name]):
+            target = ast.unparse(awaited.func if isinstance(awaited, ast.Call) else awaited)
+            owner, _, method = target.rpartition(".")
+            if method not in own or owner not in ("self", "lane", "self._database_lane"):
+                waits.add(target)
+            elif method not in reached:
+                reached.append(method)
+    return waits
+
+
+def _awaited_in(function):
+    for node in ast.walk(function):
+        if isinstance(node, ast.Await):
+            yield node.value
+        elif isinstance(node, ast.AsyncFor):
+            yield node.iter
+        elif isinstance(node, ast.AsyncWith | ast.With):  # such as a cancel scope
+            yield from (item.context_expr for item in node.items)
+
+
+def test_no_branch_of_the_commit_job_awaits_trio():
+    assert waits_of_the_commit_job(WRITER.read_text()) == DIRECT_WAITS
+
+
+@pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.merge_jobs.finish_first()"])
+def test_an_await_in_a_rare_branch_of_the_commit_job_is_found(line):
+    planted = WRITER.read_text().replace(line, f"{line}; await trio.lowlevel.checkpoint()")
+    assert waits_of_the_commit_job(planted) - DIRECT_WAITS == {"trio.lowlevel.checkpoint"}

@@ -21,6 +21,7 @@ from pmxcfs.replication.replica import QuorumChanged, Replica
 from pmxcfs.storage import disk_health, writer
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write, encode_operation
 from tests.support.crashed_state import options_for
+from tests.support.simulated_threads import simulate_threads
 from tests.unit.node.scene import ME, NOW_S, OTHER
 
 THIRD = Member(NodeId(3), Pid(303))
@@ -89,7 +90,7 @@ def running(monkeypatch, tmp_path):
         with open_storage(options_for(tmp_path / "state")) as stored:
             scene = Scene(stored, ours)
             driver = scene.driver
-            monkeypatch.setattr(writer, "in_thread", scene.in_thread)
+            simulate_threads(monkeypatch.setattr, scene.in_thread)
             async with trio.open_nursery() as nursery:
                 await nursery.start(stored.storage.run, driver.follow_disk, pytest.fail)
                 nursery.start_soon(stored.storage.progress.watch, driver.end_overdue)

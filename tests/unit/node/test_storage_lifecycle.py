@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node import storage_lifecycle, write_ahead
+from pmxcfs.node import commit_first, storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
@@ -102,7 +102,7 @@ async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scen
 def free_bytes(monkeypatch):
     """Return the free space of a disk without a reserve, in a list."""
     free_bytes = [0]
-    monkeypatch.setattr(write_ahead, "free_bytes", lambda directory: free_bytes[0])
+    monkeypatch.setattr(commit_first, "free_bytes", lambda directory: free_bytes[0])
     monkeypatch.setattr("pmxcfs.storage.open_files.OpenFiles.reserve", lambda *_: 0)
     return free_bytes
 

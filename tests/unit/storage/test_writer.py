@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
+from pmxcfs.node.commit_first import CHANGE_BYTES_MAX
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.node.write_ahead import CHANGE_BYTES_MAX
 from pmxcfs.replication.events import StorePast
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
@@ -20,6 +20,7 @@ from pmxcfs.storage.open_files import wal_bytes
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from tests.support.crashed_state import apply, options_for, put, started
+from tests.support.simulated_threads import simulate_threads
 
 MIB = 2**20
 
@@ -81,7 +82,7 @@ async def test_changes_are_refused_only_while_the_disk_has_been_silent_for_five_
     with open_storage(options) as stored:
         storage = stored.storage
         await storage.write_all()
-        monkeypatch.setattr(writer, "in_thread", in_thread)
+        simulate_threads(monkeypatch.setattr, in_thread)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(storage.run, lambda: None, pytest.fail)
             nursery.start_soon(storage.progress.watch, lambda: None)
@@ -105,7 +106,7 @@ async def running(options, monkeypatch, autojump_clock, nursery):
         await trio.lowlevel.checkpoint()
         return call()
 
-    monkeypatch.setattr(writer, "in_thread", in_thread)
+    simulate_threads(monkeypatch.setattr, in_thread)
     for module in (writer, progress):
         monkeypatch.setattr(module, "monotonic", trio.current_time)
     with open_storage(options) as stored:

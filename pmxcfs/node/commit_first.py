@@ -55,7 +55,7 @@ Perform = Callable[[Callable[[], list[Effect]]], None]
 """Calls a function, and carries out the effects that it returns."""
 
 
-class WriteAhead:
+class CommitFirst:
     """Submits the changes of a standalone node. Those that have to wait need ``run``.
 
     Attributes:

@@ -1,0 +1,50 @@
+"""Replaces worker threads with trio tasks, so that the storage can run on a simulated clock.
+
+The commit job still runs in a ``CoroutineRunner``, as it does in the daemon. So it fails here too
+if it awaits anything of trio.
+"""
+
+from contextvars import ContextVar
+from functools import partial
+
+import trio
+
+from pmxcfs.errors import TemporaryStorageError
+from pmxcfs.loop.coroutines import Future, is_in_runner
+from pmxcfs.loop.direct import run_directly
+from pmxcfs.storage import writer
+
+_threads = ContextVar("the nursery for the commit job's calls")
+
+
+def simulate_threads(replace, in_thread):
+    """Make the writer await ``in_thread`` for each blocking call. ``replace`` is like setattr."""
+
+    async def call(*arguments, **options):
+        work = partial(in_thread, *arguments, **options)
+        if not is_in_runner():
+            return await work()
+        done = Future()
+        _threads.get().start_soon(_complete, done, work)
+        return await done
+
+    replace(writer, "in_thread", call)
+    replace(writer, "run_directly", _run_beside_threads)
+
+
+async def _run_beside_threads(job, ask_to_end):
+    async with trio.open_nursery() as nursery:
+        _threads.set(nursery)
+        await run_directly(job, ask_to_end)
+
+
+async def _complete(done, work):
+    try:
+        result = await work()
+    except trio.Cancelled:  # a test must be able to end while its disk is stalled
+        done.fail(TemporaryStorageError("the simulated call was cancelled"))
+        raise
+    except Exception as error:
+        done.fail(error)
+    else:
+        done.set(result)
