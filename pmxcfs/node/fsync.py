@@ -9,10 +9,14 @@ the other nodes to flush theirs, and answers their requests; the protocol is in
 ``pmxcfs.replication.fsync``.
 
 Writes do not trigger any of this. Only an ``fsync`` call, on any node, does.
+
+Linux holds the lock of the file or directory until the daemon answers (``fuse_fsync`` and
+``fuse_dir_fsync``), and no FUSE option changes that. Listings, first lookups and saves in the
+directory need the same lock. So ``WaitBudget`` limits the wait, and a call past it fails with EIO.
 """
 
 import itertools
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from errno import EIO
 from time import perf_counter_ns
@@ -55,6 +59,12 @@ PROBE_S = 2.0
 SYNC_WAIT_S_MAX = 60
 """The timeout for a disk sync. After it, callers get an error, since the outcome is unknown."""
 
+FREE_WAIT_S = 1.0
+"""How long each call may wait without using the ``WaitBudget``."""
+
+BUDGET_PERIODS = 3
+"""Slow calls may block other programs for one part in so many of the time."""
+
 
 class _SyncRound:
     """One disk sync, whose result is shared by all callers that requested it before it began."""
@@ -89,14 +99,18 @@ class SharedSync:
         self._flush = flush
         self._next = _SyncRound()
         self._wanted = trio.Event()
+        self._running_since_s: float | None = None
+        self._logged_at_s = -LOG_PERIOD_S
 
     async def wait(self) -> None:
         """Wait until a sync that began after this call has succeeded.
 
         Raises:
-            TemporaryStorageError: the sync timed out.
+            TemporaryStorageError: the sync timed out, or the previous one is still running and has
+                already taken longer than the caller's cancel scope allows.
             StorageError: the sync failed.
         """
+        self._refuse_if_overdue()
         call = self._next
         caller = object()
         self._wanted.set()
@@ -114,19 +128,77 @@ class SharedSync:
         if call.error is not None:
             raise call.error
 
+    def _refuse_if_overdue(self) -> None:
+        """Fail at once, or a program that repeats its call would keep a directory locked."""
+        if self._running_since_s is None:
+            return
+        now_s = trio.current_time()
+        running_s = now_s - self._running_since_s
+        if running_s < trio.current_effective_deadline() - now_s:
+            return
+        if now_s - self._logged_at_s >= LOG_PERIOD_S:
+            self._logged_at_s = now_s
+            log.warning(
+                "failing fsync with EIO, because the disk has not finished an earlier sync",
+                running_s=round(running_s),
+            )
+        raise TemporaryStorageError("an earlier disk sync has not finished")
+
     async def run(self) -> None:
         """Sync the disk whenever callers are waiting for that; run until cancelled."""
         while True:
             await self._wanted.wait()
             call, self._next, self._wanted = self._next, _SyncRound(), trio.Event()
             began_ns = perf_counter_ns()
+            self._running_since_s = trio.current_time()
             try:
                 await self._flush()
                 await in_thread(self._sync, abandon_on_cancel=True)
             except StorageError as error:
                 call.error = error
             self.durations.note(perf_counter_ns() - began_ns)
+            self._running_since_s = None
             call.done.set()
+
+
+class WaitBudget:
+    """Limits how long ``fsync`` calls wait, together.
+
+    A limit for each call would not do: the kernel passes on the calls for one directory one at a
+    time, so a program behind them waits for the sum.
+
+    The budget is used while any call has waited for more than ``FREE_WAIT_S``. Used time returns
+    after ``BUDGET_PERIODS`` times ``budget_s``.
+    """
+
+    def __init__(self, budget_s: float) -> None:
+        self._budget_s = budget_s
+        self._left_s = budget_s
+        self._began_s: dict[object, float] = {}
+        self._counted_until_s = 0.0
+        self._refunds: deque[tuple[float, float]] = deque()  # when, and how many seconds
+
+    def begin(self, call: object, now_s: float) -> float:
+        """Register a call, and return how long it may wait."""
+        self._count(now_s)
+        self._began_s[call] = now_s
+        return FREE_WAIT_S + max(self._left_s, 0.0)
+
+    def end(self, call: object, now_s: float) -> None:
+        """Record that a call has stopped waiting."""
+        self._count(now_s)
+        del self._began_s[call]
+
+    def _count(self, now_s: float) -> None:
+        if self._began_s:
+            oldest_s = next(iter(self._began_s.values()))
+            used_s = now_s - max(oldest_s + FREE_WAIT_S, self._counted_until_s)
+            if used_s > 0:
+                self._left_s -= used_s
+                self._refunds.append((now_s + BUDGET_PERIODS * self._budget_s, used_s))
+                self._counted_until_s = now_s
+        while self._refunds and self._refunds[0][0] <= now_s:
+            self._left_s += self._refunds.popleft()[1]
 
 
 @value(frozen=True, slots=True)
@@ -207,7 +279,7 @@ class FsyncDriver:
         if not self._callers:
             return None
         ticket, caller = next(iter(self._callers.items()))
-        whom = self._node.missing_nodes(ticket) if caller.is_on_disk else ["our disk"]
+        whom = self._awaited_by(ticket, caller)
         return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def feed(self, events: Iterable[GroupEvent | TimePassed]) -> None:
@@ -245,14 +317,19 @@ class FsyncDriver:
         ticket = Ticket(next(self._tickets))
         caller = _Caller(trio.current_time())
         self._callers[ticket] = caller
+        limit_s = trio.current_effective_deadline()
         try:
-            await self._wait_as(ticket, caller)
+            await self._wait_as(ticket, caller, limit_s)
+        except trio.Cancelled:
+            if trio.current_time() >= limit_s:  # and not because the caller was killed
+                self._give_up(ticket, caller)
+            raise
         finally:
             self._node.withdraw(ticket)
             del self._callers[ticket]
             self.waits.note(int((trio.current_time() - caller.began_s) * 1e9))
 
-    async def _wait_as(self, ticket: Ticket, caller: "_Caller") -> None:
+    async def _wait_as(self, ticket: Ticket, caller: "_Caller", limit_s: float) -> None:
         self._perform(self._node.ask(ticket))
         sync_point = self._node.sync_point()
         try:
@@ -262,9 +339,9 @@ class FsyncDriver:
             raise
         caller.is_on_disk = True
         self._perform(self._node.note_synced(sync_point, ticket))
-        deadline_s = caller.began_s + self._wait_s_max
+        deadline_s = min(caller.began_s + self._wait_s_max, limit_s)
         if not self._is_strict:
-            probe_s = min(PROBE_S, self._wait_s_max / 2)
+            probe_s = min(PROBE_S, (deadline_s - caller.began_s) / 2)
             if not self._node.has_late_disks:  # or each call would wait for them again
                 with trio.move_on_at(deadline_s - probe_s):
                     await caller.woken.wait()
@@ -273,8 +350,7 @@ class FsyncDriver:
         with trio.move_on_at(deadline_s):
             await caller.woken.wait()
         if caller.result is None:
-            self.results["gave_up"] += 1
-            self._log_timeout(ticket)
+            self._give_up(ticket, caller)
         else:
             self.results["failed" if caller.result else "done"] += 1
         if caller.result != 0:
@@ -303,14 +379,18 @@ class FsyncDriver:
                 case SyncDisk():
                     self._sync_wanted.set()
 
-    def _log_timeout(self, ticket: Ticket) -> None:
+    def _awaited_by(self, ticket: Ticket, caller: "_Caller") -> list[str]:
+        return list(self._node.missing_nodes(ticket)) if caller.is_on_disk else ["our disk"]
+
+    def _give_up(self, ticket: Ticket, caller: "_Caller") -> None:
+        self.results["gave_up"] += 1
         now_s = trio.current_time()
         if now_s - self._logged_at_s >= LOG_PERIOD_S:
             self._logged_at_s = now_s
             log.warning(
                 "fsync timed out waiting for a majority of the nodes to store the changes",
-                waits_for=self._node.missing_nodes(ticket),
-                waited_s=round(self._wait_s_max),
+                waits_for=self._awaited_by(ticket, caller),
+                waited_s=round(now_s - caller.began_s),
                 waiting=len(self._callers),
             )
 
@@ -370,6 +450,8 @@ class Fsyncs:
         self._sync_disk = sync_disk
         self._on_wait = on_wait
         self._on_storage_failed = on_storage_failed
+        self._budget = WaitBudget(max(wait_s_max, FSYNC_WAIT_S))
+        self._logged_at_s = -LOG_PERIOD_S
         replica.chain.is_wanted = bool(wait_s_max) and not replica.is_standalone
         if replica.chain.is_wanted:
             node = FsyncProtocol(
@@ -392,6 +474,26 @@ class Fsyncs:
         return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
 
     async def wait(self) -> None:
+        """Like ``wait_in_full``, but fail with EIO once the ``WaitBudget`` is used up."""
+        call = object()
+        limit_s = self._budget.begin(call, trio.current_time())
+        with trio.move_on_after(limit_s) as timeout:
+            try:
+                await self.wait_in_full()
+            finally:
+                self._budget.end(call, trio.current_time())
+        if not timeout.cancelled_caught:
+            return
+        if trio.current_time() - self._logged_at_s >= LOG_PERIOD_S:
+            self._logged_at_s = trio.current_time()
+            log.warning(
+                "failing fsync with EIO, because the changes are not durable yet and a longer wait "
+                "would block other programs",
+                waited_s=round(limit_s),
+            )
+        raise OperationError(EIO)
+
+    async def wait_in_full(self) -> None:
         """Wait until all acknowledged changes would survive a power failure.
 
         In a cluster they are then normally on the disks of a majority of the nodes. If

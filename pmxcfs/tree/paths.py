@@ -12,6 +12,9 @@ from pmxcfs.tree.entry import is_lock_path, is_private
 COROSYNC_CONF: Final = b"corosync.conf"
 """The path of the cluster's configuration in the tree."""
 
+DEBUG_FILE: Final = b".debug"
+"""The generated file that switches debug logging. An ``fsync`` on it blocks no other program."""
+
 CLUSTER_ID: Final = b"cluster-id"
 """The file with the cluster's random identifier. Only a daemon writes it."""
 

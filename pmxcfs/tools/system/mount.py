@@ -14,6 +14,7 @@ from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.worker import Worker
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import DEBUG_FILE
 
 T = TypeVar("T")
 
@@ -60,10 +61,18 @@ class Mount:
 
     def sync(self) -> None:
         """Wait until all changes are on disk."""
-        self.call(sync, self.root)
+        self.call(_sync_all, self.root)
         if self._worker:  # the C daemon ignores fsync, and only syncs its log at a checkpoint
             database = (STATE_DIR / DATABASE_NAME).resolve()
             self.call(sync, process.deleted_log(database) or Path(f"{database}-wal"))
+
+
+def _sync_all(root: Path) -> None:
+    """Call fsync where it may wait for a slow disk, because it blocks no other program."""
+    try:
+        sync(root / os.fsdecode(DEBUG_FILE))
+    except FileNotFoundError:
+        sync(root)
 
 
 def _read(place: Path) -> bytes:

@@ -85,7 +85,7 @@ def test_the_troubles_of_a_cluster(make_lab):
     )
     assert_findings(lab, "node2", "healthy-after-a-burst")
     with stopped(lab, "node2", "node3"):
-        cook.run("node1", f"sh -c 'until [ -e /run/go ]; do sync /etc/pve/many-1; done' {QUIETLY}")
+        cook.run("node1", f"sh -c 'until [ -e /run/go ]; do sync /etc/pve/.debug; done' {QUIETLY}")
         assert_findings(lab, "node1", "daemons-hang", "members-missing", "fsync-waits")
         lab.kill("node2", [Service.PMXCFS])
         cook.run("node1", "touch /run/go")

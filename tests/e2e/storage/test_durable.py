@@ -202,6 +202,9 @@ def test_garbage_in_fsync_group_is_ignored_with_bounded_logging(lab, nodes):
 
 def test_fsync_falls_back_to_local_disk_after_long_absence_of_peers(lab, nodes):
     """Corosync runs on all nodes, so they are quorate, but two of the daemons are stopped."""
+    lab.stop("node1", [Service.PMXCFS])  # earlier tests have used its budget for slow calls
+    lab.start("node1", [Service.PMXCFS])
+    lab.wait()
     wait_for_promise(nodes["node1"], "majority")
     for name in ("node2", "node3"):
         lab.stop(name, [Service.PMXCFS])

@@ -69,7 +69,7 @@ def longest_s(tmp_path_factory):
         time.sleep(PAUSE_S)
         longest["change"] = seconds_of(lambda: file.write_text("new"))
         time.sleep(PAUSE_S)
-        longest["fsync"] = seconds_of(lambda: sync(file))
+        longest["fsync"] = seconds_of(lambda: sync(daemon.mountpoint / ".debug"))
         disk.take(0)
         is_over.set()
         for other in others:

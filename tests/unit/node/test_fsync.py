@@ -1,6 +1,7 @@
 """fsync on a cluster: waiting for a majority, timeouts, and slow or failing disks."""
 
 from errno import EIO
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -8,7 +9,7 @@ import trio.testing
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.fsync import FsyncDriver, FsyncWait
+from pmxcfs.node.fsync import FsyncDriver, Fsyncs, FsyncWait, SharedSync
 from pmxcfs.node.ping import PING_WAIT_S_MAX
 from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
@@ -272,3 +273,84 @@ async def test_fsync_results_are_counted(autojump_clock, scene):
     assert scene.driver.results == {"done": 1, "gave_up": 1, "failed": 1}
     assert sum(scene.driver.waits.counts) == 3
     assert scene.driver.waits.total_ns == pytest.approx(10e9, rel=0.01)
+
+
+def standalone_fsyncs(nursery, disk):
+    """Return the fsync of a standalone node, whose syncs take ``disk.sync_s``."""
+
+    async def flush():
+        began_s = trio.current_time()
+        while trio.current_time() < began_s + disk.sync_s:  # noqa: ASYNC110
+            await trio.sleep(0.125)
+
+    syncs = SharedSync(lambda: None, flush)
+    nursery.start_soon(syncs.run)
+    replica = SimpleNamespace(chain=MessageChain(), is_standalone=True, disk=None)
+    unused = dict.fromkeys(("is_settled", "multicast", "on_wait", "on_storage_failed"))
+    return Fsyncs(replica, syncs.wait, 10, is_strict=False, **unused)
+
+
+async def timed(wait):
+    began_s = trio.current_time()
+    try:
+        await wait()
+    except OperationError as error:
+        return str(error), trio.current_time() - began_s
+    return "done", trio.current_time() - began_s
+
+
+@pytest.fixture
+def instant_threads(monkeypatch):
+    """Keep the simulated clock from jumping while a thread runs."""
+
+    async def call(function, **_options):
+        function()
+
+    monkeypatch.setattr("pmxcfs.node.fsync.in_thread", call)
+
+
+@pytest.mark.usefixtures("instant_threads")
+@pytest.mark.parametrize("sync_s", [2, 7, 15, 60])
+async def test_repeated_slow_fsyncs_leave_time_for_other_programs(autojump_clock, nursery, sync_s):
+    fsyncs = standalone_fsyncs(nursery, SimpleNamespace(sync_s=sync_s))
+    calls = []
+    while trio.current_time() < 300:
+        calls.append(await timed(fsyncs.wait))
+        if not calls[-1][1]:
+            await trio.sleep(0.125)
+    assert calls[0] == (("done", sync_s) if sync_s < 11 else ("EIO", 11))
+    assert all(waited_s >= sync_s for result, waited_s in calls if result == "done")
+    for first in range(len(calls)):  # the kernel queues the calls of many programs like this
+        assert sum(waited_s for _, waited_s in calls[first : first + 5]) <= 10 + 5
+    assert sum(waited_s for _, waited_s in calls) < 300 * 0.9
+
+
+@pytest.mark.usefixtures("instant_threads")
+async def test_fsyncs_of_less_than_a_second_never_fail(autojump_clock, nursery):
+    fsyncs = standalone_fsyncs(nursery, SimpleNamespace(sync_s=0.875))
+    assert {await timed(fsyncs.wait) for _ in range(100)} == {("done", 0.875)}
+
+
+@pytest.mark.usefixtures("instant_threads")
+async def test_fsync_works_as_soon_as_the_disk_does_and_later_waits_in_full_again(
+    autojump_clock, nursery
+):
+    disk = SimpleNamespace(sync_s=600)
+    fsyncs = standalone_fsyncs(nursery, disk)
+    with capture_logs() as lines:
+        assert [await timed(fsyncs.wait) for _ in range(3)] == [("EIO", 11), ("EIO", 0), ("EIO", 0)]
+    assert str(lines).count("failing fsync with EIO") == 2
+    disk.sync_s = 0.25
+    await trio.sleep(0.5)
+    assert await timed(fsyncs.wait) == ("done", 0.25)
+    disk.sync_s = 40
+    assert await timed(fsyncs.wait_in_full) == ("done", 40)
+    disk.sync_s = 9
+    assert await timed(fsyncs.wait) == ("done", 9)
+
+
+async def test_queued_fsyncs_without_a_majority_share_one_timeout(autojump_clock):
+    driver = drivers.clustered(fake_storage.Disk(), drivers.Outbox(), fsync_wait_s=10)
+    calls = [await timed(driver.fsyncs.wait) for _ in range(4)]
+    assert calls == [("EIO", 10), ("EIO", 2), ("EIO", 1), ("EIO", 1)]
+    assert driver.fsyncs.majority.results["gave_up"] == 4
