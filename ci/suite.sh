@@ -183,13 +183,25 @@ suite_sim-programs() {
     "$BIN/python" -m tests.sim.runner replication --world-steps 50 --steps $((50 * ${EXAMPLES:-200})) ${SEED:+--seed "$SEED"}
 }
 
-# The arguments name bugs.
+# The arguments name bugs. An inconclusive run (status 5) has not found its bug, and gets three attempts.
 suite_run-selftest() {
-    local bug bugs
+    local bug bugs attempt status results=() worst=0
     bugs=${ARGUMENTS[*]:-$("$BIN/python" -m pmxcfs_lab.runs.planted)}
     for bug in $bugs; do
-        "$BIN/pmxcfs-lab" run --seed 1 --plant "$bug" || { echo "not found: $bug"; exit 1; }
+        for attempt in 1 2 3; do
+            status=0
+            "$BIN/pmxcfs-lab" run --seed 1 --plant "$bug" || status=$?
+            [ "$status" = 5 ] || break
+        done
+        case $status in
+            0) results+=("found: $bug (attempt $attempt, load $(cut -d' ' -f1 /proc/loadavg))") ;;
+            5) results+=("inconclusive, since the host stalled: $bug"); [ "$worst" = 1 ] || worst=5 ;;
+            130) exit 130 ;;
+            *) results+=("not found: $bug"); worst=1 ;;
+        esac
     done
+    printf '%s\n' "${results[@]}"
+    return "$worst"
 }
 
 if ! declare -F "suite_$TARGET" >/dev/null; then

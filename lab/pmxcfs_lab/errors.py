@@ -1,6 +1,7 @@
 """The errors and warnings that the lab reports to users."""
 
 import sys
+import time
 import warnings
 from collections.abc import Iterable
 from difflib import get_close_matches
@@ -17,6 +18,7 @@ class LabError(Exception):
         super().__init__(message)
         self.hint = hint
         self.line: int | None = None  # of a mistake in a lab file
+        self.raised_s = time.monotonic()
         if hint:
             self.add_note(hint)  # for tracebacks, such as that of a failed test
 
@@ -30,9 +32,18 @@ class LabError(Exception):
 class LabTimeoutError(LabError):
     """A lab operation or a command did not finish in time."""
 
+    def __init__(self, message: str, hint: str = "", *, within_s: float | None = None) -> None:
+        super().__init__(message, hint)
+        self.within_s = within_s
+
 
 class WaitTimeoutError(AssertionError):
     """The condition of `wait_until` or `eventually` did not hold in time."""
+
+    def __init__(self, *arguments: object, within_s: float | None = None) -> None:
+        super().__init__(*arguments)
+        self.raised_s = time.monotonic()
+        self.within_s = within_s
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:

@@ -49,7 +49,7 @@ def wait_until(
     while not (result := condition()):
         if time.monotonic() >= deadline_s:
             raise WaitTimeoutError(
-                f"not true within {within_s:g} s: the last result was {result!r}"
+                f"not true within {within_s:g} s: the last result was {result!r}", within_s=within_s
             )
         time.sleep(every_s)
     _require_evaluated(result)
@@ -79,7 +79,8 @@ def eventually(
             _require_success(check, result)
         except AssertionError as failure:
             if time.monotonic() >= deadline_s:
-                raise WaitTimeoutError(f"not true within {within_s:g} s: {failure}") from failure
+                message = f"not true within {within_s:g} s: {failure}"
+                raise WaitTimeoutError(message, within_s=within_s) from failure
         else:
             return result
         time.sleep(every_s)
@@ -169,7 +170,8 @@ def wait_while(
     deadline_s = _deadline_s(within_s)
     while (why := reason()) is not None:
         if time.monotonic() > deadline_s:
-            raise LabTimeoutError(f"{complaint} within {within_s:g} s: {why}.", hint)
+            message = f"{complaint} within {within_s:g} s: {why}."
+            raise LabTimeoutError(message, hint, within_s=within_s)
         time.sleep(every_s)
 
 

@@ -4,6 +4,9 @@ Load can keep a lab from starting, and make a wait time out. It explains no othe
 of ``critical_fixes.txt`` or of a model, it only explains a failed set-up: what such a test waits
 for in vain may be a lost file.
 
+A run of the lab that is inconclusive fails its test, and may be repeated in any test: the lab has
+measured the stall, and would have reported a lost file as a violation.
+
 If load can explain all failures, their tests are listed in the file that ``PMXCFS_REPEATABLE``
 names. ``--only=FILE`` runs exactly those.
 """
@@ -25,6 +28,19 @@ REAL_PROGRAMS = re.compile(r"tests/(fuse|cluster|e2e|package|pve|containers|repo
 MODELS = re.compile(r"(races|turns|model|soak)\.py::")
 FUNCTIONS_MAX = 3
 
+EXIT_INCONCLUSIVE = 5
+SAYS_INCONCLUSIVE = re.compile(r'verdict"?: "?inconclusive')
+
+
+class InconclusiveRunError(Exception):
+    """A run of the lab has neither passed nor found a violation, since the host stalled."""
+
+
+def require_conclusive(completed):
+    """Raise InconclusiveRunError if this finished ``pmxcfs-lab`` reports an inconclusive run."""
+    if completed.returncode == EXIT_INCONCLUSIVE and SAYS_INCONCLUSIVE.search(completed.stdout):
+        raise InconclusiveRunError(completed.stdout)
+
 
 def can_load_explain(error):
     """Whether an error is a timeout or a lab's failed start, and hides no other error."""
@@ -34,7 +50,7 @@ def can_load_explain(error):
     elif isinstance(error, pytest.fail.Exception):  # how the lab's fixtures report a failed start
         return isinstance(earlier, LabError) and error.__suppress_context__
     else:
-        is_explained = isinstance(error, TIMEOUTS)
+        is_explained = isinstance(error, (*TIMEOUTS, InconclusiveRunError))
     if isinstance(error, WaitTimeoutError) and error.__cause__:
         earlier = error.__cause__.__context__  # the cause itself is the wait's last attempt
     return is_explained and (earlier is None or can_load_explain(earlier))
@@ -53,6 +69,8 @@ def _is_repeatable(item, call):
     name = name_of(item)
     if not (REAL_PROGRAMS.match(name) and call.excinfo and can_load_explain(call.excinfo.value)):
         return False
+    if isinstance(call.excinfo.value, InconclusiveRunError):
+        return True
     critical = (item.config.rootpath / "tests/critical_fixes.txt").read_text().split()
     return call.when == "setup" or not (_function_of(name) in critical or MODELS.search(name))
 

@@ -15,9 +15,13 @@ SAMPLES = """
 import os, subprocess, pytest, trio
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import eventually, wait_until, wait_while
+from tests.support.repetition import require_conclusive
 
 def lose(): assert False, "not true within 1 s: an fsynced file is gone"
 def wait(): eventually(lose, within_s=0)
+def run(status, verdict):
+    require_conclusive(subprocess.CompletedProcess([], status, f"verdict: {verdict}"))
+    assert status == 0
 def throw(error): raise error
 def both(first, cleanup):
     try: first()
@@ -58,6 +62,8 @@ MODULE = "tests/e2e/test_a.py"
         ("both(wait, wait)", True),
         ("throw(ExceptionGroup('', [TimeoutError()]))", True),
         ("throw(ExceptionGroup('', [TimeoutError(), AssertionError()]))", False),
+        ("run(5, 'inconclusive')", True),
+        ("run(3, 'violated')", False),
         ("lose()", False),
         ("pytest.fail('Timeout')", False),
         ("throw(LabError('cat has failed'))", False),

@@ -13,10 +13,11 @@ from pathlib import Path
 from subprocess import PIPE
 from typing import NamedTuple
 
-from pmxcfs_lab.eventually import PATIENCE, wait_while
+from pmxcfs_lab.eventually import PATIENCE, POLL_S, wait_while
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.runs.collecting import PROGRAM
+from pmxcfs_lab.runs.host_stalls import StallMonitor
 from pmxcfs_lab.runs.run_format import CallEvent
 from pmxcfs_lab.runs.session import READY, Order
 from pmxcfs_lab.runs.text import FILES, LOCKS
@@ -109,14 +110,24 @@ def begin(clients: Sequence[Client], start_clock: Callable[[], float]) -> None:
                 os.write(process.stdin.fileno(), began)
 
 
-def stop(clients: Sequence[Client], within_s: float) -> None:
-    """Tell clients to exit after their current call. Kill those that take over `within_s`."""
+def stop(clients: Sequence[Client], within_s: float, monitor: StallMonitor | None = None) -> None:
+    """Tell clients to exit after their current call. Kill those that take over `within_s`.
+
+    With a `monitor`, stalls of the host extend that time.
+    """
     for process, _, _ in clients:
         if process.stdin is not None:
             process.stdin.close()
-    deadline_s = time.monotonic() + within_s
+    began_s = time.monotonic()
+
+    def remaining_s() -> float:
+        if monitor is None:
+            return began_s + within_s - time.monotonic()
+        return monitor.remaining_s(began_s, within_s)
+
     for _, thread, _ in clients:
-        thread.join(max(0.0, deadline_s - time.monotonic()))
+        while thread.is_alive() and (wait_s := remaining_s()) > 0:
+            thread.join(max(wait_s, POLL_S))
     for process, thread, _ in clients:
         process.kill()
         thread.join(KILLED_WITHIN_S)

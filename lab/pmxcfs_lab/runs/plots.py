@@ -24,7 +24,7 @@ from bokeh.transform import factor_cmap, factor_hatch
 
 from pmxcfs_lab.runs.renewing import FENCED_AFTER_S, RENEW, STATUS
 from pmxcfs_lab.runs.run_data import Call, FaultInterval, Interval, Recording, renewal_gaps
-from pmxcfs_lab.runs.run_format import Observation, Run
+from pmxcfs_lab.runs.run_format import Observation, Run, Stall
 from pmxcfs_lab.runs.run_statistics import NO_ANSWER, SYNCED, HealthInterval, rates
 
 Style = dict[str, Any]
@@ -53,6 +53,7 @@ NODES = (
     *("#5b8fb0", "#7b5ea7", "#8c6d46", "#6c757d"),
 )
 FAULT, VIOLATION, LEADER, QUIET = "#c2418f", "#dc2f3c", "#a67c00", "#7d8793"
+STALL = "#bf6d00"
 
 MS = 1000.0
 """Milliseconds per second. Bokeh's time axes use milliseconds."""
@@ -123,6 +124,8 @@ def draw(
     slices = models.ColumnDataSource(rates(calls, duration_s))
     source = _call_source(chosen)
     timelines = [_fault_plot(x, recording.spans, duration_s), _node_plot(x, recording.run, nodes)]
+    if recording.stalls.measured_s >= 1:
+        timelines.insert(1, _stall_plot(x, recording.stalls.all))
     below = [
         *([_renewal_plot(x, recording.run.nodes, calls)] if recording.calls_named(RENEW) else []),
         _client_plot(x, source),
@@ -142,6 +145,10 @@ def draw(
         for fault in recording.spans
     ]
     marks += [Line(location=v.t * MS, line_dash="dashed", **line) for v in recording.run.violations]
+    marks += [
+        Line(location=found.t * MS, line_dash="dotted", dimension="height", line_color=STALL)
+        for found in recording.run.inconclusive
+    ]
     marks.append(Line(line_width=2, visible=False, name="moment", **line))
     for plot, mark in product([*timelines, *below], marks):
         plot.add_layout(mark)
@@ -233,7 +240,7 @@ def _bars(plot: figure, parts: Sequence[Interval], fields: Sequence[str], style:
     _hover(plot, [bars], **{field: f"@{field}" for field in fields}, time=SPAN)
 
 
-def _times(parts: Sequence[Interval | Call]) -> Style:
+def _times(parts: Sequence[Interval | Call | Stall]) -> Style:
     return {
         "start": [part.began_s * MS for part in parts],
         "end": [part.ended_s * MS for part in parts],
@@ -267,6 +274,24 @@ def _fault_plot(x: models.Range1d, faults: Sequence[FaultInterval], duration_s: 
     font: Style = {"text_color": FAULT, "text_font_size": "12px", "text_font_style": "bold"}
     plot.text("place", "row", text="label", source=source, y_offset=-6, **font)
     _hover(plot, [bars], fault="@title @details", state="@state", time=SPAN)
+    return plot
+
+
+def _stall_plot(x: models.Range1d, stalls: Sequence[Stall]) -> figure:
+    """Return the timeline of the host's stalls. A bar's height is the share of time lost."""
+    y = models.Range1d(start=0, end=1)
+    plot = _plot(x, "Host stalls: the share of time that the lab lost", 70, {"y_range": y})
+    plot.axis.visible = plot.ygrid.visible = False
+    source = models.ColumnDataSource(
+        {
+            **_times(stalls),
+            "kind": [stall.kind for stall in stalls],
+            "share": [stall.stalled_s / (stall.ended_s - stall.began_s) for stall in stalls],
+        }
+    )
+    style: Style = {"fill_color": STALL, "line_color": None}
+    bars = plot.quad(left="start", right="end", bottom=0, top="share", source=source, **style)
+    _hover(plot, [bars], host="@kind", lost="@share{0 %}", time=SPAN)
     return plot
 
 

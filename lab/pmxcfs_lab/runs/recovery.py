@@ -6,7 +6,7 @@ The traffic goes on until every client has had a success after the last healing,
 failure. It gets 10 s and one of its pauses for that, counted from 120 s after the last healing at
 the earliest, since a fault can orphan a lock. The ``renewals`` clients are left to their invariant.
 A program that returns by itself only fails this check if it ends with three failures in a row, the
-last of them after the healing.
+last of them after the healing. These times are extended by stalls of the host.
 """
 
 import time
@@ -17,12 +17,13 @@ from dataclasses import dataclass
 from pmxcfs_lab.eventually import PATIENCE, POLL_S
 from pmxcfs_lab.provider import ProgressCallback
 from pmxcfs_lab.runs.clients import Client
+from pmxcfs_lab.runs.host_stalls import Stalls
 from pmxcfs_lab.runs.renewing import LOCK_LIFETIME_S
 from pmxcfs_lab.runs.run_data import calls_of
 from pmxcfs_lab.runs.run_format import CallEvent, Violation
 from pmxcfs_lab.runs.session import Order
 from pmxcfs_lab.runs.traffic import Renewals
-from pmxcfs_lab.runs.validators.traffic import TRAFFIC, has_worked
+from pmxcfs_lab.runs.validators.traffic import STALL_ERRORS, TRAFFIC, has_worked
 
 WORKS_WITHIN_S = 10.0 * PATIENCE
 """A client's time after the run. After a fault, an orphaned lock also gets the time to expire."""
@@ -43,8 +44,12 @@ class _Progress:
 class Recovery:
     """Follows the clients' calls, and passes them on to `write`."""
 
-    def __init__(self, write: Callable[[CallEvent], None]) -> None:
+    def __init__(
+        self, write: Callable[[CallEvent], None], stalls: Callable[[], Stalls] = Stalls
+    ) -> None:
         self._write = write
+        self._stalls = stalls  # returns the host's stalls so far
+        self._stalled_s = 0.0  # the stalled time that can explain why clients are stuck
         self._progress: defaultdict[str, _Progress] = defaultdict(_Progress)
         self._stuck: dict[str, float | None] = {}  # with `worked_s` when their time was up
 
@@ -79,20 +84,29 @@ class Recovery:
         late = [(order, client) for order, client in clients if order.client in since_s]
         began_s = now_s()
         has_said = False
-        free_s = began_s if healed_s is None else max(began_s, healed_s + LOCK_LIFETIME_S)
+        # A freeze breaks the ring, so it can orphan a lock as a fault does.
+        troubles_s = [freeze.ended_s for freeze in self._stalls().freezes]
+        troubles_s += [] if healed_s is None else [healed_s]
+        free_s = max([began_s, *(ended_s + LOCK_LIFETIME_S for ended_s in troubles_s)])
         pause_s = 1.5 * max((order.options["every_s"] for order, _ in late), default=0.0)
-        until_s = free_s + pause_s + WORKS_WITHIN_S
+        limit_s = pause_s + WORKS_WITHIN_S
         while late := [
             (order, client)
             for order, client in late
             if self._is_late(order.client, client, since_s[order.client], healed_s or 0.0)
         ]:
-            if now_s() > until_s or not any(client.thread.is_alive() for _, client in late):
+            at_s = now_s()
+            stalls = self._stalls()
+            remaining_s = stalls.remaining_s(free_s, at_s, limit_s)
+            if remaining_s < 0:
+                self._stalled_s = stalls.explaining_s(free_s, at_s, limit_s)
                 break
-            if not has_said and now_s() > began_s + SILENT_S:
+            if not any(client.thread.is_alive() for _, client in late):
+                break
+            if not has_said and at_s > began_s + SILENT_S:
                 names = ", ".join(order.client for order, _ in late)
                 has_said = True
-                say(f"waiting up to {until_s - now_s():.0f} s for these clients to work: {names}")
+                say(f"waiting up to {remaining_s:.0f} s for these clients to work: {names}")
             time.sleep(POLL_S)
         self._stuck = {order.client: self._progress[order.client].worked_s for order, _ in late}
 
@@ -109,7 +123,9 @@ class Recovery:
                 why = "any output is in clients/" if last.call == "command" else last.errno
                 text += f"All {progress.failures} calls since then failed, "
                 text += f"also while no fault was active ({why})."
-            yield Violation(TRAFFIC, last.t, text, last.node, last.id)
+            may_be_stalled = not progress.failures or last.errno in STALL_ERRORS
+            stalled_s = self._stalled_s if may_be_stalled else 0.0
+            yield Violation(TRAFFIC, last.t, text, last.node, last.id, stalled_s)
 
     def _is_late(self, name: str, client: Client, since_s: float, healed_s: float) -> bool:
         progress = self._progress[name]

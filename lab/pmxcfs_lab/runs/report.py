@@ -12,7 +12,7 @@ import jinja2
 from bokeh.embed import file_html
 from bokeh.resources import INLINE
 
-from pmxcfs_lab.runs import plots, run_format
+from pmxcfs_lab.runs import plots, run_format, verdicts
 from pmxcfs_lab.runs.plots import THEME
 from pmxcfs_lab.runs.run_data import REFUSED, Call, FaultInterval, read_recording
 from pmxcfs_lab.runs.run_statistics import (
@@ -46,13 +46,14 @@ def page(folder: Path) -> str:
     invariants = recording.run.invariants
     if not invariants and recording.final.nodes:  # run.json of earlier releases lacks these results
         invariants, _ = catalogue.examine(recording)
-    duration_s = max(1.0, run.duration_s, recording.final.t, *(v.t for v in run.violations))
+    findings = (*run.violations, *run.inconclusive)
+    duration_s = max(1.0, run.duration_s, recording.final.t, *(found.t for found in findings))
     nodes = health_intervals(recording.observations, duration_s)
     # An unanswered call is drawn as lasting until the end of the run.
     calls = [
         one if one.ended_s < inf else replace(one, ended_s=duration_s) for one in recording.calls
     ]
-    chosen = sample_calls(calls, {found.op for found in run.violations if found.op is not None})
+    chosen = sample_calls(calls, {found.op for found in findings if found.op is not None})
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(PAGE), autoescape=True, undefined=jinja2.StrictUndefined
     )
@@ -67,10 +68,10 @@ def page(folder: Path) -> str:
         "started": f"{datetime.fromtimestamp(run.started_unix_s, UTC):%Y-%m-%d %H:%M:%S UTC}",
         "duration_s": duration_s,
         "clock": format_elapsed,
-        "violations": [
-            {"at": v.t, "what happened": v.text, "node": v.node, "check": v.validator}
-            for v in run.violations
-        ],
+        "violations": [*map(_row_of, run.violations)],
+        "inconclusive": [*map(_row_of, run.inconclusive)],
+        "stalls": verdicts.describe_stalls(recording.stalls, duration_s),
+        "advice": verdicts.ADVICE,
         "invariants": [asdict(invariant) for invariant in invariants],
         "tiles": tiles(calls, recording.faults, nodes),
         "choices": {
@@ -100,6 +101,11 @@ def page(folder: Path) -> str:
     drawing = plots.draw(recording, calls, chosen, nodes, duration_s)
     template = environment.get_template("page.html")
     return file_html(drawing, INLINE, template=template, template_variables=words, theme=THEME)
+
+
+def _row_of(found: run_format.Violation) -> dict[str, object]:
+    text = verdicts.describe_finding(found)
+    return {"at": found.t, "what happened": text, "node": found.node, "check": found.validator}
 
 
 def tiles(

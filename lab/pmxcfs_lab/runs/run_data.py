@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar
 
 from pmxcfs_lab.faults.fault import nodes_in
 from pmxcfs_lab.runs import run_format
+from pmxcfs_lab.runs.host_stalls import Stalls
 from pmxcfs_lab.runs.run_format import (
     CallEvent,
     FaultEvent,
@@ -170,6 +171,7 @@ class Recording:
     faults: Sequence[FaultInterval]  # including the faults that the lab could not inject
     final: FinalState
     logs: Mapping[str, Mapping[str, str]]  # texts of the nodes' log files, by node and file name
+    stalls: Stalls = field(default_factory=Stalls)  # of the host
 
     @property
     def spans(self) -> list[FaultInterval]:
@@ -202,7 +204,9 @@ def read_recording(folder: Path) -> Recording:
         }
         for node in run.nodes
     }
-    return Recording(run, calls_of(history), samples, spans_of(events, final.t), final, logs)
+    faults = spans_of(events, final.t)
+    stalls = Stalls(run_format.read_stalls(folder))
+    return Recording(run, calls_of(history), samples, faults, final, logs, stalls)
 
 
 def digests(tree: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:
@@ -218,12 +222,23 @@ class Finding:
     examined: int = 0  # the number of calls, files, locks or log lines that were checked
     excused: int = 0  # the number of items that no guarantee covers, because of faults
     violations: list[Violation] = field(default_factory=list)
+    inconclusive: list[Violation] = field(default_factory=list)
 
-    def violated(self, t: float, text: str, node: str | None = None) -> None:
-        """Record a violation at time `t`, optionally on one node."""
-        self.violations.append(Violation(self.validator, t, text, node))
+    def violated(
+        self, t: float, text: str, node: str | None = None, *, stalled_s: float = 0.0
+    ) -> None:
+        """Record a violation at time `t`, optionally on one node.
 
-    def violated_by(self, call: Call, text: str, t: float | None = None) -> None:
+        For a missed deadline, `stalled_s` is the stalled time that can explain it, if any.
+        """
+        self._add(Violation(self.validator, t, text, node, None, round(stalled_s, 3)))
+
+    def violated_by(
+        self, call: Call, text: str, t: float | None = None, *, stalled_s: float = 0.0
+    ) -> None:
         """Record a violation of the invariant, together with the client call that revealed it."""
         t = call.ended_s if t is None else t
-        self.violations.append(Violation(self.validator, t, text, call.node, call.id))
+        self._add(Violation(self.validator, t, text, call.node, call.id, round(stalled_s, 3)))
+
+    def _add(self, found: Violation) -> None:
+        (self.inconclusive if found.is_inconclusive else self.violations).append(found)

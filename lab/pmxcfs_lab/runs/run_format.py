@@ -5,7 +5,7 @@ earlier releases lack the fields that were added since.
 """
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
@@ -22,6 +22,7 @@ RUN = "run.json"  # a `Run`
 HISTORY = "history.jsonl"  # one `CallEvent` per line
 OBSERVATIONS = "observations.jsonl"  # one `Observation` per line
 FAULTS = "faults.jsonl"  # one `FaultEvent` per line
+STALLS = "stalls.jsonl"  # one `Stall` per line
 FINAL = "final.json"  # a `FinalState`
 NODES = "nodes"
 CLIENTS = "clients"
@@ -33,7 +34,7 @@ VALUES_OF = "values of {node}"
 
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
-Verdict = Literal["ok", "violated", "aborted"]
+Verdict = Literal["ok", "violated", "inconclusive", "aborted"]
 Phase = Literal["invoke", "ok", "fail", "unknown"]
 FaultPhase = Literal["inject", "heal", "refused"]
 
@@ -42,13 +43,29 @@ Record = TypeVar("Record")
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A violation of an invariant that was found in a test run."""
+    """A violation of an invariant, or a missed deadline that a stall of the host can explain."""
 
     validator: str  # the invariant's name
     t: Seconds  # when the violation became visible
     text: str  # a description in one sentence
     node: str | None = None  # the affected node, if there is only one
     op: Count | None = None  # the id of the call that revealed it, if any
+    stalled_s: Seconds = 0.0  # the stalled time that can explain it; 0 for a real violation
+
+    @property
+    def is_inconclusive(self) -> bool:
+        """Whether the host may be to blame instead of the cluster."""
+        return self.stalled_s > 0
+
+
+@dataclass(frozen=True, slots=True)
+class Stall:
+    """An interval in which the host did not run the lab ("frozen"), or delayed it ("starved")."""
+
+    began_s: float
+    ended_s: float
+    stalled_s: Seconds  # how much of the interval was lost
+    kind: Literal["frozen", "starved"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +80,7 @@ class InvariantResult:
     examined: Count  # 0 if the run did not exercise the invariant
     excused: Count = 0  # items that no guarantee covers
     violated: Count = 0
+    inconclusive: Count = 0  # missed deadlines that a stall of the host can explain
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +103,8 @@ class Run:
     about: str = ""  # what happens in it
     node_ids: dict[str, int] = field(default_factory=dict)  # by name
     clients: dict[str, str] = field(default_factory=dict)  # those that must make a call: their node
+    inconclusive: tuple[Violation, ...] = ()  # findings that a stall of the host can explain
+    stalled_s: Seconds = 0.0  # the time that the host took away from the lab
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +178,9 @@ class FinalState:
     nodes: dict[str, FinalNodeState]
     exits: tuple[Exit, ...] = ()  # unclean exits of services, in chronological order
     not_settled: str | None = None  # why the nodes did not converge
+    # The nodes that were unreadable or out of sync when a wait that was mostly stalled gave up:
+    late: tuple[str, ...] = ()
+    stalled_s: Seconds = 0.0  # the stalled time that can explain `not_settled` and `late`
 
 
 class RunWriter(ExitStack):
@@ -167,13 +190,13 @@ class RunWriter(ExitStack):
     run's overall result (`verdict`) stays "aborted" until `finish` is called.
     """
 
-    def __init__(self, folder: Path, run: Run) -> None:
+    def __init__(self, folder: Path, run: Run, *, resumes: bool = False) -> None:
         super().__init__()
         self.began_s = time.monotonic()  # the origin of all times `t`
         self.folder = folder
         self._run = run
-        if (folder / RUN).exists():
-            raise LabError(f"{folder} contains a run already.", "Use another folder.")
+        if not resumes:
+            require_no_run(folder)
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._files = {
@@ -207,6 +230,13 @@ class RunWriter(ExitStack):
         """Record that a fault was injected, was healed, or could not be injected in this lab."""
         self._append(FAULTS, event)
 
+    def stalls(self, stalls: Sequence[Stall]) -> None:
+        """Record all stalls of the host."""
+        lines = [msgspec.json.encode(stall) + b"\n" for stall in stalls]
+        (self.folder / STALLS).write_bytes(b"".join(lines))
+        stalled_s = round(sum(stall.stalled_s for stall in stalls), 3)
+        self._run = replace(self._run, stalled_s=stalled_s)
+
     def final(self, final: FinalState) -> None:
         """Record the final state of all nodes."""
         (self.folder / FINAL).write_bytes(msgspec.json.encode(final) + b"\n")
@@ -218,13 +248,14 @@ class RunWriter(ExitStack):
         violations: Iterable[Violation] = (),
         invariants: tuple[InvariantResult, ...] = (),
     ) -> Run:
-        """Store the run's result and violations in run.json, and return the updated `Run`."""
-        in_order = tuple(sorted(violations, key=lambda violation: violation.t))
+        """Store the run's result and findings in run.json, and return the updated `Run`."""
+        in_order = sorted(violations, key=lambda violation: violation.t)
         run = replace(
             self._run,
             verdict=verdict,
             duration_s=duration_s,
-            violations=in_order,
+            violations=tuple(each for each in in_order if not each.is_inconclusive),
+            inconclusive=tuple(each for each in in_order if each.is_inconclusive),
             invariants=invariants,
         )
         self._write_run(run)
@@ -238,6 +269,12 @@ class RunWriter(ExitStack):
         new = self.folder / f"{RUN}.new"
         new.write_bytes(msgspec.json.format(msgspec.json.encode(run), indent=2) + b"\n")
         new.rename(self.folder / RUN)
+
+
+def require_no_run(folder: Path) -> None:
+    """Raise LabError if a folder contains a run."""
+    if (folder / RUN).exists():
+        raise LabError(f"{folder} contains a run already.", "Use another folder.")
 
 
 def read_run(folder: Path) -> Run:
@@ -284,6 +321,12 @@ def read_faults(folder: Path) -> Iterator[FaultEvent]:
     return _read_lines(folder, FAULTS, FaultEvent)
 
 
+def read_stalls(folder: Path) -> Iterator[Stall]:
+    """Yield the stalls of the host. Aborted runs and those of earlier releases have none."""
+    if (folder / STALLS).exists():
+        yield from _read_lines(folder, STALLS, Stall)
+
+
 def _read_lines(folder: Path, name: str, record: type[Record]) -> Iterator[Record]:
     """Yield one record per line. Skip an incomplete last line, which a crash can leave."""
     *lines, _ = _read_file(folder, name).split(b"\n")
@@ -311,12 +354,16 @@ def fault_events(folder: Path) -> list[FaultEvent]:
 def differences(first: Path, second: Path) -> Iterator[str]:
     """Compare the fault events and the verdicts (such as "ok" or "violated") of two runs.
 
-    Yield one line for the first fault event that differs, and one if the verdicts differ.
+    Yield one line for the first fault event that differs, and one if the verdicts differ. An
+    inconclusive run neither confirms nor contradicts another run, so its verdict is not compared.
     """
+    verdicts = read_run(first).verdict, read_run(second).verdict
+    is_inconclusive = "inconclusive" in verdicts
     for one, other in zip_longest(fault_events(first), fault_events(second)):
+        if is_inconclusive and None in (one, other):  # a stall may have ended that run early
+            break
         if one != other:
             yield f"the faults differ: {one}, then {other}"
             break
-    verdicts = read_run(first).verdict, read_run(second).verdict
-    if verdicts[0] != verdicts[1]:
+    if verdicts[0] != verdicts[1] and not is_inconclusive:
         yield f"the verdicts differ: {verdicts[0]}, then {verdicts[1]}"

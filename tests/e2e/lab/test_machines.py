@@ -19,6 +19,8 @@ from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.provider import Capability
 from pmxcfs_lab.providers.machines import booting, keeper
 
+from tests.support.repetition import require_conclusive
+
 pytestmark = [
     pytest.mark.machines,
     pytest.mark.lab_has(Capability.NAMESPACES),
@@ -70,6 +72,7 @@ def succeed(*words):
     done = subprocess.run(
         argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=10 * WITHIN_S
     )
+    require_conclusive(done)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

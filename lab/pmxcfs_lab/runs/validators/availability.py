@@ -45,23 +45,31 @@ def renewals(recording: Recording, finding: Finding) -> None:
     """
     attempts = recording.calls_named(RENEW)
     rules = LossRules(recording)
+    stalls = recording.stalls
+
+    def running_s(part: Interval) -> float:
+        return part.length_s - stalls.stalled_s(part.began_s, part.ended_s)
+
     for calls in grouped(attempts, attrgetter("client")).values():
         node = calls[0].node
-        pause_s = float(calls[0].value)
+        limit_s = RENEWED_WITHIN_S + float(calls[0].value)  # plus the client's own pause
         own = (call.ended_s for call in recording.calls if call.client == calls[0].client)
         excuses = list(_excuses(recording, node, rules))
         for gap in renewal_gaps(calls, min(max(own), recording.final.t))[node]:
-            if gap.length_s > RENEWED_WITHIN_S + pause_s:
+            if gap.length_s > limit_s:
                 lost = _without_lock(recording, calls, gap, rules)
-                worst = max(_remainders(gap, [*excuses, *lost]), key=attrgetter("length_s"))
-                if worst.length_s <= RENEWED_WITHIN_S + pause_s:
+                parts = _remainders(gap, [*excuses, *lost])
+                too_long = [part for part in parts if part.length_s > limit_s]
+                if not too_long:
                     finding.excused += 1
                     continue
+                worst = max(too_long, key=running_s)
                 words = (
                     f"{node} did not renew its lock for {gap.length_s:.1f} s, although it was "
                     f"healthy and corosync was stable for {worst.length_s:.1f} s of that time"
                 )
-                finding.violated(worst.began_s + RENEWED_WITHIN_S + pause_s, words, node)
+                stalled_s = stalls.explaining_s(worst.began_s, worst.ended_s, limit_s)
+                finding.violated(worst.began_s + limit_s, words, node, stalled_s=stalled_s)
             finding.examined += 1
 
 

@@ -44,13 +44,16 @@ def validate_names(names: Sequence[str]) -> Sequence[str]:
 def examine(
     recording: Recording, names: Sequence[str] = ()
 ) -> tuple[tuple[InvariantResult, ...], list[Violation]]:
-    """Check the named invariants (default: all) against a run's recording."""
+    """Check the named invariants (default: all) against a run's recording.
+
+    The list contains the violations, and the inconclusive findings.
+    """
     invariants = []
     violations = []
     for name in validate_names(names) or BY_NAME:
         found = Finding(name)
         BY_NAME[name](recording, found)
-        counts = (found.examined, found.excused, len(found.violations))
+        counts = (found.examined, found.excused, len(found.violations), len(found.inconclusive))
         invariants.append(InvariantResult(name, about(name), *counts))
-        violations += found.violations
+        violations += [*found.violations, *found.inconclusive]
     return tuple(invariants), violations

@@ -77,7 +77,8 @@ def survival(recording: Recording, finding: Finding) -> None:
                     f"but {where}",
                     *_kept_copies(recording, last),
                 ]
-                finding.violated_by(last, "; ".join(words))
+                stalled_s = _stall_that_hides(recording, lost)
+                finding.violated_by(last, "; ".join(words), stalled_s=stalled_s)
                 break
         else:
             if _is_missing(updates, [tree.get(path) for tree in trees.values()]):
@@ -115,7 +116,19 @@ def merging(recording: Recording, finding: Finding) -> None:
                 "was acknowledged, "
                 f"but after the run there is {there} at that path on {lost[0]}"
             )
-            finding.violated_by(last, "; ".join([words, *_kept_copies(recording, last)]))
+            words = "; ".join([words, *_kept_copies(recording, last)])
+            finding.violated_by(last, words, stalled_s=_stall_that_hides(recording, lost))
+
+
+def _stall_that_hides(recording: Recording, lacking: Sequence[str]) -> float:
+    """Return the stalled time if the nodes that lack a change may only be late, or else 0.
+
+    The change is lost if a node that is in sync lacks it, or if all nodes were read and lack it.
+    """
+    final = recording.final
+    are_all_read = all(node.tree for node in final.nodes.values())
+    is_nowhere = are_all_read and len(lacking) == len(final.nodes)
+    return final.stalled_s if set(lacking) <= set(final.late) and not is_nowhere else 0.0
 
 
 def _described(write: Call) -> str:

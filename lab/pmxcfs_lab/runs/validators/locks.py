@@ -52,7 +52,8 @@ def holds_of(recording: Recording, durability: LossRules) -> Mapping[str, list[H
         elif call.name == "unlock" and key in taken:
             lock = taken.pop(key)
             is_released = call.is_ok and durability.has_majority(call)
-            found.append(Hold(lock.ended_s, call.began_s, lock, is_released))
+            ended_s = min(call.began_s, lock.began_s + LOCK_LIFETIME_S)
+            found.append(Hold(lock.ended_s, ended_s, lock, is_released))
     for call in taken.values():
         found.append(Hold(call.ended_s, call.began_s + LOCK_LIFETIME_S, call, False))
     found.sort(key=attrgetter("began_s"))
@@ -89,7 +90,11 @@ def progress(recording: Recording, finding: Finding) -> None:
             is_free = _free_again_at(hold.began_s, holds, recording) < due_s
             if hold.ended_s <= due_s < calls[-1].began_s and not is_free:
                 words = f"The abandoned lock {path} did not expire in time"
-                finding.violated_by(hold.taken, words, due_s)
+                taken_s = [each.began_s for each in holds if each.taken.began_s > hold.began_s]
+                until_s = min([*taken_s, calls[-1].began_s])
+                limit_s = due_s - hold.began_s
+                stalled_s = recording.stalls.explaining_s(hold.began_s, until_s, limit_s)
+                finding.violated_by(hold.taken, words, due_s, stalled_s=stalled_s)
         if all(call.name != "abandon" for call in calls):
             _check_starvation(path, holds, calls, recording, finding)
 

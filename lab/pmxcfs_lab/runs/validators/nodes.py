@@ -7,8 +7,8 @@ from collections import Counter
 from pmxcfs_lab.cluster import status
 from pmxcfs_lab.node.log_stamps import without_stamps
 from pmxcfs_lab.runs.durability import LossRules
-from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Recording, digests
-from pmxcfs_lab.runs.run_format import VALUES_OF
+from pmxcfs_lab.runs.run_data import FaultInterval, Finding, Interval, Recording, digests
+from pmxcfs_lab.runs.run_format import VALUES_OF, Exit
 from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
 from pmxcfs_lab.runs.validators.availability import STALLS
 
@@ -46,7 +46,9 @@ def bounds(recording: Recording, finding: Finding) -> None:
                 f"A call hung: the {call.name} of {call.path} by {call.client} "
                 f"{end} after {waited_s:.1f} s, and the limit is {bound_s:.0f} s"
             )
-            finding.violated_by(call, words, call.began_s + bound_s)
+            all_hung_s = ended_s - call.began_s - waited_s
+            stalled_s = recording.stalls.explaining_s(call.began_s, ended_s, bound_s + all_hung_s)
+            finding.violated_by(call, words, call.began_s + bound_s, stalled_s=stalled_s)
 
 
 def equality(recording: Recording, finding: Finding) -> None:
@@ -58,11 +60,14 @@ def equality(recording: Recording, finding: Finding) -> None:
     has published some. Source: docs/protocol/status.md, "Key-value group".
     """
     final = recording.final
-    nodes = recording.final.nodes
+    # A node that the host has made late is not compared. All others must agree regardless.
+    nodes = {name: node for name, node in final.nodes.items() if name not in final.late}
     finding.examined = sum(len(node.tree) for node in nodes.values())
     if final.not_settled is not None:
         words = f"After the faults, the nodes did not converge: {final.not_settled}"
-        finding.violated(final.t, words)
+        finding.violated(final.t, words, stalled_s=final.stalled_s)
+    if not nodes:
+        return
     for line in status.differences({name: node.tree for name, node in nodes.items()})[:5]:
         finding.violated(final.t, f"At the end, the nodes disagree about /etc/pve/{line}")
     shown = {"the rows of config.db are": {name: node.rows for name, node in nodes.items()}}
@@ -84,7 +89,9 @@ def equality(recording: Recording, finding: Finding) -> None:
                 words = (
                     f"At the end, {what} different: {name} has {here}, but most nodes have {there}"
                 )
-                finding.violated(final.t, words, name)
+                # The member list follows the ring, which a stall can break at any time.
+                stalled_s = final.stalled_s if what == ".members is" else 0.0
+                finding.violated(final.t, words, name, stalled_s=stalled_s)
 
 
 def _publishes_values(recording: Recording, node: str) -> bool:
@@ -125,7 +132,9 @@ def keeping(recording: Recording, finding: Finding) -> None:
         ]
         if lost:
             words = f"{len(lost)} files written on {node} in local mode are lost: {lost[0]}, ..."
-            finding.violated(span.ended_s, words, node)
+            is_unread = node in recording.final.late and not seen.tree
+            stalled_s = recording.final.stalled_s if is_unread else 0.0
+            finding.violated(span.ended_s, words, node, stalled_s=stalled_s)
 
 
 def _is_restart(span: FaultInterval) -> bool:
@@ -171,6 +180,15 @@ CRASH_STATUSES = frozenset(128 + number for number in (4, 6, 7, 8, 11))
 
 EXIT_DELAY_S_MAX = 10.0
 
+SHUTDOWN_TIMEOUTS = tuple(text for text, faults in EXPECTED.items() if faults is _HANGING)
+SHUTDOWN_S = 10.0
+"""The errors that report a missed deadline of the daemon's shutdown, and that deadline."""
+
+WATCHDOG_TIMEOUT = "pve-cluster.service: Watchdog timeout"
+WATCHDOG_S = 20.0
+ABORTED = 128 + 6
+"""On a machine, systemd logs this and aborts a daemon that has been silent for so long."""
+
 
 def crashes(recording: Recording, finding: Finding) -> None:
     """No daemon crashes or logs an unexpected error, and daemons only exit because of a fault."""
@@ -185,20 +203,51 @@ def crashes(recording: Recording, finding: Finding) -> None:
                 prefix = ERROR_PREFIX.match(line) if is_this_release else None
                 is_serious = prefix and not line.startswith(expected, prefix.end())
                 if is_serious or CRASH_MESSAGE.search(line):
+                    is_timeout = prefix and line.startswith(SHUTDOWN_TIMEOUTS, prefix.end())
                     finding.violated(
                         recording.final.t,
                         f"{node} logged an unexpected error in {name}: {line[:300]}",
                         node,
+                        stalled_s=_stall_of_a_shutdown(recording) if is_timeout else 0.0,
                     )
     for exit_ in recording.final.exits:
-        by_fault = any(
-            (span.affects(exit_.node) or span.kind == "stale_winner")
-            and span.began_s - 1 <= exit_.t <= span.ended_s + EXIT_DELAY_S_MAX
+        causes = [
+            span
             for span in recording.spans
-        )
+            if (span.affects(exit_.node) or span.kind == "stale_winner")
+            and span.began_s - 1 <= exit_.t
+        ]
+        by_fault = any(exit_.t <= span.ended_s + EXIT_DELAY_S_MAX for span in causes)
         if exit_.status in CRASH_STATUSES or not by_fault:
             words = (
                 f"On {exit_.node}, {exit_.service} exited with status {exit_.status}, "
                 "which no fault explains"
             )
-            finding.violated(exit_.t, words, exit_.node)
+            stalled_s = _stall_before_exit(recording, exit_, causes)
+            finding.violated(exit_.t, words, exit_.node, stalled_s=stalled_s)
+
+
+def _stall_of_a_shutdown(recording: Recording) -> float:
+    """Return the stalled time if it dominated a time at which a daemon may have been stopping."""
+    end_s = max([recording.final.t, *(stall.ended_s for stall in recording.stalls.all)])
+    times = [*recording.spans, Interval(recording.final.t, end_s)]
+    return max(
+        (
+            recording.stalls.dominating_s(stall.began_s, stall.began_s + SHUTDOWN_S)
+            for stall in recording.stalls.all
+            if any(time.overlaps(stall.began_s, stall.ended_s) for time in times)
+        ),
+        default=0.0,
+    )
+
+
+def _stall_before_exit(recording: Recording, exit_: Exit, causes: list[FaultInterval]) -> float:
+    """Return the stalled time that can explain an exit, or 0. No stall explains a real crash."""
+    logs = recording.logs.get(exit_.node, {}).values()
+    if exit_.status == ABORTED and any(WATCHDOG_TIMEOUT in text for text in logs):
+        return recording.stalls.dominating_s(exit_.t - WATCHDOG_S, exit_.t)
+    if exit_.status in CRASH_STATUSES or not causes:
+        return 0.0
+    # A fault has ended the daemon, and the lab may only have noticed that late.
+    ended_s = max(span.ended_s for span in causes)
+    return recording.stalls.explaining_s(ended_s, exit_.t, EXIT_DELAY_S_MAX)
