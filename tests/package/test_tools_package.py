@@ -1,13 +1,15 @@
 """The package pmxcfs-tools on hosts with pve-cluster, and the recipes that build on a backup."""
 
 import json
+import shutil
+import subprocess
 
 import pytest
 
 from tests.package import clusters
 from tests.package.c_daemon import assert_c_daemon_runs, assert_ours_runs, pack, pack_the_c_daemon
 from tests.package.sites import SSH, are_well, offer_tools, type_recipe
-from tests.support.machines import booted
+from tests.support.machines import REPOSITORY, booted
 from tests.support.recipes import recipe_named, with_any_plan
 
 pytestmark = pytest.mark.needs("root", "fuse")
@@ -78,7 +80,7 @@ def stock_image(bare, package):
         offer_tools(machine, package)
         machine.run(f"apt-get install iproute2 {pack_the_c_daemon(machine)}")
         pid = machine.unit("MainPID")
-        type_from("tools.md", "Install the tools", machine)
+        type_from("tools.md", "Install a package file", machine)
         assert machine.unit("MainPID") == pid
         machine.run("systemctl stop pve-cluster && rm /var/lib/pve-cluster/*")
         machine.stop()
@@ -179,3 +181,44 @@ def test_git_gets_no_secret_and_restic_each_backup(image, request):
         server.run("! grep -r pmxcfs-node1 /srv/restic && mv /srv/restic /srv/gone")
         node.run("! systemctl start pmxcfs-backup")
         assert "backup-failed" in [each["code"] for each in explained(node)["concerns"]]
+
+
+HOST_FILES = {
+    "/etc/modprobe.d/vfio.conf": "options vfio-pci ids=10de:1b80",
+    "/etc/network/interfaces": "auto vmbr0",
+    "/usr/local/bin/hook": "exit 0",
+    "/etc/wireguard/wg0.conf": "PrivateKey",
+}
+
+
+@pytest.mark.parametrize("image", EITHER_IMAGE)
+@pytest.mark.usefixtures("bare")
+def test_a_host_is_rebuilt_from_its_archive(image, request, tmp_path):
+    with booted(request.getfixturevalue(image)) as [old]:
+        old.until("echo kept >/etc/pve/notes")
+        for path, text in HOST_FILES.items():
+            old.run(f"mkdir -p $(dirname {path}) && echo '{text}' >{path}")
+        old.run("mkdir /usr/local/bin/share && mount -t tmpfs share /usr/local/bin/share")
+        old.run("ln -s /etc/pve/notes /etc/resolv.new && mv /etc/resolv.new /etc/vzdump.conf")
+        type_from("backup.md", "Back up further files", old)
+        old.run("rm /var/backups/pmxcfs/* && kill -STOP $(cat /run/pve-cluster.pid)")
+        old.run("timeout 60 systemctl start pmxcfs-backup; journalctl --sync")
+        assert "share was not saved: it is on another" in old.run("journalctl -u pmxcfs-backup")
+        old.run("cp /var/backups/pmxcfs/* /root/backup.tar.gz")
+        shutil.copy(old.disk / "root/backup.tar.gz", tmp_path)
+
+    with booted(request.getfixturevalue(image)) as [new]:
+        new.until("touch /etc/pve/probe")
+        shutil.copy(tmp_path / "backup.tar.gz", new.disk / "root")
+        export = f"git -C {REPOSITORY} archive f362dc2a pmxcfs | tar x -C {new.disk}/root"
+        subprocess.run(export, shell=True, check=True)
+        release_0_7_0 = "cd /root && /usr/lib/pmxcfs*/bin/python -m pmxcfs.tools.ctl"
+        assert " 0.7.0+checkout " in new.run(f"{release_0_7_0} --version")
+        for program in (release_0_7_0, "pmxcfs-ctl"):
+            new.run(f"rm -f /etc/pve/notes && {program} restore --yes /root/backup.tar.gz")
+            assert new.run("cat /etc/pve/notes") == "kept"
+            assert new.try_to(f"ls {' '.join(HOST_FILES)}").stdout == ""
+        type_from("backup.md", "List, compare and extract host files", new)
+        new.run("pmxcfs-db diff --host-files /root/backup.tar.gz / /etc/modprobe.d")
+        new.run("cd /root/old-host && [ -e usr/local/bin/hook ] && [ ! -e etc/wireguard ]")
+        new.run("grep -x -e pmxcfs -e pmxcfs-tools /root/old-packages")

@@ -223,6 +223,11 @@ def is_packed(stream: Stream) -> bool:
     return head.startswith((*_MODULES, *_PROGRAMS, _ZIP_MAGIC)) or _is_tar(head)
 
 
+def is_cpio(stream: Stream) -> bool:
+    """Whether a stream is a cpio archive, which a walk cannot unpack."""
+    return stream.peek(6).startswith(_CPIO_MAGICS)
+
+
 def is_within(path: bytes, directory: bytes) -> bool:
     """Whether a member's path is ``directory``, or below it."""
     return not directory or path == directory or path.startswith(directory + b"/")
@@ -325,7 +330,7 @@ class Walk:
 
     def _content(self, stream: Stream, path: bytes, layers: int) -> Iterator[Member]:
         """Yield a file itself, or what it contains if it is packed."""
-        if self._unpacks(path) and stream.peek(6).startswith(_CPIO_MAGICS):
+        if self._unpacks(path) and is_cpio(stream):
             way = "cpio -id --no-absolute-filenames"
             self.note_damage(path, f"it is a cpio archive: unpack it first, with {way}")
             return

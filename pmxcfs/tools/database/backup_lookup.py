@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from pmxcfs.conf.parser import settings_of
+from pmxcfs.conf.this_host import read_conf
 from pmxcfs.errors import CommandError, StorageError
-from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.options import COROSYNC_CONF, DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.tools.database.catalog import Archive, archives_in
 from pmxcfs.tools.database.contents import read_contents
 from pmxcfs.tools.database.host_backups import DIRECTORY, Loss, Settings, installation, losses_since
@@ -52,6 +54,7 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
         raise CommandError(
             f"there is no backup of {host_name()} in {places}. Name an archive: "
             "pmxcfs-ctl backup --list DIR shows those in another directory"
+            + other_nodes_hint(state_dir)
         )
     newest = archives[-1]
     if not newest.is_own:
@@ -60,6 +63,20 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
             f"archive, such as {path_argument(newest.path)}"
         )
     return newest
+
+
+def other_nodes_hint(state_dir: Path) -> str:
+    """Return a further sentence for a cluster node without backups; empty for any other host."""
+    hosts = settings_of(read_conf(COROSYNC_CONF)).hosts
+    others = sorted({each.name for each in hosts if each.name} - {host_name()})
+    if not others:
+        return ""
+    hint = ". The backup of any other node contains the same /etc/pve"
+    archives = all_archives(known_directories(state_dir), state_dir)
+    if theirs := [each for each in archives if each.node in others]:
+        newest = max(theirs, key=lambda each: each.time_s)
+        return f"{hint}, such as {path_argument(newest.path)}"
+    return f"{hint}: run the same command on {join_words(others, 'or')}"
 
 
 def problem_of_last(archives: Iterable[Archive], state_dir: Path) -> str | None:

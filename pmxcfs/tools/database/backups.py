@@ -7,6 +7,7 @@ under their usual names. A plain database stays where it is, since a daemon may 
 A path can continue into an archive, as in ``host.tar/etc/pve``, to choose a candidate.
 """
 
+import io
 import os
 import re
 import sys
@@ -14,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -23,20 +24,24 @@ from pmxcfs.options import resolve_link
 from pmxcfs.storage.wal import is_log, mark_in
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
+    HOST_FILES,
     MIB,
     Kind,
     LimitError,
     Member,
     Stream,
     Walk,
+    is_cpio,
     is_packed,
     is_within,
     join,
     refuse_oversized,
 )
+from pmxcfs.tools.database.catalog import DATABASE
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.import_extract import FileCopy
+from pmxcfs.tools.database.links import SymbolicLinks
 from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
 from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX, build
 from pmxcfs.tools.output import notes, path_argument, plural, printable
@@ -46,6 +51,10 @@ _UNKNOWN_FORM = "If it is encrypted, a disk image, or an archive such as 7z, ope
 _EMPTY_MOUNT = (
     "Its etc/pve is empty: that is a mount, which --one-file-system skips, and which is empty on a "
     "host's disk. The files are in var/lib/pve-cluster/config.db"
+)
+_EMPTY_TREE = (
+    "the backup contains no files, because /etc/pve was empty when it was made. To find an earlier "
+    "backup, run pmxcfs-ctl backup --list"
 )
 _WITHOUT_LOG = (
     "the database is that of a running or crashed daemon, without its -wal file. Unless sqlite3's "
@@ -105,6 +114,7 @@ class Backup:
         host_files: those of ``archives.HOST_FILES`` that it has.
         hint: what to do instead of a repair, if it turns out to be damaged.
         lacks_node: whether it is a copy of files that does not show which node its guests are on.
+        is_snapshot: whether ``pmxcfs-ctl backup`` made its database, which then needs no log.
     """
 
     name: Path
@@ -114,6 +124,7 @@ class Backup:
     host_files: dict[bytes, bytes] = field(default_factory=dict)
     hint: str = ""
     lacks_node: bool = False
+    is_snapshot: bool = False
 
     @property
     def database(self) -> Path:
@@ -124,7 +135,10 @@ class Backup:
 
     def examine(self) -> Examination:
         """Check the database, and add the problems of the backup itself."""
-        examination = examine(self.database, is_complete=self.form is not Form.DATABASE)
+        is_complete = self.is_snapshot or self.form is not Form.DATABASE
+        examination = examine(self.database, is_complete=is_complete)
+        if self.is_snapshot and examination.is_sound and len(examination.tree) <= 1:
+            examination.add_problem(ProblemKind.BACKUP, _EMPTY_TREE, Severity.WARNING)
         examination.problems[:0] = self.found.problems
         examination.unused_paths = self.found.unused_paths
         kinds = {problem.kind for problem in examination.problems}
@@ -179,6 +193,22 @@ def refuse_backup(path: Path) -> None:
                 )
 
 
+def may_be_taken_for_backup(path: bytes, content: bytes) -> bool:
+    """Whether a further member would affect which database or key is read from an archive.
+
+    This must also hold for earlier releases, so never narrow it.
+    """
+    stream = Stream(Walk(), b"", io.BytesIO(content).read)
+    is_like_host_file = path not in HOST_FILES and path.endswith(HOST_FILES)
+    return bool(
+        is_like_host_file
+        or _IN_FILE_COPY.search(path)
+        or _form_of(stream, path.rpartition(b"/")[2])
+        or is_packed(stream)
+        or is_cpio(stream)
+    )
+
+
 def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None) -> Backup:
     source, inner = _split(path)
     shown = source
@@ -192,6 +222,7 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
     survey = _Survey(source, shown, inner)
     chosen, form = survey.choose(prefers_files=prefers_files)
     backup = Backup(survey.name_of(chosen), form, private)
+    backup.is_snapshot = survey.inventory.has_manifest and chosen == DATABASE.encode()
     if form is Form.FILES:
         damage = _read_files(backup, survey, chosen, node)
     else:
@@ -303,7 +334,7 @@ class _Survey:
     Attributes:
         plain: the candidates that are files of this host, and not packed.
         database_files: each database and each possible log, and whether it is a write-ahead log.
-        hard_links: the target of each hard link.
+        links: the file to which each hard or symbolic link leads, if the backup has it.
         guest_files: the files that are named like the configuration of a guest.
     """
 
@@ -311,7 +342,7 @@ class _Survey:
         self.source = source
         self.plain: set[bytes] = set()
         self.database_files: dict[bytes, bool] = {}
-        self.hard_links: dict[bytes, bytes] = {}
+        self.links: dict[bytes, bytes] = {}
         self.guest_files: list[bytes] = []
         self.candidates: dict[bytes, Form] = {}
         self.inventory = omissions.Inventory()
@@ -322,9 +353,15 @@ class _Survey:
         if source.stat().st_size > _SLOW_BYTES and sys.stderr.isatty():
             notes.print(f"reading {shown} ...")
         walk = Walk(unpacks=self._unpacks)
+        symbolic_links = SymbolicLinks()
         for member in walk.members(source):
             self._add(member)
             self.inventory.add(member)
+            symbolic_links.add(member)
+        for path, target in symbolic_links.to_files():
+            # Another name for a backup, such as "latest", is no further candidate.
+            self._add_link(path, target, is_candidate=bool(_IN_STATE_DIRECTORY.search(path)))
+        self._inspect_linked_files()
         self._damage = [
             f"{printable(bytes(self.name_of(path)))} cannot be read: {error}"
             for path, error in walk.damage.items()
@@ -336,7 +373,14 @@ class _Survey:
 
     def origin_of(self, path: bytes) -> bytes:
         """Return the member that has a file's content."""
-        return self.hard_links.get(path, path)
+        return self.links.get(path, path)
+
+    def links_by_origin(self, is_wanted: Callable[[bytes], bool]) -> dict[bytes, list[bytes]]:
+        """Return the paths of some links, by the member that has their content."""
+        paths: dict[bytes, list[bytes]] = {}
+        for path in filter(is_wanted, self.links):
+            paths.setdefault(self.links[path], []).append(path)
+        return paths
 
     def choose(self, *, prefers_files: bool) -> tuple[bytes, Form]:
         """Return the candidate to use; raise StorageError if there is no obvious one."""
@@ -381,15 +425,11 @@ class _Survey:
         name = path.rpartition(b"/")[2]
         if root := _IN_FILE_COPY.search(path):
             self._roots.add(path[: root.start()])
-        is_file = member.kind in (Kind.FILE, Kind.HARD_LINK)
+        is_file = member.kind in (Kind.FILE, Kind.HARD_LINK, Kind.SYMBOLIC_LINK)
         if is_file and guests.vmid_in(name) and is_within(path, self._inner):
             self.guest_files.append(path)
         if member.kind is Kind.HARD_LINK and member.target != path:
-            target = self.hard_links[path] = self.origin_of(member.target)
-            if target in self._forms:
-                self._forms[path] = self._forms[target]
-            if target in self.database_files:
-                self.database_files[path] = self.database_files[target]
+            self._add_link(path, member.target, is_candidate=True)
         if content is None:
             return
         form = _form_of(content, None if path == self._inner else name)
@@ -402,6 +442,21 @@ class _Survey:
         head = content.peek(len(MAGIC))
         if form or head == MAGIC or is_log(head) or any(suffix in name for suffix in _LOGS):
             self.database_files[path] = is_log(head)
+
+    def _add_link(self, path: bytes, target: bytes, *, is_candidate: bool) -> None:
+        origin = self.links[path] = self.origin_of(target)
+        if is_candidate and origin in self._forms:
+            self._forms[path] = self._forms[origin]
+        if origin in self.database_files:
+            self.database_files[path] = self.database_files[origin]
+
+    def _inspect_linked_files(self) -> None:
+        """Show the inventory the content of the links that it needs, such as corosync's key."""
+        wanted = self.links_by_origin(omissions.is_inspected)
+        if wanted:
+            for member in _walk_to_files(wanted).members(self.source):
+                for path in wanted.get(member.path, ()):
+                    self.inventory.add(replace(member, path=path))
 
     def _may_be_damaged_database(self, content: Stream) -> bool:
         is_small = not content.is_unpacked and self.source.stat().st_size <= _UNKNOWN_BYTES_MAX
@@ -500,13 +555,27 @@ def _logs_of(
     return logs
 
 
-def _walk_to(paths: Collection[bytes], directory: bytes | None = None) -> Walk:
-    """Return a walk that unpacks the way to some members, and also visits all of a directory."""
-    ways = {path[: slash.start()] for path in paths for slash in re.finditer(b"^|/|$", path)}
-    return Walk(
-        unpacks=ways.__contains__,
-        visits=lambda path: path in ways or (directory is not None and is_within(path, directory)),
-    )
+def _walk_to(paths: Collection[bytes]) -> Walk:
+    """Return a walk that unpacks some members, and the archives that contain them."""
+    ways = _ways_to(paths)
+    return Walk(unpacks=ways.__contains__, visits=ways.__contains__)
+
+
+def _walk_to_files(files: Collection[bytes], directory: bytes | None = None) -> Walk:
+    """Return a walk that yields some members as they are, and also all of a directory."""
+    folders = [path.rpartition(b"/")[0] for path in files]
+    ways = _ways_to(folders if directory is None else [*folders, directory])
+
+    def visits(path: bytes) -> bool:
+        is_in_directory = directory is not None and is_within(path, directory)
+        return is_in_directory or path in ways or path in files
+
+    return Walk(unpacks=ways.__contains__, visits=visits)
+
+
+def _ways_to(paths: Collection[bytes]) -> set[bytes]:
+    """Return these paths, and all their parents."""
+    return {path[: slash.start()] for path in paths for slash in re.finditer(b"^|/|$", path)}
 
 
 def _copy_out(backup: Backup, source: Path, wanted: dict[bytes, bytes]) -> dict[bytes, str]:
@@ -572,16 +641,16 @@ def _read_files(
 ) -> dict[Path, str]:
     """Read a copy of /etc/pve into the backup's tree; return the damage on the way."""
     start = len(root) + 1 if root else 0
-    links: dict[bytes, list[bytes]] = {}
-    for path, origin in survey.hard_links.items():
-        if is_within(path, root):
-            links.setdefault(origin, []).append(path[start:])
-    walk = _walk_to([root], root)
+    links = survey.links_by_origin(lambda path: is_within(path, root))
+    walk = _walk_to_files(links, root)
     copy = FileCopy()
     for member in walk.members(survey.source):
+        if member.kind is Kind.SYMBOLIC_LINK and member.path in survey.links:
+            continue  # it is added together with its target
         is_inside = is_within(member.path, root) and member.path != root
-        paths = [member.path[start:]] if is_inside else []
-        copy.add(member, [*paths, *links.get(member.path, ())])
+        paths = [member.path] if is_inside else []
+        paths += links.get(member.path, ())
+        copy.add(member, [path[start:] for path in paths])
     for path in copy.generated:
         notes.print(f"left out, because the daemon generates this path itself: {printable(path)}")
     for path in sorted(copy.repositories):

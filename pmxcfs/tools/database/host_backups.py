@@ -5,16 +5,14 @@ Source: docs/backup.md.
 
 import fcntl
 import hashlib
-import io
 import json
 import os
 import re
-import tarfile
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -23,9 +21,11 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, host_name
 from pmxcfs.process.files import mount_on, write_atomically
+from pmxcfs.tools.database import host_archive, host_files
 from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, UNREADABLE, Archive, archives_in
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
+from pmxcfs.tools.database.host_files import FileType, HostFile, Selection, Skipped
 from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot, unused_name
 from pmxcfs.tools.output import notes, path_argument
 from pmxcfs.tools.system.c_daemon import process
@@ -42,35 +42,27 @@ TASK_LOGS: Final = (
     "var/log/pve/tasks/index.1",
 )
 
-HOST_FILES: Final = (
-    "etc/corosync/**/*",
-    "etc/hostname",
-    "etc/hosts",
-    "etc/resolv.conf",
-    "etc/network/interfaces",
-    "etc/network/interfaces.d/*",
-    "etc/ssh/ssh_host_*",
-    "etc/default/pmxcfs",
-    "etc/vzdump.conf",
-)
-
 _DESTROY_TASK: Final = re.compile(rb"(?m)^UPID:(?:[^:]+:){3}([0-9A-F]{8}):(?:qm|vz)destroy:(\d+):")
 """Captures a task's start time and guest. Source: PVE::UPID."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Where backups go, and how many of them stay there.
+    """Where backups go, how many of them stay there, and which further paths they contain.
 
     Attributes:
         mount: the mount point on which the directory was; empty if that is not known yet.
         allows_readable: whether a file system that lets other users read the archive is accepted.
+        include: absolute paths that are saved in addition to the default host files.
+        exclude: absolute paths that are left out.
     """
 
     directory: str = DIRECTORY
     keep: int = 14
     mount: str = ""
     allows_readable: bool = False
+    include: tuple[str, ...] = ()
+    exclude: tuple[str, ...] = ()
 
     @classmethod
     def load(cls) -> "Settings":
@@ -82,6 +74,8 @@ class Settings:
                 max(1, int(values["keep"])),
                 os.fspath(values.get("mount", "")),
                 values.get("allows_readable") is True,
+                _absolute_paths(values.get("include", [])),
+                _absolute_paths(values.get("exclude", [])),
             )
         except FileNotFoundError:
             return cls()
@@ -101,9 +95,59 @@ class Settings:
         """Return the settings of one run. What is known of a directory holds for no other."""
         place = str(directory.absolute()) if directory else self.directory
         known = self if place == self.directory else Settings(place)
-        return Settings(
-            place, keep or self.keep, known.mount, allows_readable or known.allows_readable
+        return replace(
+            self,
+            directory=place,
+            keep=keep or self.keep,
+            mount=known.mount,
+            allows_readable=allows_readable or known.allows_readable,
         )
+
+    def with_paths(self, include: Sequence[Path], exclude: Sequence[Path]) -> "Settings":
+        """Add to the included and excluded paths. Each option cancels the other for its path.
+
+        Raises:
+            CommandError: a path cannot be included or excluded.
+        """
+        added, removed = (
+            ["/" + os.path.abspath(each).lstrip("/") for each in paths]  # noqa: PTH100  # no links
+            for paths in (include, exclude)
+        )
+        for path in (*added, *removed):
+            if path == "/":
+                raise CommandError("name a file or directory below /, such as /usr/local/bin")
+            if path in added and path in removed:
+                raise CommandError(f"{path} cannot be both included and excluded")
+        for path in added:
+            if problem := host_files.problem_of(ROOT, path[1:]):
+                raise CommandError(f"{path} cannot be included: {problem.explanation}")
+        for path in removed:
+            if host_files.is_always_saved(path[1:]) and path not in self.include:
+                raise CommandError(f"{path} cannot be excluded, because a restore may need it")
+        included = [each for each in (*self.include, *added) if each not in removed]
+        excluded = [each for each in self.exclude if each not in added]
+        excluded += [each for each in removed if each not in self.include]
+        return replace(
+            self, include=tuple(dict.fromkeys(included)), exclude=tuple(dict.fromkeys(excluded))
+        )
+
+    @property
+    def selection(self) -> Selection:
+        """The host files to save."""
+        return Selection(
+            included=[each[1:] for each in self.include],
+            excluded=[each[1:] for each in self.exclude],
+        )
+
+
+def _absolute_paths(values: object) -> tuple[str, ...]:
+    """Validate a list of paths from the settings file, which an operator may have edited."""
+    if not isinstance(values, list):
+        raise TypeError(values)
+    paths = tuple(os.path.normpath(each) for each in values)
+    if not all(each.startswith("/") and host_archive.is_plain_path(each[1:]) for each in paths):
+        raise ValueError(values)
+    return paths
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +160,7 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A verified archive, its members, and the older archives that were removed."""
+    """A verified archive, its files, the paths that it lacks, and the removed archives."""
 
     archive: str
     guests: int
@@ -124,6 +168,7 @@ class Result:
     removed: list[str]
     losses: list[Loss]
     is_on_boot_disk: bool
+    skipped: list[Skipped]
 
 
 def back_up(settings: Settings, state_dir: Path) -> Result:
@@ -154,6 +199,7 @@ def back_up(settings: Settings, state_dir: Path) -> Result:
         losses = losses_since(earlier, present)
         number = _next_number(earlier, last)
         archive = unused_name(directory, f"pmxcfs-{host_name()}-", ".tar.gz")
+        saved = host_files.collect(ROOT, settings.selection, _is_archive_in(directory.resolve()))
         manifest = {
             "name": archive.name,
             "node": host_name(),
@@ -162,11 +208,18 @@ def back_up(settings: Settings, state_dir: Path) -> Result:
             "number": number,
             "guests": len(present.guests),
             "lost": {loss.archive.name: loss.vmids for loss in losses},
+            "host_files": host_archive.manifest_entry(saved),
         }
-        files = {DATABASE: snapshot, **_host_files()}
-        _write(archive, json.dumps(manifest).encode() + b"\n", files, settings)
+        now_s = int(time.time())
+        members = {
+            MANIFEST: HostFile(FileType.FILE, json.dumps(manifest).encode() + b"\n", 0o600, now_s),
+            DATABASE: HostFile(FileType.FILE, snapshot.read_bytes(), 0o600, now_s),
+            **host_archive.as_members(saved.files),
+        }
+        _write(archive, members, settings)
 
-        removed = _outdated(earlier, settings.keep, present, losses) if found.is_sound else []
+        is_complete = found.is_sound and not any(each.is_essential for each in saved.skipped)
+        removed = _outdated(earlier, settings.keep, present, losses) if is_complete else []
         for path in removed:
             path.unlink()
         is_on_boot_disk = _mount_of(directory) == Path("/")
@@ -176,8 +229,15 @@ def back_up(settings: Settings, state_dir: Path) -> Result:
         except OSError as error:
             notes.print(f"warning: status will not show this backup: {state_dir}: {error.strerror}")
         _remember_mount(settings)
+    files = [path for path, file in saved.files.items() if file.type is not FileType.DIRECTORY]
     return Result(
-        str(archive), len(present.guests), [*files], [*map(str, removed)], losses, is_on_boot_disk
+        str(archive),
+        len(present.guests),
+        [DATABASE, *files],
+        [*map(str, removed)],
+        losses,
+        is_on_boot_disk,
+        saved.skipped,
     )
 
 
@@ -247,9 +307,9 @@ def _locked() -> Iterator[None]:
         os.close(descriptor)
 
 
-def _host_files() -> dict[str, Path]:
-    paths = (path for pattern in HOST_FILES for path in sorted(ROOT.glob(pattern)))
-    return {str(path.relative_to(ROOT)): path for path in paths if path.is_file()}
+def _is_archive_in(directory: Path) -> Callable[[Path], bool]:
+    """Return a test for earlier archives, which an included directory must not add to each new."""
+    return lambda path: path.parent == directory and path.match("pmxcfs-*.tar.gz")
 
 
 def installation() -> str:
@@ -259,10 +319,8 @@ def installation() -> str:
     return digest.hexdigest()[:16]
 
 
-def _write(archive: Path, manifest: bytes, files: Mapping[str, Path], settings: Settings) -> None:
+def _write(archive: Path, members: Mapping[str, HostFile], settings: Settings) -> None:
     partial = archive.with_name(f".pmxcfs-{host_name()}.partial")
-    members = {MANIFEST: (manifest, 0o600)}
-    members |= {name: (path.read_bytes(), path.stat().st_mode) for name, path in files.items()}
     try:
         partial.unlink(missing_ok=True)
         descriptor = os.open(partial, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
@@ -273,15 +331,11 @@ def _write(archive: Path, manifest: bytes, files: Mapping[str, Path], settings: 
                     "with file_mode=0600 (CIFS) or umask=077 (FAT). If you trust all who can read "
                     "there, add --allow-readable"
                 )
-            with tarfile.open(archive.name, "w:gz", file, compresslevel=6) as tar:
-                for name, (content, mode) in members.items():
-                    header = tarfile.TarInfo(name)
-                    header.size, header.mode, header.mtime = len(content), mode, int(time.time())
-                    tar.addfile(header, io.BytesIO(content))
+            host_archive.write_tar(file, members)
             file.flush()
             os.fsync(descriptor)
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # verify what the disk has
-        if _members_of(partial) != {name: content for name, (content, _) in members.items()}:
+        if _members_of(partial) != members:
             raise CommandError(f"the archive differs when it is read back: check {archive.parent}")
         publish(partial, archive)
     except OSError as error:
@@ -291,9 +345,9 @@ def _write(archive: Path, manifest: bytes, files: Mapping[str, Path], settings: 
             partial.unlink()
 
 
-def _members_of(archive: Path) -> dict[str, bytes]:
-    with suppress(*UNREADABLE), tarfile.open(archive, "r:gz") as tar:
-        return {each.name: file.read() for each in tar if (file := tar.extractfile(each))}
+def _members_of(archive: Path) -> dict[str, HostFile]:
+    with suppress(*UNREADABLE), archive.open("rb") as file:
+        return host_archive.read_tar(file)
     return {}
 
 

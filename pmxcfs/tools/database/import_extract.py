@@ -49,7 +49,7 @@ class FileCopy:
         self._size_bytes = 0
 
     def add(self, member: Member, paths: Sequence[bytes]) -> None:
-        """Add a member under these paths: its own, and those of its hard links.
+        """Add a member under these paths: its own, and those of the links to it.
 
         Raises:
             LimitError: the files exceed the limits of a tree.
@@ -73,6 +73,11 @@ class FileCopy:
             elif member.kind is Kind.HARD_LINK:
                 if path not in self._contents:
                     self._faults[path] = "is a hard link to a file that the backup lacks"
+            elif member.kind is Kind.SYMBOLIC_LINK:
+                self._faults[path] = (
+                    f"is a link to '{printable(member.target)}', which is not a file inside this "
+                    "backup. If that is beside it, pass the archive or directory that has both"
+                )
             elif content is None and member.kind is not Kind.DIRECTORY:
                 self._faults[path] = "is neither a regular file nor a directory"
             elif len(content or b"") > FILE_SIZE_BYTES_MAX:
@@ -147,20 +152,25 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
     if top is None:
         raise StorageError(f"there is no {os.fsdecode(path)!r} in the database")
     try:
-        target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
-        if not _is_private(target):
-            raise StorageError(f"other users can write to {target}; specify a new directory")
+        prepare_directory(target, must_be_empty=top.is_directory)
         if not top.is_directory:
             yield write_file(top, target / os.fsdecode(top.name))
             return
-        if any(target.iterdir()):
-            raise StorageError(
-                f"{target} is not empty, and existing files are never overwritten. Specify a new "
-                "directory"
-            )
         yield from _write_below(tree, top, target)
     except OSError as error:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
+
+
+def prepare_directory(target: Path, *, must_be_empty: bool) -> None:
+    """Create the directory for an extraction; raise StorageError if an existing one is unsafe."""
+    target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
+    if not _is_private(target):
+        raise StorageError(f"other users can write to {target}; specify a new directory")
+    if must_be_empty and any(target.iterdir()):
+        raise StorageError(
+            f"{target} is not empty, and existing files are never overwritten. Specify a new "
+            "directory"
+        )
 
 
 def _is_private(directory: Path) -> bool:

@@ -12,6 +12,7 @@ from pathlib import Path
 from zlib import crc32
 
 from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, is_within, join
+from pmxcfs.tools.database.catalog import MANIFEST
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
 from pmxcfs.tools.output import path_argument, plural
 from pmxcfs.tree.guests import parse_guest_path
@@ -27,15 +28,22 @@ _KEPT = tuple(b"/" + name for name in (*HOST_FILES, b".vmlist"))
 _FIRST_PART = re.compile(r"(^x|part|[-_.])(aa+|0+[01])$")
 
 
+def is_inspected(path: bytes) -> bool:
+    """Whether an ``Inventory`` looks at the content of the member with this path."""
+    return bool(vmid_in(path.rpartition(b"/")[2])) or (b"/" + path).endswith(_KEPT)
+
+
 class Inventory:
     """Collects facts from all members of a backup.
 
     Attributes:
         has_mountpoint: whether there is a directory etc/pve, even an empty one.
+        has_manifest: whether it is an archive of ``pmxcfs-ctl backup``, or one that was unpacked.
     """
 
     def __init__(self) -> None:
         self.has_mountpoint = False
+        self.has_manifest = False
         self._checksums: dict[bytes, int] = {}
         self._contents: dict[bytes, bytes] = {}
         self._omitted: dict[bytes, int] = {}
@@ -46,6 +54,7 @@ class Inventory:
         path, content = member.path, member.content
         folder, _, name = path.rpartition(b"/")
         self.has_mountpoint |= (b"/" + path).endswith(b"/etc/pve")
+        self.has_manifest |= path == MANIFEST.encode()
         if member.omitted:
             self._omitted[path] = len(member.omitted)
         if member.kind is Kind.SYMBOLIC_LINK and name in VIRTUAL_LINKS:

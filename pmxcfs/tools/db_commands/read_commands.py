@@ -27,6 +27,13 @@ if TYPE_CHECKING:
 EXIT_DIFFERENT = 1
 
 DatabaseArgument = Annotated[Path, typer.Argument(metavar="DB", help="A config.db, or a backup.")]
+HostFilesOption = Annotated[
+    bool,
+    typer.Option(
+        "--host-files",
+        help="Use the files from outside /etc/pve in an archive of pmxcfs-ctl backup.",
+    ),
+]
 
 
 def check(database: DatabaseArgument, as_json: AsJson = False) -> None:
@@ -75,18 +82,26 @@ def dump(
     content: Annotated[
         bool, typer.Option("--content", help="With --json, include file contents as base64.")
     ] = False,
+    host_files: HostFilesOption = False,
 ) -> None:
     """List all files and directories in a database.
 
-    They are sorted by path, and shown with inode, version, writer, local time, type and size.
+    They are sorted by path, and shown with inode, version, writer, local time, type and size. With
+    --host-files, they are shown with mode, owner, size and time.
 
     \b
     Examples:
       pmxcfs-db dump config.db | grep qemu-server
       pmxcfs-db dump --json config.db | jq '.[] | select(.size > 100000) | .path'
+      pmxcfs-db dump --host-files backup.tar.gz
     """
     from pmxcfs.tools.database import report
 
+    if host_files:
+        from pmxcfs.tools.db_commands import host_file_commands
+
+        host_file_commands.dump(database, as_json=as_json, with_content=content)
+        return
     tree = _load_tree(database)
     if as_json:
         out.print(report.entries_json(tree, with_content=content))
@@ -102,6 +117,7 @@ def extract(
     path: Annotated[
         str, typer.Argument(metavar="PATH", help="A file, a directory, or the VMID of a guest.")
     ] = "",
+    host_files: HostFilesOption = False,
 ) -> None:
     """Extract files from a database to a directory.
 
@@ -115,16 +131,26 @@ def extract(
     DB may also be a log that was left out after a crash, such as config.db-redo.TIME. Then only the
     files that it changes are extracted.
 
+    With --host-files, PATH is a path of the host, and DIR must be empty. Files keep their full path
+    below DIR, their mode and, if root extracts them, their owner. Check each file before you copy
+    it into place, since it may not fit other hardware.
+
     \b
     Examples:
       pmxcfs-db extract config.db /root/pve
       pmxcfs-db extract config.db /root/guests nodes/pve1/qemu-server
       pmxcfs-db extract config.db . /etc/pve/storage.cfg
       pmxcfs-db extract backup.tar.gz . 201
+      pmxcfs-db extract --host-files backup.tar.gz /root/old-host /etc/network
     """
     from pmxcfs.tools.database.import_extract import extract as extract_entries
     from pmxcfs.tools.database.left_out import tree_of_log
 
+    if host_files:
+        from pmxcfs.tools.db_commands import host_file_commands
+
+        host_file_commands.extract(database, directory, path)
+        return
     tree = tree_of_log(database) or _load_tree(database)
     found = _find(path, [tree], str(database))
     if len(found) > 1:
@@ -151,6 +177,7 @@ def diff(
     brief: Annotated[
         bool, typer.Option("--brief", help="Show paths only, no unified diffs.")
     ] = False,
+    host_files: HostFilesOption = False,
 ) -> None:
     """Show the differences between two databases.
 
@@ -158,15 +185,27 @@ def diff(
     version, writer or time differ. A unified diff follows for text files. The exit status is 1 if
     anything differs.
 
+    With --host-files, A or B can be /, which stands for this host's present files. "m" then means
+    that the mode or owner differs, and "?" that the path could not be read on one side. The content
+    of a file that not all users may read is only shown if you name its path.
+
     \b
     Examples:
       pmxcfs-db diff node1.db node2.db
       pmxcfs-db diff backup.tar.gz /var/lib/pve-cluster/config.db 201 storage.cfg
       pmxcfs-db diff --only-content --brief yesterday.db /var/lib/pve-cluster/config.db
+      pmxcfs-db diff --host-files backup.tar.gz / /etc/network
     """
     from pmxcfs.tools.database import report
     from pmxcfs.tree.paths import is_within
 
+    if host_files:
+        from pmxcfs.tools.db_commands import host_file_commands
+
+        differs = host_file_commands.diff(
+            (first, second), paths or (), as_json=as_json, only_content=only_content, is_brief=brief
+        )
+        raise typer.Exit(EXIT_DIFFERENT if differs else 0)
     trees = [_load_tree(first), _load_tree(second)]
     scopes = [scope for path in paths or [""] for scope in _find(path, trees, "either database")]
     differences = [

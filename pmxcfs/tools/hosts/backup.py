@@ -1,21 +1,35 @@
 """``pmxcfs-ctl backup``: its options and output."""
 
+import os
+import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from pmxcfs.errors import CommandError
 from pmxcfs.options import (
     BACKUP_TIMER,
     STATE_DIR,
 )
+from pmxcfs.tools.diagnosis.units import unit_properties
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.hosts.command_line import running
-from pmxcfs.tools.output import AsJson, StateDir, notes, path_argument, plural
+from pmxcfs.tools.output import (
+    AsJson,
+    StateDir,
+    join_words,
+    notes,
+    path_argument,
+    plural,
+    printable,
+)
 from pmxcfs.tools.system import host
 
 if TYPE_CHECKING:
     from pmxcfs.tools.database.host_backups import Result
+
+_SKIPPED_SHOWN_MAX = 20
 
 
 def backup(
@@ -29,6 +43,24 @@ def backup(
         int | None,
         typer.Option(
             "--keep", metavar="N", min=1, help="How many archives to keep, with the new one."
+        ),
+    ] = None,
+    include: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--include",
+            metavar="PATH",
+            parser=Path,  # Typer's own would call stat(), which blocks on a hung mount
+            help="Also save this file or directory. Can be repeated.",
+        ),
+    ] = None,
+    exclude: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--exclude",
+            metavar="PATH",
+            parser=Path,
+            help="Do not save this file or directory, or cancel its --include. Can be repeated.",
         ),
     ] = None,
     enables: Annotated[
@@ -46,12 +78,16 @@ def backup(
 ) -> None:
     """Back up this host's configuration, or list the backups.
 
-    The tar archive has /etc/pve as a database, corosync's files, and the host's name, network
-    configuration and ssh host keys. It has no disks of guests. Only root can read it. Once it is
-    verified, this host's oldest archives in DIR are removed. If guests have vanished by accident,
-    the last archive that has them stays. pmxcfs may be running or not.
+    The tar archive contains /etc/pve as a database, and the host files: the configuration of
+    corosync, the network, boot, storage, mail, cron, ssh and apt, and a list of the installed
+    packages. pmxcfs-db dump --host-files lists them. It contains no disks of guests. Only root can
+    read it. Once it is verified, this host's oldest archives in DIR are removed. If guests have
+    vanished by accident, the last archive that has them stays. pmxcfs may be running or not.
 
     DIR and --keep default to those of the last --enable, or else to /var/backups/pmxcfs and 14.
+    --enable also remembers --include and --exclude, which add to the paths that it has remembered.
+    A host file that cannot be saved causes a warning. The backup only fails for an unreadable file
+    that a restore may need, such as corosync's key.
 
     --list shows this host's archives, or those of all hosts in DIR, oldest first. Its exit status
     is 1 if one cannot be read.
@@ -60,27 +96,38 @@ def backup(
     Examples:
       pmxcfs-ctl backup
       pmxcfs-ctl backup --enable --keep 30 /mnt/backup/pve
+      pmxcfs-ctl backup --enable --include /usr/local/bin --include /root/scripts
       pmxcfs-ctl backup --list
     """
     from pmxcfs.tools.database.host_backups import DIRECTORY, Settings, back_up
     from pmxcfs.tools.hosts.backup_list import list_archives
 
     if lists:
-        if enables or disables or keep or allows_readable:
+        if enables or disables or keep or allows_readable or include or exclude:
             raise typer.BadParameter("use it only with DIR and --json", param_hint="--list")
         with running(Dialogue(as_json)) as dialogue:
             is_complete = list_archives(directory, state_dir, dialogue)
         raise typer.Exit(0 if is_complete else 1)
 
-    if disables and (enables or directory or keep):
-        raise typer.BadParameter("use it without DIR, --keep and --enable", param_hint="--disable")
+    if disables and (enables or directory or keep or include or exclude):
+        raise typer.BadParameter(
+            "use it without DIR, --keep, --include, --exclude and --enable", param_hint="--disable"
+        )
     with running(Dialogue(as_json)) as dialogue:
+        if enables or disables:
+            _require_timer()
         if not disables:
             settings = Settings.load().with_options(
                 directory, keep, allows_readable=allows_readable
             )
+            settings = settings.with_paths(include or (), exclude or ())
             result = back_up(settings, state_dir)
             _report(result, dialogue)
+            if essential := [f"/{each.path}" for each in result.skipped if each.is_essential]:
+                raise CommandError(
+                    f"{result.archive} lacks {join_words(essential)}, which a restore may need. "
+                    "No older archive was removed"
+                )
             if result.is_on_boot_disk and (enables or settings.directory != DIRECTORY):
                 notes.print(
                     f"warning: {settings.directory} is on the root file system, and is lost with "
@@ -95,12 +142,27 @@ def backup(
         dialogue.result["enabled"] = BACKUP_TIMER.exists()
 
 
+def _require_timer() -> None:
+    """Fail if systemd lacks the timer, as after an installation with pipx."""
+    timer = unit_properties(BACKUP_TIMER.name, "LoadState")
+    if timer.get("LoadState") == "not-found" or not shutil.which("systemctl"):
+        raise CommandError(
+            f"the nightly backup needs systemd and {BACKUP_TIMER.name}, which is not installed. "
+            "Install the Debian package pmxcfs-tools: run make install-tools in a clone. For a "
+            "single backup, leave out --enable"
+        )
+
+
 def _report(result: "Result", dialogue: Dialogue) -> None:
     dialogue.result |= {
         "archive": result.archive,
         "guests": result.guests,
         "files": result.files,
         "removed": result.removed,
+        "skipped": [
+            {"path": f"/{each.path}", "reason": each.reason, "sentence": each.explanation}
+            for each in result.skipped
+        ],
         "lost": [
             {"archive": str(each.archive.path), "guests": each.vmids} for each in result.losses
         ],
@@ -108,6 +170,11 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
     dialogue.say(f"{result.archive} is verified, and has {plural(result.guests, 'guest')}")
     for path in result.removed:
         dialogue.say(f"removed {path}")
+    for each in result.skipped[:_SKIPPED_SHOWN_MAX]:
+        sentence = f"/{each.path} was not saved: {each.explanation}"
+        notes.print(f"warning: {printable(os.fsencode(sentence))}")
+    if (more := len(result.skipped) - _SKIPPED_SHOWN_MAX) > 0:
+        notes.print(f"warning: {plural(more, 'more path')} could not be saved; --json lists all")
     for loss in result.losses:
         archive = path_argument(loss.archive.path)
         notes.print(

@@ -44,9 +44,10 @@ def list_archives(directory: Path | None, state_dir: Path, dialogue: Dialogue) -
 
     width = max((len(str(each.path)) for each in archives), default=0)
     if not archives:
+        hint = backup_lookup.other_nodes_hint(state_dir) if directory is None else ""
         dialogue.say(
             f"no backup was found in {join_words([*map(str, directories)], 'or')}. To look "
-            "elsewhere, run pmxcfs-ctl backup --list DIR"
+            f"elsewhere, run pmxcfs-ctl backup --list DIR{hint}"
         )
     elif not dialogue.as_json:
         dialogue.say(f"{'TIME':19}  GUESTS  {'ARCHIVE':{width}}  CHANGES")

@@ -295,6 +295,46 @@ def test_a_dump_can_only_add_rows(run, shell, tmp_path, statement):
     assert not (tmp_path / "outside").exists()
 
 
+DEDUPLICATED = f"""
+mkdir host/aaa host/zzz
+echo 'a key' >host/zzz/key && ln -s ../../zzz/key host/etc/corosync/authkey
+ln -s ../corosync/corosync.conf host/etc/pve/corosync.conf
+cd host/etc/pve
+mv storage.cfg ../../aaa/first && ln -s ../../aaa/first storage.cfg
+ln -s 100.conf nodes/n1/qemu-server/101.conf
+ln -s ../../../qemu-server/101.conf nodes/n1/qemu-server/102.conf
+cd ../../..
+rmdir host/proc
+mv {STATE}/config.db host/aaa/old.db && ln -s ../../../aaa/old.db {STATE}/config.db
+"""
+"""Replaces equal files by relative links, to earlier and later members, and through other links."""
+
+
+@pytest.mark.parametrize("packing", ["tar cf b --sort=name host", "zip -qry a host; mv a.zip b"])
+def test_links_between_the_members_of_an_archive_are_followed(run, shell, tmp_path, packing):
+    shell(f"{DEDUPLICATED}{packing}; mv host unpacked")
+    for copy in ("b/host/etc/pve", "unpacked"):
+        command = ("repair", "--yes") if copy.startswith("b") else ("import",)
+        result = run(*command, copy, f"{command[0]}.db")
+        assert (result.status, "3 guests (3 on n1)" in result.out) == (0, True), result
+    assert run("diff", "--only-content", "repair.db", "import.db").status == 0
+    run("extract", "repair.db", "out")
+    assert (tmp_path / "out/corosync.conf").read_text() == "totem {}\n"
+    assert (tmp_path / "out/storage.cfg").read_text().startswith("dir: local")
+    assert (tmp_path / "out/nodes/n1/qemu-server/102.conf").read_text() == "memory: 512\n"
+    assert "2 guests (101, 102) that the used part lacks" in run("check", "b").out
+    assert read_source(tmp_path / "b", None).key == b"a key\n"
+
+
+@pytest.mark.parametrize("target", ["$PWD/secret", "../../../secret", "link", "nodes", "gone"])
+@pytest.mark.parametrize("source", ["host", "t"])
+def test_a_link_that_leads_to_no_member_is_reported_and_not_read(run, shell, target, source):
+    shell(f'echo x >secret; ln -s "{target}" host/etc/pve/link; tar cf t -C host etc')
+    result = run("import", source, "new.db")
+    assert result.status == 2
+    assert "'link': is a link to" in result.err
+
+
 def test_no_name_or_link_in_an_archive_leads_outside(run, shell, tmp_path):
     shell(
         'mkdir outside x; ln -s "$PWD/outside" host/etc/pve/link; touch x/a x/b; '

@@ -63,7 +63,7 @@ def test_virtual_files_are_skipped(imported, source):
 
 
 def test_all_that_cannot_be_imported_is_listed(imported, source):
-    (source / "link").symlink_to("storage.cfg")
+    (source / "link").symlink_to("../config.db")
     os.mkfifo(source / "priv" / "fifo")
     (source / "large").write_bytes(bytes(1024 * 1024 + 1))
     (source / "nodes/n1/lxc").mkdir()
@@ -132,10 +132,10 @@ def test_import_creates_a_valid_database(run, source, tmp_path, load, tree):
 
 
 def test_a_refused_import_leaves_nothing_behind(run, source, tmp_path):
-    (source / "link").symlink_to("storage.cfg")
+    (source / "link").symlink_to("../config.db")
     result = run("import", source, tmp_path / "new.db")
     assert result.status == 2
-    assert "'link': is neither a regular file nor a directory" in result.err
+    assert "'link': is a link to '../config.db', which is not a file inside" in result.err
     assert [path.name for path in tmp_path.iterdir()] == ["source"]
 
 

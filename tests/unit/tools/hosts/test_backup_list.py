@@ -78,7 +78,7 @@ class Host:
     def back_up_as_earlier_release(self):
         archive = self.back_up()
         with tarfile.open(archive) as tar:
-            members = {each.name: tar.extractfile(each).read() for each in tar}
+            members = {each.name: tar.extractfile(each).read() for each in tar if each.isfile()}
         manifest = json.loads(members["pmxcfs-backup.json"])
         del manifest["number"], manifest["lost"]
         members["pmxcfs-backup.json"] = json.dumps(manifest).encode()

@@ -1,0 +1,415 @@
+"""Collects the files outside /etc/pve that rebuilding a host needs.
+
+Nothing here enters /etc/pve, which may hang. A path that cannot be saved is reported, and does not
+prevent the backup of the database.
+
+Source: docs/protocol/backups.md, "Host files".
+"""
+
+import errno
+import grp
+import os
+import pwd
+import re
+import stat
+import subprocess
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import StrEnum
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.process.files import mount_on
+from pmxcfs.tools.database.archives import MIB
+
+FILE_BYTES_MAX: Final = 16 * MIB
+TOTAL_BYTES_MAX: Final = 64 * MIB
+PATHS_MAX: Final = 10_000
+_LINK_HOPS_MAX: Final = 40
+_DPKG_TIMEOUT_S: Final = 60
+
+PACKAGES: Final = "pmxcfs-packages.txt"
+"""The list of installed packages. It is generated, and is no file of the host."""
+
+IDENTITY_PATHS: Final = """
+    etc/corosync etc/hostname etc/hosts etc/resolv.conf
+    etc/network/interfaces etc/network/interfaces.d etc/ssh/ssh_host_*
+    etc/default/pmxcfs etc/vzdump.conf
+""".split()  # noqa: SIM905
+"""The paths that every release saves. A restore reads them, so links to files are followed."""
+
+REBUILD_PATHS: Final = {
+    "network": "etc/network etc/systemd/network etc/netplan etc/frr etc/wireguard "
+    "etc/nftables.conf etc/iptables etc/dnsmasq.conf etc/dnsmasq.d etc/udev/rules.d "
+    "usr/local/lib/systemd/network",
+    "boot and kernel": "etc/default etc/kernel etc/grub.d/*custom* etc/initramfs-tools "
+    "etc/modules etc/modules-load.d etc/modprobe.d etc/sysctl.conf etc/sysctl.d etc/ksmtuned.conf",
+    "storage": "etc/fstab etc/crypttab etc/hostid etc/zfs etc/lvm/*.conf etc/lvm/backup etc/mdadm "
+    "etc/iscsi etc/nvme etc/multipath etc/multipath.conf etc/ceph etc/exports etc/samba/smb.conf "
+    "etc/smartd.conf",
+    "mail": "etc/postfix etc/aliases etc/mailname root/.forward",
+    "jobs and services": "etc/crontab etc/cron.* var/spool/cron/crontabs etc/systemd/system "
+    "etc/systemd/*.conf etc/systemd/*.conf.d etc/rc.local etc/nut etc/apcupsd "
+    "var/lib/vz/snippets etc/pmxcfs-backup.json",
+    "users and ssh": "etc/passwd etc/group etc/subuid etc/subgid etc/sudoers etc/sudoers.d etc/ssh",
+    "time": "etc/timezone etc/localtime etc/chrony",
+    "packages": "etc/apt",
+}
+"""The other default paths, by subject. Only the last component of a path may have wildcards."""
+
+DEFAULT_PATHS: Final = (*IDENTITY_PATHS, *" ".join(REBUILD_PATHS.values()).split())
+
+_IN_DATABASE: Final = PurePosixPath(MOUNTPOINT.relative_to("/"))
+_DAEMON_STATE: Final = PurePosixPath(STATE_DIR.relative_to("/"))
+
+
+class FileType(StrEnum):
+    """What kind of file a ``HostFile`` is."""
+
+    FILE = "file"
+    DIRECTORY = "directory"
+    LINK = "link"
+
+
+@dataclass(frozen=True, slots=True)
+class HostFile:
+    """A file, directory or symbolic link. The ``content`` of a link is its target."""
+
+    type: FileType
+    content: bytes = b""
+    mode: int = 0o644
+    mtime_s: int = 0
+    uid: int = 0
+    gid: int = 0
+    user: str = ""
+    group: str = ""
+
+
+class Reason(StrEnum):
+    """Why a path was not saved."""
+
+    MISSING = "missing"
+    UNREADABLE = "unreadable"
+    SPECIAL = "special"
+    TOO_LARGE = "too-large"
+    FULL = "full"
+    MOUNT = "mount"
+    LINK = "link"
+    DATABASE = "database"
+
+
+_EXPLANATIONS: Final = {
+    Reason.MISSING: "it does not exist",
+    Reason.UNREADABLE: "it cannot be read: {detail}",
+    Reason.SPECIAL: "it is a device, a socket or a named pipe",
+    Reason.TOO_LARGE: f"it is larger than {FILE_BYTES_MAX // MIB} MiB, the limit for one file",
+    Reason.FULL: f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or "
+    f"{PATHS_MAX} paths, so the rest of this path is missing. Use --exclude for large directories",
+    Reason.MOUNT: "it is on another file system. To save it, name it with --include",
+    Reason.LINK: "it is a symbolic link, and only the link was saved. To save its target, name "
+    "{detail} with --include",
+    Reason.DATABASE: f"it belongs to {MOUNTPOINT}, which every backup contains as a database",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    """A path that a backup lacks. ``detail`` is the system's error, or a link's target."""
+
+    path: str
+    reason: Reason
+    detail: str = ""
+
+    @property
+    def is_essential(self) -> bool:
+        """Whether it is an identity file, such as corosync's key, that could not be read."""
+        return self.reason is Reason.UNREADABLE and is_always_saved(self.path)
+
+    @property
+    def explanation(self) -> str:
+        """The reason, as a clause for the operator."""
+        return _EXPLANATIONS[self.reason].format(detail=self.detail)
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Which paths to save. All are relative to the host's root directory.
+
+    Attributes:
+        defaults: patterns, which may match nothing.
+        included: literal paths, which are expected to exist.
+        excluded: literal paths. They do not affect ``IDENTITY_PATHS``, or included paths below.
+    """
+
+    defaults: Sequence[str] = DEFAULT_PATHS
+    included: Sequence[str] = ()
+    excluded: Sequence[str] = ()
+
+
+@dataclass(slots=True)
+class HostFiles:
+    """The files of a host or of an archive, by their relative paths, and what is missing."""
+
+    selection: Selection
+    files: dict[str, HostFile] = field(default_factory=dict)
+    skipped: list[Skipped] = field(default_factory=list)
+
+
+class _InDatabaseError(Exception):
+    """A path leads into /etc/pve, or to the files of its database."""
+
+
+class _FullError(Exception):
+    """The limit for all files together is reached."""
+
+
+def collect(
+    root: Path, selection: Selection, is_ignored: Callable[[Path], bool] = lambda _: False
+) -> HostFiles:
+    """Read the selected files below a host's root directory, and list its packages.
+
+    Args:
+        is_ignored: whether to leave out a file without a message.
+    """
+    collector = _Collector(root, selection, is_ignored)
+    collector.add_packages()
+    for pattern in selection.defaults:
+        collector.add_default(pattern)
+    for path in selection.included:
+        collector.add_included(path)
+    return collector.found
+
+
+def problem_of(root: Path, path: str) -> Skipped | None:
+    """Return why a path cannot be included at all, without reading it."""
+    try:
+        _locate(root, path, follows_link=False).lstat()
+    except _InDatabaseError:
+        return Skipped(path, Reason.DATABASE)
+    except OSError as error:
+        return _skipped_for(path, error)
+    return None
+
+
+def is_always_saved(path: str) -> bool:
+    """Whether a path is the database or an identity file, which cannot be excluded."""
+    patterns = (*IDENTITY_PATHS, str(_IN_DATABASE), str(_DAEMON_STATE))
+    return any(is_below(path, each) or fnmatchcase(path, each) for each in patterns)
+
+
+def is_below(path: str, directory: str) -> bool:
+    """Whether a relative path is ``directory``, or inside it."""
+    return path == directory or path.startswith(f"{directory}/")
+
+
+class _Collector:
+    def __init__(
+        self, root: Path, selection: Selection, is_ignored: Callable[[Path], bool]
+    ) -> None:
+        self.found = HostFiles(selection)
+        self._root = root
+        self._is_ignored = is_ignored
+        self._size_bytes = 0
+
+    def add_packages(self) -> None:
+        try:
+            if (self._root / "var/lib/dpkg/status").exists():
+                self.found.files[PACKAGES] = HostFile(FileType.FILE, _package_list(self._root))
+        except (OSError, subprocess.SubprocessError) as error:
+            self._skip(Skipped(PACKAGES, Reason.UNREADABLE, str(error)))
+
+    def add_default(self, pattern: str) -> None:
+        is_identity = pattern in IDENTITY_PATHS
+        excluded = () if is_identity else self.found.selection.excluded
+        for path in self._matches(pattern):
+            if not any(is_below(path, each) for each in excluded):
+                self._add_tree(path, is_identity=is_identity)
+
+    def add_included(self, path: str) -> None:
+        if problem := problem_of(self._root, path):
+            self._skip(problem)
+            return
+        self._add_tree(path, is_identity=False)
+        added = self.found.files.get(path)
+        if added and added.type is FileType.LINK:
+            with suppress(_InDatabaseError, OSError):  # then there is no target to include
+                target = _locate(self._root, path, follows_link=True).relative_to(self._root)
+                if not any(is_below(str(target), each) for each in self.found.selection.included):
+                    self._skip(Skipped(path, Reason.LINK, f"/{target}"))
+
+    def _matches(self, pattern: str) -> list[str]:
+        parent, _, name = pattern.rpartition("/")
+        try:
+            directory = _locate(self._root, parent, follows_link=True)
+            if "*" not in name:
+                (directory / name).lstat()
+                return [pattern]
+            names = sorted(each.name for each in directory.iterdir())
+        except (FileNotFoundError, NotADirectoryError, _InDatabaseError):
+            return []
+        except OSError as error:
+            self._skip(_skipped_for(pattern, error))
+            return []
+        return [f"{parent}/{each}" for each in names if fnmatchcase(each, name)]
+
+    def _add_tree(self, top: str, *, is_identity: bool) -> None:
+        waiting = [top]
+        while waiting:
+            path = waiting.pop()
+            try:
+                waiting += reversed(self._add(path, is_top=path == top, is_identity=is_identity))
+            except _InDatabaseError:  # as below an included /etc; nothing is missing
+                continue
+            except _FullError:
+                self._skip(Skipped(top, Reason.FULL))
+                return
+            except OSError as error:
+                self._skip(_skipped_for(path, error))
+
+    def _add(self, path: str, *, is_top: bool, is_identity: bool) -> list[str]:
+        """Add one path, and return the paths in it if it is a directory."""
+        known = self.found.files.get(path)
+        if known and known.type is not FileType.DIRECTORY:
+            return []
+        place = _locate(self._root, path, follows_link=False)
+        if is_identity:
+            place = self._target_of(path, may_be_directory=is_top) or place
+        if self._is_ignored(place):
+            return []
+        state = place.lstat()
+        if stat.S_ISLNK(state.st_mode):
+            self._store(path, FileType.LINK, bytes(place.readlink()), state)
+        elif stat.S_ISREG(state.st_mode):
+            self._add_file(path, place, state)
+        elif stat.S_ISDIR(state.st_mode):
+            self._store(path, FileType.DIRECTORY, b"", state)
+            return self._children(path, place, is_identity=is_identity)
+        else:
+            self._skip(Skipped(path, Reason.SPECIAL))
+        return []
+
+    def _target_of(self, path: str, *, may_be_directory: bool) -> Path | None:
+        """Return where a link leads, unless it dangles, enters /etc/pve, or could form a cycle."""
+        with suppress(_InDatabaseError, OSError):
+            target = _locate(self._root, path, follows_link=True)
+            if target.is_file() or (may_be_directory and target.is_dir()):
+                return target
+        return None
+
+    def _children(self, path: str, directory: Path, *, is_identity: bool) -> list[str]:
+        selection = self.found.selection
+        children = []
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                child = f"{path}/{entry.name}"
+                if child in (str(_IN_DATABASE), str(_DAEMON_STATE)):
+                    continue
+                if not is_identity and child in (*selection.excluded, *selection.included):
+                    continue  # an included path has its own turn
+                # The mount table tells this without an access, which a dead share would block.
+                if entry.is_dir(follow_symlinks=False) and _is_mount_point(Path(entry)):
+                    self._skip(Skipped(child, Reason.MOUNT))
+                else:
+                    children.append(child)
+        return sorted(children)
+
+    def _add_file(self, path: str, place: Path, state: os.stat_result) -> None:
+        content = b""
+        if state.st_size <= FILE_BYTES_MAX:
+            # These flags matter if the file has just been replaced by a link or a named pipe.
+            descriptor = os.open(place, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            with os.fdopen(descriptor, "rb") as file:
+                content = file.read(FILE_BYTES_MAX + 1) or b""
+        if max(state.st_size, len(content)) > FILE_BYTES_MAX:
+            self._skip(Skipped(path, Reason.TOO_LARGE))
+        else:
+            self._store(path, FileType.FILE, content, state)
+
+    def _store(self, path: str, kind: FileType, content: bytes, state: os.stat_result) -> None:
+        files = self.found.files
+        if path in files:
+            return
+        if len(files) >= PATHS_MAX or self._size_bytes + len(content) > TOTAL_BYTES_MAX:
+            raise _FullError
+        self._size_bytes += len(content)
+        user = group = ""
+        with suppress(KeyError):
+            user = pwd.getpwuid(state.st_uid).pw_name
+        with suppress(KeyError):
+            group = grp.getgrgid(state.st_gid).gr_name
+        mode, mtime_s = stat.S_IMODE(state.st_mode), int(state.st_mtime)
+        files[path] = HostFile(
+            kind, content, mode, mtime_s, state.st_uid, state.st_gid, user, group
+        )
+
+    def _skip(self, skipped: Skipped) -> None:
+        if skipped not in self.found.skipped:
+            self.found.skipped.append(skipped)
+
+
+def _is_mount_point(directory: Path) -> bool:
+    try:
+        return mount_on(directory) is not None
+    except FileNotFoundError:  # this system has no /proc
+        return directory.is_mount()
+
+
+def _skipped_for(path: str, error: OSError) -> Skipped:
+    if isinstance(error, FileNotFoundError | NotADirectoryError):
+        return Skipped(path, Reason.MISSING)
+    return Skipped(path, Reason.UNREADABLE, error.strerror or str(error))
+
+
+def _locate(root: Path, path: str, *, follows_link: bool) -> Path:
+    """Resolve the links in a path as the host with this root directory would.
+
+    Unlike ``Path.resolve``, this stops before it touches /etc/pve, by raising _InDatabaseError.
+
+    Args:
+        follows_link: whether to resolve the last component too.
+    """
+    resolved = PurePosixPath()
+    waiting = [*reversed(PurePosixPath(path).parts)]
+    hops = 0
+    while waiting:
+        name = waiting.pop()
+        if name.startswith("/"):
+            resolved = PurePosixPath()
+        elif name == "..":
+            resolved = resolved.parent
+        elif resolved / name in (_IN_DATABASE, _DAEMON_STATE):
+            raise _InDatabaseError
+        elif (waiting or follows_link) and (root / resolved / name).is_symlink():
+            hops += 1
+            if hops > _LINK_HOPS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            waiting += reversed((root / resolved / name).readlink().parts)
+        else:
+            resolved /= name
+    return root / resolved
+
+
+def _package_list(root: Path) -> bytes:
+    """Return a line for each installed package: its name, its version, and "manual" or "auto"."""
+    fields = "${db:Status-Status} ${Package} ${binary:Package} ${Version}\\n"
+    listing = subprocess.run(
+        ["dpkg-query", f"--admindir={root / 'var/lib/dpkg'}", "--show", f"--showformat={fields}"],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=_DPKG_TIMEOUT_S,
+        check=True,
+    ).stdout
+    automatic = set()
+    with suppress(FileNotFoundError):
+        states = (root / "var/lib/apt/extended_states").read_bytes()
+        automatic = {*re.findall(rb"(?m)^Package: (\S+)\n(?:.+\n)*?Auto-Installed: 1$", states)}
+    lines = []
+    for line in listing.splitlines():
+        status, package, name, version = line.split(b" ")
+        if status not in (b"not-installed", b"config-files"):
+            mark = b"auto" if package in automatic else b"manual"
+            lines.append(b"%s %s %s\n" % (name, version, mark))
+    return b"".join(lines)
