@@ -32,7 +32,7 @@ RELEASED = (
 """The commits of earlier releases, oldest first."""
 FETCHED = (
     "corosync corosync-qdevice corosync-qnetd fish iproute2 iputils-ping openssh-client "
-    "cron git openssh-server restic sqlite3 strace zsh"
+    "cron git openssh-server postfix restic sqlite3 strace zsh"
 )
 """Further packages that are downloaded in advance, because the machines have no network."""
 
