@@ -1,7 +1,11 @@
 """The command-line tools ``pmxcfs-db`` and ``pmxcfs-ctl``. The daemon does not import them."""
 
 import os
+import sys
 from contextlib import suppress
+
+if os.name != "posix":
+    sys.exit("pmxcfs-db and pmxcfs-ctl need a Unix system. On Windows, run them in WSL.")
 
 
 def _leave_dead_directory() -> None:

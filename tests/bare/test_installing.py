@@ -35,7 +35,7 @@ def keep_package(machine):
 
 @pytest.mark.tier("ci")
 def test_make_deb_builds_a_package_that_runs(machine):
-    (commands,) = typed("README.md", "Install it")
+    *_, commands = typed("README.md", "Install it")
     outputs = [machine.run(for_release(command, machine.release)) for command in commands]
     assert "writable" in outputs[-1]
     assert_stores_a_file(machine, "systemctl restart pve-cluster")

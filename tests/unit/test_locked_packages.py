@@ -11,7 +11,7 @@ from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 LOCKED = ROOT / "dependencies/locked"
-FILES = ("build", "daemon", "development", "lab", "lowest", "mutants", "site", "uv")
+FILES = ("build", "daemon", "development", "lab", "lowest", "mutants", "site", "tools", "uv")
 
 _PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
 
@@ -66,11 +66,19 @@ def test_each_declared_minimum_is_the_version_that_test_versions_runs():
             assert Version(tested) == Version(minimum), f"{requirement} runs as {tested}: make lock"
 
 
-@pytest.mark.parametrize("name", ["daemon", "build"])
+@pytest.mark.parametrize("name", ["daemon", "build", "tools"])
 def test_node_packages_have_the_versions_used_in_tests(name):
     tested = pinned("development")
     for package, version in pinned(name).items():
         assert tested.get(package, version) == version, package
+
+
+def test_the_tools_need_a_subset_of_the_daemons_packages_in_the_same_versions():
+    tools = tomllib.loads((ROOT / "packaging/tools/pyproject.toml").read_text())["project"]
+    required = {*map(Requirement, tools["dependencies"])}
+    assert required <= {*wanted(with_dev=False)}
+    assert {each.name for each in required} <= pinned("tools").keys()
+    assert pinned("tools").items() <= pinned("daemon").items()
 
 
 def test_every_package_of_the_daemon_has_a_licence_in_the_list():

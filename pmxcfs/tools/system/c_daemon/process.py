@@ -25,11 +25,13 @@ def is_in_use(run_dir: Path = RUN_DIR) -> bool:
         return False
     if pids := _daemons():
         return any(map(_is_c_daemon, pids))
-    if find_spec("pmxcfs.daemon") is None:  # as in the package pmxcfs-tools
-        return True
     with suppress(OSError), Path(shutil.which("pmxcfs") or "/usr/bin/pmxcfs").open("rb") as program:
-        return program.read(4) == b"\x7fELF"
-    return False
+        first_line = program.readline(4096)
+        if first_line.startswith(b"\x7fELF"):
+            return True
+        if b"python" in first_line:  # our launcher, while these tools may come from pipx
+            return False
+    return find_spec("pmxcfs.daemon") is None  # as in pmxcfs-tools
 
 
 def has_started(pid: int) -> bool:
