@@ -88,9 +88,10 @@ def fault(
 
 
 def faults(context: typer.Context, as_json: AsJson = False) -> None:
-    """List the kinds of faults with what each does, and the active faults.
+    """List all kinds of faults, and the active faults.
 
-    If the lab exists, the list also says which kinds it cannot have.
+    Each kind has a description. If the lab exists, the list also shows which kinds it does not
+    support.
     """
     lab = open_selected_lab(context)
     exists = lab.layout.record.exists()
@@ -114,14 +115,14 @@ def heal(
     context: typer.Context,
     which: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[KIND [FIELD=VALUE]...]", help="One fault. Default: all."),
+        typer.Argument(metavar="[KIND [FIELD=VALUE]...]", help="The fault to end. Default: all."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
     """End one fault, or end all faults and reconnect the network.
 
-    Name one fault by its kind, and by enough fields to tell it from the others. Otherwise the
-    newest fault is ended first, and a forced quorum last. Services that you ended with the
+    To end one fault, specify its kind and enough fields to identify it. Without arguments, all
+    faults are ended: the newest first, and a forced quorum last. Services that you stopped with the
     subcommands `kill` or `stop` are listed, but stay down until you run `start`.
     """
     lab = open_selected_lab(context)

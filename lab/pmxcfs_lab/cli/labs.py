@@ -114,11 +114,15 @@ def up(
     ] = False,
     folders: Annotated[
         bool,
-        typer.Option("--folders", help="Create the standard folders of Proxmox VE in /etc/pve."),
+        typer.Option(
+            "--folders", help="Create the standard directories of Proxmox VE in /etc/pve."
+        ),
     ] = False,
     strict: Annotated[
         bool,
-        typer.Option("--strict", help="Refuse the calls that the C daemon refuses, as chmod 644."),
+        typer.Option(
+            "--strict", help="Reject the calls that the C daemon rejects, such as chmod 644."
+        ),
     ] = False,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
@@ -201,10 +205,10 @@ def remove(context: typer.Context, node: NodeArgument, as_json: AsJson = False) 
 def reset(
     context: typer.Context, within: WithinOption = SETTLED_WITHIN_S, as_json: AsJson = False
 ) -> None:
-    """Return a lab to the state after its first `up`, for the next test.
+    """Reset a lab to its initial state, for example between tests.
 
-    All faults are healed, all services run, and /etc/pve has its first content. If the members or
-    their configuration have changed, the lab is created anew.
+    This heals all faults, starts all services, and restores the content that /etc/pve had after the
+    first `up`. If the cluster's members or their configuration have changed, the lab is recreated.
     """
     lab = open_selected_lab(context)
     is_new = resetting.reset(lab, view.progress_printer(), within)
@@ -231,8 +235,9 @@ def with_lab(
 ) -> None:
     """Start a lab, run a command on this host, and remove the lab.
 
-    The command gets the lab's name in $LAB, so its calls of pmxcfs-lab use that lab. The nodes see
-    the current folder. The exit status is the command's, or 125 if the lab has failed.
+    $LAB is set to the lab's name, so every call of pmxcfs-lab in the command uses that lab. The
+    current directory is shared with the nodes. The exit status is that of the command, or 125 if
+    the lab itself fails.
     """
     described = LabFile.read(file)
     chosen = context.find_root().params
@@ -273,15 +278,16 @@ def with_lab(
 def save(
     context: typer.Context,
     file: Annotated[
-        Path | None, typer.Argument(metavar="[FILE]", help="Default: standard output.")
+        Path | None,
+        typer.Argument(metavar="[FILE]", help="The file to write. Default: standard output."),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Write the lab file of a running lab.
+    """Create a lab file from a running lab.
 
-    It has the present nodes and settings, and the files and guests that the lab has started with.
-    `snapshot` saves the present /etc/pve.
+    The file contains the current nodes and settings, and the files and guests that the lab was
+    started with. To save the current content of /etc/pve, use `snapshot`.
     """
     content = starting.describe(open_selected_lab(context), file.parent if file else Path())
     if file is None:
@@ -298,7 +304,7 @@ def check(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A lab file.")],
     as_json: AsJson = False,
 ) -> None:
-    """Check a lab file, without starting anything."""
+    """Validate a lab file without starting a lab."""
     described = LabFile.read(file)
     plan = described.plan("lab")
     provider = view.chosen_provider(context.find_root().params["provider"], described.spec.provider)

@@ -81,7 +81,8 @@ def ssh(
 ) -> None:
     """Log in to a node as root.
 
-    Only nodes created with `up --image` have an ssh server. Other nodes are entered without ssh.
+    Only nodes created with `up --image` have an ssh server. On other nodes, the shell is started
+    directly.
     """
     words = list(dropwhile(lambda word: word == "--", command or ()))
     argv = remote_access.shell_argv(open_selected_lab(context), node, words)
@@ -117,17 +118,18 @@ def access(
 def env(
     context: typer.Context,
     node: Annotated[
-        str | None, typer.Argument(metavar="[NODE]", help="Default: the first node.")
+        str | None,
+        typer.Argument(metavar="[NODE]", help="The node whose API to use. Default: the first."),
     ] = None,
     packer: Annotated[
-        bool, typer.Option("--packer", help="End PROXMOX_URL with /api2/json, for Packer.")
+        bool, typer.Option("--packer", help="Append /api2/json to PROXMOX_URL, for Packer.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Print the API's endpoints and a token as environment variables.
 
-    The lab needs an image with Proxmox VE. The names are those that Terraform's providers, Ansible
-    and Packer read. Use it as: eval "$(pmxcfs-lab env)"
+    The lab's image must contain Proxmox VE. The variables are those that Terraform's providers,
+    Ansible and Packer read. To set them in your shell, run: eval "$(pmxcfs-lab env)"
     """
     lab = open_selected_lab(context)
     name = lab.plan.node(node).name if node else lab.plan.names[0]

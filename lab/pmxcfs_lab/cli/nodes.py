@@ -64,7 +64,7 @@ def execute(
     """Run a command on a node.
 
     The command runs as root in this terminal, and pmxcfs-lab exits with its status. If the lab
-    cannot run it, as on an unknown node, the status is 125.
+    cannot run the command, for example because the node does not exist, the status is 125.
     """
     become(open_selected_lab(context), node, command)
 
@@ -77,7 +77,8 @@ def kill(
 ) -> None:
     """Kill a node's services with SIGKILL.
 
-    During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
+    During a disk stall, a killed daemon may not exit immediately. Until it does, `start` treats it
+    as running.
     """
     lab = open_selected_lab(context)
     lab.kill(node, services_named(service))
@@ -128,7 +129,9 @@ def wait(
     context: typer.Context,
     nodes: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NODE]...", parser=view.nodes_text, help="Default: all nodes."),
+        typer.Argument(
+            metavar="[NODE]...", parser=view.nodes_text, help="The nodes. Default: all."
+        ),
     ] = None,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
@@ -136,7 +139,7 @@ def wait(
     """Wait until nodes are in sync.
 
     Nodes are in sync when exactly these nodes form a quorate cluster, and /etc/pve is identical on
-    all of them. The command fails at once if the lab has partitioned them.
+    all of them. The command fails immediately if the lab has partitioned them.
     """
     lab = open_selected_lab(context)
     lab.wait(nodes or None, within_s=within)
@@ -151,7 +154,7 @@ def wait_for_quorum_loss(
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
 ) -> None:
-    """Wait until nodes have noticed that they have no quorum."""
+    """Wait until nodes have detected that they have lost quorum."""
     lab = open_selected_lab(context)
     lab.wait_for_quorum_loss(nodes, within_s=within)
     done(lab, as_json)
@@ -160,14 +163,17 @@ def wait_for_quorum_loss(
 def wait_for_log(
     context: typer.Context,
     node: NodesArgument,
-    text: Annotated[str, typer.Argument(metavar="TEXT", help="A part of the line.")],
-    regex: Annotated[bool, typer.Option("--regex", help="TEXT is a regular expression.")] = False,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="The text to search for.")],
+    regex: Annotated[
+        bool, typer.Option("--regex", help="Treat TEXT as a regular expression.")
+    ] = False,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
 ) -> None:
     """Wait until pmxcfs or corosync has logged a line, and print it.
 
-    Only lines since `up` or `reset` count. A second wait for the same text needs a newer line.
+    Only lines logged since `up` or `reset` are searched. A second wait for the same text only
+    matches a newer line.
     """
     lab = open_selected_lab(context)
     try:
@@ -202,7 +208,7 @@ def logs(
     ] = 40,
     as_json: AsJson = False,
 ) -> None:
-    """Show the end of a node's logs, and their paths."""
+    """Show the last lines and the paths of a node's logs."""
     found = {
         title: (path, path.read_text(errors="replace").splitlines()[-lines:])
         for title, path in open_selected_lab(context).logs(node).items()
@@ -226,7 +232,9 @@ def logs(
 def snapshot(
     context: typer.Context,
     node: NodeArgument,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The copy, on this host.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="The destination file on this host.")
+    ],
     as_json: AsJson = False,
 ) -> None:
     """Copy a node's database, for `recover` or `up --database`."""
@@ -239,15 +247,18 @@ def recover(
     node: NodesArgument,
     database: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Restore this copy. Default: copy the peers' tree."),
+        typer.Option(
+            metavar="FILE", help="Restore this database copy. Default: copy from the other nodes."
+        ),
     ] = None,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
 ) -> None:
     """Recover a node whose database is damaged or lost.
 
-    The old files are moved to /var/lib/pve-cluster/damaged. In a cluster the highest version wins,
-    so to roll back to a copy, name all nodes.
+    The old files are moved to /var/lib/pve-cluster/damaged. In a cluster, the database with the
+    highest version replaces the others. To roll back to an older copy, you must therefore specify
+    all nodes.
 
     \b
     Example:

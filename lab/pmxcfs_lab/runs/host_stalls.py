@@ -1,8 +1,8 @@
 """Measures the time that a frozen or overloaded host takes away from the lab.
 
 A probe thread alternates between a short sleep and about a millisecond of work. Whatever a round
-takes beyond that is *stalled* time, and the rest is *running* time. The probe does not depend on
-the daemons, so a daemon that hangs cannot excuse itself.
+takes beyond that is *stalled* time, and the rest is *running* time. The probe never waits for a
+daemon, so one that hangs cannot excuse itself.
 
 A stall explains a missed deadline if the deadline was met in running time.
 

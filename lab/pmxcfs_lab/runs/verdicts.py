@@ -58,7 +58,8 @@ def describe_stalls(stalls: Stalls, duration_s: float) -> str | None:
     """Return a sentence about the stalls of a run, or None if they sum to less than a second."""
     if stalls.measured_s < 1:
         return None
-    text = f"The host stalled the lab for {stalls.measured_s:.1f} s of {duration_s:.0f} s"
+    measured_for_s = max(duration_s, stalls.all[-1].ended_s)  # the nodes are stopped after the run
+    text = f"The host stalled the lab for {stalls.measured_s:.1f} s of {measured_for_s:.0f} s"
     if stalls.freezes:
         return f"{text}; the longest freeze lasted {stalls.longest_freeze_s:.1f} s."
     return f"{text}, in delays of less than a second."
