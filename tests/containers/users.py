@@ -9,6 +9,7 @@ from pathlib import Path
 from pmxcfs_lab.eventually import PATIENCE
 
 from tests.support.pages import typed
+from tests.support.repetition import require_conclusive
 
 SOCKET = Path("/var/run/docker.sock")
 UID = 54321
@@ -47,6 +48,7 @@ class User:
     def run(self, command):
         """Run a shell command that must succeed; return its output."""
         status, output = self.attempt(command)
+        require_conclusive(subprocess.CompletedProcess(command, status, output))
         assert status == 0, f"`{command}` failed:\n{output[-3000:]}"
         return output
 
