@@ -280,6 +280,9 @@ sim-selftest: setup ## plant bugs in the simulator, and show which check finds e
 run-selftest: setup ## plant a bug for each invariant of the lab's runs, and check that it is detected, in eight minutes
 	@$(SUITE)
 
+coverage: setup ## measure branch coverage, also in daemons and commands, and write an HTML report to build/coverage: ARGS='tests/fuse' (default: the tier quick)
+	@ci/coverage.sh $(ARGS)
+
 mutants: setup ## run mutation tests: each small change of the code must fail a test: MUTANTS=200 SEED=1 MODULES='pmxcfs/tree/*'
 	@nice ci/mutants.sh
 

@@ -23,6 +23,7 @@ pin lab pyproject.toml --extra lab dependencies/locked/lab.in --no-emit-package 
     --constraint dependencies/locked/build.txt
 pin uv dependencies/locked/uv.in
 pin site dependencies/locked/site.in --constraint dependencies/locked/development.txt
+pin coverage dependencies/locked/coverage.in
 pin mutants pyproject.toml --extra mutants --constraint dependencies/locked/development.txt
 # For make test-versions: each direct dependency at its declared minimum.
 pin lowest pyproject.toml --extra lab dependencies/locked/lowest.in --resolution lowest-direct

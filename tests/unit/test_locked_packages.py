@@ -11,7 +11,18 @@ from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
 LOCKED = ROOT / "dependencies/locked"
-FILES = ("build", "daemon", "development", "lab", "lowest", "mutants", "site", "tools", "uv")
+FILES = (
+    "build",
+    "coverage",
+    "daemon",
+    "development",
+    "lab",
+    "lowest",
+    "mutants",
+    "site",
+    "tools",
+    "uv",
+)
 
 _PINNED = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)", re.MULTILINE)
 
