@@ -29,6 +29,7 @@ from pmxcfs.tools.system.c_daemon import cluster_log, process
 from pmxcfs.tools.system.c_daemon.verbs import (
     FOOTNOTE,
     INSTEAD,
+    NO_DAEMON,
     NeedsOurDaemonError,
     require_our_daemon,
 )
@@ -153,7 +154,7 @@ def explain(
         facts = gather(run_dir, is_thorough=True)
     except UnreachableError as error:
         silence = no_answer.inspect_silence(error)
-        if silence.state or silence.is_forbidden:
+        if silence.state or silence.is_forbidden or _lacks_daemon(error):
             raise
         options = Options(host_name(), mountpoint=mountpoint, state_dir=state_dir, run_dir=run_dir)
         _explain_start(silence, options, as_json=as_json)
@@ -326,6 +327,10 @@ def _exit_disconnected() -> NoReturn:
     raise typer.Exit(EXIT_UNREACHABLE)
 
 
+def _lacks_daemon(error: UnreachableError) -> bool:
+    return error.run_dir == RUN_DIR and process.has_no_daemon()
+
+
 def _report_unreachable(advice: Advice) -> None:
     if "--json" in sys.argv[1:]:
         _print_json({"error": advice.as_json()})
@@ -343,7 +348,10 @@ def main() -> None:
         is_our_status = isinstance(end.__context__, typer.Exit)  # else 2 is click's usage error
         sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_our_status else end.code)
     except UnreachableError as error:
-        _report_unreachable(no_answer.silence_advice(no_answer.inspect_silence(error)))
+        if _lacks_daemon(error):
+            _report_unreachable(Advice("not-running", "pmxcfs is not running", (NO_DAEMON,)))
+        else:
+            _report_unreachable(no_answer.silence_advice(no_answer.inspect_silence(error)))
         sys.exit(EXIT_UNREACHABLE)
     except NeedsOurDaemonError as error:
         if "--json" in sys.argv[1:]:

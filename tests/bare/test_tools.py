@@ -79,7 +79,8 @@ def test_an_ordinary_user_runs_and_builds_the_tools_with_a_python_that_lacks_pip
     ((check, explain),) = typed(TOOLS, "Run the tools from a clone")
     offline = "export PIP_NO_INDEX=1 && cd pmxcfs"
     assert "sound" in host.run(as_user("ann", f"{offline} && {check}"), cwd="/")
-    assert "not running" in host.attempt(as_user("ann", f"{offline} && {explain}"), cwd="/")[1]
+    status, output = host.attempt(as_user("ann", f"{offline} && {explain}"), cwd="/")
+    assert (status, "no pmxcfs daemon is installed" in output) == (2, True), output
     host.run(as_user("ann", reads_a_database("/srv/pmxcfs/")), cwd="/")  # a read-only clone
 
     for release in ("bookworm", "trixie"):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs.conf.parser import settings_of
-from pmxcfs.conf.this_host import read_conf
+from pmxcfs.conf.this_host import text_in_use
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import COROSYNC_CONF, DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.tools.database.catalog import Archive, archives_in
@@ -67,7 +67,7 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
 
 def other_nodes_hint(state_dir: Path) -> str:
     """Return a further sentence for a cluster node without backups; empty for any other host."""
-    hosts = settings_of(read_conf(COROSYNC_CONF)).hosts
+    hosts = settings_of(text_in_use(COROSYNC_CONF)).hosts
     others = sorted({each.name for each in hosts if each.name} - {host_name()})
     if not others:
         return ""

@@ -223,7 +223,12 @@ def _check_log(found: Examination, database: Path, *, is_complete: bool) -> None
             )
             found.add_problem(ProblemKind.FOREIGN_LOG, sentence, Severity.WARNING)
     # Until its first checkpoint, a new node's data is all in the WAL. A copy without it is empty.
-    if len(found.tree) <= 1 and not (is_complete or found.problems or log.exists()):
+    if len(found.tree) > 1 or is_complete or found.problems or log.exists():
+        return
+    if found.tree.root.version > 1:  # the file itself has recorded changes, so it is not that case
+        sentence = "the database contains no files: all of them had been deleted"
+        found.add_problem(ProblemKind.NO_LOG, sentence, Severity.WARNING)
+    else:
         sentence = (
             "the database contains no files: was config.db copied without its config.db-wal? "
             "Copy both, or use pmxcfs-db snapshot"

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import sys
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -32,6 +33,12 @@ def is_in_use(run_dir: Path = RUN_DIR) -> bool:
         if b"python" in first_line:  # our launcher, while these tools may come from pipx
             return False
     return find_spec("pmxcfs.daemon") is None  # as in pmxcfs-tools
+
+
+def has_no_daemon() -> bool:
+    """Whether this machine has neither daemon, nor the files of one, as on a laptop."""
+    places = (Path(sys.executable).with_name("pmxcfs"), "/usr/bin/pmxcfs", STATE_DIR, RUN_DIR)
+    return not shutil.which("pmxcfs") and not any(map(os.path.lexists, places))
 
 
 def has_started(pid: int) -> bool:

@@ -31,6 +31,11 @@ INSTEAD: Final = {
 
 FOOTNOTE: Final = "Needs the daemon of the package pmxcfs, not Proxmox's C daemon."
 
+NO_DAEMON: Final = (
+    "no pmxcfs daemon is installed on this machine. Run this command on the Proxmox VE host, or "
+    "install the Debian package pmxcfs. To read a config.db or a backup here, use pmxcfs-db"
+)
+
 _QUERIES: Final = ("watch", "metrics", "list-values", "debug")
 
 
@@ -40,10 +45,10 @@ class NeedsOurDaemonError(Exception):
     def __init__(self, verb: str, paths: Sequence[str]) -> None:
         self.is_query = verb in _QUERIES
         instead = INSTEAD[verb].replace("PATH", shlex.join(paths or ["PATH"]))
-        super().__init__(
-            f"{verb} needs the daemon of the package pmxcfs, and this node has Proxmox's C daemon. "
-            f"Instead, {instead}"
-        )
+        situation = f"this node has Proxmox's C daemon. Instead, {instead}"
+        if process.has_no_daemon():
+            situation = NO_DAEMON
+        super().__init__(f"{verb} needs the daemon of the package pmxcfs, and {situation}")
 
 
 def require_our_daemon(

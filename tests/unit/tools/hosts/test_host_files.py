@@ -211,6 +211,13 @@ def test_the_backup_of_an_empty_tree_is_sound_with_a_warning(back_up, database, 
     assert "/etc/pve was empty when it was made" in result.out
 
 
+def test_a_snapshot_of_an_emptied_tree_is_sound_with_a_warning(database, run, tmp_path):
+    subprocess.run(["sqlite3", database, "DELETE FROM tree WHERE inode != 0"], check=True)
+    assert run("snapshot", database, tmp_path / "copy.db").status == 0
+    result = run("check", tmp_path / "copy.db")
+    assert (result.status, "contains no files" in result.out) == (0, True)
+
+
 def test_a_node_without_backups_names_the_other_nodes(back_up, root, tmp_path, monkeypatch):
     nodes = "".join(f"node {{\nname: {name}\n}}\n" for name in (host_name(), "pve2", "pve3"))
     (tmp_path / "corosync.conf").write_text(f"nodelist {{\n{nodes}}}\n")
