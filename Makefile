@@ -4,6 +4,10 @@
 # It keeps to POSIX sh and GNU make 3.81, for hosts that only have a container engine.
 
 SHELL := $(or $(wildcard /bin/bash),/bin/sh)
+# After `sudo make` in a user's checkout, the generated files must belong to that user.
+ifeq ($(MAKELEVEL) $(shell [ -O . ] || id -u),0 0)
+SHELL := $(or $(wildcard dependencies/ownership.sh),$(SHELL))
+endif
 .DEFAULT_GOAL := help
 MAKEFLAGS += --no-print-directory
 .NOTPARALLEL:
@@ -68,9 +72,8 @@ test: ## run a selection of tests from all levels, including a mount and a clust
 check: setup ## run ruff, mypy --strict, shellcheck and the import layer check, in about a minute
 	@ci/check.sh
 
-format: setup ## format the code
-	@$(BIN)/ruff format .
-	@$(BIN)/ruff check --fix .
+format: ## format the code
+	@ci/format.sh
 
 deb: ## build the Debian packages pmxcfs and pmxcfs-tools of the last commit in build/deb, in five minutes: RELEASE=bookworm or trixie (default: this machine's)
 	@packaging/build-deb.sh $(RELEASE)
@@ -140,9 +143,10 @@ manual: setup ## build manual pages and completions of all commands in build/man
 site: ## build the manual as a site with search, in build/site. A dead link fails it
 	@packaging/site/build.sh build/site --strict && echo 'Open $(CURDIR)/build/site/index.html'
 
-reference: setup ## generate the pages of docs/reference, and the schema of lab files, from the code
+reference: setup ## generate the pages of docs/reference, the schema of lab files and lab/arguments.txt from the code
 	@PMXCFS_LAB_PATIENCE=1 PYTHONPATH=packaging $(BIN)/python -m reference
 	@PMXCFS_LAB_PATIENCE=1 $(BIN)/pmxcfs-lab schema >lab/lab-file.schema.json
+	@$(BIN)/python -m pmxcfs_lab.cli.argument_rules >lab/arguments.txt
 
 pictures: setup ## remake the manual's pictures of a terminal and of a report, from real labs: ARGS=explain or report
 	@$(BROWSER) && $(BIN)/python -m tests.site.pictures $(ARGS)
@@ -215,8 +219,13 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 container-test: setup ## test the lab in a container: its image, the launcher, jobs for CI, Testcontainers and Podman
 	@$(SUITE)
 
-test-guest: setup ## run in a nested kernel what the last make test has left out for lack of privileges
+readme-test: setup ## type the README as each kind of user: root, with sudo, in the group docker, in a dev container: RELEASE=trixie ARGS='-k dev_container'
 	@$(SUITE)
+
+test-nested: setup ## run in a nested kernel what the last make test has skipped for lack of privileges
+	@$(SUITE)
+
+test-guest: test-nested ## the same as test-nested
 
 test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in about an hour; the first run also compiles ZFS: PARTS='reset pools space storage model'
 	@ci/zfs.sh

@@ -1,3 +1,4 @@
 #!/bin/sh
-# kernels.sh KERNEL COMMAND...: run a command under one of Debian's kernels. The script below documents the kernels.
-exec "$(dirname "$0")/../lab/pmxcfs_lab/nested_kernel/boot.sh" "$@"
+# kernels.sh KERNEL COMMAND...: run a command in this checkout under one of Debian's kernels. boot.sh documents them.
+cd "$(dirname "$0")/.." || exit
+KERNEL_CACHE=$PWD/build/kernels KERNEL_INSTALLER=$PWD/dependencies/apt-install.sh exec lab/pmxcfs_lab/nested_kernel/boot.sh "$@"

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-from release_suites import EMULATED, PATIENCE, STAGES, SUITES
+from suites import EMULATED, PATIENCE, STAGES, SUITES
 
 RESULTS = Path("build/release-check")
 

@@ -10,6 +10,7 @@ readonly ARGUMENTS=("${@:2}") UP_TO_CI=('--tier=quick,ci' -m 'not machines')
 readonly SLOWEST=(${CI:+--durations=25 --durations-min=1})
 readonly WITHOUT_LAB=(tests/{unit,property,golden,sim,fuse,cluster})
 needs=('--require=root,namespaces,fuse,corosync,rrdcached')
+wrapper=()
 
 has_arguments() { [ ${#ARGUMENTS[@]} != 0 ]; }
 
@@ -45,11 +46,20 @@ want_bare_machines() { dependencies/apt-install.sh --packages mmdebstrap debian-
 suite_test() {
     local tiers=(--tier=quick)
     if has_arguments; then tiers=("${UP_TO_CI[@]}"); fi
-    in_parallel 3 loadgroup "$BIN/pytest" "${tiers[@]}" "${WITHOUT_LAB[@]}" tests/e2e
+    in_parallel 3 loadgroup "${wrapper[@]}" "$BIN/pytest" "${tiers[@]}" "${WITHOUT_LAB[@]}" tests/e2e
 }
 
 suite_test-unprivileged() {
     needs=('--require=corosync,rrdcached' -rfE --left-out=build/left-out.txt)
+    # In a user namespace, the tests that only give files to other users can run. Without SYS_ADMIN, no others try.
+    local as_root=(unshare --map-root-user --map-auto setpriv '--bounding-set=-sys_admin')
+    if [ "$(id -u)" != 0 ] && unshare --user true 2>/dev/null && "${as_root[@]}" true 2>/dev/null; then
+        # pytest's own folder for root may exist, and belong to the real one.
+        PYTEST_DEBUG_TEMPROOT=$(mktemp -d)
+        export PYTEST_DEBUG_TEMPROOT
+        trap 'unshare --map-root-user --map-auto rm -rf --one-file-system "$PYTEST_DEBUG_TEMPROOT"' EXIT
+        wrapper=("${as_root[@]}")
+    fi
     suite_test
 }
 
@@ -144,10 +154,15 @@ suite_container-test() {
     pytest_with_engine root,fuse -v tests/containers
 }
 
+suite_readme-test() {
+    want_bare_machines
+    pytest_with_engine root,fuse -v tests/containers/test_readme.py
+}
+
 # What `make test` has left out for lack of privileges.
-suite_test-guest() {
+suite_test-nested() {
     local files kernel=uml-newest
-    [ -s build/left-out.txt ] || { echo 'make test-guest: run `make test` first. It has left out no tests so far.' >&2; exit 2; }
+    [ -s build/left-out.txt ] || { echo 'make test-nested: run `make test` first. It has left out no tests so far.' >&2; exit 2; }
     ci/kernels.sh $kernel --prepare || kernel=uml-6.12
     mapfile -t files < <(cut -d: -f1 build/left-out.txt | sort -u)
     # The tests mount overlays, whose upper layers cannot be on the nested kernel's own overlay.

@@ -21,7 +21,7 @@ else
 fi
 [ ${#missing[@]} != 0 ] || exit 0
 command -v apt-get >/dev/null || fail "install this system's equivalent of these Debian packages: ${missing[*]}"
-[ "$(id -u)" = 0 ] || fail "packages are missing: run \`sudo apt-get install --no-install-recommends ${missing[*]}\`"
+[ "$(id -u)" = 0 ] || fail "packages are missing: run \`sudo apt-get update && sudo apt-get install -y --no-install-recommends ${missing[*]}\`"
 say "installing ${missing[*]}"
 mkdir -p build
 {

@@ -1,5 +1,7 @@
 #!/bin/sh
-# apt-list.sh wanted|missing lab|nested-kernel|all: print the Debian packages that dependencies/setup.sh installs for that purpose.
+# apt-list.sh wanted|missing PURPOSE...: print the Debian packages that dependencies/setup.sh installs for these purposes.
+#
+# A purpose is lab, nested-kernel or all.
 set -eu
 cd "$(dirname "$0")"
 
@@ -7,21 +9,22 @@ listed() { sed -e "$1" -e 's/#.*//' -e 's/[[:space:]]//g' -e '/^$/d' apt-package
 
 # What pmxcfs_lab/nested_kernel/boot.sh needs for the nested kernel that is tried first.
 for_nested_kernel() {
-    printf '%s\n' debian-archive-keyring kmod
-    command -v busybox >/dev/null || echo busybox-static
-    case $(uname -m) in x86_64) echo patchelf ;; aarch64) echo qemu-system-arm ;; esac
+    if [ "$(uname -m)" = x86_64 ]; then kernel=uml-newest; else kernel=6.12; fi
+    ../lab/pmxcfs_lab/nested_kernel/boot.sh $kernel --packages 2>/dev/null || true  # it only knows Debian
 }
 
 wanted() {
-    if [ "$1" = all ]; then listed ''; else listed '/^# ---/,$d'; fi
-    [ "$1" != nested-kernel ] || for_nested_kernel
+    for purpose do
+        if [ "$purpose" = all ]; then listed ''; else listed '/^# ---/,$d'; fi
+        [ "$purpose" != nested-kernel ] || for_nested_kernel
+    done
 }
 
 missing() {
-    packages=$(wanted "$1")
+    packages=$(wanted "$@")
     # shellcheck disable=SC2086  # one argument per package
     installed=$(dpkg-query -W -f='${db:Status-Status} ${Package}\n' $packages 2>/dev/null | sed -n 's/^installed //p')
     echo "$packages" | grep -vxF "$installed" | sort -u
 }
 
-"$1" "$2"
+"$@"

@@ -88,7 +88,7 @@ install_packages() {
     command -v apt-get >/dev/null ||
         fail "there is no apt-get: install this system's equivalent of these Debian packages, and run make with SKIP_APT=1:" "$(missing_packages | tr '\n' ' ')" "$OR_CONTAINER"
     is_root || fail "these Debian packages are missing and only root can install them:" \
-        "sudo apt-get update && sudo apt-get install --no-install-recommends uidmap $(missing_packages | tr '\n' ' ')" "$OR_CONTAINER"
+        "sudo apt-get update && sudo apt-get install -y --no-install-recommends $(missing_packages | tr '\n' ' ')" "$OR_CONTAINER"
     # Prevent the new packages from starting their services on the host.
     grep -x -e corosync -e corosync-qdevice -e corosync-qnetd -e rrdcached <<<"$missing" >>"$SERVICES_TO_DISABLE"
     if [ -z "${updated:-}" ]; then
@@ -293,7 +293,10 @@ main() {
     choose_python
     lab/fuse-device.sh || true  # for the tests and labs that follow. The setup itself needs no privilege.
     if is_done; then return 0; fi
-    mkdir -p "$ROOT/build/log" || fail "cannot write $ROOT/build"
+    dependencies/ownership.sh check || exit
+    trap 'dependencies/ownership.sh restore' EXIT
+    # A later `sudo ./pmxcfs-lab` must not be the one that creates these.
+    mkdir -p "$ROOT"/build/{log,runs,evidence} || fail "cannot write $ROOT/build"
     take_lock
     if is_done; then return 0; fi
     trap stop INT TERM

@@ -4,41 +4,48 @@
 # This keeps to POSIX sh, for hosts that only have a container engine.
 set -eu
 cd "$(dirname "$0")/.."
+CHECKOUT=$PWD
+. lab/arguments.sh
 
 is_on() { [ "$1" = 1 ] || [ "$1" = on ]; }
 lab() { ./pmxcfs-lab --lab "${LAB-lab}" "$@"; }
-fail() { echo "$1" >&2; exit 1; }
 
 # Runs before the setup, so that a mistake is reported at once.
 provider() {
-    case ${PROVIDER:-} in
-    '') ;;
-    vagrant) command -v vagrant >/dev/null || fail 'Vagrant is not installed: see docs/vagrant.md.' ;;
-    *) grep -rqE "^    name(: .*)? = \"$PROVIDER\"" lab/pmxcfs_lab/providers ||
-        fail "There is no provider \"$PROVIDER\": docs/lab.md lists the providers, and docs/containers.md explains Podman." ;;
-    esac
+    parse --lab "${LAB-lab}" ${PROVIDER:+--provider "$PROVIDER"} up
+    refuse_bad_arguments host
+    [ "${PROVIDER:-}" != vagrant ] || command -v vagrant >/dev/null || fail 'Vagrant is not installed: see docs/vagrant.md.'
 }
 
+find_place() { place=$(lab/where.sh lab) && place=${place%% *}; }
+
+install() { case $place in host) dependencies/setup.sh lab ;; nested-kernel) dependencies/setup.sh nested-kernel ;; esac }
+
 setup() {
-    place=$(lab/where.sh lab)
-    case $place in host) dependencies/setup.sh lab ;; nested-kernel*) dependencies/setup.sh nested-kernel ;; esac
+    find_place
+    install
 }
 
 up() {
     qdevice=
     if is_on "${QDEVICE:-}"; then qdevice=--qdevice; fi
-    setup
-    case $place in
-    host) lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice" ;;
-    nested-kernel*) if [ -n "$qdevice" ] || grep -qs qdevice "${FILE:-}"; then dependencies/setup.sh; fi ;;
-    esac
     [ -n "${FILE:-}${NODES:-}" ] || set -- --nodes 3
     if is_on "${CRYPTO:-}"; then set -- "$@" --crypto; fi
     if is_on "${SWITCH:-}"; then set -- "$@" --switch; fi
     if is_on "${DISK:-}"; then set -- "$@" --disk; fi
     if is_on "${FOLDERS:-}"; then set -- "$@" --folders; fi
-    lab up "$@" $qdevice ${FILE:+"--file=$FILE"} ${NODES:+"--nodes=$NODES"} ${TOKEN:+"--token=$TOKEN"} \
+    set -- "$@" $qdevice ${FILE:+"--file=$FILE"} ${NODES:+"--nodes=$NODES"} ${TOKEN:+"--token=$TOKEN"} \
         ${LINKS:+"--links=$LINKS"} ${IMAGE:+"--image=$IMAGE"}
+    parse up "$@"
+    refuse_bad_arguments host
+    find_place
+    refuse_bad_arguments "$place"
+    install
+    case $place in
+    host) lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice" ;;
+    nested-kernel) if [ -n "$qdevice" ] || grep -qs qdevice "${FILE:-}"; then dependencies/setup.sh; fi ;;
+    esac
+    lab up "$@"
 }
 
 down() {

@@ -1,6 +1,7 @@
 #!/bin/sh
-# where.sh lab | tests: print where these run: "host", or "container" or "nested-kernel" and the reason. Nothing else decides that.
+# where.sh lab | tests: print where these run. Nothing else decides that.
 #
+# The output is "host", or else "container" or "nested-kernel" with the reason, followed by lines that say what would be faster.
 # A lab stays where it is. Otherwise the first place that works is taken. PMXCFS_LAB_PLACE overrides this.
 # If none can work, this says what to do, and fails.
 set -u
@@ -10,7 +11,12 @@ cd "$CHECKOUT" || exit
 readonly WHAT="$1" CAP_NET_ADMIN=12
 PATH=$PATH:/usr/sbin:/sbin
 
-choose() { echo "$*"; exit 0; }
+# choose PLACE [REASON [ADVICE]]
+choose() {
+    printf '%s\n' "$1${2:+ $2}" ${3:+"$3"}
+    exit 0
+}
+
 fail() { say "pmxcfs-lab: $1"; shift; [ $# = 0 ] || say "$@"; exit 1; }
 is_root() { [ "$(id -u)" = 0 ]; }
 is_debian() { grep -qx ID=debian /etc/os-release 2>/dev/null; }
@@ -48,43 +54,89 @@ can_create_networks() {
     fi
 }
 
+is_container() { [ -e /.dockerenv ] || [ -e /run/.containerenv ] || [ -n "${KUBERNETES_SERVICE_HOST:-}" ]; }
+
+# An obstacle is a word. Only `reason` and `remedy` turn it into text.
+
 # Print why this kernel will not do.
 kernel_obstacle() {
-    if [ "$WHAT" = tests ] && ! is_root; then echo 'You are not root'
-    elif ! as_node true >/dev/null; then echo 'You may not create namespaces'
-    elif ! can_create_networks; then echo 'You may not create networks'
-    elif ! lab/fuse-device.sh; then echo 'You may not open /dev/fuse'
-    elif [ "$WHAT" = tests ] && as_node pivot_root '' '' | grep -q 'not permitted'; then echo 'You may not call pivot_root'
+    if [ "$WHAT" = tests ] && ! is_root; then echo not-root
+    elif ! as_node true >/dev/null; then echo no-namespaces
+    elif ! can_create_networks; then echo no-networks
+    elif ! lab/fuse-device.sh; then echo no-fuse
+    elif [ "$WHAT" = tests ] && as_node pivot_root '' '' | grep -q 'not permitted'; then echo no-pivot-root
     fi
 }
 
 # setup_obstacle lab | nested-kernel | all: print why dependencies/setup.sh cannot do that here.
 setup_obstacle() {
-    if [ "$(uname -s)" != Linux ]; then echo 'This is not Linux'
-    elif [ "$1" = nested-kernel ] && ! has apt-get; then echo 'This is not Debian'
+    if [ "$(uname -s)" != Linux ]; then echo not-linux
+    elif [ "$1" = nested-kernel ] && ! has apt-get; then echo not-debian
     elif [ "$1" != all ] && is_set_up; then return
-    elif python_is_too_old; then echo 'Python is older than 3.11'
-    elif ! has apt-get && [ -z "${SKIP_APT:-}" ]; then echo 'This is not Debian'
-    elif [ ! -w . ]; then echo 'You may not write to this checkout'
-    elif ! is_root && lacks_packages "$1"; then echo 'You are not root, and packages are missing'
+    elif python_is_too_old; then echo old-python
+    elif ! has apt-get && [ -z "${SKIP_APT:-}" ]; then echo not-debian
+    elif [ ! -w . ]; then echo read-only
+    elif ! is_root && lacks_packages "$1"; then echo no-packages
     fi
 }
 
-# way_on OBSTACLE lab | nested-kernel | all
-way_on() {
+reason() {
     case $1 in
-    *'packages are missing')
-        echo 'Install them, and try again:'
-        echo "    sudo apt-get update && sudo apt-get install -y --no-install-recommends uidmap $(dependencies/apt-list.sh missing "$2" | xargs)" ;;
-    *checkout) echo 'Clone it into a folder of yours, and try again there.' ;;
-    Python*) echo 'Name a newer one, as in PYTHON=python3.12, or use an image of Debian 12 or 13, or start Docker or Podman.' ;;
-    *Linux) echo 'Install and start Docker or Podman.' ;;
-    *) echo 'Install and start Docker or Podman. In a container, use an image of Debian 12 or 13 instead.' ;;
+    not-root) echo 'You are not root' ;;
+    no-namespaces) echo 'You may not create namespaces' ;;
+    no-networks) echo 'You may not create networks' ;;
+    no-fuse) echo 'You may not open /dev/fuse' ;;
+    no-pivot-root) echo 'You may not call pivot_root' ;;
+    not-linux) echo 'This is not Linux' ;;
+    not-debian) echo 'This is not Debian' ;;
+    old-python) echo 'Python is older than 3.11' ;;
+    read-only) echo 'You may not write to this checkout' ;;
+    no-packages) echo 'You are not root, and packages are missing' ;;
     esac
 }
 
+# remedy OBSTACLE PURPOSE...: print how to overcome it on this host. The purposes are those of dependencies/apt-list.sh.
+remedy() {
+    case $1 in
+    no-packages)
+        shift
+        echo 'Install them, and try again:'
+        echo "    sudo apt-get update && sudo apt-get install -y --no-install-recommends $(dependencies/apt-list.sh missing "$@" | xargs)" ;;
+    read-only) echo 'Clone it into a folder of yours, and try again there.' ;;
+    old-python) echo 'Name a newer one, as in PYTHON=python3.12, or use an image of Debian 12 or 13, or start Docker or Podman.' ;;
+    not-linux) echo 'Install and start Docker or Podman.' ;;
+    not-debian) echo 'Install and start Docker or Podman. In a container, use an image of Debian 12 or 13 instead.' ;;
+    *)
+        if is_container; then echo 'Start this container with `--privileged`, and run the command as root.'
+        elif is_root; then echo 'Use a kernel that allows namespaces, bridges and FUSE.'
+        elif [ "$WHAT" = tests ]; then echo 'Run `sudo make test`.'
+        elif [ "$1" = no-fuse ]; then echo 'Run `sudo chmod 666 /dev/fuse`, or run the command with sudo.'
+        else echo 'Run the command with sudo, or allow user namespaces: see "Without root" in docs/lab.md.'
+        fi ;;
+    esac
+}
+
+# Print how to get a container engine that answers.
+engine_remedy() {
+    socket=${DOCKER_HOST:-/var/run/docker.sock}
+    socket=${socket#unix://}
+    if [ -n "${PMXCFS_LAB_CONTAINER:-}" ]; then
+        return
+    elif ! has "${CONTAINER_ENGINE:-docker}" && ! has podman; then
+        is_container || echo 'Or install Docker or Podman.'
+    elif [ -S "$socket" ] && [ ! -w "$socket" ]; then
+        group=$(ls -ldL "$socket" | awk '{ print $4 }')
+        case $group in
+        root | [0-9]*) echo "Or ask for the right to use $socket, which belongs to the group $group." ;;
+        *) echo "Or join the group $group, and log in again: sudo usermod -aG $group $(id -un)" ;;
+        esac
+    else
+        echo 'Or start Docker or Podman.'
+    fi
+}
+
 engine_answers() {
-    refusal='PMXCFS_LAB_CONTAINER forbids it'
+    refusal='it is ruled out by PMXCFS_LAB_CONTAINER, or its container did not start'
     [ -z "${PMXCFS_LAB_CONTAINER:-}" ] && find_engine 2>/dev/null
 }
 
@@ -102,25 +154,35 @@ if [ "$WHAT" = lab ]; then
     # The other providers need no namespaces, and their labs are later used without naming the provider.
     if [ "${PROVIDER:-namespaces}" != namespaces ]; then
         [ -n "$obstacle" ] || choose host
-        case $obstacle in *'packages are missing' | *checkout) advice=$(way_on "$obstacle" lab) ;; *) advice='See docs/containers.md.' ;; esac
-        fail "The provider $PROVIDER needs the lab's programs on this host. $obstacle." "$advice" \
+        case $obstacle in no-packages | read-only) advice=$(remedy "$obstacle" lab) ;; *) advice='See docs/containers.md.' ;; esac
+        fail "The provider $PROVIDER needs the lab's programs on this host. $(reason "$obstacle")." "$advice" \
             'Without PROVIDER, or with `docker compose up` in lab/, an engine is enough.'
     fi
     if nested_kernel_is_running; then choose nested-kernel 'Another lab is there'; fi
     if [ -z "$obstacle" ] && has_native_labs; then choose host; fi
 fi
 
-[ "$WHAT" = lab ] || is_root || obstacle='You are not root'
+[ "$WHAT" = lab ] || is_root || obstacle=not-root
 obstacle=${obstacle:-$(kernel_obstacle)}
 if [ -z "$obstacle" ]; then
     # On other systems than Debian, nothing is installed if an engine will do.
     if is_set_up || is_debian || ! lacks_packages lab || ! engine_answers; then choose host; fi
-    choose container 'This is not Debian'
+    choose container "$(reason not-debian)" 'To install the packages on this host instead, set PMXCFS_LAB_PLACE=host.'
 fi
-if engine_answers; then choose container "$obstacle"; fi
+if engine_answers; then
+    case $obstacle in
+    no-packages) choose container "$(reason "$obstacle")" 'It starts faster on this host: `make setup` names the packages.' ;;
+    no-* | not-root) choose container "$(reason "$obstacle")" "It starts faster on this host. $(remedy "$obstacle")" ;;
+    *) choose container "$(reason "$obstacle")" ;;
+    esac
+fi
 
+no_engine="No container engine answers: $(printf '%s\n' "${refusal%.}" | tail -n 1)."
 if [ "$WHAT" = lab ]; then needs=nested-kernel; else needs=all; fi
 last_obstacle=$(setup_obstacle $needs)
-[ -n "$last_obstacle" ] || choose nested-kernel "$obstacle, and no container engine will do"
-if [ "$WHAT" = lab ] && is_set_up; then choose host; fi  # the lab itself names the privilege that it lacks
-fail "$last_obstacle. No container engine answers either: ${refusal%.}." "$(way_on "$last_obstacle" $needs)"
+if [ -z "$last_obstacle" ]; then
+    if [ "$WHAT" = lab ]; then goal='For a lab that is several times as fast'; else goal='To run all tests'; fi
+    choose nested-kernel "$(reason "$obstacle")" "$(echo "$no_engine"; echo "$goal:"; { remedy "$obstacle"; engine_remedy; } | sed 's/^/  /')"
+fi
+if [ "$WHAT" = lab ] && is_set_up; then choose host; fi  # the lab itself names what it lacks
+fail "$(reason "$last_obstacle"). $no_engine" "$(remedy "$last_obstacle" $needs nested-kernel; engine_remedy)"

@@ -3,6 +3,13 @@
 
 say() { printf '%s\n' "$@" >&2; }
 has() { command -v "$1" >/dev/null 2>&1; }
+
+# announce WHAT: say once why this place was chosen. REASON is from lab/where.sh: the reason, and then lines of advice.
+announce() {
+    [ -n "${is_announced:-}" ] || printf '%s\n' "$REASON" | sed "1s|\$|, so $1.|" >&2
+    is_announced=yes
+}
+
 has_image() { "$ENGINE" image inspect "$1" >/dev/null 2>&1; }
 
 # An engine on an unreachable host may keep its client waiting for minutes.
@@ -59,7 +66,7 @@ nested_kernel_is_running() {
 session() (
     action=$1 wrapper=
     shift
-    become_exec "$NAME" lab-session "$action" "$id" "$@"
+    become_exec "$NAME" "${SESSION_PROGRAM:-lab-session}" "$action" "$id" "$@"
 )
 
 # pack ARGUMENT...: write a tar archive without the metadata files of macOS.

@@ -6,41 +6,12 @@
 set -eu
 CHECKOUT=$(cd "$(dirname "$0")/../.." && pwd -P)
 . "$CHECKOUT/lab/container/engine.sh"
+. "$CHECKOUT/lab/arguments.sh"
 HERE=$(pwd -P)
 DETACHED=$(command -v setsid || true)  # Ctrl-C would end the engine's client, and with it the command's last output
 # shellcheck disable=SC2034  # the places use it
 readonly CHECKOUT HERE DETACHED PLACE="$1" REASON="$2"
 shift 2
-
-# Exit as pmxcfs-lab does after a failure of its own.
-# shellcheck disable=SC2120  # the places pass a message and a hint
-fail() {
-    [ $# = 0 ] || say "pmxcfs-lab: $1"
-    [ $# -lt 2 ] || say "$2"
-    case $verb in exec | with) exit 125 ;; ssh) exit 255 ;; esac
-    [ -z "$wants_json" ] ||
-        echo '{"error": {"message": "The container or nested kernel of the lab has failed.", "hint": "See standard error.", "line": null, "exit_status": 1}}'
-    exit 1
-}
-
-# Set verb, wants_help, and for `with` the number of arguments that precede its command.
-parse() {
-    verb='' own_count='' wants_json='' wants_help='' count=0 is_value=''
-    case " $* " in *' --json '*) wants_json=yes ;; esac
-    for word do
-        case $is_value:$verb:$word in
-        yes:*) is_value= ;;
-        ::--lab | ::--provider | :with:-[fn] | :with:--file | :with:--nodes | :with:--image | :with:--evidence) is_value=yes ;;
-        :*:-h | :*:--help) wants_help=yes; return ;;
-        :with:--) [ $# = $((count + 1)) ] || own_count=$((count + 1)); return ;;
-        ::-* | :with:-*) ;;
-        ::*) verb=$word ;;
-        :with:*) own_count=$count; return ;;
-        *) return ;;
-        esac
-        count=$((count + 1))
-    done
-}
 
 # Start a process that closes the session when descriptor 7 closes, even if this script is killed.
 guard_session() {
@@ -65,7 +36,7 @@ become_client() {
     [ "$options" != '-i -t' ] || wrapper=
     # shellcheck disable=SC2046,SC2086  # several options
     become_exec $options $(environment) -e "PMXCFS_LAB_VERB=$verb" -e "PMXCFS_LAB_CHECKOUT=$CHECKOUT" "$NAME" \
-        lab-session run "$id" "$inside" pmxcfs-lab "$@" 7>&-
+        "${SESSION_PROGRAM:-lab-session}" run "$id" "$inside" pmxcfs-lab "$@" 7>&-
 }
 
 # `docker exec` passes on no signals.
@@ -123,12 +94,11 @@ run_with() {
 
 parse "$@"
 if [ "$PLACE" = nowhere ]; then  # lab/where.sh has said why
+    refuse_bad_arguments nowhere
     [ -n "$wants_help" ] || fail
     echo "Until then, the help of all commands is in $CHECKOUT/docs/reference/pmxcfs-lab.md."
     exit 0
 fi
-# shellcheck disable=SC2034  # the places use it
-case $wants_help:$verb in :up | :with | :run | :replay) starts_lab=yes ;; *) starts_lab= ;; esac
 # shellcheck source=/dev/null
 . "$CHECKOUT/lab/$PLACE/place.sh"
 prepare_place "$@"

@@ -10,7 +10,9 @@ close_session() { [ "$(session close)" != idle ] || "$CONTAINER_ENGINE" rm -f "$
 
 prepare_place() {
     find_engine && return
-    case $REASON in *' is set') say "Or unset ${REASON%% *}, so that the lab looks for another place." ;; esac
+    for variable in ${PMXCFS_LAB_PLACE:+PMXCFS_LAB_PLACE} ${PMXCFS_LAB_CONTAINER:+PMXCFS_LAB_CONTAINER}; do
+        say "Or unset $variable, so that the lab looks for another place."
+    done
     fail
 }
 
@@ -37,7 +39,8 @@ engine_sees() (
 
 # Set refusal if the engine cannot do it.
 start_container() {
-    [ -z "$starts_lab" ] || say "$REASON, so the lab runs in the $ENGINE container $NAME."
+    refuse_bad_arguments container
+    [ -z "$starts_lab" ] || announce "the lab runs in the $ENGINE container $NAME"
     image=${PMXCFS_LAB_CONTAINER_IMAGE:-$("$CHECKOUT/lab/build-image.sh" lab)} || { refusal='its image could not be built.'; return 0; }
     # shellcheck disable=SC2046  # several options
     set -- --detach --rm --name "$NAME" --no-healthcheck --env "PMXCFS_LAB_OWNER=$(id -u):$(id -g)" $(privileges "$image")

@@ -4,7 +4,8 @@ set -eu
 cd "$(dirname "$0")/../.."
 . lab/container/engine.sh
 find_engine
-say "$1, so the tests run in a $ENGINE container."
+REASON=$1
+announce "the tests run in a $ENGINE container"
 shift
 image=$(lab/build-image.sh tests)
 terminal=

@@ -31,7 +31,8 @@ def user(image, name):
     with tempfile.TemporaryDirectory(dir="/var/tmp") as top:
         home = Path(top)
         shutil.copytree(REPOSITORY / "lab/container", home / "clone/lab/container")
-        shutil.copy(REPOSITORY / "lab/where.sh", home / "clone/lab")
+        for file in ("where.sh", "arguments.sh", "arguments.txt"):
+            shutil.copy(REPOSITORY / "lab" / file, home / "clone/lab")
         shutil.copy(REPOSITORY / "pmxcfs-lab", home / "clone")
         (home / "bin").mkdir()
         (home / "bin/pmxcfs-lab").symlink_to("../clone/pmxcfs-lab")
@@ -44,11 +45,11 @@ def user(image, name):
 def boot(request, tmp_path):
     """Return a function that boots a machine with git, make, and an ordinary user."""
 
-    def boot(**options):
+    def boot(release="bookworm", **options):
         log = CACHE / "log" / f"{request.node.name}.log"
         log.parent.mkdir(parents=True, exist_ok=True)
         log.write_text("")
-        machine = Machine("bookworm", tmp_path / "disk", log, **options)
+        machine = Machine(release, tmp_path / "disk", log, **options)
         request.addfinalizer(machine.remove)
         machine.until("systemctl is-system-running --wait | grep -e running -e degraded")
         machine.run(f"useradd -m user && cp -r {CLONE} /srv/origin && chown -R user: /srv/origin")
@@ -58,9 +59,15 @@ def boot(request, tmp_path):
 
 
 @pytest.fixture
-def docker_user(boot, image, name):
+def release():
+    """The release of Debian. A test's own parameter replaces it."""
+    return "bookworm"
+
+
+@pytest.fixture
+def docker_user(boot, release, image, name):
     """A member of the group docker on such a machine. The engine has another file system."""
-    machine = boot(engine=SOCKET)
+    machine = boot(release, engine=SOCKET)
     shutil.copy(shutil.which("docker"), machine.path("/usr/bin"))
     machine.run(f"groupadd --non-unique --gid {SOCKET.stat().st_gid} --users user docker")
     return MachineUser(machine, f"PMXCFS_LAB_CONTAINER_NAME={name}")

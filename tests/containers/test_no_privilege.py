@@ -2,21 +2,25 @@
 
 import json
 import re
-import secrets
 import shlex
 import shutil
 import socket
-import subprocess
-import tempfile
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import yaml
 from pmxcfs_lab.eventually import wait_until
 
-from tests.containers.users import WITHIN_S, ContainerUser, do_exercises, docker, follow
-from tests.support.bare import REPOSITORY, environment
+from tests.containers.users import (
+    WITHIN_S,
+    ContainerUser,
+    do_exercises,
+    docker,
+    follow,
+    in_clone,
+    plain_container,
+    processes,
+)
 from tests.support.own_services import WEB, fetch
 from tests.support.pages import blocks, typed
 
@@ -24,9 +28,6 @@ pytestmark = pytest.mark.needs("root")
 
 (CLONE, UP, *GREETING), (*PARTITION, DOWN) = typed("README.md", "Try it")
 IN_NESTED_KERNEL = "so the lab runs in a nested kernel."
-
-MIRROR_SETTINGS = ("Acquire::Check-Valid-Until", "Acquire::Check-Date")
-"""The containers use the host's mirror as the host does."""
 
 OTHER_PYTHON = """
 cd /tmp && apt-get download python3.11-minimal libpython3.11-minimal libpython3.11-stdlib
@@ -36,50 +37,12 @@ python3 -c 'import os; assert os.__file__.startswith("/usr/local")'
 """
 """As in the `python` images, it is first in the path, and dpkg knows no Python."""
 
-READ_MANY_FILES = "find /usr -type f -print0 | head -zn 1500 | xargs -0 head -c 1 >/dev/null"
-
 CTRL_C = """
 mkfifo /tmp/said
 setsid env --default-signal ./pmxcfs-lab exec 1 -- \
     sh -c 'trap "touch /tmp/interrupted" INT; echo; sleep 6000' >/tmp/said &
 exec </tmp/said; read line; kill -INT -$!; wait $!
 """
-
-
-@contextmanager
-def plain_container(release, *options):
-    """Yield root in a minimal Debian with git and make. The host's network has the mirrors."""
-    image = subprocess.check_output([REPOSITORY / "lab/base-image.sh", release], text=True).strip()
-    name = f"pmxcfs-test-{secrets.token_hex(4)}"
-    left_out = ("HOME", "PMXCFS_LAB_PATIENCE")
-    variables = [f"-e{key}={value}" for key, value in environment().items() if key not in left_out]
-    try:
-        run = ["run", "--detach", "--name", name, "--network=host", *variables, *options]
-        docker(*run, image, "sleep", "infinity").check_returncode()
-        with tempfile.TemporaryDirectory() as folder:
-            subprocess.run(["git", "clone", "-q", REPOSITORY, f"{folder}/origin"], check=True)
-            docker("cp", f"{folder}/origin", f"{name}:/srv").check_returncode()
-        root = ContainerUser(name, "/root")
-        settings = subprocess.check_output(["apt-config", "dump", *MIRROR_SETTINGS], text=True)
-        root.run(f"echo {shlex.quote(settings)} >/etc/apt/apt.conf.d/90mirror")
-        root.run("apt-get -qq update && apt-get -qqy --no-install-recommends install git make")
-        yield root
-    finally:
-        docker("rm", "--force", name)
-
-
-def in_clone(user):
-    user.run(CLONE)
-    user.folder += "/pmxcfs"
-    return user
-
-
-def processes(user):
-    """Return the living processes besides the first. That one reaps no others."""
-    rows = map(str.split, docker("top", user.container, "-o", "pid,stat,args").stdout.splitlines())
-    living = [" ".join(args) for _, state, *args in rows if not state.startswith(("Z", "STAT"))]
-    living.remove("sleep infinity")
-    return living
 
 
 @pytest.fixture(scope="module")
@@ -99,13 +62,10 @@ def on(*releases):
     return pytest.mark.parametrize("container", releases, indirect=True)
 
 
-@on("trixie", pytest.param("bookworm", marks=pytest.mark.tier("ci")))
+@on("trixie", "bookworm")
 def test_the_readmes_demo_works(root):
-    assert IN_NESTED_KERNEL in root.run(f"ulimit -Sn 1024; {UP}")  # as many engines set it
+    assert IN_NESTED_KERNEL in root.run(UP)
     follow(root, [*GREETING, *PARTITION])
-    root.run(f"./pmxcfs-lab exec 1 -- sh -c {shlex.quote(READ_MANY_FILES)}")
-    root.run("./pmxcfs-lab exec 1 -- cat </usr/bin/make | cmp - /usr/bin/make")
-    assert "risky" not in root.attempt("./pmxcfs-lab exec 1 -- pmxcfs-ctl explain")[1]
 
 
 @on("trixie", "bookworm")

@@ -2,18 +2,25 @@
 
 import os
 import re
+import secrets
 import shlex
 import subprocess
+import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE
 
+from tests.support.bare import REPOSITORY, environment
 from tests.support.pages import typed
 from tests.support.repetition import require_conclusive
 
 SOCKET = Path("/var/run/docker.sock")
 UID = 54321
 WITHIN_S = 300 * PATIENCE
+
+MIRROR_SETTINGS = ("Acquire::Check-Valid-Until", "Acquire::Check-Date")
+"""The containers use the host's mirror as the host does."""
 
 EXERCISES = ("Lose quorum", "Rejoin", "Recover a database")
 PROMISE = re.compile(r"# .*(hello|Permission denied|node3 is read-only|config.db is damaged)")
@@ -108,12 +115,49 @@ class ContainerUser(User):
 
 
 class MachineUser(User):
-    def __init__(self, machine, variables):
+    def __init__(self, machine, variables="", login="user"):
         self.machine = machine
-        self.folder = "/home/user"
+        self.folder = "/var/tmp" if login == "root" else f"/home/{login}"
+        self._login = login
         self._variables = variables
 
     def attempt(self, command):
         command = shlex.quote(command.replace("URL", "/srv/origin"))
-        login = f"runuser -u user -- env {self._variables}"
+        login = f"runuser -u {self._login} -- env {self._variables}"
         return self.machine.attempt(f"{login} sh -ec {command}", self.folder)
+
+
+@contextmanager
+def plain_container(release, *options):
+    """Yield root in a minimal Debian with git and make. The host's network has the mirrors."""
+    image = subprocess.check_output([REPOSITORY / "lab/base-image.sh", release], text=True).strip()
+    name = f"pmxcfs-test-{secrets.token_hex(4)}"
+    left_out = ("HOME", "PMXCFS_LAB_PATIENCE")
+    variables = [f"-e{key}={value}" for key, value in environment().items() if key not in left_out]
+    try:
+        run = ["run", "--detach", "--name", name, "--network=host", *variables, *options]
+        docker(*run, image, "sleep", "infinity").check_returncode()
+        with tempfile.TemporaryDirectory() as folder:
+            subprocess.run(["git", "clone", "-q", REPOSITORY, f"{folder}/origin"], check=True)
+            docker("cp", f"{folder}/origin", f"{name}:/srv").check_returncode()
+        root = ContainerUser(name, "/root")
+        settings = subprocess.check_output(["apt-config", "dump", *MIRROR_SETTINGS], text=True)
+        root.run(f"echo {shlex.quote(settings)} >/etc/apt/apt.conf.d/90mirror")
+        root.run("apt-get -qq update && apt-get -qqy --no-install-recommends install git make")
+        yield root
+    finally:
+        docker("rm", "--force", name)
+
+
+def in_clone(user):
+    user.run(typed("README.md", "Try it")[0][0])
+    user.folder += "/pmxcfs"
+    return user
+
+
+def processes(user):
+    """Return the living processes besides the first. That one reaps no others."""
+    rows = map(str.split, docker("top", user.container, "-o", "pid,stat,args").stdout.splitlines())
+    living = [" ".join(args) for _, state, *args in rows if not state.startswith(("Z", "STAT"))]
+    living.remove("sleep infinity")
+    return living

@@ -1,6 +1,6 @@
 """``--left-out=FILE`` lists the tests that need a privilege which this machine does not grant.
 
-The run then ends with a line about them, and ``make test-guest`` passes the list to ``--only``.
+The run then ends with a line about them, and ``make test-nested`` passes the list to ``--only``.
 """
 
 from pathlib import Path
@@ -50,9 +50,11 @@ class _Summary:
         if not tests:
             return
         why = sorted({PRIVILEGES[name] for test in tests for name in self._lacking[test]})
+        if any({"fuse", "namespaces"} & set(self._lacking[test]) for test in tests):
+            print("NOTHING WAS MOUNTED, and no cluster was started.")
         print(
             f"{len(tests)} tests were left out for lack of privileges ({', '.join(why)}): "
-            f"`make test-guest` runs {len(for_nested_kernel)} of them here, "
+            f"`make test-nested` runs {len(for_nested_kernel)} of them here, "
             "and `sudo make test` on a Debian host runs all."
         )
 

@@ -2,8 +2,10 @@
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -35,6 +37,8 @@ def start(tmp_path):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
+    shutil.copy(REPOSITORY / "ci/suites.py", tmp_path / "ci")
+    (tmp_path / "bin/python3").symlink_to(os.path.realpath(sys.executable))
 
     def start(*stage, target="", action=""):
         (tmp_path / "steps").write_text("")
@@ -57,6 +61,20 @@ def test_the_jobs_of_the_workflow_add_up_to_a_whole_run(start, tmp_path):
         of_jobs |= steps_in(tmp_path)
     assert start().wait() == 0
     assert steps_in(tmp_path) == of_jobs >= {"check", "test"}
+
+
+def test_no_suite_that_changes_the_network_runs_beside_one_that_watches_it():
+    plan = runpy.run_path(str(REPOSITORY / "ci/suites.py"))
+    conflicts, stages, suites = plan["conflicts"], plan["CI_STAGES"], plan["SUITES"]
+    of_ci = [[step for stage in lane for step in stages[stage]] for lane in plan["CI_LANES"]]
+    of_release = [[[suites[name] for name in lane] for lane in lanes] for lanes in plan["STAGES"]]
+    assert [pair for lanes in (of_ci, *of_release) for pair in conflicts(lanes)] == []
+    assert list(conflicts([stages["e2e"], stages["containers"]])) != []
+
+
+@pytest.mark.parametrize("stage", [(), ("tests",)])
+def test_a_broken_list_of_suites_fails_the_run(start, tmp_path, stage):
+    assert start(*stage, target="setup", action="echo 'broken (' >ci/suites.py").wait() != 0
 
 
 def test_the_workflow_keeps_labs_off_the_overlay_of_its_container():

@@ -23,8 +23,9 @@ def test_the_last_line_counts_the_tests_that_the_file_lists(tmp_path):
     assert done.returncode == 0
     assert {test.partition("::")[0] for test in tests} == {MODULE}
     assert done.stdout.splitlines()[-1].startswith(
-        f"{len(tests)} tests were left out for lack of privileges (FUSE mounts): `make test-guest`"
+        f"{len(tests)} tests were left out for lack of privileges (FUSE mounts): `make test-nested`"
     )
+    assert done.stdout.splitlines()[-2].startswith("NOTHING WAS MOUNTED")
 
 
 def test_a_run_that_requires_a_privilege_fails_without_it():

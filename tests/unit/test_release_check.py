@@ -14,7 +14,7 @@ import pytest
 from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[2]
-PLAN = runpy.run_path(str(REPOSITORY / "ci/release_suites.py"))
+PLAN = runpy.run_path(str(REPOSITORY / "ci/suites.py"))
 SUITES = sorted(PLAN["SUITES"].keys() - PLAN["EMULATED"])
 PARTS = (
     "pmxcfs perl/auto/PVE/IPCC/IPCC.so packages/bookworm collection/galaxy.yml image/etc "
@@ -36,7 +36,7 @@ class Checkout:
         files["bin/perl"] = '#!/bin/sh\n[ "$TARGET" != perl ]\n'
         files |= {
             name: (REPOSITORY / name).read_text()
-            for name in ("Makefile", "ci/release_check.py", "ci/release_suites.py")
+            for name in ("Makefile", "ci/release_check.py", "ci/suites.py")
         }
         files |= {f"../outside/{name}": "" for name in PARTS.split()} | {"build/ran": ""}
         self.folder.mkdir()

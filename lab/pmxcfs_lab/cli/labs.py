@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from pmxcfs.tools.output import notes
-from pmxcfs_lab.cli import resetting, view
+from pmxcfs_lab.cli import preflight, resetting, view
 from pmxcfs_lab.cli.temporary import guarded
 from pmxcfs_lab.cli.view import (
     AsJson,
@@ -34,6 +34,7 @@ from pmxcfs_lab.host.record import existing_labs
 from pmxcfs_lab.lab import Lab, open_lab
 from pmxcfs_lab.labfile import model, starting
 from pmxcfs_lab.labfile.loading import LabFile, daemon_options
+from pmxcfs_lab.nested_kernel import one_command
 from pmxcfs_lab.node.host import shareable
 from pmxcfs_lab.plan import TOKEN_MS, parse_assignments
 from pmxcfs_lab.runs.scenario import Chaos
@@ -160,6 +161,7 @@ def up(
         for text in database or []
     ]
     databases = {node: Path(path) for node, path in parse_assignments(texts, "FILE").items()}
+    preflight.exit_if_check_only(lab, described, plan)
     if not (given or context.args) and (existing := lab.existing_plan()):
         with starting.sharing(*starting.origin_of(lab).spec.mounts):
             lab.up(existing, within_s=within)
@@ -253,6 +255,7 @@ def with_lab(
     plan = described.plan(
         name, nodes, options=described.options(image=image or described.spec.image)
     )
+    preflight.exit_if_check_only(lab, described, plan)
     status = None
     with guarded(lab):
         try:
@@ -273,6 +276,20 @@ def with_lab(
             else:
                 lab.down()
     raise typer.Exit(status)
+
+
+def nested(
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
+    ],
+) -> None:
+    """Run a command, such as pytest, in a nested kernel, where labs need no privileges.
+
+    The command runs as root in the current folder, with your files and environment variables, but
+    without a network. The kernel ends with the command, and so do its labs. The exit status is the
+    command's, or 125 if the kernel has failed.
+    """
+    raise typer.Exit(one_command.run(command))
 
 
 def save(

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Run a command under one of Debian's kernels: kernels.sh [uml-]6.1|[uml-]6.12|[uml-]newest|zfs COMMAND...
+# Run a command under one of Debian's kernels: boot.sh [uml-]6.1|[uml-]6.12|[uml-]newest|zfs COMMAND...
 #
 # qemu boots the kernel without KVM and without a network. Its root is this machine's, read-only, under a tmpfs overlay.
-# So the command finds this checkout and all programs, and changes nothing. The exit status is the command's.
-# This needs apt, but no privilege. The kernel comes from apt's mirror, and stays in build/kernels. `--prepare` as the
-# command only gets it.
+# So the command finds all files and programs, and changes nothing. The exit status is the command's.
+# This needs apt, but no privilege. The kernel comes from apt's mirror, and stays in the folder KERNEL_CACHE. `--prepare` as
+# the command only gets it, and `--packages` only prints the Debian packages that are needed for that. If KERNEL_INSTALLER is
+# set, that program installs them.
 # With `uml-`, it is Debian's User-mode Linux of that version, which is three times as fast, since it emulates no processor.
 # Where that cannot run, qemu is used, as for 6.1 on a processor with AMX. `uml` is `uml-6.1`.
 # `zfs` is 6.1 with OpenZFS and its tools. Debian has no binary of that module, so the first run compiles it, on Debian 12.
@@ -12,14 +13,14 @@
 # KERNEL_ROOT is another root, with busybox-static, and KERNEL_ARCHITECTURE its architecture. `6.12-16k` is arm64's kernel with
 # pages of 16 KiB.
 #
-# The lab's nested kernel (lab/pmxcfs_lab/nested_kernel) sets KERNEL_CHANNEL to the descriptor of a socket, which the command finds as the
+# keeper.py sets KERNEL_CHANNEL to the descriptor of a socket, which the command finds as the
 # device $CHANNEL, and KERNEL_JOB to a folder for this run. The root is then this machine's own, and writable. This script
 # becomes the kernel's process, and tries no other kernel. KERNEL_KVM=1 makes qemu use KVM.
 set -euo pipefail
 SELF=$(realpath "$0")
-cd "$(dirname "$0")/../../.."
 [ "${1:-}" != uml ] || set -- uml-6.1 "${@:2}"
-readonly KERNEL=${1:-} FOLDER=$PWD/build/kernels/${1:-}${KERNEL_ARCHITECTURE:+-$KERNEL_ARCHITECTURE} LIMIT_S=${KERNEL_LIMIT_S:-7200}
+readonly KERNEL=${1:-} CACHE=${KERNEL_CACHE:-$PWD/build/kernels}
+readonly FOLDER=$CACHE/$KERNEL${KERNEL_ARCHITECTURE:+-$KERNEL_ARCHITECTURE} LIMIT_S=${KERNEL_LIMIT_S:-7200}
 readonly CHANNEL=${KERNEL_CHANNEL:-} MEMORY_MB=${KERNEL_MEMORY_MB:-2048} ROOT=${KERNEL_ROOT:-}
 PATH+=:/usr/sbin:/sbin
 
@@ -49,9 +50,9 @@ esac
 lacks_amx_support() { [ "$KERNEL" = uml-6.1 ] && grep -qw amx_tile /proc/cpuinfo; }
 
 if is_uml && { [ "$architecture" != amd64 ] || lacks_amx_support; }; then
-    [ "$1" != --prepare ] || fail "$KERNEL does not support this processor"
+    [[ $1 != --* ]] || fail "$KERNEL does not support this processor"
     say "User-mode Linux may not support this processor, so qemu is used"
-    exec "$SELF" "${KERNEL#uml-}" "$@"
+    exec bash "$SELF" "${KERNEL#uml-}" "$@"
 fi
 
 # apt with sources and lists of its own, so that the machine's stay as they are.
@@ -190,19 +191,23 @@ END
     mv "$FOLDER/initrd.new" "$FOLDER/initrd"
 }
 
+needed_packages() {
+    printf '%s\n' debian-archive-keyring kmod
+    command -v busybox >/dev/null || echo busybox-static  # it conflicts with the package busybox
+    if is_uml; then printf '%s\n' gcc libc6-dev patchelf; else echo "$package"; fi
+    [ "$KERNEL" != zfs ] || printf '%s\n' dmsetup file gcc-12 libelf1 make
+}
+
 prepare() {
-    local packages=()
-    command -v busybox >/dev/null || packages+=(busybox-static)  # it conflicts with the package busybox
-    if is_uml; then packages+=(gcc libc6-dev patchelf); else packages+=("$package"); fi
-    [ "$KERNEL" != zfs ] || packages+=(dmsetup file gcc-12 libelf1 make)
-    dependencies/apt-install.sh --packages debian-archive-keyring kmod "${packages[@]}"
+    # shellcheck disable=SC2046  # one argument per package
+    [ -z "${KERNEL_INSTALLER:-}" ] || "$KERNEL_INSTALLER" --packages $(needed_packages)
     [ ! "$FOLDER/initrd" -nt "$SELF" ] || return 0
     [ -e "$FOLDER/vmlinuz" ] || say "getting Linux $KERNEL; details go to $FOLDER.log"
     trap 'tail -n 5 "$FOLDER.log" >&8; say "Linux $KERNEL could not be prepared" 2>&8' EXIT
     exec 8>&2
     {
         [ -e "$FOLDER/vmlinuz" ] || download
-        ! is_uml || gcc -shared -fPIC -Wl,-z,now -o "$FOLDER/preload.so" lab/pmxcfs_lab/nested_kernel/uml-preload.c
+        ! is_uml || gcc -shared -fPIC -Wl,-z,now -o "$FOLDER/preload.so" "${SELF%/*}/uml-preload.c"
         make_initramfs
     } >"$FOLDER.log" 2>&1
     trap - EXIT
@@ -265,8 +270,9 @@ boot_uml() {
 
 boot() { if is_uml; then boot_uml "$@"; else boot_qemu "$@"; fi; }
 
-mkdir -p build/kernels
-(flock 9; prepare) 9>build/kernels/lock  # two runs may begin at once
+[ "$1" != --packages ] || { needed_packages; exit; }
+mkdir -p "$CACHE"
+(flock 9; prepare) 9>"$CACHE/lock"  # two runs may begin at once
 [ "$1" != --prepare ] || exit 0
 [ -z "$ROOT" ] || { mkdir -p "$ROOT$FOLDER" && cp -au "$FOLDER"/{modules,root} "$ROOT$FOLDER"; }
 job=${KERNEL_JOB:-$(mktemp -d)}
@@ -277,7 +283,7 @@ boot timeout --foreground "$LIMIT_S" </dev/null | sed -u 's/\r$//' || true
 if is_uml && [ ! -e "$job/booted" ]; then
     say "User-mode Linux does not boot on this machine, so qemu is used"
     rm -rf "$job"
-    exec "$SELF" "${KERNEL#uml-}" "$@"
+    exec bash "$SELF" "${KERNEL#uml-}" "$@"
 fi
 [ -s "$job/status" ] || fail "the command did not finish under Linux $KERNEL: the virtual machine crashed, or exceeded KERNEL_LIMIT_S=$LIMIT_S"
 say "Linux $KERNEL took $SECONDS s"

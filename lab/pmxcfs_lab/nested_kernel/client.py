@@ -26,7 +26,8 @@ NOTE_AFTER_S = 30
 HAS_ENDED = """\
 pmxcfs-lab: The nested kernel has ended, so there is no lab.
 A container's memory limit can cause this. Allow 2 GB for three nodes, and set
-PMXCFS_LAB_GUEST_MB below the limit. Its console is in the clone's build/log/guest.log."""
+PMXCFS_LAB_GUEST_MB below the limit. Its console is in the clone's build/log/guest.log,
+or for `pmxcfs-lab nested` in ~/.cache/pmxcfs-lab/kernels/console.log."""
 
 
 class Input:

@@ -1,9 +1,10 @@
 """The host's process for a nested kernel: boots it, and serves its clients and its forwarded ports.
 
-    python -m pmxcfs_lab.nested_kernel.keeper FOLDER KERNEL LOG
+    python -m pmxcfs_lab.nested_kernel.keeper FOLDER KERNEL LOG [OWNER]
 
 This returns when the nested kernel is ready, and stays in the background. It then holds a lock on
-FOLDER/pid. If either of the two dies, so does the other. Both end when FOLDER/socket is deleted.
+FOLDER/pid. If either of the two dies, so does the other. Both end when FOLDER/socket is deleted,
+or when the pipe with the descriptor OWNER is closed at its other end.
 """
 
 import ctypes
@@ -27,8 +28,8 @@ from pmxcfs_lab.host.tether import PR_SET_CHILD_SUBREAPER
 from pmxcfs_lab.nested_kernel.tunnel import Tunnel, in_thread
 from pmxcfs_lab.node import control, forward
 
-CHECKOUT = Path(__file__).parents[3]
 BOOT = Path(__file__).with_name("boot.sh")
+INIT = BOOT.with_name("init.sh")
 BOOTED_WITHIN_S = 90 * PATIENCE
 EMULATED_WITHIN_S = 900 * PATIENCE
 POLL_S = 0.1
@@ -102,7 +103,7 @@ class Keeper:
                 in_thread(self.tunnel.forward, listener, port)
 
 
-def keep(folder: Path, kernel: str, caller: socket.socket) -> None:
+def keep(folder: Path, kernel: str, caller: socket.socket, owners: Sequence[int]) -> None:
     """Run a nested kernel to its end. The caller gets a byte when it is ready."""
     ours, theirs = socket.socketpair()
     keeper = Keeper(ours)
@@ -123,7 +124,8 @@ def keep(folder: Path, kernel: str, caller: socket.socket) -> None:
         write_own_pid_file(folder / "pid")
         caller.send(b"!")
         while process.poll() is None and receiver.is_alive() and (folder / "socket").exists():
-            time.sleep(POLL_S)
+            if select.select(owners, [], [], POLL_S)[0]:
+                shutil.rmtree(folder, ignore_errors=True)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -139,7 +141,7 @@ def _boot(job: Path, kernel: str, channel: socket.socket) -> subprocess.Popen[by
     # User-mode Linux has a process for each nested one. A container's init may not reap them.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     return subprocess.Popen(
-        ["setpriv", "--pdeathsig=KILL", str(BOOT), kernel, "lab/nested-kernel/init.sh"],
+        ["setpriv", "--pdeathsig=KILL", "bash", BOOT, kernel, "sh", INIT, sys.executable],
         env=os.environ | {"KERNEL_CHANNEL": str(channel.fileno()), "KERNEL_JOB": str(job)},
         pass_fds=[channel.fileno()],
         start_new_session=True,
@@ -148,8 +150,8 @@ def _boot(job: Path, kernel: str, channel: socket.socket) -> subprocess.Popen[by
 
 def main() -> int:
     """Start the keeper in the background, and return 0 if its nested kernel has booted."""
-    folder, kernel, log = sys.argv[1:]
-    os.closerange(3, 1024)  # a caller may wait until its pipes are closed
+    folder, kernel, log, *rest = sys.argv[1:]
+    owners = [int(word) for word in rest]
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     to_child, to_parent = socket.socketpair()
     if os.fork():
@@ -157,12 +159,12 @@ def main() -> int:
         return 0 if to_child.recv(1) else 1
     to_child.close()
     os.setsid()
-    os.chdir(CHECKOUT)
+    os.chdir("/")
     with Path(os.devnull).open("rb") as nothing, Path(log).open("wb") as output:
         for fd, file in enumerate((nothing, output, output)):
             os.dup2(file.fileno(), fd)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    keep(Path(folder), kernel, to_parent)
+    keep(Path(folder), kernel, to_parent, owners)
     return 0
 
 
