@@ -98,5 +98,5 @@ add_control_files
 dpkg-deb --root-owner-group -Zxz -z1 --build "$TREE" "$WORK/$PACKAGE" >/dev/null
 mv "$WORK/$PACKAGE" "$OUT"
 ln -sf "$PACKAGE" "$OUT/pmxcfs-tools-$RELEASE.deb"
-say "built $OUT/pmxcfs-tools-$RELEASE.deb in $SECONDS s"
+say "built pmxcfs-tools-$RELEASE.deb in $SECONDS s"
 echo "$OUT/$PACKAGE"

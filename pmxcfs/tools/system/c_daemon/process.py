@@ -37,7 +37,7 @@ def is_in_use(run_dir: Path = RUN_DIR) -> bool:
 
 def has_no_daemon() -> bool:
     """Whether this machine has neither daemon, nor the files of one, as on a laptop."""
-    places = (Path(sys.executable).with_name("pmxcfs"), "/usr/bin/pmxcfs", STATE_DIR, RUN_DIR)
+    places = (Path(sys.executable).with_name("pmxcfs"), Path("/usr/bin/pmxcfs"), STATE_DIR, RUN_DIR)
     return not shutil.which("pmxcfs") and not any(map(os.path.lexists, places))
 
 
