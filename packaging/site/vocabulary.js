@@ -90,24 +90,39 @@ CONTRIBUTING.html#where-to-start
   read the source code
 administration.html#check-a-node
   health check, exit code of status
+  files are not syncing or replicated between nodes, verify the cluster's health, nodes show different configs
 administration.html#options
   the daemon's own settings or config file, command line flags, /etc/default/pmxcfs
 administration.html#read-the-log
   verbose or debug logging, log level
 backup.html#back-up
   change the backup's schedule, time, target or retention, how many backups are kept
+  back up /etc/pve, cron backup
+  back up the Proxmox host itself, the node or cluster configuration, export settings, backup strategy
 backup.html#bring-a-node-back-into-its-cluster
   replacement server with the same name and IP
 backup.html#copy-only-the-database
   safe to cp or rsync config.db while the daemon is running, hot or online backup
+backup.html#encrypt-and-upload-each-backup
+  copy the config offsite, to a NAS, S3 or the cloud
 backup.html#list-the-backups
   verify or test a backup, did the last backup work
+backup.html#restore
+  reinstall Proxmox and keep the VMs, migrate the host to a new server or boot disk, disaster recovery
 building.html#release-files
   download, verify the signature or checksum of a package
 cluster.html#a-host-was-removed
   separate a node without reinstalling, remove the old cluster configuration
+  go back to a standalone node
+  remove, reset or undo the cluster configuration, destroy a created cluster, uncluster, unjoin, disband, leave without reinstalling or losing VMs, convert to a single node, recreate the cluster, start over, rebuild the cluster, split it
+cluster.html#add-a-host
+  add a node
+  join a new server, expand the cluster, merge clusters, move a node to another cluster
+cluster.html#add-a-qdevice
+  third vote
 cluster.html#change-corosyncconf
   edit the corosync configuration
+  rename a cluster, change quorum_votes
 cluster.html#clusters-of-two-nodes
   2 node HA setup, quorum with only two servers
 cluster.html#corosync-starts-on-no-node
@@ -116,18 +131,29 @@ cluster.html#create-a-cluster
   set up a new cluster
 cluster.html#move-to-another-network
   change the cluster or corosync network, interface or NIC, remove or change ring0 or link0
+  add a second, redundant corosync link
+  dual, separate or dedicated cluster network, ring1, link1, second NIC, redundancy, link priority, bond
+cluster.html#one-host-has-another-address
+  change the IP address of a node
+  new management IP, interface, subnet or VLAN, change the cluster's IPs, renumber, move to a new location
+cluster.html#remove-a-host
+  remove a node
+  delete a dead, offline or failed node from the cluster, force removal, delnode, cannot remove
+cluster.html#rename-a-host
+  rename a node, change the hostname, domain or FQDN, of a standalone or clustered host
+cluster.html#replace-a-host
+  reinstall a cluster node with the same name and IP, add it back, join the cluster again after a reinstallation
 cluster.html#replace-the-key
   rotate the authkey, stolen or compromised node, leaked keys
 cluster.html#shut-down-and-start-the-whole-cluster
   graceful shutdown, power off all nodes with HA, UPS
+  power outage, UPS, cold start
 compatibility.html
   what behaves differently from the stock or original pve-cluster, comparison, compatible with the web interface, qm and pvecm
 compatibility.html#mixed-clusters
   Python and C daemons together in one cluster
 compatibility.html#supported-versions
   which versions of Proxmox VE, 8 or 9, new pve-cluster package, apt update from Proxmox, works with Proxmox 8 or 9
-faq.html#401-invalid-pve-ticket-or-595-no-route-to-host-for-another-node
-  connection error, connection refused or timed out 596, communication failure, keeps logging out, cannot manage or access other nodes, unauthorized
 faq.html#a-deleted-vm-config-or-an-overwritten-file
   recover a lost or missing conf file, accidentally deleted /etc/pve or the nodes folder, rm -rf, VMs disappeared but the disks exist, datacenter.cfg, /etc/pve/nodes is missing
 faq.html#a-grey-question-mark-on-a-node-or-its-guests
@@ -142,18 +168,10 @@ faq.html#a-storage-is-gone-or-unknown-after-joining-a-cluster
   local-lvm or local-zfs missing, question mark on a storage
 faq.html#a-vmid-is-in-use-already-exists-on-node-or-file-exists-when-you-copy-a-vm-config
   duplicate or conflicting VMID, same ID on two nodes, nextid
-faq.html#can-i-disable-corosync-ha-or-pve-cluster-on-a-single-host
-  stop unneeded cluster services on a standalone node
 faq.html#can-i-edit-etcpve-without-quorum-in-local-mode
   force it writable, edit a read-only corosync.conf, pmxcfs -l
-faq.html#can-i-give-a-node-more-votes
-  change the votes or weight, two votes, zero votes
-faq.html#can-i-send-the-backup-to-proxmox-backup-server-pbs-or-to-a-nas
-  copy the config offsite, to a NAS, S3 or the cloud
 faq.html#can-i-store-my-own-files-in-etcpve-and-what-is-the-maximum-size
   share or sync custom scripts, snippets or hookscripts across nodes
-faq.html#can-i-switch-nodes-off-to-save-power
-  node is mostly offline, part time, cold standby, temporarily shut down, disable or ignore quorum, run a cluster with only one node on
 faq.html#can-i-use-it-on-a-standalone-node-or-without-proxmox-ve
   worth it or useful on a single host
 faq.html#corosync-does-not-start-or-a-node-does-not-rejoin-its-cluster-after-a-reboot
@@ -164,12 +182,6 @@ faq.html#cp-chmod-chown-ln-or-ssh-keygen--r-fails-operation-not-permitted-functi
   change permissions or owner in /etc/pve, create a symlink, make executable, permissions
 faq.html#disk-full-inputoutput-error-database-or-disk-is-full
   root partition is full, no space left, I/O error in /etc/pve
-faq.html#do-i-need-a-cluster-or-can-my-hosts-stay-single
-  benefits, advantages, pros and cons of clustering, homelab, single node cluster, manage hosts without a cluster
-faq.html#do-i-need-ha-and-how-long-does-a-failover-take
-  how HA and fencing work, best practice, failover time, watchdog timeout, HA does not work or migrate the VMs
-faq.html#do-vms-keep-running-when-a-node-fails-or-quorum-is-lost
-  node failure, host goes down, behaviour
 faq.html#does-it-wear-out-my-ssd
   reduce or minimise disk writes, constant or high IO of pmxcfs, consumer SSD lifespan, endurance, TBW, SD card or USB stick, log2ram
 faq.html#etcpve-is-empty-or-pve-clusterservice-failed-to-start
@@ -180,52 +192,10 @@ faq.html#got-lock-request-timeout-trying-to-acquire-cfs-lock
   error during cfs-locked operation, cluster lock timeout
 faq.html#graphs-are-empty-or-have-gaps
   rrd, rrdcached, summary statistics missing
-faq.html#ha-shows-old-timestamp---dead-or-a-removed-node
+faq.html#ha-shows-old-timestamp---dead
   HA status, lrm or crm master is dead or idle, unable to read lrm status, wait_for_agent_lock
-faq.html#host-key-verification-failed-in-a-migration-or-console
-  known_hosts, remote host identification has changed, ssh error between nodes, shell or VNC of another node fails
-faq.html#how-do-i-add-a-node
-  join a new server, expand the cluster, merge clusters, move a node to another cluster
-faq.html#how-do-i-add-a-second-redundant-corosync-link
-  dual, separate or dedicated cluster network, ring1, link1, second NIC, redundancy, link priority, bond
-faq.html#how-do-i-back-up-etcpve-and-restore-it
-  back up the Proxmox host itself, the node or cluster configuration, export settings, backup strategy
-faq.html#how-do-i-break-up-or-delete-a-cluster-and-go-back-to-a-standalone-node
-  remove, reset or undo the cluster configuration, destroy a created cluster, uncluster, unjoin, disband, leave without reinstalling or losing VMs, convert to a single node, recreate the cluster, start over, rebuild the cluster, split it
-faq.html#how-do-i-change-the-ip-address-of-a-node
-  new management IP, interface, subnet or VLAN, change the cluster's IPs, renumber, move to a new location
-faq.html#how-do-i-change-the-name-of-a-node
-  rename a node, change the hostname, domain or FQDN, of a standalone or clustered host
-faq.html#how-do-i-check-the-clusters-status-and-that-its-files-are-in-sync
-  files are not syncing or replicated between nodes, verify the cluster's health, nodes show different configs
-faq.html#how-do-i-delete-a-vm-whose-node-or-storage-is-gone
-  remove a ghost or orphaned VM
-faq.html#how-do-i-get-an-alert-when-quorum-is-lost-or-a-node-is-down
-  email, notifications, monitoring, report the quorum state and votes
-faq.html#how-do-i-get-vm-and-container-configs-from-an-old-boot-disk
-  recover /etc/pve from a dead, crashed or unbootable host, extract from config.db, live CD, chroot
-faq.html#how-do-i-move-a-vm-or-container-to-another-node
-  manually migrate from an offline or failed node, between clusters
-faq.html#how-do-i-read-or-edit-configdb
-  sqlite3, extract files
-faq.html#how-do-i-regenerate-a-nodes-certificate
-  renew, reset or recreate an expired self-signed SSL certificate, new domain name, custom certificate, root CA, certificate verify failed
-faq.html#how-do-i-rejoin-a-node-that-was-removed-or-reinstalled
-  reinstall a cluster node with the same name and IP, add it back, join the cluster again after a reinstallation
-faq.html#how-do-i-remove-a-node
-  delete a dead, offline or failed node from the cluster, force removal, delnode, cannot remove
-faq.html#how-do-i-rename-a-vm-or-container-or-change-its-vmid
-  change the VM ID or CT ID, renumber
-faq.html#how-do-i-replace-a-dead-node-or-its-disk
-  failed node, hardware failure, swap a server or its boot drive, recover from a crashed node, mainboard
 faq.html#how-do-i-report-a-bug
   bug report, issue tracker, collect diagnostics for support, contact, crash
-faq.html#how-do-i-restore-the-configuration-after-a-reinstallation-or-on-new-hardware
-  reinstall Proxmox and keep the VMs, migrate the host to a new server or boot disk, disaster recovery
-faq.html#how-do-i-safely-reboot-or-update-the-nodes-of-a-cluster
-  maintenance mode, upgrade order, rolling upgrade, without downtime, upgrade a cluster to a new major version, 7 to 8, 8 to 9
-faq.html#how-do-i-start-a-cluster-after-a-power-failure
-  power outage, UPS, cold start
 faq.html#is-it-ready-for-production
   safe, stable, risk, worst case, void the subscription or warranty, official support, who maintains it
 faq.html#is-it-safe-to-restart-pve-cluster-or-corosync
@@ -262,30 +232,18 @@ faq.html#transport-endpoint-is-not-connected
   pmxcfs crashed, segfault, killed by the OOM killer
 faq.html#unable-to-get-local-ip-address-or-a-wrong-address-in-members
   wrong /etc/hosts file, hostname lookup failed, pve-cluster fails after a hostname or IP change, old IP is still shown in the join information or the console's welcome banner, ssh, migration or replication uses the wrong IP, /etc/pve/local is missing
-faq.html#vm-is-locked-backup
-  unlock a locked VM after a snapshot or migration
 faq.html#vms-are-gone-after-a-change-of-the-hostname
   renamed node, guests missing, hostname changed or keeps changing, cloudinit installed on the host
 faq.html#vms-are-gone-after-joining-a-cluster
   lost guests after adding a node
-faq.html#what-is-a-qdevice-and-where-can-i-install-it
-  third vote, remove or replace the QDevice, on PBS, in Docker or in the cloud
 faq.html#what-is-corosyncs-token-timeout-and-how-do-i-change-it
   tuning, increase the tolerance for latency
 faq.html#what-is-pmxcfs
   explained, understanding how /etc/pve works, FUSE mount, /dev/fuse, location or path of config.db
 faq.html#what-is-quorum-and-how-many-votes-does-it-need
   even or odd number of nodes, four, 4, six, 6, explained, understanding, quorum in a cluster of 3, 5 or more nodes, 4 node cluster
-faq.html#where-are-roots-ssh-keys-and-can-i-add-my-own
-  authorized_keys, disable root ssh login, harden sshd, PasswordAuthentication
 faq.html#where-are-the-config-files-of-vms-and-containers-located
   location, stored
-faq.html#which-files-does-a-backup-of-the-host-need
-  which folders to back up, /etc, /var, /root, installed apt packages
-faq.html#which-node-is-the-master
-  change the main, primary or first node, leader, virtual IP or failover of the management interface
-faq.html#who-can-read-etcpve-can-a-non-root-user-write
-  unprivileged local user
 guarantees.html
   consistency, is a write visible on other nodes immediately, concurrent or simultaneous edits of the same file, last writer wins, stale reads, atomic rename, CAP theorem, still readable without quorum
 guarantees.html#fsync
@@ -340,6 +298,8 @@ machines.html#log-in
   default root password, credentials, test an Ansible playbook or role against the lab
 monitoring.html
   Prometheus exporter, Grafana dashboard, scrape metrics
+  alert when quorum is lost or a node is down
+  email, notifications, monitoring, report the quorum state and votes
 network.html#no-stable-membership
   one bad node or link takes down the whole cluster, quorum lost in the majority partition
 performance.html
@@ -360,8 +320,17 @@ proxmox.html#get-an-image
   choose or pin the version of Proxmox VE in the lab
 proxmox.html#what-differs-with-proxmoxs-packages
   start real VMs or containers in the lab, test an HA failover
+recovery.html#dead-node
+  server died, get its VMs onto another node
+  failed node, hardware failure, swap a server or its boot drive, recover from a crashed node, mainboard
+recovery.html#four-rules
+  read or edit config.db
+  sqlite3, extract files
 recovery.html#move-its-guests
   recover or start the VMs of a failed or dead node without HA
+recovery.html#read-its-disk
+  get VM and container configs from an old boot disk
+  recover /etc/pve from a dead, crashed or unbootable host, extract from config.db, live CD, chroot
 recovery.html#stop-ha-first
   temporarily disable HA, fencing or the watchdog for network maintenance, prevent reboots
 recovery.html#too-few-nodes-are-left-for-quorum
@@ -396,6 +365,8 @@ security.html#hardening
   does it run as root, privileges, CVE, vulnerability, security updates
 security.html#trust-boundaries
   is it secure, phone home, privacy, open ports
+  who can read or write /etc/pve, non-root user
+  unprivileged local user
 tools.html#install-the-tools
   install without replacing anything, only the backup or explain with the stock daemon
 try.html#install
@@ -413,4 +384,5 @@ upgrade.html#from-one-release-to-another
 upgrade.html#rewrite-the-database
   shrink or vacuum config.db, erase deleted secrets
 upgrade.html#roll-back-to-the-c-daemon
-  uninstall, go back to the stock, original or previous package`;
+  uninstall, go back to the stock, original or previous package
+`;
