@@ -6,6 +6,10 @@ that node. The lines up to the next command are its expected output, in which ``
 anything. Where a comment says what to do in the editor, a ``sed`` from ``_EDITS`` does it.
 A line of output that ends with ``[y/N] y`` is a question, which the step answers.
 
+Names and addresses that only the reader knows are shell variables, written as ``${NAME:?}``, so
+that a command fails if the reader has not set them. The recipe's text gives an example of each, as
+``NAME=value`` in backticks, which replaces the variable in the steps.
+
 A recipe's first line says which daemon it needs. ``tests/typed_recipes.toml`` names the tests that
 type it with each.
 """
@@ -20,6 +24,8 @@ DOCS = Path(__file__).parents[2] / "docs"
 ANSWERED = "[y/N] y"
 
 _PROMPT = re.compile(r"(node\d)# (.*)")
+_VARIABLE = re.compile(r"\$\{([A-Z][A-Z0-9_]*):\?\}")
+_EXAMPLE = re.compile(r"`([A-Z][A-Z0-9_]*)=([^`\s]+)`")
 _LOOKS = (
     *("cat ", "ls ", "grep ", "corosync-quorumtool -s", "corosync-cfgtool -s"),
     *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff"),
@@ -74,17 +80,33 @@ def recipes_in(document, where=""):
     found = []
     for section in re.split(r"^#+ ", (DOCS / document).read_text(), flags=re.M)[1:]:
         if mark in section:
-            lines = section.partition(mark)[2].splitlines()
-            steps = tuple(_steps(line[4:] for line in lines if line.startswith("    ")))
+            steps = _steps_of(_with_examples(section).partition(mark)[2])
             found.append(Recipe(section.splitlines()[0], steps))
     return found
 
 
-def recipe_named(page, title):
+def recipe_named(page, title, *, sets_variables=True):
     """Return the recipe under a heading, as `explain` names it."""
     sections = re.split(r"^#+ ", (DOCS / page).read_text(), flags=re.M)
-    (lines,) = (each.splitlines() for each in sections if each.startswith(f"{title}\n"))
-    return Recipe(title, tuple(_steps(line[4:] for line in lines if line.startswith("    "))))
+    (section,) = (each for each in sections if each.startswith(f"{title}\n"))
+    return Recipe(title, _steps_of(_with_examples(section) if sets_variables else section))
+
+
+def all_recipes():
+    """Yield the page and the heading of each section that has commands for a node."""
+    for page in sorted(DOCS.glob("*.md")):
+        for section in re.split(r"^#+ ", page.read_text(), flags=re.M):
+            if re.search(r"^    node\d# ", section, re.M):
+                yield page.name, section.splitlines()[0]
+
+
+def _with_examples(section):
+    examples = dict(_EXAMPLE.findall(section))
+    return _VARIABLE.sub(lambda variable: examples[variable[1]], section)
+
+
+def _steps_of(text):
+    return tuple(_steps(line[4:] for line in text.splitlines() if line.startswith("    ")))
 
 
 def _steps(lines):
@@ -101,7 +123,7 @@ def _steps(lines):
             if node:
                 yield _step(node, command, expected)
             node, command, expected = prompt[1], _with_editor(prompt[2]), []
-            is_here_document = "<<'EOF'" in command
+            is_here_document = re.search("<<'?EOF", command) is not None
         else:
             expected.append(line)
     if node:
@@ -112,7 +134,7 @@ def _step(node, command, expected):
     if not any(line.endswith(ANSWERED) for line in expected):
         return Step(node, command, tuple(expected))
     source, _, reader = command.rpartition(" | ")
-    if source:  # its standard input is taken, so it needs a terminal
+    if source and not command.startswith("("):  # its standard input is taken, so it needs a tty
         command = f"{source} | (echo y | TERM=dumb script -qec '{reader} <&3' /dev/null) 3<&0"
     else:
         command += " <<EOF\ny\nEOF\n"
