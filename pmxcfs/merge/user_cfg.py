@@ -64,17 +64,6 @@ def expiries_in(content: bytes) -> dict[bytes, float]:
     return {name: (x.isdigit() and float(x)) or math.inf for name, x in times.items()}
 
 
-def with_pools_of(vmids: Iterable[int], now: bytes, old: bytes) -> bytes:
-    """Return an old user.cfg in which these guests are in their present pools."""
-    present = USERS.parse(b"", now) or {}
-    parts = USERS.parse(b"", old)
-    kept: dict[bytes, Part] = {}
-    for member in filter(None, (present.get(b"the pool of guest %d" % x) for x in sorted(vmids))):
-        pool = b"pool " + member.meaning[1]
-        kept |= {pool: (parts or {}).get(pool, present[pool]), member.label: member}
-    return old if parts is None or parts | kept == parts else _join((parts | kept).values())
-
-
 def grants_in(content: bytes) -> set[bytes]:
     """Return the permissions and group memberships."""
     return {part.label for part in _valid_parts(content) if part.meaning[0] in (b"acl", b"member")}

@@ -1,77 +1,113 @@
-"""Gives a guest its old settings, while it keeps describing what is on its storage now."""
+"""Lists the plain settings of VMs and containers, and takes them from an older configuration.
+
+A plain setting describes nothing on a storage, and is not part of the guest's identity. Only the
+keys that are listed here count as plain, so a key of a newer Proxmox VE is never changed.
+
+Source: ``$confdesc`` in PVE::QemuServer 9.2 and in PVE::LXC::Config 6.1.
+"""
 
 import re
+from collections.abc import Callable
 from typing import Final
 
-from pmxcfs.pve.guests import Disk, Storage, settings_of, storage_of, switches_volume
+from pmxcfs.pve.guest_config import Block, Line, blocks_of, text_of
 
-_ABOUT_STORAGE: Final = ("parent", "template", "lock", "vmstate", "runningcpu", "runningmachine")
-"""The settings, besides the disks, that describe snapshots, base volumes or a saved state."""
+PLAIN: Final = (
+    "acpi affinity agent allow-ksm args audioN autostart balloon bios boot bootdisk cicustom "
+    "citype ciupgrade ciuser cmode console cores cpu cpulimit cpuunits debug description "
+    "entrypoint features freeze hookscript hostname hotplug hugepages ipconfigN ivshmem "
+    "keephugepages keyboard kvm localtime machine memory migrate_downtime migrate_speed name "
+    "nameserver netN numa numaN onboot protection reboot rngN scsihw searchdomain shares smp "
+    "sockets spice_enhancements startdate startup swap tablet tags tdf timezone tty vcpus vga "
+    "vmstatestorage watchdog"
+)
+"""The plain settings. ``N`` stands for a number."""
 
+PLAIN_IN_VM: Final = "ostype"
+"""In a container, this key describes the root file system."""
 
-def with_present_storage(current: bytes, in_backup: bytes) -> bytes:
-    """Return the old settings, with the present volumes, sizes and snapshots.
+HOST_DEVICES: Final = "devN hostpciN parallelN serialN usbN virtiofsN"
+"""These are only plain on the node for which they were written."""
 
-    A disk whose line is lost or detached returns, unless another volume may have replaced it.
-    """
-    present = _lines_by_key(current)
-    staying = _disk_lines(current, in_backup)
-    staying |= {key: present[key] for key in _ABOUT_STORAGE if key in present}
-    old_disks = {disk.key for disk in storage_of(in_backup).disks.values()}
-    if "boot" in present and old_disks - staying.keys():  # the old order may name no disk
-        staying["boot"] = present["boot"]
-    lines = []
-    for line in settings_of(in_backup).rstrip(b"\n").split(b"\n"):
-        key = _key_of(line)
-        if key in staying:
-            lines.append(staying.pop(key))
-        elif key not in old_disks and key not in _ABOUT_STORAGE:
-            lines.append(line)
-    result = b"\n".join([*lines, *staying.values(), _sections(current, in_backup)])
-    if storage_of(result) == storage_of(in_backup):  # nothing is newer, and lines were only lost
-        return in_backup
-    is_only_reordered = sorted(result.splitlines()) == sorted(current.splitlines())
-    return current if is_only_reordered else result
+MANAGED: Final = (
+    "lock parent running-nets-host-mtu runningcpu runningmachine snaptime template vmgenid vmstate"
+)
+"""Besides the disks, Proxmox VE changes these keys when it changes something on a storage."""
+
+OTHER_KNOWN: Final = (
+    "amd-sev arch cdrom cipassword delete env intel-tdx meta smbios1 snapstate sshkeys unprivileged"
+)
 
 
-def _disk_lines(current: bytes, in_backup: bytes) -> dict[str, bytes]:
-    present = {
-        volume: disk for volume, disk in storage_of(current).disks.items() if _is_valid(disk)
-    }
-    lines = {disk.key: _lines_by_key(current)[disk.key] for disk in present.values()}
-    if switches_volume(storage_of(in_backup), Storage(present, [])):
-        return lines
-    for old in storage_of(in_backup).disks.values():
-        same = present.get(old.volume)
-        is_key_taken = old.key in lines and (same is None or same.key != old.key)
-        if is_key_taken or not old.is_attached:
-            continue
-        line = _lines_by_key(in_backup)[old.key]
-        if same:
-            lines.pop(same.key, None)
-        if same and same.size:
-            line = line.replace(f"size={old.size}".encode(), f"size={same.size}".encode())
-        lines[old.key] = line
-    return lines
+def is_listed(key: str, keys: str) -> bool:
+    """Whether a key is in a list such as ``PLAIN``."""
+    return bool({key, re.sub(r"\d+$", "N", key)} & {*keys.split()})
 
 
-def _sections(current: bytes, in_backup: bytes) -> bytes:
-    """Return the present snapshots, unless the backup has the same, or the file was cut off."""
-    snapshots = storage_of(current).snapshots
-    old_snapshots = storage_of(in_backup).snapshots
-    parent = _lines_by_key(current).get("parent", b"").partition(b":")[2].strip()
-    is_cut_off = not snapshots and parent.decode(errors="replace") in old_snapshots
-    text = in_backup if is_cut_off or snapshots == old_snapshots else current
-    return text[len(settings_of(text)) :]
+def is_known(line: Line) -> bool:
+    """Whether a line's key is in the schema of VMs or of containers."""
+    keys = f"{PLAIN} {PLAIN_IN_VM} {HOST_DEVICES} {MANAGED} {OTHER_KNOWN}"
+    return line.is_disk or line.key.startswith("lxc.") or is_listed(line.key, keys)
 
 
-def _is_valid(disk: Disk) -> bool:
-    return bool(re.match(r"/|[\w.-]+:\S", disk.volume))
+def with_plain_settings(
+    newest: bytes, old: bytes, *, is_vm: bool, is_on_same_node: bool = True
+) -> bytes:
+    """Return a guest's newest configuration with the plain settings of an old one."""
+    keys = [PLAIN]
+    if is_vm:
+        keys.append(PLAIN_IN_VM)
+    if is_on_same_node:
+        keys.append(HOST_DEVICES)
+    plain = " ".join(keys)
+    tied = _tied_to_disks(blocks_of(newest)[0], blocks_of(old)[0])
+    return with_settings(newest, old, lambda key: is_listed(key, plain) and key not in tied)
 
 
-def _lines_by_key(text: bytes) -> dict[str, bytes]:
-    return {_key_of(line): line for line in settings_of(text).split(b"\n")}
+def with_settings(newest: bytes, old: bytes, goes_back: Callable[[str], bool]) -> bytes:
+    """Return a file in whose main section some keys are as in an old file, or absent like there."""
+    main, *others = blocks_of(newest)
+    old_settings = blocks_of(old)[0].settings
+    for key in changed_keys(newest, old):
+        if goes_back(key):
+            main = main.with_setting(key, old_settings.get(key, []))
+    result = text_of([main, *others])
+    if result != newest and not changed_keys(result, old) and _is_reordered(result, old):
+        return old
+    return result
 
 
-def _key_of(line: bytes) -> str:
-    return line.partition(b":")[0].decode(errors="replace")
+def changed_keys(one: bytes, other: bytes) -> list[str]:
+    """Return the keys in which the main sections of two files differ."""
+    first, second = (_values(blocks_of(text)[0]) for text in (one, other))
+    return sorted(key for key in first.keys() | second.keys() if first.get(key) != second.get(key))
+
+
+def changed_sections(one: bytes, other: bytes) -> list[str]:
+    """Return the other sections in which two files differ, such as ``[PENDING]``."""
+    first, second = ({x.name: _values(x) for x in blocks_of(text)[1:]} for text in (one, other))
+    names = sorted(first.keys() | second.keys())
+    return [f"[{name}]" for name in names if first.get(name) != second.get(name)]
+
+
+def _values(block: Block) -> dict[str, list[str]]:
+    return {key: [line.value for line in lines] for key, lines in block.settings.items()}
+
+
+def _is_reordered(one: bytes, other: bytes) -> bool:
+    has_same_lines = sorted(one.split()) == sorted(other.split())
+    return has_same_lines and not changed_sections(one, other)
+
+
+def _tied_to_disks(newest: Block, old: Block) -> set[str]:
+    """Return the plain settings that have to stay because a drive was added or removed."""
+    drives, old_drives = ({x.key for x in block.lines if x.is_disk} for block in (newest, old))
+    tied = set()
+    for key in ("boot", "bootdisk"):
+        uses_newer_drive = {*re.findall(r"\w+", newest.value(key))} & (drives - old_drives)
+        would_lack_drive = {*re.findall(r"\w+", old.value(key))} & (old_drives - drives)
+        if uses_newer_drive or would_lack_drive:
+            tied.add(key)
+    if "efidisk0" in drives ^ old_drives:
+        tied.add("bios")
+    return tied

@@ -45,6 +45,12 @@ def with_uid_of(now: bytes, old: bytes) -> bytes:
     return (changed if count else settings + b"\n" + meta) + old[len(settings) :]
 
 
+def creation_time_of(text: bytes) -> bytes:
+    """Return the time in a VM's ``meta`` line; empty if it has none."""
+    found = _IDENTITIES[1].search(settings_of(text))
+    return found[1] if found else b""
+
+
 def has_identity(text: bytes) -> bool:
     """Whether a guest has a ``uid``, a UUID or a creation time. An older container has none."""
     return any(identities_of(text, text))
@@ -62,6 +68,16 @@ def are_different(one: bytes, other: bytes) -> bool:
 def mac_addresses_of(text: bytes) -> set[bytes]:
     """Return the addresses of a guest's network interfaces."""
     return set(_MAC_ADDRESS.findall(settings_of(text)))
+
+
+def identity_marks(text: bytes) -> set[str]:
+    """Return what no two guests should have in common: the uid, the UUID and the MAC addresses."""
+    marks = {b"MAC address " + each.upper() for each in mac_addresses_of(text)}
+    if uid := uid_of(text):
+        marks.add(b"uid " + uid)
+    if uuid := _IDENTITIES[0].search(settings_of(text)):
+        marks.add(b"UUID " + uuid[1])
+    return {each.decode() for each in marks}
 
 
 def bridges_of(text: bytes) -> set[bytes]:
@@ -158,6 +174,12 @@ def storage_of(text: bytes) -> Storage:
         if volume and options.get("media") != "cdrom":
             disks[volume] = Disk(key.decode().removesuffix(":"), volume, options.get("size"))
     return Storage(disks, [name.decode(errors="replace") for name in _SNAPSHOT.findall(text)])
+
+
+def size_bytes(size: str) -> int:
+    """Convert a disk's size, such as ``8G``; 0 if it is malformed."""
+    found = re.fullmatch(r"(\d{1,18}(?:\.\d{1,18})?)([KMGT]?)", size)
+    return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
 
 
 def switches_volume(old: Storage, latest: Storage) -> bool:

@@ -55,6 +55,13 @@ def guests_named(path: bytes, section: Section) -> set[int]:
     return {int(found[1]) for each in items if (found := re.match(rb"(?:\w+:)?(\d{1,10})", each))}
 
 
+def resource_type(guest_path: bytes) -> bytes:
+    """Return the type of a guest's HA resource, ``vm`` or ``ct``; nothing for an empty path."""
+    if not guest_path:
+        return b""
+    return b"vm" if b"/qemu-server/" in guest_path else b"ct"
+
+
 def managed_guests(resources: bytes) -> dict[int, bytes]:
     """Return the requested state of each guest that HA manages, from ``ha/resources.cfg``."""
     return {
@@ -119,7 +126,7 @@ def replication_jobs(replication: bytes) -> dict[int, list[Section]]:
 
 
 def is_disabled(job: Section) -> bool:
-    """Whether a job is switched off."""
+    """Whether a job or a storage is disabled."""
     return bool(_TRUE.intersection(job.values("disable")))
 
 

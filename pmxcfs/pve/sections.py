@@ -26,6 +26,12 @@ class Section(NamedTuple):
         """Return a setting's values. An array has several, and a bare flag an empty one."""
         return [value for _, value in re.findall(_setting(key), self.text)]
 
+    @property
+    def keys(self) -> list[str]:
+        """The names of its settings, in their order."""
+        found = re.findall(rb"(?m)^[ \t]+([^\s#]\S*)", self.text)
+        return [*dict.fromkeys(each.decode(errors="surrogateescape") for each in found)]
+
     def items(self, key: str) -> list[bytes]:
         """Return the items of a list. ``fleecing.storage`` is a member of a property string."""
         setting, _, member = key.partition(".")
@@ -46,11 +52,31 @@ class Section(NamedTuple):
 
     def with_value(self, key: str, value: bytes) -> "Section":
         """Return the section with a setting changed or added."""
+        line = (b"\t%b %b" % (key.encode(), value)).rstrip()  # a bare flag has no value
         if self.values(key):
-            return self.edited(key, lambda _: value)
+            return self._replace(text=re.sub(_setting(key), lambda _: line, self.text))
         body = self.text.rstrip()
-        line = b"\n\t%b %b" % (key.encode(), value)
-        return self._replace(text=body + line + self.text[len(body) :])
+        return self._replace(text=body + b"\n" + line + self.text[len(body) :])
+
+    def with_values(self, key: str, values: list[bytes]) -> "Section":
+        """Return the section with exactly these values of a setting. Without any, it is removed."""
+        if len(values) == 1 and len(self.values(key)) <= 1:
+            return self.with_value(key, values[0])
+        text = re.sub(_setting(key) + rb"[ \t]*\n?", b"", self.text)
+        body = text.rstrip()
+        lines = b"".join(b"\n\t%b %b" % (key.encode(), value) for value in values)
+        return self._replace(text=body + lines + text[len(body) :])
+
+
+def changed_settings(one: Section, other: Section) -> list[str]:
+    """Return the keys in which two sections differ. Proxmox VE writes some lists in any order."""
+
+    def meaning(section: Section, key: str) -> list[bytes]:
+        is_unordered = key in ("content", "exclude", "nodes", "resources", "vmid")
+        return sorted(section.items(key)) if is_unordered else section.values(key)
+
+    keys = sorted({*one.keys, *other.keys})
+    return [key for key in keys if meaning(one, key) != meaning(other, key)]
 
 
 def sections_of(content: bytes) -> list[Section]:
@@ -116,4 +142,5 @@ def split_list(value: bytes) -> list[bytes]:
 
 
 def _setting(key: str) -> bytes:
-    return rb"(?m)^([ \t]+%b(?!\S)[ \t]*)(.*\S|)" % key.encode()
+    name = re.escape(key.encode(errors="surrogateescape"))
+    return rb"(?m)^([ \t]+%b(?!\S)[ \t]*)(.*\S|)" % name

@@ -9,7 +9,8 @@ import shlex
 import sys
 import textwrap
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -219,6 +220,13 @@ def join_words(items: Sequence[str], conjunction: str = "and") -> str:
     if not items:
         return "nobody"
     return items[0] if len(items) == 1 else f"{', '.join(items[:-1])} {conjunction} {items[-1]}"
+
+
+def guest_counts(nodes: Iterable[str]) -> str:
+    """Count guests, given the node of each, as in "3 guests (2 on pve1, 1 on pve2)"."""
+    counts = Counter(nodes)
+    each = ", ".join(f"{count} on {node}" for node, count in sorted(counts.items()))
+    return plural(counts.total(), "guest") + (f" ({each})" if each else "")
 
 
 def format_period(began_s: int | None, ended_s: int) -> str:

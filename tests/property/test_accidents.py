@@ -4,11 +4,13 @@ import pytest
 
 from pmxcfs.errors import CommandError
 from pmxcfs.tools.paths import find_named
+from pmxcfs.tools.plans.decisions import Reason
+from pmxcfs.tools.plans.evidence import Observed, Past, Version
 from pmxcfs.tools.plans.installations import Source, ThisHost, check_same_cluster
 from pmxcfs.tools.plans.moving import plan_move
 from pmxcfs.tools.plans.restoring import plan_restore
 from pmxcfs.tools.plans.reverting import plan_revert
-from pmxcfs.tools.plans.rollback import Observed, plan_rollback
+from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import EVERYTHING, Selection
 from pmxcfs.tree.tree import Tree
 from tests.support.accident_model import World
@@ -34,13 +36,14 @@ def sides(world):
 
 def observed(world, node, *, has_history):
     guests = world.guests.values()
-    lost = [each for each in guests if each.path not in world.files and has_history]
+    pasts = {x.vmid: Past([Version(x.text.encode())], x.path.encode()) for x in guests}
     return Observed(
         node,
         world.conf.encode(),
         {each.vmid for each in guests if each.is_running and each.node == node},
         {each.vmid for each in guests if each.is_running},
-        {each.vmid: (each.path.encode(), each.text.encode()) for each in lost},
+        pasts if has_history else {},
+        has_whole_history=has_history,
         is_standalone=not world.is_cluster,
     )
 
@@ -50,6 +53,10 @@ def selected(world, names):
     paths = {*backup.files, *backup.directories}
     found = frozenset(path for name in names for path in find_named(name.encode(), paths, b"pve"))
     return Selection(found, found - backup.directories)
+
+
+def causes(decisions):
+    return {(each.subject, each.reason) for each in decisions}
 
 
 def restore(world, tree, selection, *, has_history):
@@ -63,7 +70,7 @@ def restore(world, tree, selection, *, has_history):
         tree = applied(snapshot(*tree), plan.changes)
         said += f"\n{said_by(plan)}"
         rest = plan_rollback(snapshot(*tree), source.snapshot, facts, selection)
-        assert (rest.changes, {*rest.unmet} - {*plan.unmet}) == ([], set())
+        assert (rest.changes, causes(rest.failures) - causes(plan.decisions)) == ([], set())
         if "Run this command on the node where it runs" not in said_by(plan):
             break
     return tree, said, plan
@@ -76,12 +83,10 @@ def test_a_rollback_does_no_harm_and_only_succeeds_if_the_cluster_works(nodes):
         world.have_an_accident()
         tree = world.files, world.directories
         tree, said, plan = restore(world, tree, EVERYTHING, has_history=seed % 2)
-        if plan.on_request:
-            tree, _, _ = restore(
-                world, tree, selected(world, plan.on_request), has_history=seed % 2
-            )
-        assert [*world.faults_of_rollback(*tree, said, is_success=not plan.unmet)] == [], seed
-        successes += not plan.unmet
+        if names := [x.subject.decode() for x in plan.decisions if x.reason is Reason.STATE_IN_USE]:
+            tree, _, _ = restore(world, tree, selected(world, names), has_history=seed % 2)
+        assert [*world.faults_of_rollback(*tree, said, is_success=not plan.failures)] == [], seed
+        successes += not plan.failures
     assert successes > 100
 
 
@@ -94,9 +99,9 @@ def test_what_is_named_comes_back_and_nothing_else_changes(nodes):
         if what and selection.scopes:
             tree = world.files, world.directories
             (files, _), said, plan = restore(world, tree, selection, has_history=seed % 2)
-            faults = world.faults_of_named_restore(files, said, what, is_success=not plan.unmet)
+            faults = world.faults_of_named_restore(files, said, what, is_success=not plan.failures)
             assert [*faults] == [], seed
-            successes += not plan.unmet
+            successes += not plan.failures
     assert successes > 90
 
 
@@ -105,10 +110,12 @@ def test_no_replication_runs_the_wrong_way_after_the_loss_of_all_files():
         if any(x.storage == "tank" and x.path not in world.backup for x in world.guests.values()):
             world.files = {}
             tree, said, plan = restore(world, ({}, set()), EVERYTHING, has_history=False)
-            assert [*world.faults_of_rollback(*tree, said, is_success=not plan.unmet)] == [], seed
+            assert [*world.faults_of_rollback(*tree, said, is_success=not plan.failures)] == [], (
+                seed
+            )
 
 
-def test_a_way_back_returns_no_guest_to_an_outdated_disk():
+def test_a_revert_returns_no_guest_to_an_outdated_disk():
     refusals = []
     for seed, world in worlds(100):
         present = snapshot(world.files, world.directories)

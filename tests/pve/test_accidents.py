@@ -7,8 +7,9 @@ import subprocess
 import pytest
 
 from pmxcfs.pve.sections import seen_by_proxmox
+from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.moving import plan_move
-from pmxcfs.tools.plans.rollback import Observed, plan_rollback
+from pmxcfs.tools.plans.rollback import plan_rollback
 from tests.support.accident_model import World
 from tests.support.scenes.plans import applied, snapshot
 

@@ -12,8 +12,7 @@ from errno import EEXIST
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.tools.database.findings import Examination, ProblemKind, RejectedEntry, Severity
-from pmxcfs.tools.output import plural, printable
-from pmxcfs.tools.plans.plan import guest_counts
+from pmxcfs.tools.output import guest_counts, plural, printable
 from pmxcfs.tree.entry import ROOT_INODE, Entry
 from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, GuestList, parse_guest_path
 from pmxcfs.tree.operations import Create, Mkdir, Operation, Write

@@ -3,7 +3,7 @@
 A command gathers facts, runs its guards, and gets a plan from a function in ``plans``. The rest is
 shared::
 
-    show -> ask -> keep a way back -> lock -> plan again -> write -> fsync -> verify -> report
+    show -> ask -> keep a restore point -> lock -> plan again -> write -> fsync -> verify -> report
 
 ``procedure.carry_out`` is that whole line. ``dialogue`` shows and asks, and ``run.execute`` goes
 from the lock to the verification. ``undo``, ``merge`` and ``cluster``, which report in their own

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +12,8 @@ from pmxcfs.tools.diff import escaped, print_diff
 from pmxcfs.tools.output import command_with, notes, out, printable
 
 if TYPE_CHECKING:  # pmxcfs-db only needs the prompt, and starts faster without the table
-    from pmxcfs.tools.plans.plan import Plan
+    from pmxcfs.tools.plans.decisions import Decision
+    from pmxcfs.tools.plans.plan import Change, Plan
 
 
 @dataclass(slots=True)
@@ -28,24 +29,31 @@ class Dialogue:
         """Print a line, which may have names from untrusted files."""
         (notes if self.as_json else out).print(printable(os.fsencode(text)))
 
-    def show(self, plan: "Plan", steps: Iterable[object] = ()) -> None:
-        """Print the consequences, and then the steps, unless the command lists them by itself."""
-        lines = [*map(str, steps)]
-        first = [
-            *plan.consequences,
-            *(f"not possible: {each}" for each in plan.unmet),
-            *(f"not checked: {each}" for each in plan.unchecked),
-        ]
-        self.result |= {"steps": lines, "notes": first + plan.left, "changed": False}
-        for line in (*first, *(f"note: {each}" for each in plan.left), *lines):
+    def show(self, plan: "Plan", steps: Sequence["Decision | Change"] = ()) -> None:
+        """Print the decisions, and then the steps, unless the command lists them by itself."""
+        from pmxcfs.tools.plans import wording
+
+        self.result |= {
+            "steps": [wording.step_of(each) for each in steps],
+            "notes": wording.notes_of(plan.decisions),
+            "decisions": [wording.as_json(each) for each in plan.decisions],
+            "changed": False,
+        }
+        for line in (*wording.text_of(plan.decisions), *wording.short_steps(steps)):
             self.say(line)
 
-    def show_difference(self, plan: "Plan") -> None:
-        """Print how the files change. With ``--json``, that is only in the result."""
-        lines = [line for change in plan.changes for line in change.difference()]
+    def show_difference(self, plan: "Plan", *, is_whole: bool) -> None:
+        """Print how the files change, if they are few. With ``--json``, that is in the result."""
+        from pmxcfs.tools.plans import wording
+
+        lines = [line for change in plan.changes for line in wording.difference_of(change)]
         self.result["diff"] = [escaped(line) for line in lines]
-        if not self.as_json:
+        if self.as_json:
+            return
+        if is_whole or len(plan.changes) <= wording.STEPS_MAX:
             print_diff(lines)
+        else:
+            self.say("to see the changed lines of a file, name only that file, or add --json")
 
     def agrees(self, question: str) -> bool:
         """Whether to carry out the steps that were shown. Fail if the operator declines."""
@@ -84,9 +92,7 @@ def require_confirmation(question: str, *, assume_yes: bool, override: str | Non
     answer = assume_yes or ask_yes_no(question)
     if answer is None:
         command = override or command_with("--yes")
-        raise CommandError(
-            f"{question} There is no terminal for this prompt. To confirm: {command}"
-        )
+        raise CommandError(f"there is no terminal, so nothing was changed. To confirm: {command}")
     if not answer:
         raise CommandError("nothing was changed")
 

@@ -9,12 +9,13 @@ from pathlib import Path
 
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR
-from pmxcfs.tools.executor import way_back
+from pmxcfs.tools.executor import restore_points
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.replacement import replace_host
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.output import join_words, plural
+from pmxcfs.tools.output import plural
 from pmxcfs.tools.plans.plan import Plan
+from pmxcfs.tools.plans.wording import lines_of, stayed, summary_of_stayed
 from pmxcfs.tools.system.mount import Mount
 
 
@@ -28,12 +29,13 @@ class Wording:
     advice: str = ""
     """How to get what has stayed."""
     shows_difference: bool = False
-    repeats_way_back: bool = False
+    shows_whole_difference: bool = False
+    repeats_revert: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class WhileRunning:
-    """Writes a plan through the mount. ``prepare`` keeps the way back."""
+    """Writes a plan through the mount. ``prepare`` keeps the restore point."""
 
     job: Job
     mount: Mount
@@ -55,16 +57,16 @@ class WhileStopped:
 
     check_again: Callable[[], object]
     last_check: Callable[[], None]
-    keeps_way_back: bool
+    keeps_restore_point: bool
 
     def prepare(self, plan: Plan, dialogue: Dialogue) -> None:
-        """Check again, and keep the way back."""
+        """Check again, and keep the restore point."""
         if not dialogue.assume_yes:
             self.check_again()
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # finish even if the ssh session ends
         os.chdir("/")  # the mount is about to go
-        if self.keeps_way_back:
-            keep_way_back(plan, dialogue)
+        if self.keeps_restore_point:
+            keep_restore_point(plan, dialogue)
 
     def write(self, plan: Plan, dialogue: Dialogue) -> None:
         """Replace the host's files, and say where the old ones are."""
@@ -75,20 +77,20 @@ class WhileStopped:
 def carry_out(
     plan: Plan, method: WhileRunning | WhileStopped, wording: Wording, dialogue: Dialogue
 ) -> None:
-    """Show, ask, keep a way back, write and report. Raise CommandError unless all is done."""
+    """Show, ask, keep a restore point, write and report. Raise CommandError unless all is done."""
     if wording.shows_difference:
-        dialogue.show_difference(plan)
+        dialogue.show_difference(plan, is_whole=wording.shows_whole_difference)
     dialogue.show(plan, plan.steps)
-    dialogue.result["stayed"] = plan.stayed
+    dialogue.result["stayed"] = stayed(plan.decisions)
     is_agreed = dialogue.agrees(wording.question)
     if is_agreed:
         method.prepare(plan, dialogue)
     if not dialogue.is_dry_run:
         method.write(plan, dialogue)
-    if plan.unmet:
+    if plan.failures:
         made = plural(len(plan.changes), "change")
         state = "would not be complete" if dialogue.is_dry_run else f"is not complete ({made} made)"
-        lines = [f"the {wording.noun} {state}:", *plan.unmet]
+        lines = [f"the {wording.noun} {state}:", *(line for _, line in lines_of(plan.failures))]
         lines.append(_last_line(plan, wording, dialogue, is_done=False))
         raise CommandError("\n  ".join(filter(None, lines)))
     if last_line := _last_line(plan, wording, dialogue, is_done=is_agreed):
@@ -98,30 +100,36 @@ def carry_out(
 def _last_line(plan: Plan, wording: Wording, dialogue: Dialogue, *, is_done: bool) -> str:
     """Say what is done, what has stayed, and how to get that."""
     sentences = []
-    if is_done and plan.stayed:
-        sentences.append(f"{wording.done}, except for {join_words(plan.stayed)}")
+    staying = summary_of_stayed(plan.decisions)
+    if is_done and staying:
+        sentences.append(f"{wording.done}, except for {staying}")
     elif is_done:
         sentences.append(wording.done)
-    elif plan.stayed:
-        sentences.append(f"the {wording.noun} does not change {join_words(plan.stayed)}")
+    elif staying:
+        sentences.append(f"the {wording.noun} does not change {staying}")
     if wording.advice:
         sentences.append(wording.advice)
-    if is_done and wording.repeats_way_back:
+    if is_done and wording.repeats_revert:
         sentences.append(f"To revert: {dialogue.result['undo']}")
     return ". ".join(sentences)
 
 
-def keep_way_back(plan: Plan, dialogue: Dialogue, database: Path | None = None) -> None:
-    """Keep a way back, and name it at once, since the command may not reach its end."""
+def keep_restore_point(
+    plan: Plan, dialogue: Dialogue, database: Path | None = None, *, is_revertible: bool = True
+) -> None:
+    """Keep a restore point, and name it at once, since the command may not reach its end."""
     changes = None if plan.replacement else plan.changes
-    place = way_back.keep(changes, database or STATE_DIR / DATABASE_NAME)
+    place = restore_points.keep(changes, database or STATE_DIR / DATABASE_NAME)
     command = shlex.join(["pmxcfs-ctl", "restore", "--revert", str(place)])
     dialogue.result |= {"kept": [str(place / DATABASE_NAME)], "undo": command}
-    dialogue.say(f"a snapshot is kept. The way back: {command}")
+    if is_revertible:
+        dialogue.say(f"a restore point is kept. To revert: {command}")
+    else:
+        dialogue.say(f"a snapshot is kept in {place}")
 
 
 def _report_kept(kept: list[Path], dialogue: Dialogue) -> None:
-    """Say where the earlier state is, unless a way back has the same."""
+    """Say where the earlier state is, unless a restore point has the same."""
     dialogue.result["kept"] = [str(path) for path in kept]
     if "undo" not in dialogue.result:
         for path in kept:

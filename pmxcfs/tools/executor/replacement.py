@@ -14,7 +14,7 @@ from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import sync, write_atomically
 from pmxcfs.pve.files import Role, kind_of
 from pmxcfs.tools.database import guests, snapshots
-from pmxcfs.tools.executor.way_back import copy_corosync_files
+from pmxcfs.tools.executor.restore_points import copy_corosync_files
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.paths import VIRTUAL_FILES
 from pmxcfs.tools.plans.installations import (

@@ -12,6 +12,8 @@ from pmxcfs.errors import CommandError
 from pmxcfs.pve.files import HA_LOCK, Role, kind_of
 from pmxcfs.tools.executor.locks import Locks, is_brief, locks_for
 from pmxcfs.tools.output import notes, printable
+from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.decisions import Decision, Kind
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tree.guests import parse_guest_path
@@ -74,11 +76,16 @@ def execute(plan: Plan, job: Job, mount: Mount) -> dict[Change, str]:
         change, reason = next(iter(failures.items()))
         raise _unfinished(f"{printable(change.path)}: {reason}")
     if job.remaining:
-        rest = job.remaining()
-        newly_unmet = [each for each in rest.unmet if each not in plan.unmet]
-        if todo := rest.steps + newly_unmet:
-            raise _unfinished(f"this is still to do: {'; '.join(todo[:5])}")
+        _require_done(job.remaining(), plan)
     return failures
+
+
+def _require_done(rest: Plan, agreed: Plan) -> None:
+    """Fail if a new plan has more to do, or has a failure of which the operator was not told."""
+    known = {(each.subject, each.reason) for each in agreed.decisions}
+    failures = [each for each in rest.failures if (each.subject, each.reason) not in known]
+    if todo := [*map(wording.step_of, [*rest.steps, *failures])]:
+        raise _unfinished(f"this is still to do: {'; '.join(todo[:5])}")
 
 
 def _lock(plan: Plan, job: Job, locks: Locks) -> None:
@@ -102,7 +109,11 @@ def _take_locks(plan: Plan, locks: Locks) -> None:
 
 
 def _is_as_agreed(new: Plan, agreed: Plan) -> bool:
-    return new.changes == agreed.changes and {*new.unchecked} <= {*agreed.unchecked}
+    return new.changes == agreed.changes and _caveats(new) <= _caveats(agreed)
+
+
+def _caveats(plan: Plan) -> set[Decision]:
+    return {*plan.of_kind(Kind.UNCHECKED), *plan.of_kind(Kind.WARNING)}
 
 
 def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[Change, str]:

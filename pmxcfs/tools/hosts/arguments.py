@@ -36,7 +36,7 @@ def backup_named(path: Path, dialogue: Dialogue) -> Path:
     return path
 
 
-def selection_of(names: Sequence[str], source: Source) -> Selection:
+def selection_of(names: Sequence[str], source: Source, *, is_exact: bool = False) -> Selection:
     """Find what the operator has typed in a backup. Fail if that lacks any of it."""
     if not names:
         return EVERYTHING
@@ -46,7 +46,7 @@ def selection_of(names: Sequence[str], source: Source) -> Selection:
         raise CommandError("\n".join(_where_else(name, source) for name in missing))
     scopes = {path for each in found.values() for path in each}
     literal = {path for name in found if not set(name) & set("*?[") for path in found[name]}
-    return Selection(frozenset(scopes), frozenset(literal & source.snapshot.files.keys()))
+    return Selection(frozenset(scopes), frozenset(literal & source.snapshot.files.keys()), is_exact)
 
 
 def _where_else(name: str, source: Source) -> str:
@@ -54,7 +54,7 @@ def _where_else(name: str, source: Source) -> str:
     if name.startswith("/etc/") and not Path(name).is_relative_to(MOUNTPOINT):
         return (
             f"{word} is not in {MOUNTPOINT}, so it is not restored. If the archive has it, this "
-            f"prints it: tar -xOf {source.argument} {shlex.quote(name.lstrip('/'))}"
+            f"extracts it: pmxcfs-db extract --host-files {source.argument} DIR {word}"
         )
     lack = f"the backup has no guest {name}" if name.isdecimal() else f"the backup has no {word}"
     try:
@@ -72,5 +72,7 @@ def _where_else(name: str, source: Source) -> str:
 def _guess(name: str, source: Source) -> str:
     """Suggest a file for a mistyped name. A similar VMID is another guest, and no good guess."""
     paths = [printable(path) for path in source.snapshot.files if not re.search(rb"/\d+\.", path)]
-    similar = difflib.get_close_matches(name.removeprefix(f"{MOUNTPOINT}/"), paths, 1, 0.8)
+    typed = name.removeprefix(f"{MOUNTPOINT}/")
+    in_other_directory = [path for path in sorted(paths) if Path(path).name == Path(typed).name]
+    similar = in_other_directory or difflib.get_close_matches(typed, paths, 1, 0.8)
     return f". Did you mean {similar[0]}?" if similar else ""

@@ -21,8 +21,6 @@ from pmxcfs.tree.guests import parse_guest_path
 AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")]
 
-CERTIFICATES = "afterwards, run pvecm updatecerts --force, and restart pveproxy and pvestatd"
-
 
 @contextmanager
 def running(dialogue: Dialogue) -> Iterator[Dialogue]:
@@ -37,8 +35,12 @@ def running(dialogue: Dialogue) -> Iterator[Dialogue]:
         raise
     except (CommandError, StorageError, OSError) as error:
         if dialogue.as_json:
-            ways_back = {key: x for key, x in dialogue.result.items() if key in ("kept", "undo")}
-            print(json.dumps(ways_back | {"error": {"code": "failed", "sentence": str(error)}}))
+            restore_points = {
+                key: x for key, x in dialogue.result.items() if key in ("kept", "undo")
+            }
+            print(
+                json.dumps(restore_points | {"error": {"code": "failed", "sentence": str(error)}})
+            )
         raise CommandError(str(error)) from error
     if dialogue.as_json:
         print(json.dumps(dialogue.result))

@@ -1,6 +1,6 @@
 """Decides whether ``restore`` and ``move-node`` may run.
 
-A guard raises CommandError if the command is unsafe. One that may lack its facts returns a sentence
+A guard raises CommandError if the command is unsafe. One that may lack its facts returns a decision
 for each thing that it has not checked. No observation proves that a host is off: that remains the
 operator's word.
 
@@ -24,6 +24,7 @@ from pmxcfs.pve.references import managed_guests
 from pmxcfs.tools.diagnosis.cluster_view import addresses_of
 from pmxcfs.tools.diagnosis.no_answer import c_host_problems
 from pmxcfs.tools.output import join_words
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.installations import (
     Source,
     ThisHost,
@@ -37,6 +38,7 @@ from pmxcfs.tools.plans.plan import (
     is_restorable,
     places_of,
 )
+from pmxcfs.tools.plans.wording import sentence_of
 from pmxcfs.tools.system import host, peers, ping_check
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.client import refuses_writes, status_of
@@ -146,7 +148,7 @@ def refuse_outdated_members(status: NodeReport, conf: bytes, name: str) -> None:
         )
 
 
-def check_silent(status: NodeReport, conf: bytes, name: str) -> list[str]:
+def check_silent(status: NodeReport, conf: bytes, name: str) -> list[Decision]:
     """Fail if a machine answers at an address that this host knows for a node."""
     addresses = peers.addresses_in(read_conf(peers.HOSTS), name)
     if listed := settings_of(conf).host(name):
@@ -164,10 +166,10 @@ def check_silent(status: NodeReport, conf: bytes, name: str) -> list[str]:
     return _unreachable({name: addresses})
 
 
-def _unreachable(addresses: Mapping[str, Iterable[str]]) -> list[str]:
-    """Return a sentence for each host whose silence means nothing."""
+def _unreachable(addresses: Mapping[str, Iterable[str]]) -> list[Decision]:
+    """Return a decision for each host whose silence means nothing."""
     return [
-        f"whether {name} is off, since this host knows no address of it to which it has a route"
+        Kind.UNCHECKED.of(name, Reason.NO_ROUTE)
         for name in sorted(addresses)
         if not any(peers.has_route(str(ip)) for each in addresses[name] for ip in resolve(each))
     ]
@@ -185,7 +187,7 @@ def refuse_giving_away(plan: Plan, me: str) -> None:
             )
 
 
-def check_idle(status: NodeReport, plan: Plan, read: Callable[[bytes], bytes]) -> list[str]:
+def check_idle(status: NodeReport, plan: Plan, read: Callable[[bytes], bytes]) -> list[Decision]:
     """Fail if a guest is in use that a plan moves or removes, or whose disks it changes."""
     paths = {
         guest.vmid: each.source or each.path
@@ -200,10 +202,8 @@ def check_idle(status: NodeReport, plan: Plan, read: Callable[[bytes], bytes]) -
             raise CommandError(
                 f"guest {vmid} is running, and could be started twice: stop it first"
             )
-    doubtful = [str(vmid) for vmid, path in sorted(paths.items()) if activity.doubt(path)]
-    if not doubtful:
-        return []
-    return [f"whether guest {join_words(doubtful, 'or')} runs elsewhere: no pvestatd reports it"]
+    doubtful = [vmid for vmid, path in sorted(paths.items()) if activity.doubt(path)]
+    return [Kind.UNCHECKED.of(vmid, Reason.MAY_RUN_ELSEWHERE) for vmid in doubtful]
 
 
 def _needs_idle_guest(change: Change) -> bool:
@@ -234,7 +234,7 @@ def check_host(plan: Plan) -> None:
         )
     for vmid, risk in replacement.at_risk.items():
         if vmid in running_here:
-            raise CommandError(f"guest {vmid} is running, and {risk}: stop it first")
+            raise CommandError(f"{sentence_of(risk)}. It is running: stop it first")
     if replacement.conf:
         host.require_corosync()
         has_key = bool(replacement.key)
@@ -270,7 +270,7 @@ def refuse_cluster(here: ThisHost, source: Source) -> None:
 
 def check_alone(
     here: ThisHost, source: Source, origin: str, reinstalled: Collection[str]
-) -> list[str]:
+) -> list[Decision]:
     """Fail if another machine may run the backup's guests; return what was not checked."""
     _refuse_connected()
     addresses = _known_addresses(here, source, origin)
@@ -291,13 +291,13 @@ def check_alone(
             f"guests there? Then a second restore would start them twice. {join}. Otherwise "
             "switch it off, or for an empty new installation see pmxcfs-ctl restore --help"
         )
-    unchecked = [f"whether {place} is a new installation. {join}" for place in places.values()]
+    unchecked = [
+        Kind.UNCHECKED.of(name, Reason.IS_NEW_INSTALLATION, address=address)
+        for name, address in sorted(answering.items())
+    ]
     unchecked += _unreachable(addresses)
-    if silent := sorted(addresses.keys() - {origin, here.name, *reinstalled}):
-        unchecked.append(
-            f"nothing answers for {join_words(silent)}, but a host that is cut off, or to which "
-            "this one has no route, looks the same. All other nodes must be off, and stay off"
-        )
+    for name in sorted(addresses.keys() - {origin, here.name, *reinstalled}):
+        unchecked.append(Kind.UNCHECKED.of(name, Reason.NODES_SILENT))
     return unchecked
 
 

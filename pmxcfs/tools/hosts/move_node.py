@@ -1,8 +1,5 @@
 """``pmxcfs-ctl move-node``: its options, facts and question."""
 
-import os
-import shlex
-import time
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -18,19 +15,17 @@ from pmxcfs.options import (
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.run import Job
 from pmxcfs.tools.hosts.command_line import (
-    CERTIFICATES,
     AssumeYes,
     DryRun,
     node_name,
     running,
 )
 from pmxcfs.tools.output import AsJson, RunDir
+from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.plan import Plan
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
-from pmxcfs.tools.undo.time_parsing import format_time_with_zone
-from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 
@@ -65,8 +60,8 @@ def move_node(
     The command refuses while OLD shows any sign of life. But a host that is cut off looks dead, and
     still runs its guests: check that it is off.
 
-    After an interruption, run it again. It prints the command that reverts it. A replicated guest
-    only goes back by a migration.
+    After an interruption, run it again. It prints the command that reverts it, unless it moves a
+    replicated guest, which can only go back by a migration.
 
     \b
     Examples:
@@ -86,15 +81,15 @@ def move_node(
 def _move(
     old: str, new: str, run_dir: Path, dialogue: Dialogue, *, is_rename: bool, takes_all: bool
 ) -> None:
-    from pmxcfs.tools.executor import way_back
     from pmxcfs.tools.executor.procedure import (
         WhileRunning,
         Wording,
         carry_out,
-        keep_way_back,
+        keep_restore_point,
     )
     from pmxcfs.tools.hosts import guards
     from pmxcfs.tools.plans.moving import plan_move
+    from pmxcfs.tools.plans.reverting import is_revertible
 
     status = status_of(run_dir)
     guards.require_writable(status)
@@ -109,20 +104,19 @@ def _move(
         plan = plan_move(present, old, new, is_rename=is_rename, takes_all=takes_all)
         guards.refuse_giving_away(plan, status["node"])
         if is_rename and unchecked:
-            unchecked = [f"whether {old} was this host"]
-        plan.unchecked += unchecked
+            unchecked = [Kind.UNCHECKED.of(old, Reason.WAS_THIS_HOST)]
+        plan.decisions += unchecked
         return plan
 
-    def prepare(plan: Plan, dialogue: Dialogue) -> None:
-        if way_back.is_needed(run_dir):
-            keep_way_back(plan, dialogue, Path(status["database"]["path"]))
-        else:
-            dialogue.result["undo"] = _undo_command(plan, old)
-
     plan = make_plan(probes=True)
-    plan.left += (f"{path} has the graphs of {old}" for path in sorted(RRD_DIR.glob(f"*/{old}")))
+    for path in sorted(RRD_DIR.glob(f"*/{old}")):
+        plan.decisions.append(Kind.NOTE.of(bytes(path), Reason.GRAPHS_STAY, old=old))
     if is_rename and is_proxmox_host():
-        plan.left.append(CERTIFICATES)
+        plan.decisions.append(Kind.NOTE.of(None, Reason.RENEW_CERTIFICATES))
+    can_revert = is_revertible(mount.snapshot().after(plan.changes).files, plan.changes)
+    prepare = partial(
+        keep_restore_point, database=Path(status["database"]["path"]), is_revertible=can_revert
+    )
     # The node may boot while the operator reads the plan.
     job = Job(MOVE_NAME, partial(make_plan, probes=not dialogue.assume_yes), make_plan)
     question = f"Was this host called {old}?" if is_rename else f"Is {old} switched off?"
@@ -130,20 +124,11 @@ def _move(
         "move",
         f"{question} If not, its guests could run twice.",
         f"{new} has taken over from {old}",
-        advice="The notes above say where each can run" if plan.stayed else "",
-        repeats_way_back=True,
+        advice="The notes above say where each can run" if plan.of_kind(Kind.KEPT) else "",
+        repeats_revert=can_revert,
     )
     carry_out(plan, WhileRunning(job, mount, prepare), wording, dialogue)
     home = mount.root / "nodes" / old
     is_member = any(each["name"] == old for each in status["members"])
     if not (plan.changes or is_member or mount.call(home.exists)):
         raise CommandError(f"there is no {home}: it has been moved, or the name is mistyped")
-
-
-def _undo_command(plan: Plan, old: str) -> str:
-    """Return the undo for a move that begins now. It spares the other guests of the new node."""
-    files = (each.path for each in plan.changes if isinstance(each.before, bytes))
-    paths = (path for path in files if not parse_guest_path(path))
-    since = format_time_with_zone(int(time.time() * 1000))
-    scopes = (f"nodes/{old}", *map(os.fsdecode, paths))
-    return shlex.join(["pmxcfs-ctl", "undo", "--since", since, *scopes])

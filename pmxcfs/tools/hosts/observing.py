@@ -1,8 +1,9 @@
 """Gathers the facts for a restore: from the backup, this host, corosync and the history."""
 
 from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 from pmxcfs.conf import this_host
@@ -10,7 +11,6 @@ from pmxcfs.conf.parser import Host, version_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
-from pmxcfs.pve.guests import lock_of, storage_of
 from pmxcfs.tools.database import catalog, guests
 from pmxcfs.tools.database.archives import HOST_FILES, KEY
 from pmxcfs.tools.database.backups import open_backup
@@ -18,23 +18,23 @@ from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.host_backups import installation
 from pmxcfs.tools.executor.replacement import DATABASE
 from pmxcfs.tools.output import path_argument
+from pmxcfs.tools.plans.evidence import ListVolumes, Observed, pasts_in
 from pmxcfs.tools.plans.installations import (
     Source,
     ThisHost,
     snapshot_of,
 )
 from pmxcfs.tools.plans.plan import (
+    Files,
     Snapshot,
+    places_of,
 )
-from pmxcfs.tools.plans.rollback import Observed
-from pmxcfs.tools.plans.undo.last_action import in_order
 from pmxcfs.tools.plans.undo.timeline import Timeline
-from pmxcfs.tools.system import host
+from pmxcfs.tools.system import host, task_log
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
 from pmxcfs.tools.undo.revisions import open_history
-from pmxcfs.tree.guests import parse_guest_path
 
 
 def read_source(path: Path, node: str | None) -> Source:
@@ -55,6 +55,7 @@ def read_source(path: Path, node: str | None) -> Source:
     host_files = dict(backup.host_files)
     key = host_files.pop(KEY, b"")
     warnings = [*sentences, *guests.left_out(found)]
+    archive = catalog.describe(path, installation()) if path.is_file() else None
     return Source(
         found.tree,
         snapshot_of(found.tree),
@@ -62,17 +63,21 @@ def read_source(path: Path, node: str | None) -> Source:
         host_files,
         warnings,
         path_argument(path),
-        _is_own_archive(path),
+        is_own=archive is not None and archive.is_own,
+        time_s=archive.time_s if archive else None,
     )
 
 
-def _is_own_archive(path: Path) -> bool:
-    archive = catalog.describe(path, installation()) if path.is_file() else None
-    return archive is not None and archive.is_own
+def files_in_restore_point(place: Path) -> Files:
+    """Return the files in a restore point's snapshot; none if it is unreadable."""
+    try:
+        return snapshot_of(examine(place / DATABASE_NAME, is_complete=True).tree).files
+    except StorageError:
+        return {}
 
 
-def read_way_back(place: Path) -> tuple[Source, bytes]:
-    """Return what a way back has kept of a whole host, and that host's corosync.conf."""
+def read_restore_point(place: Path) -> tuple[Source, bytes]:
+    """Return what a restore point has kept of a whole host, and that host's corosync.conf."""
     found = examine(place / DATABASE_NAME, is_complete=True)
     if found.is_refused:
         raise CommandError(f"{place / DATABASE_NAME} is damaged: see pmxcfs-db check")
@@ -126,39 +131,50 @@ def is_rejoining() -> bool:
     return len(running.versions_of_nodes()) > 1 and not running.version()
 
 
-def observe(here: ThisHost, mount: Mount, *, is_ha_armed: bool) -> Observed:
+def observe(
+    here: ThisHost, source: Source, mount: Mount, list_volumes: ListVolumes, *, is_ha_armed: bool
+) -> Observed:
     """Return what a rollback can see of the cluster from this host."""
     is_in_use = version_of(here.conf) == max(running.versions_of_nodes().values(), default=None)
-    return Observed(
+    observed = Observed(
         node=here.name,
         conf=here.conf if is_in_use else b"",
         running_here=guests_running_here(),
         running=GuestActivity(mount.text).reported_running(),
-        last_seen={} if process.is_in_use() else _last_seen(),
+        tasks=_tasks_since(source, mount),
+        list_volumes=list_volumes,
+        has_all_tasks=here.is_standalone and task_log.reaches_back_to(source.time_s or 0),
         is_standalone=here.is_standalone,
         is_ha_armed=is_ha_armed,
     )
+    return observed if process.is_in_use() else _with_history(observed, source)
 
 
-def _last_seen() -> dict[int, tuple[bytes, bytes]]:
-    """Return where each guest was before its last change, and its last content with disks.
+def _tasks_since(source: Source, mount: Mount) -> dict[int, list[str]]:
+    """Return the types of each guest's tasks that began after the backup.
 
-    A change that this node has only noticed after a gap may hide a migration.
+    Times are in whole seconds. A task that the backup shows began no later than its file changed.
     """
+    tree = source.tree
+    entries = {vmid: tree.find(path) for vmid, path in places_of(source.snapshot.files).items()}
+    tasks = defaultdict(list)
+    for task in task_log.read_tasks(mount.text(b".clusterlog")):
+        entry = entries.get(task.vmid) or tree.root
+        is_after_archive = source.time_s is not None and task.start_s >= source.time_s
+        if task.vmid and (task.start_s > entry.mtime or is_after_archive):
+            tasks[task.vmid].append(task.type)
+    return dict(tasks)
+
+
+def _with_history(observed: Observed, source: Source) -> Observed:
+    """Add what the history has recorded since the backup, unless it lacks the latest changes."""
+    root = source.tree.root
     with suppress(CommandError), open_history(STATE_DIR) as (history, is_current):
-        timeline = Timeline(history.revisions(), history.content)
-        changes = in_order(each for of_path in timeline.paths.values() for each in of_path)
-        of_guest = defaultdict(list)
-        for each in reversed(changes):
-            if guest := parse_guest_path(each.path):
-                of_guest[guest.vmid].append(each)
-        return {
-            vmid: (newest[0].path, _first_whole(timeline.text_of(each.before) for each in newest))
-            for vmid, newest in of_guest.items()
-            if is_current and not newest[0].revision.is_sync
-        }
-    return {}
-
-
-def _first_whole(texts: Iterable[bytes]) -> bytes:
-    return next((text for text in texts if storage_of(text).disks or lock_of(text)), b"")
+        if is_current:
+            timeline = Timeline(history.revisions(), cache(history.content), history.begins_ms)
+            guests, files = pasts_in(timeline, source.snapshot.files, root.version)
+            backup_ms = ((source.time_s or root.mtime) + 1) * 1000
+            has_gap = any(each.version > root.version for each in timeline.gaps)
+            is_whole = history.begins_ms <= backup_ms and not has_gap
+            return replace(observed, guests=guests, files=files, has_whole_history=is_whole)
+    return observed

@@ -38,12 +38,19 @@ def restore(
         typer.Option(
             "--rollback",
             "--whole-cluster",
-            help="Roll the running host or cluster back, but keep newer guests.",
+            help="Restore all settings of the running host or cluster, but keep newer guests.",
+        ),
+    ] = False,
+    is_exact: Annotated[
+        bool,
+        typer.Option(
+            "--exact",
+            help="Restore all of WHAT, including its disks, snapshots and credentials.",
         ),
     ] = False,
     reverts: Annotated[
         bool,
-        typer.Option("--revert", help="BACKUP is a way back that restore or move-node has kept."),
+        typer.Option("--revert", help="BACKUP is a restore point created by restore or move-node."),
     ] = False,
     node: Annotated[
         str | None,
@@ -73,11 +80,15 @@ def restore(
 ) -> None:
     """Restore files, guests or this host from a backup.
 
-    With WHAT, only those files, directories or guests come back. Nothing restarts, and HA may stay
-    on. A guest is found on whichever node it was. Its disks are not in the backup. "latest" is this
-    host's last backup: pmxcfs-ctl backup --list shows the others.
+    With WHAT, only those files, directories or guests are restored. Nothing restarts, and HA may
+    stay on. A guest is found on whichever node it was. Its disks are not in the backup. "latest" is
+    this host's last backup; pmxcfs-ctl backup --list shows the others.
 
-    With --rollback, all settings go back, but newer guests and files stay. Nothing restarts.
+    With --rollback, all files are restored in the same way. Newer guests and files stay.
+
+    Both start from the newest good version of each file, and only take plain settings from the
+    backup, such as memory, names and networks. Disks, snapshots, pending changes, credentials and
+    unknown keys stay as they are, and the plan lists them. --exact restores the whole old file.
 
     With neither, /etc/pve and corosync's key and configuration are replaced, as after a dead disk,
     and both services restart. The host keeps its name and its network configuration. If the name
@@ -103,6 +114,10 @@ def restore(
             "use it without --rejoin, --last-node, --revert, --address and --reinstalled",
             param_hint="WHAT",
         )
+    if is_exact and not names:
+        raise typer.BadParameter(
+            "name the files or guests to restore exactly", param_hint="--exact"
+        )
     if reverts and any((rejoins, is_last_node, rolls_back, node, address, reinstalled)):
         raise typer.BadParameter(
             "use it only with --dry-run, --yes and --json", param_hint="--revert"
@@ -120,7 +135,9 @@ def restore(
         if not names:
             guards.refuse_active_ha(host.status(), keeps_its_state=rolls_back)
         if names or rolls_back:
-            restore_kinds.roll_back(read_source(path, node), names or (), dialogue)
+            restore_kinds.roll_back(
+                read_source(path, node), names or (), dialogue, is_exact=is_exact
+            )
         elif rejoins:
             restore_kinds.rejoin(read_source(path, node), dialogue)
         else:

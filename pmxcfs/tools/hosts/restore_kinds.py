@@ -1,8 +1,7 @@
 """The kinds of restore. Each gathers facts, runs its guards, gets a plan, and hands it over."""
 
 import os
-import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -10,21 +9,21 @@ from pmxcfs.conf.parser import settings_of, version_of
 from pmxcfs.errors import CommandError
 from pmxcfs.history.author_lookup import RESTORE_NAME
 from pmxcfs.options import BACKUP_TIMER, MOUNTPOINT, RUN_DIR, host_name
-from pmxcfs.tools.executor import way_back
+from pmxcfs.tools.executor import restore_points
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.procedure import (
     WhileRunning,
     WhileStopped,
     Wording,
     carry_out,
-    keep_way_back,
+    keep_restore_point,
 )
 from pmxcfs.tools.executor.run import Job
 from pmxcfs.tools.hosts import guards, observing
 from pmxcfs.tools.hosts.arguments import selection_of
-from pmxcfs.tools.hosts.command_line import CERTIFICATES
 from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans import restoring, reverting
+from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.installations import (
     Source,
     check_same_cluster,
@@ -33,19 +32,25 @@ from pmxcfs.tools.plans.installations import (
 )
 from pmxcfs.tools.plans.plan import (
     Change,
+    Files,
     Plan,
 )
-from pmxcfs.tools.plans.rollback import IN_USE, plan_rollback
+from pmxcfs.tools.plans.rollback import plan_rollback
+from pmxcfs.tools.plans.wording import advice_after_restore
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
+from pmxcfs.tools.system.volumes import VolumeLister
 
 
-def roll_back(source: Source, names: Sequence[str], dialogue: Dialogue) -> None:
+def roll_back(
+    source: Source, names: Sequence[str], dialogue: Dialogue, *, is_exact: bool = False
+) -> None:
     """Write a backup's files to the running host or cluster: those that are named, or else all."""
-    selection = selection_of(names, source)
+    selection = selection_of(names, source, is_exact=is_exact)
     mount = Mount(MOUNTPOINT)
+    list_volumes = VolumeLister(status_of(RUN_DIR)["node"])
 
     def make_plan() -> Plan:
         status = status_of(RUN_DIR)
@@ -54,54 +59,33 @@ def roll_back(source: Source, names: Sequence[str], dialogue: Dialogue) -> None:
             guards.refuse_active_ha(status, keeps_its_state=True)
         here = observing.host_by_mount(status["node"], mount)
         unchecked = check_same_cluster(here, source, is_partial=not selection.is_everything)
-        observed = observing.observe(here, mount, is_ha_armed=guards.is_ha_armed(status))
+        observed = observing.observe(
+            here, source, mount, list_volumes, is_ha_armed=guards.is_ha_armed(status)
+        )
         plan = plan_rollback(here.snapshot, source.snapshot, observed, selection)
         guards.refuse_giving_away(plan, here.name)
-        plan.unchecked[:0] = unchecked
-        plan.left[:0] = source.warnings
+        if is_exact:
+            unchecked += guards.check_idle(status, plan, mount.text)
+        plan.decisions[:0] = [*unchecked, *source.notes]
         return plan
 
     plan = make_plan()
-    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_way_back)
-    carry_out(plan, method, _rollback_wording(plan, source, names), dialogue)
+    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
+    carry_out(plan, method, _rollback_wording(plan, source, names, is_exact=is_exact), dialogue)
 
 
-def _rollback_wording(plan: Plan, source: Source, names: Sequence[str]) -> Wording:
-    advice = _how_to_get_the_rest(plan, source)
+def _rollback_wording(
+    plan: Plan, source: Source, names: Sequence[str], *, is_exact: bool
+) -> Wording:
+    advice = advice_after_restore(plan, source.argument, is_named=bool(names))
     if not names:
         subject = "the cluster" if source.conf else host_name()
         return Wording("restore", _question(), f"{subject} is restored", advice)
-    advice = ". ".join(filter(None, [advice, *_beyond_the_named(plan, source)]))
     subject = join_words([f"guest {name}" if name.isdecimal() else name for name in names])
     done = f"{subject} {'is' if len(names) == 1 else 'are'} restored"
-    return Wording("restore", _question(), done, advice, shows_difference=True)
-
-
-def _beyond_the_named(plan: Plan, source: Source) -> Iterator[str]:
-    """Yield why the damage may not be over, although all that was named is restored."""
-    if plan.newer:
-        yield f"The backup lacks {join_words(plan.newer)}: remove it, if that is the damage"
-    elif not (plan.changes or plan.stayed or plan.unmet):
-        yield "If this backup has the damage too, choose an older one: pmxcfs-ctl backup --list"
-    if plan.related:
-        yield (
-            "What else belonged to it is still missing. To restore those files too, each as a "
-            f"whole: pmxcfs-ctl restore {source.argument} {shlex.join(sorted(plan.related))}"
-        )
-
-
-def _how_to_get_the_rest(plan: Plan, source: Source) -> str:
-    """Keys are never in the command, since people paste it."""
-    if plan.on_request:
-        command = f"pmxcfs-ctl restore {source.argument} {shlex.join(plan.on_request)}"
-        return f"If {join_words(plan.on_request, 'or')} is damaged, name it: {command}"
-    if plan.stayed == [IN_USE]:
-        return (
-            f"If one of those files is damaged, name it: pmxcfs-ctl restore {source.argument} FILE"
-        )
-    if plan.stayed or plan.unmet:
-        return f"To read the old files: pmxcfs-db extract {source.argument} DIR"
-    return ""
+    return Wording(
+        "restore", _question(), done, advice, shows_difference=True, shows_whole_difference=is_exact
+    )
 
 
 def _question() -> str:
@@ -110,28 +94,27 @@ def _question() -> str:
 
 
 def revert(place: Path, dialogue: Dialogue) -> None:
-    """Take a way back."""
-    changes = way_back.changes_in(place)
+    """Return to a restore point."""
+    changes = restore_points.changes_in(place)
     if changes is None:
         _revert_host(place, dialogue)
     else:
-        _revert_changes(changes, dialogue)
+        _revert_changes(changes, observing.files_in_restore_point(place), dialogue)
 
 
-def _revert_changes(changes: list[Change], dialogue: Dialogue) -> None:
-    """Take the way back of a command that has written through the mount."""
+def _revert_changes(changes: list[Change], origin: Files, dialogue: Dialogue) -> None:
+    """Revert a command that has written through the mount."""
     mount = Mount(MOUNTPOINT)
 
     def make_plan() -> Plan:
         status = status_of(RUN_DIR)
         guards.require_writable(status)
-        plan = reverting.plan_revert(mount.snapshot(), changes)
-        plan.unchecked += guards.check_idle(status, plan, mount.text)
         nodes = {status["node"], *(each["name"] for each in status["members"])}
-        plan.consequences += reverting.homeless_guests(plan, nodes)
+        plan = reverting.plan_revert(mount.snapshot(), changes, nodes, origin)
+        plan.decisions += guards.check_idle(status, plan, mount.text)
         return plan
 
-    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_way_back)
+    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
     wording = Wording("revert", _question(), "the change is reverted")
     carry_out(make_plan(), method, wording, dialogue)
 
@@ -155,7 +138,7 @@ def restore_alone(
     if source.conf:
         links = observing.own_links(restoring.listed_node(source.conf, origin), address)
     plan = restoring.plan_restore(here, source, origin, links, os.urandom(host.KEY_BYTES))
-    plan.unchecked[:0] = unchecked
+    plan.decisions[:0] = unchecked
 
     def check_again() -> None:
         guards.check_alone(here, source, origin, reinstalled)
@@ -166,7 +149,8 @@ def restore_alone(
         conditions.append(f"/etc/pve must have no guests on {join_words(reinstalled)}.")
     if is_last_node:
         conditions.append("All other nodes must stay off.")
-    _replace_host(plan, dialogue, check_again, conditions, _how_to_get_the_rest(plan, source))
+    advice = advice_after_restore(plan, source.argument, is_named=False)
+    _replace_host(plan, dialogue, check_again, conditions, advice)
 
 
 def rejoin(source: Source, dialogue: Dialogue) -> None:
@@ -189,9 +173,9 @@ def rejoin(source: Source, dialogue: Dialogue) -> None:
 
 
 def _revert_host(place: Path, dialogue: Dialogue) -> None:
-    """Take the way back of a command that has replaced the database."""
+    """Revert a command that has replaced the database."""
     guards.refuse_active_ha(host.status())
-    kept, conf = observing.read_way_back(place)
+    kept, conf = observing.read_restore_point(place)
     here = observing.host_by_database()
     guards.check_revert(here, kept)
     plan = restoring.plan_host_revert(here, kept, conf)
@@ -207,20 +191,17 @@ def _replace_host(
 ) -> None:
     guards.check_host(plan)
     if is_proxmox_host():
-        plan.left.append(CERTIFICATES)
+        plan.decisions.append(Kind.NOTE.of(None, Reason.RENEW_CERTIFICATES))
     if not BACKUP_TIMER.exists():
-        plan.left.append(
-            "the nightly backup is off on this host, and stays off. Afterwards, turn it on: "
-            "pmxcfs-ctl backup --enable DIR"
-        )
+        plan.decisions.append(Kind.NOTE.of(None, Reason.TIMER_OFF))
     only_reloads = plan.replacement and plan.replacement.has_joined
     if not only_reloads:
-        plan.consequences.append("this restarts pve-cluster, and in a cluster corosync")
-    keeps_way_back = not only_reloads and way_back.is_needed(RUN_DIR)
-    if keeps_way_back and not observing.has_usable_database():
-        keeps_way_back = False
-        plan.left.append("there is no way back, since the database is missing or damaged")
-    method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_way_back)
+        plan.decisions.append(Kind.EFFECT.of(None, Reason.SERVICES_RESTART))
+    keeps_restore_point = not only_reloads and restore_points.is_needed(RUN_DIR)
+    if keeps_restore_point and not observing.has_usable_database():
+        keeps_restore_point = False
+        plan.decisions.append(Kind.NOTE.of(None, Reason.NO_RESTORE_POINT))
+    method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_restore_point)
     question = " ".join([*conditions, f"Restore {host_name()}?"])
     carry_out(
         plan, method, Wording("restore", question, f"{host_name()} is restored", advice), dialogue

@@ -22,7 +22,8 @@ from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
 from pmxcfs.tools.output import notes, out, plural, printable
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, consequences_of
+from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tree.guests import parse_guest_path
@@ -340,7 +341,7 @@ def _writes(plan: MergePlan, current: Tree) -> Plan:
         if not any(each.startswith(path + b"/") for each in paths):
             changes.append(Change(path, DIRECTORY, None))
             paths.remove(path)
-    return Plan(changes, consequences_of(changes))
+    return Plan(changes, effects_of(changes))
 
 
 def _goes_on(change: Change, failed: Collection[Change]) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum
 from typing import NamedTuple
 
 from pmxcfs.conf.cluster_identity import cluster_of
@@ -9,12 +10,22 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
 from pmxcfs.pve.files import ROOT_CERTIFICATE, ROOT_KEY, WEB_KEY
 from pmxcfs.tools.output import join_words
-from pmxcfs.tools.plans.plan import (
-    Snapshot,
-)
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.plans.plan import Snapshot
 from pmxcfs.tree.entry import LOCK_DIRECTORY, ROOT_INODE
 from pmxcfs.tree.paths import CLUSTER_ID, COROSYNC_CONF, is_within
 from pmxcfs.tree.tree import Tree
+
+
+class Mark(Enum):
+    """The fields of ``Marks`` in their order, each with its name in messages."""
+
+    UUID = "cluster_uuid"
+    CLUSTER_ID = "cluster-id"
+    CERTIFICATE = "root certificate"
+    ROOT_KEY = "root key"
+    WEB_KEY = "pve-www.key"
+    COROSYNC_KEY = "corosync key"
 
 
 class Marks(NamedTuple):
@@ -44,18 +55,10 @@ class Marks(NamedTuple):
         """Whether a mark is equal, which proves that the installation is the same."""
         return any(ours and ours == theirs for ours, theirs in zip(self, other, strict=True))
 
-    def differences(self, other: "Marks") -> list[str]:
-        """Name the marks that both sides have, and that differ."""
-        names = (
-            "cluster_uuid",
-            "cluster-id",
-            "root certificate",
-            "root key",
-            "pve-www.key",
-            "corosync key",
-        )
-        pairs = zip(names, self, other, strict=True)
-        return [name for name, ours, theirs in pairs if ours and theirs and ours != theirs]
+    def differences(self, other: "Marks") -> list[Mark]:
+        """Return the marks that both sides have, and that differ."""
+        pairs = zip(Mark, self, other, strict=True)
+        return [mark for mark, ours, theirs in pairs if ours and theirs and ours != theirs]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ class Source:
         warnings: what it lacks.
         argument: how to name it in a command.
         is_own: whether it is an archive that this machine has made.
+        time_s: when it was made, if it is one of our archives.
     """
 
     tree: Tree
@@ -78,6 +82,12 @@ class Source:
     warnings: list[str]
     argument: str = "BACKUP"
     is_own: bool = False
+    time_s: int | None = None
+
+    @property
+    def notes(self) -> list[Decision]:
+        """Its warnings, for a plan."""
+        return [Kind.NOTE.of(each, Reason.BACKUP_WARNING) for each in self.warnings]
 
     @property
     def conf(self) -> bytes:
@@ -148,7 +158,9 @@ def is_same_installation(here: ThisHost, backup: Snapshot) -> bool:
     return ours.shares_any(theirs) or not ours.differences(theirs)
 
 
-def check_same_cluster(here: ThisHost, source: Source, *, is_partial: bool = False) -> list[str]:
+def check_same_cluster(
+    here: ThisHost, source: Source, *, is_partial: bool = False
+) -> list[Decision]:
     """Fail if a backup is another cluster's or host's; return what was not checked."""
     ours = Marks.of(here.snapshot.files, here.conf, here.key)
     theirs = Marks.of(source.snapshot.files, source.conf, source.key)
@@ -163,11 +175,13 @@ def check_same_cluster(here: ThisHost, source: Source, *, is_partial: bool = Fal
         return []  # a lost /etc/pve gets new keys
     if not _nodes_fit(here, source):
         raise _foreign_backup(here, differences)
-    doubt = f"whether the backup is of this {'host' if here.is_standalone else 'cluster'}"
+    owner = "host" if here.is_standalone else "cluster"
     if not differences:
-        return [f"{doubt}. Its nodes fit, but there is no id or key to compare"]
-    if differences in (["root certificate"], ["corosync key"]):  # it may have been renewed
-        return [f"{doubt}. Its nodes fit, but it has another {differences[0]}"]
+        return [Kind.UNCHECKED.of(None, Reason.NO_MARK_TO_COMPARE, owner=owner)]
+    if differences in ([Mark.CERTIFICATE], [Mark.COROSYNC_KEY]):  # it may have been renewed
+        return [
+            Kind.UNCHECKED.of(None, Reason.MARK_RENEWED, owner=owner, mark=differences[0].value)
+        ]
     raise _foreign_backup(here, differences)
 
 
@@ -180,9 +194,10 @@ def _nodes_fit(here: ThisHost, source: Source) -> bool:
     return ours is not None and theirs is not None and not ours.is_different_from(theirs)
 
 
-def _foreign_backup(here: ThisHost, differences: list[str]) -> CommandError:
+def _foreign_backup(here: ThisHost, differences: list[Mark]) -> CommandError:
     what = "this installation" if here.is_standalone else "this host's cluster"
-    reason = f"another {join_words(differences)}" if differences else "other nodes"
+    names = [each.value for each in differences]
+    reason = f"another {join_words(names)}" if names else "other nodes"
     advice = "To get files from it, use pmxcfs-db extract"
     if here.is_standalone:
         advice += (

@@ -19,11 +19,12 @@ from pmxcfs.pve.guests import (
 )
 from pmxcfs.pve.sections import Section, by_name, joined, sections_of
 from pmxcfs.tools.output import join_words, printable
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot, consequences_of
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.result_check import Context, check_result
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_temporary_file, is_within
-
-PLACES_MAX = 10
 
 
 def plan_move(
@@ -32,8 +33,15 @@ def plan_move(
     """Return what is still to do. Applying any first part of it leaves the rest as the plan."""
     move = _Move(present, old, new)
     plan = move.rename() if is_rename else move.take_over(takes_all=takes_all)
-    plan.consequences[:0] = consequences_of(plan.changes)
-    return plan
+    findings = check_result(present.files, present.after(plan.changes).files, Context())
+    if harm := [each for each in findings if each.kind is Kind.WARNING]:
+        return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
+    cannot_start = {each.subject for each in findings}
+    decisions = (
+        x for x in plan.decisions if x.reason is not Reason.CAN_RUN or x.subject not in cannot_start
+    )
+    edits = (each for each in plan.changes if not each.shows_lines)
+    return Plan(plan.changes, [*effects_of(edits), *findings, *decisions])
 
 
 class _Move:
@@ -51,6 +59,7 @@ class _Move:
         self._storages = by_name(self._files.get(STORAGES, b""))
         self._jobs = references.replication_jobs(self._files.get(REPLICATION, b""))
         self._plan = Plan()
+        self._decide = self._plan.decisions.append
 
     def rename(self) -> Plan:
         plan = self._plan
@@ -62,24 +71,22 @@ class _Move:
                 plan.changes.append(Change(path, files.pop(path), None))
         for path in sorted(files.keys() & self._own):
             kind = kind_of(path)
-            name = printable(path)
             if kind.role is Role.SECRET and kind.module:
-                plan.left.append(f"{name} is a certificate or key for the old name")
+                self._decide(Kind.NOTE.of(path, Reason.CERTIFICATE_OF_OLD_NAME))
             elif (target := self._target(path)) in files:
-                plan.left.append(f"{name} stays, because {printable(target)} exists")
+                self._decide(Kind.NOTE.of(path, Reason.TARGET_EXISTS, target=printable(target)))
             else:
                 self._move(path)
         self._move_directories()
-        self._list_references("change that yourself")
+        self._list_references(Reason.RENAME_BY_HAND)
         return plan
 
     def take_over(self, *, takes_all: bool) -> Plan:
         files = self._files
         moved = {}
         for vmid, path in self._guests_to_take():
-            if not takes_all and (reason := self._why_it_stays(vmid, files[path])):
-                self._plan.left.append(f"guest {vmid} stays, since {reason}")
-                self._plan.stayed.append(f"guest {vmid}")
+            if not takes_all and (stays := self._why_it_stays(vmid, files[path])):
+                self._decide(stays)
             else:
                 moved[vmid] = path
         needed = {name for path in moved.values() for name in storages_of(files[path])}
@@ -102,10 +109,8 @@ class _Move:
             self._note_ties(vmid, files[path], offered)
             self._move(path)
         if moved and any(map(self._places, (b"jobs.cfg", b"vzdump.cron"))):
-            self._plan.consequences.append(
-                f"the backup jobs of {self._old} stay there, and no longer back these guests up"
-            )
-        self._list_references("check whether a moved guest needs that")
+            self._decide(Kind.EFFECT.of(self._old, Reason.JOBS_STAY))
+        self._list_references(Reason.NAMES_DEAD_NODE)
         return self._plan
 
     def _guests_to_take(self) -> Iterator[tuple[int, bytes]]:
@@ -115,36 +120,25 @@ class _Move:
         for path in self._own:
             if (guest := parse_guest_path(path)) is None:
                 continue
-            way = f"To move it yourself, first run ha-manager remove {guest.vmid}"
             if managed.get(guest.vmid, b"disabled") == b"disabled":
                 yield guest.vmid, path
             elif (state := services.get(guest.vmid, ("", ""))[1]) in ("error", "freeze"):
-                self._plan.unmet.append(
-                    f"HA manages guest {guest.vmid}, but does not recover it from the state "
-                    f"{state}. {way}"
+                self._decide(
+                    Kind.IMPOSSIBLE.of(guest.vmid, Reason.HA_DOES_NOT_RECOVER, state=state)
                 )
             else:
-                self._plan.left.append(
-                    f"guest {guest.vmid} is left to HA, which recovers it if its services run and "
-                    f"its rules allow another node. {way}"
-                )
+                self._decide(Kind.NOTE.of(guest.vmid, Reason.LEFT_TO_HA))
 
-    def _why_it_stays(self, vmid: int, text: bytes) -> str | None:
-        """Say why a guest is better left where it is, and where it can run."""
+    def _why_it_stays(self, vmid: int, text: bytes) -> Decision | None:
+        """Decide whether a guest stays where it is, because it cannot run on the new node."""
         local = references.local_disks(text, self._storages)
         if not local or self._replicated_disks(vmid, text):
             return None
         if others := sorted(self._nodes_with_replica(vmid) - {self._new}):
-            return (
-                f"it can only run from its replica on {join_words(others, 'or')}: pmxcfs-ctl "
-                f"move-node --dead {self._old} {others[0]}"
-            )
+            facts = {"nodes": join_words(others, "or"), "old": self._old, "node": others[0]}
+            return Kind.KEPT.of(vmid, Reason.REPLICA_ELSEWHERE, **facts)
         if len(local) == len(storage_of(text).attached):
-            return (
-                f"it can only run on {self._old}, which has all its disks: "
-                f"{join_words([*map(str, local)])}. To move it anyway, and then restore it from a "
-                "vzdump backup, add --all"
-            )
+            return Kind.KEPT.of(vmid, Reason.ONLY_LOCAL_DISKS, old=self._old)
         return None
 
     def _nodes_with_replica(self, vmid: int) -> set[str]:
@@ -169,58 +163,48 @@ class _Move:
         nodes = storage.items("nodes")
         if not references.is_shared(storage) or old not in nodes or new in nodes:
             return storage
-        self._plan.unchecked.append(
-            f"whether {self._new} can reach the storage {printable(storage.name)}"
+        self._decide(
+            Kind.UNCHECKED.of(printable(storage.name), Reason.STORAGE_REACHABLE, new=self._new)
         )
         return storage.edited("nodes", lambda value: value + b"," + new)
 
     def _note_ties(self, vmid: int, text: bytes, storages: dict[bytes, Section]) -> None:
         """Say whether a guest can start on its new node, or what may keep it from that."""
-        guest = f"guest {vmid}"
+        new = self._new
         replicated = self._replicated_disks(vmid, text)
-        ties = [f"uses {device} of the dead host" for device in devices_of(text)]
+        without_replica = []
         for disk in storage_of(text).disks.values():
             storage = storages.get(disk.storage)
             if storage and references.is_shared(storage) is None:
-                self._plan.unchecked.append(
-                    f"whether {self._new} can reach {disk} of {guest}, since only the plugin "
-                    f"{printable(storage.type)} knows if it is shared"
-                )
+                plugin = printable(storage.type)
+                self._decide(Kind.UNCHECKED.of(vmid, Reason.PLUGIN_KNOWS, new=new, plugin=plugin))
             elif disk not in replicated and not (storage and references.is_shared(storage)):
-                ties.append(f"has the local disk {disk}, of which {self._new} has no replica")
-        ties += (
-            f"uses the storage {printable(name)}, which storage.cfg does not offer on {self._new}"
-            for name in sorted(storages_of(text))
-            if not references.is_offered(storages, name, self._names[1])
-        )
-        ties += (
-            f"cannot start until you add {self._new} to the SDN zone "
-            f"{printable(self._missing_vnets[name])} of its VNet {printable(name)}, and apply that"
-            for name in sorted(bridges_of(text) & self._missing_vnets.keys())
-        )
-        self._plan.consequences += (f"{guest} {each}" for each in ties)
+                without_replica.append(disk.key)
+        ties = []
+        if devices := devices_of(text):
+            ties.append(Kind.EFFECT.of(vmid, Reason.USES_HOST_DEVICE, devices))
+        if without_replica:
+            ties.append(Kind.EFFECT.of(vmid, Reason.NO_REPLICA, without_replica, new=new))
+        for vnet in sorted(bridges_of(text) & self._missing_vnets.keys()):
+            names = {"vnet": printable(vnet), "zone": printable(self._missing_vnets[vnet])}
+            ties.append(Kind.EFFECT.of(vmid, Reason.VNET_MISSING, new=new, **names))
+        self._plan.decisions += ties
         if replicated:
-            self._plan.consequences.append(
-                f"{guest} uses its replica on {self._new}, which lacks what was written since the "
-                f"last replication. Only a migration can bring it back to {self._old}"
-            )
-            self._plan.unchecked.append(f"when {guest} was last replicated to {self._new}")
+            self._decide(Kind.EFFECT.of(vmid, Reason.USES_REPLICA, new=new, old=self._old))
+            self._decide(Kind.UNCHECKED.of(vmid, Reason.LAST_REPLICATION, new=new))
         elif not ties:
-            self._plan.consequences.append(f"{guest} can run on {self._new}")
+            self._decide(Kind.EFFECT.of(vmid, Reason.CAN_RUN, new=new))
 
     def _edit(self, path: bytes, text: bytes) -> None:
         if text != (before := self._files.get(path, b"")):
-            pairs = zip(before.split(b"\n"), text.split(b"\n"), strict=True)
-            edits = (b"%s -> %s" % (old.strip(), new.strip()) for old, new in pairs if old != new)
-            detail = printable(b"; ".join(edits))
-            self._plan.changes.append(Change(path, before, text, detail=detail))
+            self._plan.changes.append(Change(path, before, text, shows_lines=True))
             self._files[path] = text
 
     def _move(self, path: bytes) -> None:
         text = self._files[self._target(path)] = self._files.pop(path)
         self._plan.changes.append(Change(self._target(path), text, text, path))
         if (guest := parse_guest_path(path)) and (lock := lock_of(text)):
-            self._plan.consequences.append(f"guest {guest.vmid} stays locked ({lock})")
+            self._decide(Kind.EFFECT.of(guest.vmid, Reason.STAYS_LOCKED, [lock]))
 
     def _move_directories(self) -> None:
         """Remove the directories that end up empty. The new name gets those that were empty."""
@@ -238,21 +222,17 @@ class _Move:
             if not any(is_within(each, path) for each in staying)
         )
 
-    def _list_references(self, advice: str) -> None:
+    def _list_references(self, reason: Reason) -> None:
         for path in sorted(self._files):
             kind = kind_of(path)
-            name = printable(path)
             places = self._places(path)
             if not places or kind.role is Role.RUNTIME or is_within(path, self._home):
                 continue
-            where = ", ".join(places[:PLACES_MAX])
-            if len(places) > PLACES_MAX:
-                where += ", ..."
             if kind.module:
-                self._plan.left.append(f"{name} still names {self._old} in {where}: {advice}")
+                self._decide(Kind.NOTE.of(path, reason, places, old=self._old))
             else:
-                self._plan.unchecked.append(
-                    f"whether {self._old} means the node in {where} of the unknown file {name}"
+                self._decide(
+                    Kind.UNCHECKED.of(path, Reason.UNKNOWN_FILE_NAMES_NODE, places, old=self._old)
                 )
 
     def _places(self, path: bytes) -> list[str]:

@@ -1,25 +1,20 @@
 """Decides what stays when a backup replaces a host's whole tree, and says what is lost."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 
 from pmxcfs.pve.files import HA_RESOURCES, Role, Syntax, kind_of, pair_of
+from pmxcfs.pve.guest_config import Asset, assets_of
 from pmxcfs.pve.guests import are_different, storage_of, switches_volume, without_backup_lock
 from pmxcfs.pve.kept_on_rollback import rolled_back
 from pmxcfs.pve.references import managed_guests
-from pmxcfs.tools.output import join_words, printable
-from pmxcfs.tools.plans.plan import (
-    Change,
-    Plan,
-    Snapshot,
-    consequences_of,
-    is_restorable,
-    node_of,
-    places_of,
-)
-from pmxcfs.tools.plans.rollback import note_what_stays
+from pmxcfs.tools.output import join_words
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
+from pmxcfs.tools.plans.result_check import Context, check_result
+from pmxcfs.tools.plans.rollback_files import note_what_stays
 from pmxcfs.tree.paths import CLUSTER_ID
-
-PATHS_MAX = 10
 
 
 def adapt_backup(present: Snapshot, backup: Snapshot, *, is_same_installation: bool) -> Plan:
@@ -38,7 +33,7 @@ def adapt_backup(present: Snapshot, backup: Snapshot, *, is_same_installation: b
         if content != in_backup:
             plan.changes.append(Change(path, in_backup, content))
             if path != CLUSTER_ID:
-                note_what_stays(path, plan)
+                plan.decisions.append(note_what_stays(path))
     return plan
 
 
@@ -67,53 +62,52 @@ def _is_proxmox_key_pair(path: bytes) -> bool:
 
 
 def keep_storage_keys(present: Snapshot, kept: Snapshot, *, is_same_installation: bool) -> Plan:
-    """Plan the changes to a way back's tree, so that it loses no key of a storage or a realm."""
+    """Plan the changes to a restore point's tree that keep the keys of storages and realms."""
     plan = Plan()
     for path, current in sorted(present.files.items()):
         earlier = kept.files.get(path)
         is_key = kind_of(path).role is Role.SECRET and kind_of(path).owner
         if is_key and current != earlier and (earlier is None or is_same_installation):
             plan.changes.append(Change(path, earlier, current))
-            note_what_stays(path, plan)
+            plan.decisions.append(note_what_stays(path))
     return plan
 
 
-def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, str]:
+def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, Decision]:
     """Return the guests that must not run during the replacement, each with the reason."""
     at_risk = {}
     for vmid, current, restored in _guests_in_both(present, wanted):
         if are_different(restored, current):
-            at_risk[vmid] = "would be replaced by another guest, which had its VMID"
+            at_risk[vmid] = Kind.WARNING.of(vmid, Reason.REPLACED_BY_ANOTHER)
         elif switches_volume(storage_of(restored), storage_of(current)):
             old = _disks_only_in(restored, current)
             new = _disks_only_in(current, restored)
-            at_risk[vmid] = f"would use the old disk {old} instead of {new}, which has its data"
+            at_risk[vmid] = Kind.WARNING.of(vmid, Reason.SWITCHES_VOLUME, old=old, new=new)
     return at_risk
 
 
-def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> Plan:
-    """Return a plan that only has the sentences about a replacement."""
+def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> list[Decision]:
+    """Return what a replacement means. It is meant to replace all, so harm is only shown."""
     differences = list(_differences(present, wanted))
-    plan = Plan(consequences=consequences_of(differences))
-    at_risk = guests_at_risk(present, wanted)
-    for vmid, current, restored in _guests_in_both(present, wanted):
-        if vmid not in at_risk and storage_of(restored) != storage_of(current):
-            disks = ", ".join(map(str, storage_of(restored).disks.values())) or "no disk"
-            plan.consequences.append(
-                f"guest {vmid} gets its old list of disks and snapshots, with {disks}. Nothing "
-                "changes on the storage"
-            )
-    plan.consequences += (f"guest {vmid} {risk}" for vmid, risk in at_risk.items())
+    guests = {vmid: present.files[path] for vmid, path in places_of(present.files).items()}
+    context = Context(deleted=partial(_is_dropped, guests), origin=wanted.files)
+    decisions = effects_of(differences)
+    decisions += check_result(present.files, wanted.files, context)
+    decisions += guests_at_risk(present, wanted).values()
     if managed_guests(wanted.files.get(HA_RESOURCES, b"")):
-        plan.consequences.append("HA starts this node's managed guests as soon as its services run")
-    if paths := [printable(each.path) for each in differences if each.before is not None]:
-        listed = ", ".join(paths[:PATHS_MAX])
-        if len(paths) > PATHS_MAX:
-            listed += f" and {len(paths) - PATHS_MAX} more"
-        plan.left.append(f"these files are replaced or removed: {listed}")
+        decisions.append(Kind.EFFECT.of(None, Reason.HA_STARTS_GUESTS))
+    for change in differences:
+        if change.before is not None:
+            decisions.append(Kind.NOTE.of(change.path, Reason.FILES_REPLACED))
     for node in sorted({node_of(path) for path in places_of(wanted.files).values()} - {me}):
-        plan.left.append(f"the guests of {node} stay there: see pmxcfs-ctl move-node --help")
-    return plan
+        decisions.append(Kind.NOTE.of(node, Reason.GUESTS_STAY_ON_NODE))
+    return decisions
+
+
+def _is_dropped(guests: Mapping[int, bytes], vmid: int, asset: Asset) -> bool:
+    """Whether a guest's present file has disks, and no longer names a volume or a snapshot."""
+    assets = assets_of(guests.get(vmid, b""))
+    return bool(assets) and asset not in assets
 
 
 def _differences(present: Snapshot, wanted: Snapshot) -> Iterator[Change]:

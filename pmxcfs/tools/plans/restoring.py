@@ -14,6 +14,7 @@ from pmxcfs.pve.files import STORAGES
 from pmxcfs.pve.references import local_disks
 from pmxcfs.pve.sections import by_name
 from pmxcfs.tools.output import format_time, join_words, printable
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.installations import (
     Source,
     ThisHost,
@@ -27,7 +28,6 @@ from pmxcfs.tools.plans.plan import (
     Plan,
     Replacement,
     Snapshot,
-    guest_counts,
     is_restorable,
     node_of,
     places_of,
@@ -42,8 +42,8 @@ from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.tree import Tree
 
-_RELOAD = "let corosync load the cluster's current corosync.conf"
-_RESTORE_KEY = "restore corosync's key"
+_RELOAD = Kind.STEP.of(None, Reason.RELOAD_CONF)
+_RESTORE_KEY = Kind.STEP.of(None, Reason.RESTORE_KEY)
 
 
 def plan_restore(
@@ -66,63 +66,57 @@ def plan_restore(
     if source.conf:
         replacement.conf = _conf_for_this_host(here, source.conf, origin, links)
         adaptation.changes.append(Change(COROSYNC_CONF, source.conf, replacement.conf))
-        addresses = join_words(settings_of(replacement.conf).hosts[0].addresses)
-        steps.append(f"write a corosync.conf that lists only {here.name}, at {addresses}")
+        addresses = settings_of(replacement.conf).hosts[0].addresses
+        steps.append(Kind.STEP.of(here.name, Reason.WRITE_CONF, addresses))
         if _is_usable(source.key):
             replacement.key = source.key
             steps.append(_RESTORE_KEY)
         elif not _is_usable(here.key):
             replacement.key = spare_key
-            steps.append("create a key for corosync, since the backup has none")
+            steps.append(Kind.STEP.of(None, Reason.CREATE_KEY))
     elif here.conf:
-        steps.append("remove /etc/corosync/corosync.conf, since the backup is not of a cluster")
+        steps.append(Kind.STEP.of(None, Reason.REMOVE_CONF))
 
     rename = Plan()
     if origin != here.name:
         rename = plan_move(backup.after(adaptation.changes), origin, here.name, is_rename=True)
-        steps += [f"rename {origin} to {here.name}, this host's name", *rename.steps]
+        steps += [Kind.STEP.of(origin, Reason.RENAME_NODE, new=here.name), *rename.steps]
 
     changes = adaptation.changes + rename.changes
     wanted = backup.after(changes)
     changed = format_time(source.tree.root.mtime)
-    steps.append(f"restore /etc/pve, last changed {changed}, with {_count_guests(wanted)}")
+    steps.append(Kind.STEP.of(None, Reason.RESTORE_TREE, _nodes_of_guests(wanted), time=changed))
     replacement.own_guests = _guests_on(here.name, wanted)
     replacement.at_risk = guests_at_risk(here.snapshot, wanted)
 
-    plan = describe_replacement(here.snapshot, wanted, here.name)
-    plan.changes = changes
-    plan.replacement = replacement
-    plan.stayed = adaptation.stayed
-    plan.on_request = adaptation.on_request
-    plan.unchecked += [*rename.unchecked, *_doubts_about_disks(here, wanted)]
-    plan.left += [*source.warnings, *adaptation.left, *rename.left, *_other_files(here, source)]
+    decisions = describe_replacement(here.snapshot, wanted, here.name)
+    decisions += [each for each in rename.decisions if each.kind is not Kind.EFFECT]
+    decisions += _doubts_about_disks(here, wanted)
+    decisions += [*source.notes, *adaptation.decisions, *_other_files(here, source)]
     if is_same and not lists_several_nodes(source.conf):
-        advice = f"To get only a file or a guest, run pmxcfs-ctl restore {source.argument} WHAT"
-        if _drops_something(here.snapshot, wanted):
-            plan.left.append(
-                "this discards what has changed since the backup. To keep newer guests and files, "
-                f"run pmxcfs-ctl restore --rollback {source.argument}. {advice}"
-            )
-        else:
-            plan.left.append(f"this replaces all of /etc/pve. {advice}")
-    return plan
+        drops_something = _drops_something(here.snapshot, wanted)
+        reason = Reason.DISCARDS_CHANGES if drops_something else Reason.REPLACES_ALL
+        decisions.append(Kind.NOTE.of(None, reason, backup=source.argument))
+    return Plan(changes, decisions, replacement)
 
 
 def plan_rejoin(here: ThisHost, source: Source) -> Plan:
     """Plan to give a replaced host its place in the running cluster."""
     # corosync exits if its config_version is lower than the other nodes', unless it is 0.
     conf = editing.with_version(source.conf.decode(errors="surrogateescape"), 0)
-    replacement = Replacement(None, editing.encode(conf), steps=["restore corosync.conf"])
+    replacement = Replacement(
+        None, editing.encode(conf), steps=[Kind.STEP.of(None, Reason.RESTORE_CONF)]
+    )
     if _is_usable(source.key):
         replacement.key = source.key
         replacement.steps.append(_RESTORE_KEY)
     replacement.steps += [
-        f"replace /etc/pve, which has {_count_guests(here.snapshot)}, by the cluster's",
+        Kind.STEP.of(None, Reason.ADOPT_TREE, _nodes_of_guests(here.snapshot)),
         _RELOAD,
     ]
-    left = ["the backup's /etc/pve is not used", *_other_files(here, source)]
-    unchecked = list(_doubts_about_disks(here, source.snapshot))
-    return Plan(unchecked=unchecked, left=left, replacement=replacement)
+    decisions = [Kind.NOTE.of(None, Reason.TREE_NOT_USED), *_other_files(here, source)]
+    decisions += _doubts_about_disks(here, source.snapshot)
+    return Plan([], decisions, replacement)
 
 
 def plan_end_of_rejoin() -> Plan:
@@ -131,24 +125,21 @@ def plan_end_of_rejoin() -> Plan:
 
 
 def plan_host_revert(here: ThisHost, kept: Source, conf: bytes) -> Plan:
-    """Plan to give this host the database, the key and the ``conf`` that a way back has kept."""
+    """Plan to give this host the database, the key and the ``conf`` of a restore point."""
     wanted = kept.snapshot
     if lists_several_nodes(conf_of(here.snapshot)):
-        effect = "this host leaves its cluster, which keeps all files and guests, but loses a vote"
-        plan = Plan(consequences=[effect])
+        plan = Plan([], [Kind.EFFECT.of(None, Reason.LEAVES_CLUSTER)])
     else:
         is_same = is_same_installation(here, wanted)
-        keys = keep_storage_keys(here.snapshot, wanted, is_same_installation=is_same)
-        plan = describe_replacement(here.snapshot, wanted.after(keys.changes), here.name)
-        plan.changes = keys.changes
-        plan.left += keys.left
+        plan = keep_storage_keys(here.snapshot, wanted, is_same_installation=is_same)
+        plan.decisions += describe_replacement(here.snapshot, wanted.after(plan.changes), here.name)
     if lists_several_nodes(conf) or lists_several_nodes(kept.conf):
-        plan.consequences.append("this host is read-only until its old cluster is back")
+        plan.decisions.append(Kind.EFFECT.of(None, Reason.AWAITS_CLUSTER))
     plan.replacement = Replacement(
         kept.tree,
         conf,
         kept.key,
-        steps=[f"put back corosync's files, and /etc/pve with {_count_guests(wanted)}"],
+        steps=[Kind.STEP.of(None, Reason.REVERT_HOST, _nodes_of_guests(wanted))],
         own_guests=_guests_on(here.name, wanted),
         at_risk=guests_at_risk(here.snapshot, wanted),
         is_revert=True,
@@ -222,20 +213,14 @@ def _drops_something(present: Snapshot, wanted: Snapshot) -> bool:
     return any(is_restorable(path) for path, _ in present.files.items() - wanted.files.items())
 
 
-def _doubts_about_disks(here: ThisHost, wanted: Snapshot) -> Iterator[str]:
+def _doubts_about_disks(here: ThisHost, wanted: Snapshot) -> Iterator[Decision]:
     """Name the guests that return to this host with local disks, which may have died with it."""
     storages = by_name(wanted.files.get(STORAGES, b""))
     places = places_of(wanted.files)
-    users: dict[bytes, list[str]] = {}
     for vmid in sorted(_guests_on(here.name, wanted) - places_of(here.snapshot.files).keys()):
-        for name in {disk.storage for disk in local_disks(wanted.files[places[vmid]], storages)}:
-            users.setdefault(name, []).append(str(vmid))
-    for name, vmids in sorted(users.items()):
-        yield (
-            f"whether {printable(name)} still has the disks of guest {join_words(vmids)}, which "
-            "are not in this backup. If it was on a disk that has died or was installed anew, "
-            "restore those guests from vzdump backups, with qmrestore or pct restore"
-        )
+        disks = local_disks(wanted.files[places[vmid]], storages)
+        for name in sorted({disk.storage for disk in disks}):
+            yield Kind.UNCHECKED.of(vmid, Reason.LOCAL_DISKS_MAY_BE_GONE, storage=printable(name))
 
 
 def _is_usable(key: bytes) -> bool:
@@ -246,11 +231,11 @@ def _guests_on(node: str, snapshot: Snapshot) -> set[int]:
     return {vmid for vmid, path in places_of(snapshot.files).items() if node_of(path) == node}
 
 
-def _count_guests(snapshot: Snapshot) -> str:
-    return guest_counts(map(node_of, places_of(snapshot.files).values()))
+def _nodes_of_guests(snapshot: Snapshot) -> list[str]:
+    return [node_of(path) for path in places_of(snapshot.files).values()]
 
 
-def _other_files(here: ThisHost, source: Source) -> Iterator[str]:
+def _other_files(here: ThisHost, source: Source) -> Iterator[Decision]:
     for name, content in sorted(source.host_files.items()):
         if content != here.host_files.get(name):
-            yield f"/{printable(name)} differs from the backup's, and is not changed"
+            yield Kind.NOTE.of(b"/" + name, Reason.HOST_FILE_DIFFERS)

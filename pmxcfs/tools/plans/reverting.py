@@ -1,6 +1,6 @@
-"""Plans the reverse of the changes that a way back has recorded."""
+"""Plans the reverse of the changes that a restore point has recorded."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
 from pmxcfs.conf.parser import settings_of
@@ -9,14 +9,16 @@ from pmxcfs.options import DATABASE_NAME
 from pmxcfs.pve import references
 from pmxcfs.pve.files import REPLICATION, Role, kind_of
 from pmxcfs.tools.output import printable
+from pmxcfs.tools.plans import result_check
+from pmxcfs.tools.plans.decisions import Kind, Reason
+from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import (
     DIRECTORY,
     Change,
     Content,
+    Files,
     Plan,
     Snapshot,
-    consequences_of,
-    missing_storages,
     node_of,
     places_of,
 )
@@ -24,8 +26,16 @@ from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 
-def plan_revert(present: Snapshot, changes: Sequence[Change]) -> Plan:
-    """Plan the reverse of the changes that were made. Fail if a file has changed again since."""
+def plan_revert(
+    present: Snapshot,
+    changes: Sequence[Change],
+    members: AbstractSet[str] = frozenset(),
+    origin: Files | None = None,
+) -> Plan:
+    """Plan the reverse of the changes that were made. Fail if a file has changed again since.
+
+    ``origin`` is the tree in the restore point, if it can be read.
+    """
     tree: dict[bytes, Content] = {**dict.fromkeys(present.directories, DIRECTORY), **present.files}
     places = places_of(present.files)
     plan = Plan()
@@ -34,7 +44,7 @@ def plan_revert(present: Snapshot, changes: Sequence[Change]) -> Plan:
         if kind_of(change.path).role is Role.RUNTIME or _is_filled_directory(change, tree):
             continue
         if change.path == COROSYNC_CONF:
-            plan.left.append("corosync.conf stays, since the cluster is using it")
+            plan.decisions.append(Kind.NOTE.of(COROSYNC_CONF, Reason.CONF_STAYS))
         elif _is_as_before(change, tree, places):
             continue  # it was never made, or is reverted already
         elif tree.get(change.path) != change.after or change.source in tree:
@@ -45,16 +55,29 @@ def plan_revert(present: Snapshot, changes: Sequence[Change]) -> Plan:
             tree.pop(change.path, None)
             if reverse.after is not None:
                 tree[reverse.path] = reverse.after
-    _refuse_outdated_disks(present, changes)
+    if objection := next(_replica_objections(present.files, changes), None):
+        raise CommandError(f"nothing was reverted, since {objection}")
     if changed:
         raise CommandError(
             f"nothing was reverted, since these files have changed again: {', '.join(changed)}. "
-            f"To get a file's earlier content anyway, run pmxcfs-ctl restore "
-            f"WAY-BACK/{DATABASE_NAME} FILE"
+            f"To get a file's earlier content anyway, run pmxcfs-ctl restore --exact "
+            f"RESTORE-POINT/{DATABASE_NAME} FILE"
         )
-    plan.consequences = consequences_of(plan.changes)
-    plan.consequences += missing_storages(plan.changes, present.after(plan.changes).files)
+    context = result_check.Context(members, origin=origin or {})
+    findings = result_check.check_result(present.files, present.after(plan.changes).files, context)
+    # A file that is unchanged since the command only loses what that command has given it.
+    harm = [
+        x for x in findings if x.kind is Kind.WARNING and x.reason not in result_check.ACCEPTABLE
+    ]
+    if harm:
+        return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
+    plan.decisions[:0] = [*effects_of(plan.changes), *findings]
     return plan
+
+
+def is_revertible(after: Files, changes: Sequence[Change]) -> bool:
+    """Whether the guests that these changes move could be moved back by a revert."""
+    return not any(_replica_objections(after, changes))
 
 
 def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
@@ -75,23 +98,14 @@ def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: byt
     )
 
 
-def _refuse_outdated_disks(present: Snapshot, changes: Sequence[Change]) -> None:
-    replication = present.files.get(REPLICATION, b"")
-    conf = present.files.get(COROSYNC_CONF, b"")
+def _replica_objections(present: Files, changes: Sequence[Change]) -> Iterator[str]:
+    replication = present.get(REPLICATION, b"")
+    conf = present.get(COROSYNC_CONF, b"")
     for change in changes:
-        if change.source is None or change.path not in present.files:
+        if change.source is None or change.path not in present:
             continue
         if objection := replica_objection(change.path, change.source, replication, conf):
-            raise CommandError(f"nothing was reverted, since {objection}")
-
-
-def homeless_guests(plan: Plan, nodes: AbstractSet[str]) -> list[str]:
-    """Return a sentence for each name to which guests move, and which is none of these nodes."""
-    moved = (each.path for each in plan.changes if each.source and parse_guest_path(each.path))
-    return [
-        f"{name} is no node now: its guests cannot start until a host has that name again"
-        for name in sorted({node_of(path) for path in moved} - nodes)
-    ]
+            yield objection
 
 
 def _is_filled_directory(change: Change, tree: Mapping[bytes, Content]) -> bool:

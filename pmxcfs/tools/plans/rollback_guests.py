@@ -1,275 +1,237 @@
-"""Decides what a rollback does with one guest of the backup, and says why."""
+"""Decides what a restore does with one guest.
 
-from dataclasses import dataclass
-from enum import Enum, auto
+A guest gets its newest good version, with the plain settings of the backup. Whether the result fits
+the rest of /etc/pve is not decided here, but by ``result_check``.
+"""
 
-from pmxcfs.advice import Recipe
-from pmxcfs.pve.guest_settings import with_present_storage
-from pmxcfs.pve.guests import are_different, lock_of, storage_of, without_backup_lock
-from pmxcfs.pve.kept_on_rollback import rolled_back
-from pmxcfs.tools.output import join_words, printable
-from pmxcfs.tools.plans.plan import Plan, node_of, on_node
+import re
+from collections.abc import Iterator
+from typing import Final
 
+from pmxcfs.pve import guest_damage, guest_settings
+from pmxcfs.pve.guest_config import blocks_of, line_of, lines_in, volumes_in
+from pmxcfs.pve.guests import size_bytes, with_uid_of, without_backup_lock
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.plans.evidence import STORAGE_TASKS
+from pmxcfs.tools.plans.guest_versions import Identity
+from pmxcfs.tools.plans.plan import Outcome, node_of
+from pmxcfs.tools.plans.restored_guests import Guest
 
-@dataclass(frozen=True, slots=True)
-class Guest:
-    """What is known about a VMID of the backup. What is unknown is empty.
-
-    Attributes:
-        current: its configuration now; None if it has no file.
-        last_seen: its configuration before it was removed or damaged, from the history.
-        path: where its file is, or where it was last seen.
-        node: the node to which it belongs now.
-        heir: another guest that has its disk or its uid now, and which of these.
-        is_copy: whether its file is a copy of another guest's, as after a mistaken ``cp``.
-        is_named: whether the operator has asked for this very guest.
-        is_under_ha: whether an armed HA would act on it as soon as it has a file.
-    """
-
-    vmid: int
-    backup_path: bytes
-    backup_file: bytes
-    current: bytes | None
-    last_seen: bytes
-    path: bytes
-    node: str
-    is_running: bool
-    heir: tuple[int, str] | None
-    is_copy: bool
-    is_named: bool
-    is_under_ha: bool
-
-    @property
-    def in_backup(self) -> bytes:
-        """The backup's configuration, without the lock of a backup job, which has long ended."""
-        return without_backup_lock(self.backup_file)
-
-    @property
-    def latest(self) -> bytes:
-        """The newest configuration of its own that is known."""
-        if self.is_copy:
-            return b""
-        return self.last_seen if self.current is None else self.current
-
-    @property
-    def restored(self) -> bytes:
-        """The configuration that it gets, if it goes back. Newer disks and snapshots stay in it."""
-        old = rolled_back(self.backup_path, self.latest, self.in_backup)
-        if self.current is None:
-            return old
-        present = storage_of(self.latest)
-        if (present.disks or present.snapshots) and present != storage_of(old):
-            return with_present_storage(self.latest, old)
-        return old
-
-    @property
-    def target(self) -> bytes:
-        """The path to which that is written."""
-        return on_node(self.backup_path, self.node) if self.node else self.backup_path
-
-    @property
-    def is_another(self) -> bool:
-        """Whether the VMID was given to another guest since the backup."""
-        has_other_type = bool(self.path) and on_node(self.path, self.node) != self.target
-        return has_other_type or are_different(self.in_backup, self.latest)
-
-    @property
-    def had_newer_disks(self) -> bool:
-        """Whether it was last seen with a disk that the backup does not know."""
-        return bool(storage_of(self.last_seen).attached - storage_of(self.in_backup).attached)
+SIZE_TOLERANCE_BYTES: Final = 8 << 20
+"""Storages round a volume's size up, LVM to extents of 4 MiB."""
 
 
-class Case(Enum):
-    """What has happened to a guest since the backup."""
-
-    UNCHANGED = auto()
-    # It goes back:
-    SETTINGS_CHANGED = auto()
-    LOST_ALL_DISK_LINES = auto()
-    REMOVED = auto()
-    NAMED_WITH_OTHER_DISKS = auto()
-    # It stays on purpose:
-    VMID_REUSED = auto()
-    HAS_HEIR = auto()
-    DISKS_CHANGED = auto()
-    # It should go back, and cannot:
-    LOCKED = auto()
-    LOCKED_IN_BACKUP = auto()
-    LOST_NEWER_DISKS = auto()
-    LACKS_A_DISK = auto()
-    REMOVED_AS_ANOTHER = auto()
-    REMOVED_WITH_NEWER_DISKS = auto()
-    RUNS_ELSEWHERE = auto()
-    UNDER_HA_WITHOUT_NODE = auto()
+def restore_guest(guest: Guest, *, is_named: bool) -> Outcome:
+    """Return the content that a guest gets, and the decisions about it."""
+    if guest.current is None and not guest.in_backup and not _was_lost(guest):
+        return Outcome(None, [])
+    if obstacles := [*_obstacles(guest)]:
+        return Outcome(None, obstacles)
+    newest = guest.newest.text
+    if newest != guest.current:
+        newest = without_backup_lock(newest)
+    content, decisions = _with_settings(guest, newest, is_named=is_named)
+    decisions += _remaining_damage(guest, content, is_named=is_named)
+    if content == guest.current:
+        return Outcome(None, decisions)
+    return Outcome(content, [*_origin(guest), *_caveats(guest, content), *decisions])
 
 
-GOES_BACK = (
-    Case.SETTINGS_CHANGED,
-    Case.LOST_ALL_DISK_LINES,
-    Case.REMOVED,
-    Case.NAMED_WITH_OTHER_DISKS,
-)
+def restore_guest_exactly(guest: Guest, *, is_named: bool) -> Outcome:
+    """Return the backup's file for a guest, unless that would replace a later guest."""
+    if not guest.backup_path:
+        return restore_guest(guest, is_named=is_named)
+    content = with_uid_of(guest.newest.text, guest.in_backup)
+    if guest.current in (content, guest.in_backup):
+        return Outcome(None, [])
+    if guest.identity is Identity.OTHER:
+        return Outcome(None, [Kind.IMPOSSIBLE.of(guest.vmid, Reason.ANOTHER_GUEST)])
+    if lock := _lock_of(guest.current or b"", but="suspended"):
+        return Outcome(None, [Kind.IMPOSSIBLE.of(guest.vmid, Reason.LOCKED, [lock])])
+    if obstacles := [*_risks_of_a_second_start(guest)]:
+        return Outcome(None, obstacles)
+    warnings = [] if guest.newest.is_certain else [*_disproofs(guest, content)]
+    decisions = [each.as_kind(Kind.WARNING) for each in warnings]
+    return Outcome(content, [*decisions, *_caveats(guest, content)])
 
 
-def case_of(guest: Guest) -> Case:
-    """Return the first case that applies."""
-    if guest.current is None:
-        return _case_without_file(guest)
-    if guest.is_another:
-        return Case.VMID_REUSED
-    with_uid = rolled_back(guest.backup_path, guest.current, guest.in_backup)
-    if guest.current in (guest.backup_file, with_uid):
-        return Case.UNCHANGED
-    if lock_of(guest.current):
-        return Case.LOCKED
-    if guest.heir:
-        return Case.HAS_HEIR
-    if lock_of(guest.in_backup):
-        return Case.LOCKED_IN_BACKUP
-    return _case_of_disks(guest)
+def _was_lost(guest: Guest) -> bool:
+    """Whether a guest that was created after the backup has lost its file by accident."""
+    is_placeholder = _lock_of(guest.newest.text) in ("clone", "create", "destroyed")
+    return bool(guest.newest.text) and not guest.is_destroyed and not is_placeholder
 
 
-def _case_without_file(guest: Guest) -> Case:
-    if guest.heir:
-        return Case.HAS_HEIR
-    if guest.is_another:
-        return Case.REMOVED_AS_ANOTHER
-    if guest.had_newer_disks:
-        return Case.REMOVED_WITH_NEWER_DISKS
-    if guest.is_running and not guest.node:
-        return Case.RUNS_ELSEWHERE
-    if guest.is_under_ha and not guest.node:
-        return Case.UNDER_HA_WITHOUT_NODE
-    return Case.REMOVED
-
-
-def _case_of_disks(guest: Guest) -> Case:
-    in_backup = storage_of(guest.in_backup)
-    current = storage_of(guest.latest)
-    if current == in_backup:
-        return Case.SETTINGS_CHANGED
-    if in_backup.disks and not current.disks:
-        return Case.LOST_NEWER_DISKS if guest.had_newer_disks else Case.LOST_ALL_DISK_LINES
-    if guest.is_named:
-        return Case.NAMED_WITH_OTHER_DISKS
-    if in_backup.attached - current.disks.keys() and current.disks.keys() < in_backup.disks.keys():
-        return Case.LACKS_A_DISK
-    return Case.DISKS_CHANGED
-
-
-def describe(guest: Guest, case: Case, plan: Plan) -> None:
-    """Add the sentences about a guest to a plan."""
-    name = f"guest {guest.vmid}"
-    if case is Case.REMOVED:
-        _describe_return(guest, plan)
-    elif case is Case.LOST_ALL_DISK_LINES:
-        plan.consequences.append(
-            f"{name} has lost its disks, and gets {_missing_disks(guest)} back"
-        )
-        plan.unchecked.append(f"whether those are still the disks of {name}")
-    elif case is Case.NAMED_WITH_OTHER_DISKS:
-        _describe_other_disks(guest, plan)
-    elif reason := _why_it_cannot_go_back(guest, case):
-        plan.unmet.append(f"{name} {reason}")
-    elif reason := _why_it_stays(guest, case):
-        if guest.is_named:
-            plan.unmet.append(f"{name} {reason}")
-        else:
-            plan.left.append(f"{name} {reason}")
-            plan.stayed.append(name)
-    if guest.current in (None, guest.restored):
+def _obstacles(guest: Guest) -> Iterator[Decision]:
+    """Yield the reasons why nothing may be written for a guest."""
+    vmid = guest.vmid
+    newest = guest.newest
+    if newest.text == guest.current:
         return
-    if case in (Case.DISKS_CHANGED, Case.LACKS_A_DISK):
-        plan.on_request.append(str(guest.vmid))
-    elif case in GOES_BACK and guest.is_running:
-        plan.consequences.append(f"{name} is running, and gets these settings at its next start")
+    if guest.is_destroyed and (volumes_in(blocks_of(guest.in_backup)) or not newest.text):
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.DESTROYED)
+    elif guest.identity is Identity.DOUBTFUL:
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)
+    elif guest.identity is Identity.OTHER and not newest.is_certain:
+        reason = Reason.LOST_AS_ANOTHER if guest.backup_path else Reason.NO_VERSION
+        yield Kind.IMPOSSIBLE.of(vmid, reason)
+    elif risks := [*_risks_of_a_second_start(guest)]:
+        yield from risks
+    elif not newest.is_certain:
+        yield from _disproofs(guest, newest.text)
 
 
-def _describe_other_disks(guest: Guest, plan: Plan) -> None:
-    name = f"guest {guest.vmid}"
-    in_backup = storage_of(guest.in_backup)
-    restored = storage_of(guest.restored)
-    if replaced := sorted(in_backup.attached - restored.attached):
-        plan.unmet.append(
-            f"{name} keeps its present disks instead of {join_words(replaced)}, which may be "
-            f"outdated or gone. If a disk's line is only mistyped, edit {printable(guest.path)}"
-        )
-    elif restored != in_backup:
-        plan.left.append(f"{name} keeps its newer disks, disk sizes and snapshots")
-        plan.stayed.append(f"the disks and snapshots of {name}")
-    plan.unchecked += (
-        f"whether {volume} of {name} still exists. Look with pvesm list STORAGE --vmid {guest.vmid}"
-        for volume in sorted(restored.attached - storage_of(guest.latest).disks.keys())
+def _risks_of_a_second_start(guest: Guest) -> Iterator[Decision]:
+    if guest.is_node_known:
+        return
+    if guest.is_running:
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.RUNS_ELSEWHERE)
+    elif guest.is_under_ha:
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.UNDER_HA_WITHOUT_NODE)
+
+
+def _disproofs(guest: Guest, text: bytes) -> Iterator[Decision]:
+    """Yield what shows that the backup's disks and snapshots are outdated."""
+    inventory = guest.place.inventory
+    if lock := _lock_of(text, but="suspended"):
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.UNFINISHED_IN_BACKUP, [lock])
+    if tasks := sorted(STORAGE_TASKS.intersection(guest.tasks)):
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.TASK_SINCE_BACKUP, tasks)
+    if unnamed := inventory.unnamed(guest.node, guest.vmid, text):
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_UNNAMED, unnamed)
+    resized = []
+    for line in blocks_of(text)[0].lines:
+        size = re.search(r"(?:^|,)size=([^,]+)", line.value)
+        if size and line.volumes:
+            sizes = size_bytes(size[1]), inventory.size_bytes(guest.node, line.source)
+            if all(sizes) and max(sizes) - min(sizes) > SIZE_TOLERANCE_BYTES:
+                resized.append(line.source)
+    if resized:
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_RESIZED, resized)
+
+
+def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[bytes, list[Decision]]:
+    """Give the newest version the backup's plain settings, if it is the same guest and idle."""
+    vmid = guest.vmid
+    if not guest.backup_path or newest == guest.in_backup:
+        return newest, []
+    if guest.identity is Identity.OTHER:
+        is_failure = is_named and newest == guest.current
+        return newest, [
+            (Kind.IMPOSSIBLE if is_failure else Kind.KEPT).of(vmid, Reason.ANOTHER_GUEST)
+        ]
+    if guest.identity is Identity.DOUBTFUL:
+        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)]
+    restored = guest_settings.with_plain_settings(
+        newest,
+        guest.in_backup,
+        is_vm=b"/qemu-server/" in guest.target,
+        is_on_same_node=guest.node == node_of(guest.backup_path),
     )
+    lock = _lock_of(newest)
+    old_lock = _lock_of(guest.in_backup)
+    if restored == newest:
+        return newest, [*_differences(guest, newest)]
+    if lock == "suspended":
+        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.HIBERNATED)]
+    if lock:
+        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])]
+    if old_lock in ("clone", "create", "destroyed"):
+        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [old_lock])]
+    return restored, [*_differences(guest, restored)]
 
 
-def _why_it_stays(guest: Guest, case: Case) -> str | None:
-    heir, possession = guest.heir or (None, None)
-    return {
-        Case.VMID_REUSED: "stays, since it is another guest than the backup's",
-        Case.HAS_HEIR: f"is left out: guest {heir} has {possession} now",
-        Case.DISKS_CHANGED: "stays, since it has other disks or snapshots now",
-    }.get(case)
-
-
-def _why_it_cannot_go_back(guest: Guest, case: Case) -> str | None:
-    undo = f"pmxcfs-ctl undo {printable(guest.path)}"
-    return {
-        Case.LOCKED: (
-            f"differs, but is locked ({lock_of(guest.latest)}): wait for that task. If none is "
-            "running, use qm unlock or pct unlock on its node"
-        ),
-        Case.LOCKED_IN_BACKUP: (
-            f"differs, but the backup has it during a task ({lock_of(guest.in_backup)})"
-        ),
-        Case.LOST_NEWER_DISKS: (
-            f"has lost its disks, which were not the backup's. Get them back: {undo}"
-        ),
-        Case.LACKS_A_DISK: (
-            f"lacks {_missing_disks(guest)}, and it is not known whether the disk was deleted or "
-            f"only its line. Look with pvesm list STORAGE --vmid {guest.vmid}"
-        ),
-        Case.REMOVED_AS_ANOTHER: (
-            f"was another guest when its file was removed. Get that file back: {undo}"
-        ),
-        Case.REMOVED_WITH_NEWER_DISKS: (
-            f"had other disks when its file was removed. Get that file back: {undo}"
-        ),
-        Case.RUNS_ELSEWHERE: (
-            "runs on another node, and could be started twice if it returned to the wrong one. "
-            "Run this command on the node where it runs"
-        ),
-        Case.UNDER_HA_WITHOUT_NODE: (
-            "may have migrated, and HA could start it a second time. Run this command on the node "
-            f"where it runs. If it runs nowhere, see {Recipe.STOP_HA}"
-        ),
-    }.get(case)
-
-
-def _describe_return(guest: Guest, plan: Plan) -> None:
-    name = f"guest {guest.vmid}"
-    origin = node_of(guest.backup_path)
-    if not guest.node:
-        plan.unchecked.append(
-            f"whether {name} has migrated from {origin} since the backup. If it runs on another "
-            "node, it could be started twice"
+def _differences(guest: Guest, content: bytes) -> Iterator[Decision]:
+    """List what stays. Proxmox's work on the storage explains some of it, but not the rest."""
+    main, *others = blocks_of(content)
+    old_main = blocks_of(guest.in_backup)[0]
+    of_storage = guest_settings.changed_sections(content, guest.in_backup)
+    unexplained = []
+    for key in guest_settings.changed_keys(content, guest.in_backup):
+        now, then = (line_of(f"{key}: {x.value(key)}".encode()) for x in (main, old_main))
+        is_disk = now.is_disk or then.is_disk
+        has_only_other_options = now.source == then.source and _options(now.value) != _options(
+            then.value
         )
-    elif guest.node != origin:
-        plan.consequences.append(
-            f"{name} was on {origin} in the backup, but has moved to {guest.node} since"
-        )
-    if not guest.last_seen:
-        plan.unchecked.append(f"whether {name} still has the backup's disks")
-    elif lock_of(guest.last_seen) == "destroyed":
-        plan.consequences.append(f"{name} was destroyed, and its disks do not return")
-    elif storage_of(guest.last_seen) != storage_of(guest.in_backup):
-        plan.consequences.append(f"{name} gets an outdated list of disks and snapshots")
-    if lock := lock_of(guest.in_backup):
-        plan.consequences.append(f"{name} returns locked ({lock})")
+        if (is_disk and not has_only_other_options) or guest_settings.is_listed(
+            key, guest_settings.MANAGED
+        ):
+            of_storage.append(key)
+        elif key != "meta":  # it has got a uid
+            unexplained.append(key)
+    # A mistaken "qm set" on a running guest only shows in its pending changes.
+    pending = [f"[{each.name}]" for each in others if each.is_pending]
+    unexplained += (each for each in pending if each in of_storage)
+    if of_storage := [each for each in of_storage if each not in unexplained]:
+        yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, of_storage)
+    if unexplained:
+        yield Kind.KEPT.of(guest.vmid, Reason.NOT_PLAIN, unexplained)
 
 
-def _missing_disks(guest: Guest) -> str:
-    """Name the backup's attached disks that the guest no longer lists."""
-    in_backup = storage_of(guest.in_backup)
-    missing = in_backup.attached - storage_of(guest.latest).disks.keys()
-    return join_words([str(in_backup.disks[volume]) for volume in sorted(missing)])
+def _options(disk: str) -> set[str]:
+    return {each for each in disk.split(",") if not each.startswith("size=")}
+
+
+def _remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterator[Decision]:
+    """Yield the damage that is left. The storages are only asked if there is a sign of any."""
+    vmid = guest.vmid
+    newest = guest.newest
+    inventory = guest.place.inventory
+    if content == guest.in_backup and content == guest.current and not is_named:
+        return
+    unparsable = [each.key for each in guest_damage.damaged_lines(content, guest.in_backup)]
+    lost = guest_damage.lost_parents(content) - guest_damage.lost_parents(guest.in_backup)
+    if damage := [*dict.fromkeys(unparsable), *(f"snapshot {each}" for each in sorted(lost))]:
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, damage)
+    if newest.doubtful_disks:
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.DISK_LINE_LOST, newest.doubtful_disks)
+    had_lost_disks = bool(newest.returning_disks) or (
+        not volumes_in(blocks_of(content)) and bool(volumes_in(blocks_of(guest.in_backup)))
+    )
+    if not had_lost_disks and not (is_named and content == guest.current):
+        return
+    kind = Kind.IMPOSSIBLE if had_lost_disks else Kind.KEPT
+    if unnamed := inventory.unnamed(guest.node, vmid, content):
+        yield kind.of(vmid, Reason.VOLUME_UNNAMED, unnamed)
+    attached = (x for x in blocks_of(content)[0].lines if x.volumes and "cloudinit" not in x.source)
+    sources = (each.source for each in attached if each.is_disk)
+    if missing := [each for each in sources if inventory.has(guest.node, each) is False]:
+        yield kind.of(vmid, Reason.VOLUME_MISSING, missing)
+
+
+def _origin(guest: Guest) -> Iterator[Decision]:
+    """Say from where the parts come that are neither present nor plain settings."""
+    vmid = guest.vmid
+    newest = guest.newest
+    if newest.text == guest.current:
+        return
+    if not newest.is_certain:
+        yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
+    elif newest.returning_disks:
+        yield Kind.EFFECT.of(vmid, Reason.DISKS_RETURN, newest.returning_disks)
+    elif newest.trusted or not (guest.current or b"").strip():
+        yield Kind.EFFECT.of(vmid, Reason.FROM_HISTORY)
+    else:
+        yield Kind.EFFECT.of(vmid, Reason.LINES_REPAIRED)
+
+
+def _caveats(guest: Guest, content: bytes) -> Iterator[Decision]:
+    """Yield what the operator has to know before a guest's file is written."""
+    vmid = guest.vmid
+    origin = node_of(guest.backup_path or guest.target)
+    if not guest.is_node_known:
+        yield Kind.UNCHECKED.of(vmid, Reason.MAY_HAVE_MIGRATED, node=origin)
+    elif guest.current is None and guest.node != origin:
+        yield Kind.EFFECT.of(vmid, Reason.HAS_MIGRATED, old=origin, new=guest.node)
+    trusted = {each.name for each in guest.newest.trusted}
+    volumes = volumes_in(blocks_of(content)) - trusted
+    if any(guest.place.inventory.has(guest.node, each) is None for each in volumes):
+        yield Kind.UNCHECKED.of(vmid, Reason.STORAGE_NOT_ASKED)
+    if lock := _lock_of(content):
+        yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
+    if guest.is_running and (content != guest.newest.text or not guest.newest.is_certain):
+        yield Kind.EFFECT.of(vmid, Reason.IS_RUNNING)
+
+
+def _lock_of(text: bytes, *, but: str = "") -> str:
+    lock = next((x.value for x in lines_in(blocks_of(text)[:1]) if x.key == "lock"), "")
+    return "" if lock == but else lock

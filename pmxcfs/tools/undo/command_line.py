@@ -18,7 +18,8 @@ from pmxcfs.process.files import mount_on
 from pmxcfs.tools.executor.dialogue import Dialogue, ask_yes_no
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.output import MountPoint, StateDir, notes, plural, printable
-from pmxcfs.tools.plans.plan import Change, Plan, consequences_of
+from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.plans.undo.last_action import Ambiguity, actions_on, start_of_last_action
 from pmxcfs.tools.plans.undo.plan import Cause, Planner, Request, UndoStep
 from pmxcfs.tools.plans.undo.timeline import (
@@ -66,7 +67,7 @@ class _Plan:
         for step in self.doable:
             removes = step.goal.state is ABSENT or step.present is DIRECTORY
             (removals if removes else others).append(step.change)
-        return Plan(others + removals[::-1], consequences_of(others + removals))
+        return Plan(others + removals[::-1], effects_of(others + removals))
 
 
 def undo(

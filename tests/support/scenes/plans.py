@@ -1,5 +1,6 @@
 """Applies the executor's plans to files in memory."""
 
+from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.plan import DIRECTORY, Snapshot
 
 
@@ -24,5 +25,9 @@ def applied(present, changes):
 
 def said_by(plan):
     """Return the sentences of a plan."""
-    unchecked = (f"not checked: {each}" for each in plan.unchecked)
-    return "\n".join([*plan.consequences, *plan.unmet, *unchecked, *plan.left])
+    return "\n".join(wording.text_of(plan.decisions))
+
+
+def reasons(decisions):
+    """Return the reasons of some decisions by name, as in JSON."""
+    return {each.reason.name.lower() for each in decisions}

@@ -10,6 +10,7 @@ import pytest
 from pmxcfs.errors import CommandError
 from pmxcfs.tools.executor import run
 from pmxcfs.tools.executor.locks import Locks
+from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system.mount import Mount
 from tests.unit.tools.reports import status
@@ -87,7 +88,9 @@ def test_a_failure_ends_a_command_unless_it_goes_on(mount):
     assert (mount.read(USERS.path), mount.read(MOVE.path)) == (b"new", b"in the way")
 
 
-@pytest.mark.parametrize("rest", [Plan([RULES]), Plan(unmet=["a guest is locked now"])])
+@pytest.mark.parametrize(
+    "rest", [Plan([RULES]), Plan([], [Kind.IMPOSSIBLE.of(100, Reason.LOCKED)])]
+)
 def test_what_is_left_to_do_in_the_end_is_a_failure(mount, rest):
     with pytest.raises(CommandError, match="still to do"):
         execute(mount, USERS, remaining=lambda: rest)

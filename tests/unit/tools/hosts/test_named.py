@@ -4,8 +4,9 @@ import subprocess
 
 import pytest
 
+from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.plan import Change
-from pmxcfs.tools.plans.rollback import Observed, plan_rollback
+from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import Selection
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot

@@ -4,9 +4,10 @@ import pytest
 
 from pmxcfs.errors import CommandError
 from pmxcfs.tools.hosts import guards
+from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.moving import plan_move
 from pmxcfs.tools.plans.replacing import adapt_backup, keep_storage_keys
-from pmxcfs.tools.plans.rollback import Observed, plan_rollback
+from pmxcfs.tools.plans.rollback import plan_rollback
 from tests.support.accident_model import corosync_conf
 from tests.support.node_files import FILES
 from tests.support.scenes.plans import applied, said_by, snapshot

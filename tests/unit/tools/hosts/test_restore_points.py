@@ -1,9 +1,9 @@
-"""A way back reverts exactly what a command has changed, however far that command got."""
+"""A restore point reverts exactly what a command has changed, however far that command got."""
 
 import pytest
 
 from pmxcfs.errors import CommandError
-from pmxcfs.tools.executor import way_back
+from pmxcfs.tools.executor import restore_points
 from pmxcfs.tools.hosts.guards import require_spare_vote
 from pmxcfs.tools.plans.moving import plan_move
 from pmxcfs.tools.plans.plan import Change, Snapshot
@@ -25,7 +25,7 @@ def test_a_move_is_reverted_after_any_of_its_steps(tmp_path, database, is_rename
     (mount.root / "nodes/old/priv").mkdir()
     before = mount.snapshot()
     changes = plan_move(before, "old", "new", is_rename=is_rename).changes
-    kept = way_back.changes_in(way_back.keep(changes, database))
+    kept = restore_points.changes_in(restore_points.keep(changes, database))
     for count in range(1, len(changes) + 1):
         for change in changes[:count]:
             mount.write(change)
@@ -64,14 +64,14 @@ def test_a_restored_corosync_conf_stays():
 )
 def test_a_damaged_record_is_refused(tmp_path, text):
     (tmp_path / "way-back.json").write_text(text)
-    with pytest.raises(CommandError, match="no way back"):
-        way_back.changes_in(tmp_path)
+    with pytest.raises(CommandError, match="not a restore point"):
+        restore_points.changes_in(tmp_path)
 
 
-def test_the_way_back_of_another_host_is_refused(tmp_path):
+def test_the_restore_point_of_another_host_is_refused(tmp_path):
     (tmp_path / "way-back.json").write_text('{"format": 1, "node": "else", "changes": null}')
     with pytest.raises(CommandError, match="of the host 'else'"):
-        way_back.changes_in(tmp_path)
+        restore_points.changes_in(tmp_path)
 
 
 def test_a_host_only_leaves_a_cluster_that_keeps_its_quorum():

@@ -1,9 +1,9 @@
 """Keeps what ``restore`` or ``move-node`` is about to change.
 
-A way back is a directory beside the database, which ``restore --revert`` takes. It has a snapshot
-of the database, and either the planned changes or corosync's files.
+A restore point is a directory beside the database, which ``restore --revert`` takes. It contains a
+snapshot of the database, and either the planned changes or corosync's files.
 
-Source: docs/protocol/backups.md, "A way back".
+Source: docs/protocol/backups.md, "Restore points".
 """
 
 import json
@@ -34,7 +34,7 @@ def is_needed(run_dir: Path) -> bool:
 
 
 def keep(changes: Sequence[Change] | None, database: Path) -> Path:
-    """Write a way back for these changes, or for the replacement of the whole database."""
+    """Write a restore point for these changes, or for the replacement of the whole database."""
     if process.has_lost(database):
         raise CommandError(f"{database} was removed or replaced: see pmxcfs-ctl explain")
     place = unused_dated_path(database.parent, WAY_BACK_PREFIX, "Z")
@@ -62,7 +62,7 @@ def copy_corosync_files(place: Path) -> None:
 
 
 def changes_in(place: Path) -> list[Change] | None:
-    """Return the changes that a way back reverts; None if it is for a whole host."""
+    """Return the changes that a restore point reverts; None if it is for a whole host."""
     with suppress(FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError):
         record = json.loads((place / RECORD).read_bytes())
         if record["format"] == 1:
@@ -70,11 +70,11 @@ def changes_in(place: Path) -> list[Change] | None:
             if rows is not None:
                 return [_change(*row) for row in rows]
             if record["node"] != host_name():
-                raise CommandError(f"{place} is the way back of the host {record['node']!r}")
+                raise CommandError(f"{place} is the restore point of the host {record['node']!r}")
             return None
     raise CommandError(
-        f"{place} is no way back. --revert takes a directory {STATE_DIR}/{WAY_BACK_PREFIX}TIME, "
-        "which restore or move-node has printed"
+        f"{place} is not a restore point. --revert takes a directory "
+        f"{STATE_DIR}/{WAY_BACK_PREFIX}TIME, which restore or move-node has printed"
     )
 
 

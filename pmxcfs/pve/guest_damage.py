@@ -1,0 +1,231 @@
+"""Recognises a guest's file that is truncated or unparsable, and repairs it from an older version.
+
+The repair keeps every intact line. It cannot know whether the lines that it takes from the older
+version still describe the storage, so the caller has to verify the result.
+"""
+
+import re
+from collections.abc import Collection
+from difflib import SequenceMatcher
+from typing import Final
+
+from pmxcfs.pve.guest_config import (
+    BLANK,
+    Block,
+    Line,
+    blocks_of,
+    line_of,
+    lines_in,
+    text_of,
+    volumes_in,
+)
+from pmxcfs.pve.guest_settings import is_known
+
+SIMILARITY_MIN: Final = 0.6
+"""How much a damaged line must resemble a line of the older version to count as that line."""
+
+LINE_BYTES_MAX: Final = 500
+DAMAGED_LINES_MAX: Final = 1000
+"""These bound the time for comparing lines. A file with more damage is replaced as a whole."""
+
+_EARLY_IDENTITY: Final = {"arch", "meta"}
+_IDENTITY: Final = {*_EARLY_IDENTITY, "rootfs", "smbios1"}
+"""A guest keeps these keys for its whole life. Proxmox VE writes the early ones before the rest."""
+
+
+def is_damaged(text: bytes, older: bytes) -> bool:
+    """Whether a file has lost its end, or has lines that Proxmox VE would drop."""
+    return is_incomplete(text, older) or bool(damaged_lines(text, older))
+
+
+def is_incomplete(text: bytes, older: bytes) -> bool:
+    """Whether a file is empty, truncated or overwritten, judging by an older version of it."""
+    if text == older:
+        return False
+    blocks = blocks_of(text)
+    old_blocks = blocks_of(older)
+    main = blocks[0]
+    if main.value("lock") in ("clone", "create", "destroyed"):  # a task's placeholder
+        return False
+    if not main.settings and not any(line.is_disk for line in main.lines):
+        return True
+    if older.endswith(b"\n") and not text.endswith(b"\n"):
+        return True
+    keys = {line.key for line in main.lines}
+    if _IDENTITY & (old_blocks[0].settings.keys() - keys):
+        return True
+    if older.startswith(text) and old_blocks[0].value("vmgenid") and "vmgenid" not in keys:
+        return True
+    if lost_parents(text) - lost_parents(older):
+        return True
+    return any(_is_cut_snapshot(blocks[-1], old) for old in old_blocks)
+
+
+def lost_parents(text: bytes) -> set[str]:
+    """Return the snapshots that a file names as a parent, but does not contain."""
+    blocks = blocks_of(text)
+    return {block.value("parent") for block in blocks} - {block.name for block in blocks}
+
+
+def damaged_lines(text: bytes, older: bytes) -> list[Line]:
+    """Return the lines that are unparsable or have a mistyped key, unless ``older`` has them."""
+    old_blocks = {block.name: block for block in blocks_of(older)}
+    familiar = {line.text for line in lines_in(old_blocks.values())}
+    return [
+        line
+        for block in blocks_of(text)
+        for line in block.lines
+        if line.text not in familiar
+        and (not line.is_valid or _before_typo(line, block, old_blocks.get(block.name)))
+    ]
+
+
+def repaired(text: bytes, older: bytes, volumes: Collection[str] = ()) -> bytes:
+    """Return a file without its damage. A disk's line that cannot be repaired stays as it is.
+
+    ``volumes`` are the guest's volumes according to its storages.
+    """
+    damaged = {line.text for line in damaged_lines(text, older)}
+    if len(damaged) > DAMAGED_LINES_MAX:
+        return older
+    old_blocks = blocks_of(older)
+    known = {*volumes, *(each for line in lines_in(old_blocks) for each in line.volumes)}
+    whole = _with_headers_repaired(_without_cut_line(text, older), damaged, old_blocks)
+    by_name = {block.name: block for block in old_blocks}
+    blocks = [
+        _with_lines_repaired(block, damaged, by_name.get(block.name), known)
+        for block in blocks_of(whole)
+    ]
+    result = text_of(blocks)
+    was_cut = older.endswith(b"\n") and not text.endswith(b"\n")
+    if not was_cut and not is_incomplete(result, older):
+        return result
+    if older.startswith(result) or not blocks[0].settings:
+        return older
+    return text_of(_completed(blocks, old_blocks)).rstrip(b"\n") + b"\n"
+
+
+def _is_cut_snapshot(block: Block, old: Block) -> bool:
+    if not block.is_snapshot or block.name != old.name:
+        return False
+    lines, old_lines = ([x for x in each.lines if x.key != BLANK] for each in (block, old))
+    return len(lines) < len(old_lines) and lines == old_lines[: len(lines)]
+
+
+def _before_typo(line: Line, block: Block, old: Block | None) -> Line | None:
+    """Return the lost line of the older version whose key was mistyped to become this line."""
+    if old is None or line.key == BLANK or is_known(line) or line.key in old.settings:
+        return None
+    for candidate in _lost_lines(block, old):
+        # Many settings have the value 0 or 1, so that alone shows no relation.
+        is_related = len(line.value) > 1 or _similarity(line, candidate) > SIMILARITY_MIN
+        if candidate.value == line.value and is_related:
+            return candidate
+    return None
+
+
+def _lost_lines(block: Block, old: Block) -> list[Line]:
+    present = block.settings
+    return [line for key, lines in old.settings.items() if key not in present for line in lines]
+
+
+def _similarity(one: Line, other: Line) -> float:
+    first, second = (line.text.strip()[:LINE_BYTES_MAX] for line in (one, other))
+    return SequenceMatcher(None, first, second).ratio()
+
+
+def _without_cut_line(text: bytes, older: bytes) -> bytes:
+    whole_lines, newline, last = text.rpartition(b"\n")
+    is_cut = any(line.startswith(last) for line in older.split(b"\n"))
+    return whole_lines + newline if is_cut else text
+
+
+def _with_headers_repaired(text: bytes, damaged: set[bytes], old_blocks: list[Block]) -> bytes:
+    """Without its header, a snapshot's settings would override those of the section above."""
+    present = {block.name for block in blocks_of(text)}
+    for old in old_blocks:
+        for line in damaged:
+            if old.name not in present and line.strip(b"[] \t\n") == old.name.encode():
+                text = text.replace(b"\n" + line, b"\n" + old.header, 1)
+    return text
+
+
+def _with_lines_repaired(
+    block: Block, damaged: set[bytes], old: Block | None, volumes: set[str]
+) -> Block:
+    # Volume IDs come first, since this keeps the options that a disk has now.
+    lines = [_with_volume_id(x, volumes) if x.text in damaged else x for x in block.lines]
+    block = block._replace(lines=tuple(lines))
+    if old and block.value("snaptime") not in ("", old.value("snaptime")):
+        old = None  # another snapshot of the same name
+    for line in [each for each in block.lines if each.text in damaged]:
+        original = _before_typo(line, block, old) or _most_similar(line, block, old)
+        if original:
+            lines = [original if each is line else each for each in block.lines]
+        elif line.is_disk:  # it may be the only record of a disk
+            continue
+        else:
+            lines = [each for each in block.lines if each is not line]
+        block = block._replace(lines=tuple(lines))
+    return block
+
+
+def _with_volume_id(line: Line, volumes: set[str]) -> Line:
+    """Repair a volume ID in which only the colon is damaged."""
+    if not line.is_disk:
+        return line
+    for volume in sorted(volumes):
+        storage, _, name = volume.partition(":")
+        if re.fullmatch(f"{re.escape(storage)}.{{0,3}}{re.escape(name)}", line.source):
+            return line_of(line.text.replace(line.source.encode(), volume.encode(), 1))
+    return line
+
+
+def _most_similar(line: Line, block: Block, old: Block | None) -> Line | None:
+    if old is None:
+        return None
+    in_use = volumes_in([block._replace(lines=tuple(x for x in block.lines if x is not line))])
+    candidates = [
+        each
+        for each in _lost_lines(block, old)
+        if (each.key == line.key or not line.is_disk)
+        and not in_use & volumes_in([block._replace(lines=(each,))])
+        and _similarity(line, each) >= SIMILARITY_MIN
+    ]
+    return max(candidates, key=lambda each: _similarity(line, each), default=None)
+
+
+def _completed(blocks: list[Block], old_blocks: list[Block]) -> list[Block]:
+    """Add what the older version has behind the cut. What is missing before it was removed."""
+    main, *others = blocks
+    old_main = old_blocks[0]
+    lost = old_main.settings.keys() - {line.key for line in main.lines}
+    if others:
+        returning = lost & _IDENTITY
+    elif lost & _EARLY_IDENTITY and not volumes_in([main]):  # it was overwritten
+        returning = lost
+    else:
+        returning = lost & (_IDENTITY | _keys_behind(main, old_main))
+    for key in sorted(returning):
+        main = main.with_setting(key, old_main.settings[key])
+
+    old_snapshots = {block.name: block for block in old_blocks if block.is_snapshot}
+    if others and _is_cut_snapshot(others[-1], old_snapshots.get(others[-1].name, main)):
+        others[-1] = old_snapshots[others[-1].name]
+    last_snapshot = max((block.name for block in others if block.is_snapshot), default="")
+    if main.value("parent") or last_snapshot:
+        behind = [block for name, block in old_snapshots.items() if name > last_snapshot]
+        others += behind
+    return [_with_empty_line(block) for block in (main, *others)]
+
+
+def _keys_behind(block: Block, old: Block) -> set[str]:
+    """Proxmox VE sorts the keys, so those after the last one that is left were cut off."""
+    last = max((key for key in block.settings if key != "description"), default="")
+    return {key for key in old.settings if key > last or key.startswith("lxc.")}
+
+
+def _with_empty_line(block: Block) -> Block:
+    if block.lines and block.lines[-1].key == BLANK:
+        return block
+    return block._replace(lines=(*block.lines, line_of(b"\n")))

@@ -1,0 +1,88 @@
+"""Says where a storage keeps its volumes, and whether a guest can use it.
+
+Source: the ``options`` of each plugin below PVE::Storage.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from pmxcfs.pve.guests import storage_of, storages_of
+from pmxcfs.pve.references import is_disabled, is_offered
+from pmxcfs.pve.sections import Section
+
+LOCATION: Final = {
+    b"btrfs": "path",
+    b"cephfs": "monhost fs-name subdir",
+    b"cifs": "server share subdir",
+    b"dir": "path",
+    b"esxi": "server",
+    b"glusterfs": "server volume",
+    b"iscsi": "portal target",
+    b"iscsidirect": "portal target",
+    b"lvm": "vgname",
+    b"lvmthin": "vgname thinpool",
+    b"nfs": "server export",
+    b"pbs": "server datastore namespace",
+    b"rbd": "monhost pool namespace",
+    b"zfs": "portal target pool",
+    b"zfspool": "pool",
+}
+"""The keys that identify the pool or the directory, for each of Proxmox's own storage types."""
+
+REQUIRED: Final = (
+    "datastore export iscsiprovider path pool portal server share target thinpool vgname"
+)
+"""Proxmox VE skips a storage that lacks one of these keys, if its type has it."""
+
+_GUEST_CONTENT: Final = {b"images", b"rootdir"}
+
+
+def needed_by(guest: bytes) -> set[bytes]:
+    """Return the storages that a guest needs to start."""
+    unused = {disk.storage for disk in storage_of(guest).disks.values() if not disk.is_attached}
+    return storages_of(guest) - (unused - _with_attached_disks(guest))
+
+
+def unavailable(storages: Mapping[bytes, Section], guest: bytes, node: bytes) -> set[bytes]:
+    """Return the storages that a guest needs, and that storage.cfg does not offer it on a node."""
+    names = needed_by(guest)
+    defined = names & storages.keys()
+    absent = {name for name in names if not is_offered(storages, name, node)}
+    disabled = {name for name in defined if is_disabled(storages[name])}
+    with_disks = defined & _with_attached_disks(guest)
+    return absent | disabled | {name for name in with_disks if not holds_guests(storages[name])}
+
+
+def holds_guests(storage: Section) -> bool:
+    """Whether a storage may contain the volumes of guests."""
+    content = {*storage.items("content")}
+    return bool(content & _GUEST_CONTENT) if content else storage.type != b"pbs"
+
+
+def is_same_location(one: Section | None, other: Section | None) -> bool:
+    """Whether two definitions are known to mean the same pool or directory."""
+    if one is None or other is None or one.type != other.type or one.type not in LOCATION:
+        return False
+    return all(_normalised(one, x) == _normalised(other, x) for x in LOCATION[one.type].split())
+
+
+def overlap(one: Section | None, other: Section | None) -> bool:
+    """Whether two storages show the same volumes on some node."""
+    if one is None or other is None or not is_same_location(one, other):
+        return False
+    has_location = any(one.values(key) for key in LOCATION[one.type].split())
+    return has_location and _intersect(one, other, "nodes") and _intersect(one, other, "content")
+
+
+def _with_attached_disks(guest: bytes) -> set[bytes]:
+    return {disk.storage for disk in storage_of(guest).disks.values() if disk.is_attached}
+
+
+def _normalised(storage: Section, key: str) -> list[bytes]:
+    return [value.rstrip(b"/") for value in storage.values(key)]
+
+
+def _intersect(one: Section, other: Section, key: str) -> bool:
+    """Whether two lists have an item in common. A missing list may mean any item."""
+    first, second = ({*each.items(key)} for each in (one, other))
+    return not first or not second or bool(first & second)

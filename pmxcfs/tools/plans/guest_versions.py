@@ -1,0 +1,167 @@
+"""Finds the newest good version of a guest's file, from which a restore starts.
+
+That is the present file. If it is missing, empty, truncated or unparsable, the history's last good
+version fills the gaps. Without a history, the backup does, and the result is not certain.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from pmxcfs.pve import guest_damage
+from pmxcfs.pve.guest_config import (
+    Asset,
+    Line,
+    assets_of,
+    blocks_of,
+    text_of,
+    volume_name,
+    volumes_in,
+)
+from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
+from pmxcfs.tools.plans.evidence import Version, Writer
+from pmxcfs.tools.plans.inventory import Inventory
+
+
+class Identity(Enum):
+    """Whether the guest that has a VMID now is the one in the backup."""
+
+    SAME = auto()
+    OTHER = auto()
+    DOUBTFUL = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Newest:
+    """The newest good version of a guest's file.
+
+    Attributes:
+        text: its content; empty if none is known.
+        is_certain: false if the backup had to supply a lost part, which may be outdated.
+        trusted: the volumes and snapshots of the last version that was intact.
+        returning_disks: the keys of the disks whose lost lines were taken from older versions.
+        doubtful_disks: the keys of the disks that were deleted, or have only lost their lines.
+    """
+
+    text: bytes
+    is_certain: bool
+    trusted: frozenset[Asset] = frozenset()
+    returning_disks: Sequence[str] = ()
+    doubtful_disks: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A guest's view of the storages."""
+
+    vmid: int
+    node: str
+    inventory: Inventory
+
+
+def identity_of(
+    in_backup: bytes, newest: bytes, *, was_replaced: bool, knows_removals: bool
+) -> Identity:
+    """Compare a guest's newest version with the backup's, neither of which may be truncated."""
+    old_id, new_id = identities_of(in_backup, newest)
+    old_time, new_time = creation_time_of(in_backup), creation_time_of(newest)
+    if old_id and old_id == new_id:  # also after a restore from its vzdump backup
+        return Identity.SAME
+    if was_replaced or (old_time and new_time and old_time != new_time):
+        return Identity.OTHER
+    if old_id and new_id:  # with the same creation time, somebody may have changed its UUID
+        return Identity.DOUBTFUL if old_time and new_time else Identity.OTHER
+    if are_different(in_backup, newest) and not knows_removals:  # only its MAC addresses differ
+        return Identity.DOUBTFUL
+    return Identity.SAME
+
+
+def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) -> Newest:
+    """Return the last of a guest's versions, with the damage repaired from those before it.
+
+    ``in_backup`` is empty unless the backup has the same guest.
+    """
+    newest = Newest(in_backup, is_certain=False)
+    for version in versions:
+        newest = _after(newest, version, place)
+    older = [*(each.text for each in reversed(versions[:-1])), in_backup]
+    return _with_lost_disks(newest, older, versions[-1].writer, place)
+
+
+def _after(good: Newest, version: Version, place: Place) -> Newest:
+    """Return the newest good version once a file has got another content."""
+    text = version.text
+    is_cut_by_hand = version.writer is Writer.HAND and good.text.startswith(text)
+    if not text.strip() or (is_cut_by_hand and text != good.text):
+        return good
+    if not guest_damage.is_damaged(text, good.text):
+        if version.writer is Writer.HAND and _has_mistyped_volume(text, good.text, place):
+            return good
+        return Newest(text, is_certain=True, trusted=frozenset(assets_of(text)))
+    repaired = guest_damage.repaired(text, good.text)
+    if guest_damage.damaged_lines(repaired, good.text):  # a disk that no version knows
+        volumes = place.inventory.on_node(place.node).get(place.vmid, [])
+        repaired = guest_damage.repaired(text, good.text, volumes)
+    if good.is_certain and guest_damage.is_damaged(repaired, good.text):
+        return good
+    is_certain = good.is_certain or not guest_damage.is_incomplete(text, good.text)
+    return replace(good, text=repaired, is_certain=is_certain)
+
+
+def _has_mistyped_volume(text: bytes, good: bytes, place: Place) -> bool:
+    """Whether an edit has replaced existing volumes, and only by some that do not exist."""
+    new, old = (volumes_in(blocks_of(each)) for each in (text, good))
+    if not (new - old and old - new):
+        return False
+    inventory = place.inventory
+    are_new_missing = all(inventory.lacks(place.node, each) for each in new - old)
+    return are_new_missing and all(inventory.has(place.node, each) for each in old - new)
+
+
+def _with_lost_disks(
+    newest: Newest, older: Sequence[bytes], writer: Writer, place: Place
+) -> Newest:
+    """Bring back the line of a disk whose volume no guest names, although it was not deleted."""
+    text = newest.text
+    returning = []
+    doubtful = []
+    has_no_disk = not volumes_in(blocks_of(text)[:1])
+    for line in _disks_in(older):
+        main, *others = blocks_of(text)
+        [volume] = line.volumes
+        in_use = volumes_in([main, *(each for each in others if each.is_pending)])
+        if volume_name(volume) in in_use or place.inventory.is_used_by_another(place.vmid, volume):
+            continue
+        occupant = next((each for each in main.lines if each.key == line.key), None)
+        if occupant and occupant.is_valid:
+            if _is_typo_of(occupant, volume, place):  # also in the snapshots
+                text = text.replace(occupant.source.encode(), volume.encode())
+                returning.append(line.key)
+            continue
+        exists = place.inventory.has(place.node, volume)
+        if exists is False or (exists is None and writer is Writer.PROXMOX):
+            continue  # it was deleted
+        # An editor deletes no volume, and hardly any guest is left without a disk on purpose.
+        if exists or occupant or writer is Writer.HAND or has_no_disk:
+            text = text_of([main.with_setting(line.key, [line]), *others])
+            returning.append(line.key)
+        elif not line.key.startswith("unused"):
+            doubtful.append(line.key)
+    return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
+
+
+def _disks_in(texts: Iterable[bytes]) -> Iterator[Line]:
+    """Yield the first line for each volume in the main sections of these files."""
+    seen = set()
+    for text in texts:
+        for line in blocks_of(text)[0].lines:
+            if line.is_disk and line.is_valid and line.volumes and line.source not in seen:
+                seen.add(line.source)
+                yield line
+
+
+def _is_typo_of(line: Line, volume: str, place: Place) -> bool:
+    """Whether a disk's line names a missing volume, while its earlier one is still there."""
+    if not line.volumes or not place.inventory.has(place.node, volume):
+        return False
+    return place.inventory.lacks(place.node, line.source)

@@ -1,0 +1,363 @@
+"""The text for each reason of a decision. Only ``wording`` reads it.
+
+A template can use the decision's facts by name, and these fields:
+
+- ``{subject}``, ``{vmid}``, ``{details}`` and ``{guest_counts}``: with ``{subject}``, each decision
+  gets a line of its own. ``{guest_counts}`` counts details that are the nodes of guests.
+- ``{subjects}``, and ``{vmids}`` without the word "guest": all decisions that have the same facts,
+  each with its details in parentheses.
+"""
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final
+
+from pmxcfs.advice import Recipe
+from pmxcfs.tools.plans.decisions import Reason
+
+_OF_ANY_PLAN: Final[dict[Enum, str]] = {
+    Reason.GUEST_RETURNS: "guests that return to {node}: {vmids}",
+    Reason.GUEST_DISAPPEARS: "guests that disappear from {node}: {vmids}",
+    Reason.GUEST_MOVES: "guests that move from {old} to {new}: {vmids}",
+    Reason.GUEST_CHANGES: "guests whose settings change: {vmids}",
+    Reason.SETTINGS_CHANGE: "settings that change: {subjects}",
+    Reason.ENTRIES_RETURN: "entries that return to {subject}: {details}",
+    Reason.ENTRIES_DISAPPEAR: "entries that disappear from {subject}: {details}",
+    Reason.SECRETS_RETURN: "secrets in {subject} that will be valid again: {details}",
+    Reason.KEY_DISAPPEARS: "keys and passwords that disappear: {subjects}",
+    Reason.KEY_REPLACED: "keys that are replaced: {subjects}",
+    Reason.KEY_RETURNS: "keys that return, and are outdated if they were renewed: {subjects}",
+    Reason.LOGIN_RETURNS: "logins that will work again, even if they were revoked: {subjects}",
+    Reason.LOGIN_EXTENDED: (
+        "logins that expire later or never, and will work again if expired: {subjects}"
+    ),
+    Reason.LOGIN_ENDS: "logins that will stop working: {subjects}",
+    Reason.GRANT_RETURNS: "permissions that return: {subjects}",
+    Reason.GRANT_ENDS: "permissions that are removed: {subjects}",
+    Reason.POOL_CHANGES: "guests whose pool changes, with the pool afterwards: {vmids}",
+    Reason.DUPLICATE_IDENTITY: "{subject} would have the same {details} as guest {other}",
+    Reason.DUPLICATE_VOLUME: "{subject} would share {details} with guest {other}",
+    Reason.DUPLICATE_STORAGE: (
+        "{subject} would use the same pool or directory as the storage {other}, so each would "
+        "list the other's volumes"
+    ),
+    Reason.HA_WITHOUT_GUEST: (
+        "an HA resource would be left without its guest, which stops Proxmox's HA manager from "
+        "recovering any guest: {subjects}"
+    ),
+    Reason.ASSET_LOST: (
+        "volumes or snapshots would stay on the storage, but no configuration would name them: "
+        "{subjects}"
+    ),
+    Reason.ASSET_DELETED: (
+        "a configuration would name volumes or snapshots that were deleted: {subjects}"
+    ),
+    Reason.STORAGE_TAKEN: "{subject} would no longer be available to guest {details}",
+    Reason.STORAGE_UNAVAILABLE: (
+        "{subjects} cannot start until storage.cfg offers {storage} on {node}"
+    ),
+    Reason.NOT_A_MEMBER: (
+        "{subjects} cannot start on {node}, which is not a node any more. To move the guests of "
+        "{node} to a live node afterwards, run pmxcfs-ctl move-node --dead {node} NEW, or use "
+        "--rename instead of --dead if the host was renamed"
+    ),
+}
+
+_OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
+    Reason.FROM_HISTORY: (
+        "lost or damaged, and restored from the last good version in the history: {subjects}"
+    ),
+    Reason.FROM_BACKUP_ONLY: (
+        "whether the disks, snapshots or pending changes of {subjects} have changed since the "
+        "backup, which is the only known version. A configuration does not bring deleted disks back"
+    ),
+    Reason.LINES_REPAIRED: "truncated or unparsable lines are repaired in {subjects}",
+    Reason.DISKS_RETURN: "lost disk lines that return: {subjects}",
+    Reason.RETURNS_LOCKED: "guests that return with a lock: {vmids}",
+    Reason.HAS_MIGRATED: "on {old} in the backup, but last seen on {new}: {subjects}",
+    Reason.MAY_HAVE_MIGRATED: (
+        "whether {subjects} migrated from {node} after the backup. A guest that runs on another "
+        "node could be started twice"
+    ),
+    Reason.MAY_BE_IN_DIRECTORY: (
+        "missing too, and possibly migrated into that directory after the backup: {subjects}"
+    ),
+    Reason.IS_RUNNING: (
+        "running, so the restored settings only apply after a shutdown and a start. Until then, a "
+        "live migration can fail: {subjects}"
+    ),
+    Reason.LOCK_IS_REMOTE: (
+        "whether qm or pct is changing {subjects} on {node} at the same time, which could "
+        "overwrite the restore. A guest's lock only works on its own node"
+    ),
+    Reason.STORAGE_NOT_ASKED: (
+        "whether the storages still have the volumes of {subjects}, since pvesm list gave no answer"
+    ),
+    Reason.STORAGE_STATE_STAYS: (
+        "disks, snapshots and pending changes stay as they are, and differ from the backup: "
+        "{subjects}"
+    ),
+    Reason.NOT_PLAIN: (
+        "only plain settings are restored, so these differences from the backup stay: {subjects}"
+    ),
+    Reason.ANOTHER_GUEST: (
+        "the VMID was reused, so nothing in the backup applies to the present guest: {subjects}"
+    ),
+    Reason.IDENTITY_DIFFERS: (
+        "the UUID or the MAC addresses differ from the backup's, so this may be another guest with "
+        "the same VMID: {subjects}"
+    ),
+    Reason.LOST_AS_ANOTHER: (
+        "the VMID was reused after the backup, and no good version of the later guest is known: "
+        "{subjects}. Restore it from a vzdump backup"
+    ),
+    Reason.DESTROYED: (
+        "destroyed after the backup, including the disks: {subjects}. Restore such a guest from "
+        "its vzdump backup"
+    ),
+    Reason.LOCKED: (
+        "locked by a task: {subjects}. Wait for that task. If none is running, run qm unlock or "
+        "pct unlock on the guest's node"
+    ),
+    Reason.HIBERNATED: (
+        "hibernated, so the saved memory needs the present settings: {subjects}. Resume the guest "
+        "first"
+    ),
+    Reason.UNFINISHED_IN_BACKUP: (
+        "the backup was made during a task, and has no complete configuration: {subjects}"
+    ),
+    Reason.TASK_SINCE_BACKUP: (
+        "a task has changed disks or snapshots since the backup, and no newer version of the file "
+        "is known: {subjects}"
+    ),
+    Reason.VOLUME_UNNAMED: (
+        "the storages have volumes that the configuration does not name: {subjects}. qm rescan or "
+        "pct rescan adds such volumes to an existing guest as unused disks"
+    ),
+    Reason.VOLUME_RESIZED: (
+        "a volume does not have the size that the backup gives, so it was resized or replaced: "
+        "{subjects}"
+    ),
+    Reason.VOLUME_MISSING: "the configuration names volumes that the storages lack: {subjects}",
+    Reason.DISK_LINE_LOST: (
+        "a disk is missing, and it is unknown whether the volume was deleted or only its line: "
+        "{subjects}. Check with pvesm list STORAGE --vmid VMID"
+    ),
+    Reason.STILL_DAMAGED: "damage that no known version can repair: {subjects}",
+    Reason.RUNS_ELSEWHERE: (
+        "running on another node, and could be started twice after a return to the wrong one: "
+        "{subjects}. Run this command on the node where it runs"
+    ),
+    Reason.UNDER_HA_WITHOUT_NODE: (
+        "{subjects} may have migrated, and HA could start it a second time. Run this command on "
+        f"the node where it runs. If it runs nowhere, see {Recipe.STOP_HA}"
+    ),
+    Reason.NO_VERSION: (
+        "the configuration of {subjects} is missing or damaged, and neither the backup nor this "
+        "node's history has it. Try a newer backup, or the guest's vzdump backup"
+    ),
+}
+
+_OF_RESTORED_FILES: Final[dict[Enum, str]] = {
+    Reason.CONF_LOST: (
+        "corosync.conf is lost, and this host's copy is not the one in use. Restart nothing, and "
+        "run this command on another node"
+    ),
+    Reason.CONF_RETURNS: "corosync.conf returns as this host's corosync has it",
+    Reason.CONF_IN_USE: (
+        "corosync.conf differs, but the cluster is using it. To change it, use pmxcfs-ctl cluster "
+        "edit"
+    ),
+    Reason.IS_DIRECTORY: "{subject} is a directory now: move it away",
+    Reason.WRITTEN_BY_SERVICE: "{subject} is never restored, since its own service writes it",
+    Reason.OWNER_DIFFERS: (
+        "left out, since the guest is gone or its VMID belongs to another guest now: {subjects}"
+    ),
+    Reason.OTHER_HALF_RENEWED: (
+        "the backup's {subject} does not fit {half}, the other half of its pair. Name both files, "
+        "or make a new pair, as with pvecm updatecerts --force"
+    ),
+    Reason.SECRET_IN_USE: "keys and state that are in use stay as they are: {subjects}",
+    Reason.STATE_IN_USE: "{subject} keeps what it has now, since it is state that is in use",
+    Reason.CREDENTIALS_STAY: "the present credentials and their servers stay: {subjects}",
+    Reason.UID_STAYS: "the present uid stays: {subjects}",
+    Reason.STATE_RETURNS: "{subject} returns without what was added since the backup",
+    Reason.REPLACED_ON_REQUEST: (
+        "whether anything needs the present {subject}, which is {what}. It is only replaced "
+        "because you have named it"
+    ),
+    Reason.NEWER_FILE: "files that are not in the backup stay: {subjects}",
+    Reason.NEWER_ENTRY: "entries that are not in the backup stay: {subjects}",
+    Reason.NEWER_ENTRIES_UNKNOWN: (
+        "whether {subjects} had changed since the backup, which is the only known version"
+    ),
+    Reason.UNPARSABLE_TEXT: "lines that Proxmox VE cannot parse are removed from {subjects}",
+    Reason.LOCATION_DIFFERS: (
+        "a storage has another type or location than in the backup, and only you can know which "
+        "one has the current data: {subjects}"
+    ),
+    Reason.REFERENCE_STAYS: (
+        "the backup's entries for {subjects} are left out of {path}, since the guest is gone or "
+        "its VMID belongs to another guest now"
+    ),
+    Reason.SELECTION_STAYS: (
+        "a job keeps its selection of guests, since the backup's would add or drop a newer guest: "
+        "{subjects}"
+    ),
+    Reason.REPLICATION_DISABLED: (
+        "the replication job {subject} is disabled afterwards. Once guest {guest} is on the node "
+        "with its newest data, run pvesr enable {subject}"
+    ),
+    Reason.REPLICA_UNKNOWN: (
+        "which node has the newest data of the replicated {subjects}. Before you start or "
+        "replicate a guest, compare zfs list -t snapshot -o name,creation,written on its nodes"
+    ),
+    Reason.ALSO_HAD: "the backup has more for {subjects} in {path}",
+    Reason.STILL_HAS: "{path} still has entries for {subjects}",
+    Reason.HA_ACTS: "HA is armed, and brings {subjects} to the state {state} at once",
+    Reason.HA_MAY_MIGRATE: "HA is armed, and may migrate guests at once to follow {subjects}",
+    Reason.CHECK_POLICIES: (
+        "{subjects} came to the present node after the backup: afterwards, check that the "
+        "settings in {files} still fit"
+    ),
+    Reason.NAMES_FORMER_NODE: (
+        "restored files may name {subject}, which is not a node any more. If it was renamed, run "
+        "pmxcfs-ctl move-node --rename {subject} NEW there afterwards"
+    ),
+}
+
+_ADD_HOST: Final = f"If that host has been restored, join it: see {Recipe.ADD_HOST}"
+_NAMED: Final = "To get only a file or a guest, run pmxcfs-ctl restore {backup} WHAT"
+
+_OF_HOSTS: Final[dict[Enum, str]] = {
+    Reason.BACKUP_WARNING: "{subject}",
+    Reason.NO_MARK_TO_COMPARE: (
+        "whether the backup is of this {owner}. Its nodes fit, but there is no id or key to compare"
+    ),
+    Reason.MARK_RENEWED: (
+        "whether the backup is of this {owner}. Its nodes fit, but it has another {mark}"
+    ),
+    Reason.NO_ROUTE: (
+        "whether {subject} is off, since this host knows no address of it to which it has a route"
+    ),
+    Reason.WAS_THIS_HOST: "whether {subject} was this host",
+    Reason.IS_NEW_INSTALLATION: "whether {subject} ({address}) is a new installation. " + _ADD_HOST,
+    Reason.NODES_SILENT: (
+        "nothing answers for {subjects}, but a host that is cut off, or to which this one has no "
+        "route, looks the same. All other nodes must be off, and stay off"
+    ),
+    Reason.MAY_RUN_ELSEWHERE: "whether {subjects} may run elsewhere: no pvestatd reports it",
+    Reason.WRITE_CONF: "write a corosync.conf that lists only {subject}, at {details}",
+    Reason.RESTORE_CONF: "restore corosync.conf",
+    Reason.REMOVE_CONF: "remove /etc/corosync/corosync.conf, since the backup is not of a cluster",
+    Reason.RELOAD_CONF: "let corosync load the cluster's current corosync.conf",
+    Reason.RESTORE_KEY: "restore corosync's key",
+    Reason.CREATE_KEY: "create a key for corosync, since the backup has none",
+    Reason.RENAME_NODE: "rename {subject} to {new}, this host's name",
+    Reason.RESTORE_TREE: "restore /etc/pve, last changed {time}, with {guest_counts}",
+    Reason.ADOPT_TREE: "replace /etc/pve, which has {guest_counts}, by the cluster's",
+    Reason.REVERT_HOST: "put back corosync's files, and /etc/pve with {guest_counts}",
+    Reason.SERVICES_RESTART: "this restarts pve-cluster, and in a cluster corosync",
+    Reason.HA_STARTS_GUESTS: "HA starts this node's managed guests as soon as its services run",
+    Reason.LEAVES_CLUSTER: (
+        "this host leaves its cluster, which keeps all files and guests, but loses a vote"
+    ),
+    Reason.AWAITS_CLUSTER: "this host is read-only until its old cluster is back",
+    Reason.REPLACED_BY_ANOTHER: "{subject} would be replaced by another guest, which had its VMID",
+    Reason.SWITCHES_VOLUME: (
+        "{subject} would use the old disk {old} instead of {new}, which has its data"
+    ),
+    Reason.FILES_REPLACED: "these files are replaced or removed: {subjects}",
+    Reason.DISCARDS_CHANGES: (
+        "this discards what has changed since the backup. To keep newer guests and files, run "
+        "pmxcfs-ctl restore --rollback {backup}. " + _NAMED
+    ),
+    Reason.REPLACES_ALL: "this replaces all of /etc/pve. " + _NAMED,
+    Reason.TREE_NOT_USED: "the backup's /etc/pve is not used",
+    Reason.GUESTS_STAY_ON_NODE: (
+        "the guests of {subjects} stay there: see pmxcfs-ctl move-node --help"
+    ),
+    Reason.LOCAL_DISKS_MAY_BE_GONE: (
+        "whether {storage} still has the disks of {subjects}, which are not in this backup. If it "
+        "was on a disk that has died or was installed anew, restore those guests from vzdump "
+        "backups, with qmrestore or pct restore"
+    ),
+    Reason.HOST_FILE_DIFFERS: "{subject} differs from the backup's, and is not changed",
+    Reason.RENEW_CERTIFICATES: (
+        "afterwards, run pvecm updatecerts --force, and restart pveproxy and pvestatd"
+    ),
+    Reason.TIMER_OFF: (
+        "the nightly backup is off on this host, and stays off. Afterwards, turn it on: "
+        "pmxcfs-ctl backup --enable DIR"
+    ),
+    Reason.NO_RESTORE_POINT: (
+        "there is no restore point, since the database is missing or damaged"
+    ),
+}
+
+_BY_HAND: Final = "To move such a guest yourself, first run ha-manager remove VMID"
+
+_OF_MOVES: Final[dict[Enum, str]] = {
+    Reason.CERTIFICATE_OF_OLD_NAME: "{subject} is a certificate or key for the old name",
+    Reason.TARGET_EXISTS: "{subject} stays, because {target} exists",
+    Reason.REPLICA_ELSEWHERE: (
+        "{subjects} can only run from a replica on {nodes}: pmxcfs-ctl move-node --dead {old} "
+        "{node}"
+    ),
+    Reason.ONLY_LOCAL_DISKS: (
+        "{subjects} can only run on {old}, which has all the disks. To move such guests anyway, "
+        "and then restore them from vzdump backups, add --all"
+    ),
+    Reason.LEFT_TO_HA: (
+        "HA recovers {subjects}, if its services run and its rules allow another node. " + _BY_HAND
+    ),
+    Reason.HA_DOES_NOT_RECOVER: (
+        "HA manages {subjects}, but does not recover a guest from the state {state}. " + _BY_HAND
+    ),
+    Reason.JOBS_STAY: "the backup jobs of {subject} stay there, and no longer back these guests up",
+    Reason.STORAGE_REACHABLE: "whether {new} can reach the storage {subjects}",
+    Reason.PLUGIN_KNOWS: (
+        "whether {new} can reach the disks of {subjects}, since only the plugin {plugin} knows if "
+        "they are shared"
+    ),
+    Reason.USES_HOST_DEVICE: "guests that use devices of the dead host: {vmids}",
+    Reason.NO_REPLICA: "guests with local disks of which {new} has no replica: {vmids}",
+    Reason.VNET_MISSING: (
+        "{subjects} cannot start until you add {new} to the SDN zone {zone} of the VNet {vnet}, "
+        "and apply that"
+    ),
+    Reason.USES_REPLICA: (
+        "{subjects} will use the replica on {new}, which lacks what was written since the last "
+        "replication. Only a migration can bring such a guest back to {old}"
+    ),
+    Reason.LAST_REPLICATION: "the time of the last replication of {subjects} to {new}",
+    Reason.CAN_RUN: "{subjects} can run on {new}",
+    Reason.STAYS_LOCKED: "guests that stay locked: {vmids}",
+    Reason.RENAME_BY_HAND: "{subject} still names {old} in {details}: change that yourself",
+    Reason.NAMES_DEAD_NODE: (
+        "{subject} still names {old} in {details}: check whether a moved guest needs that"
+    ),
+    Reason.UNKNOWN_FILE_NAMES_NODE: (
+        "whether {old} means the node in {details} of the unknown file {subject}"
+    ),
+    Reason.GRAPHS_STAY: "{subject} has the graphs of {old}",
+    Reason.CONF_STAYS: "corosync.conf stays, since the cluster is using it",
+}
+
+SENTENCES: Final[Mapping[Enum, str]] = (
+    _OF_ANY_PLAN | _OF_RESTORED_GUESTS | _OF_RESTORED_FILES | _OF_HOSTS | _OF_MOVES
+)
+
+KEPT_PARTS: Final[Mapping[Enum, str]] = {
+    Reason.STORAGE_STATE_STAYS: "the disks and snapshots of {}",
+    Reason.NOT_PLAIN: "parts of {}",
+    Reason.VOLUME_UNNAMED: "the disks and snapshots of {}",
+    Reason.VOLUME_MISSING: "the disks and snapshots of {}",
+    Reason.SECRET_IN_USE: "the keys and state in use",
+    Reason.CREDENTIALS_STAY: "the credentials in {}",
+    Reason.NEWER_ENTRY: "newer entries",
+    Reason.REFERENCE_STAYS: "the entries for {}",
+    Reason.SELECTION_STAYS: "the guests of {}",
+    Reason.REPLICATION_DISABLED: "the disabled replication job {}",
+}
+"""How the last line names what stays, if that is only a part of the subject."""

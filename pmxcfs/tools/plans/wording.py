@@ -1,0 +1,305 @@
+"""Turns the decisions and changes of a plan into text and JSON. No planner imports this module.
+
+``sentences`` has a template for each reason. Decisions that differ only in their subjects and
+details share one line, so that a plan states each caveat once.
+"""
+
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Final
+
+from pmxcfs.pve.files import Syntax, kind_of
+from pmxcfs.pve.guest_config import line_of
+from pmxcfs.pve.guest_settings import is_known, is_listed
+from pmxcfs.pve.storages import LOCATION, REQUIRED
+from pmxcfs.tools.diff import unified_diff
+from pmxcfs.tools.output import guest_counts, join_words, plural, printable
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.plans.sentences import KEPT_PARTS, SENTENCES
+from pmxcfs.tree.paths import is_secret
+
+ITEMS_MAX: Final = 20
+"""A line lists at most this many items. JSON has all of them."""
+
+STEPS_MAX: Final = 10
+"""More changes than this in one directory are shown as one line."""
+
+PREFIXES: Final = {
+    Kind.WARNING: "warning: ",
+    Kind.IMPOSSIBLE: "not possible: ",
+    Kind.UNCHECKED: "not checked: ",
+    Kind.KEPT: "note: ",
+    Kind.NOTE: "note: ",
+}
+
+_LEFT_BY_DEFAULT: Final = frozenset(
+    {
+        Reason.CREDENTIALS_STAY,
+        Reason.DISK_LINE_LOST,
+        Reason.IDENTITY_DIFFERS,
+        Reason.LOCATION_DIFFERS,
+        Reason.NEWER_ENTRY,
+        Reason.NOT_PLAIN,
+        Reason.STILL_DAMAGED,
+        Reason.TASK_SINCE_BACKUP,
+        Reason.VOLUME_RESIZED,
+        Reason.VOLUME_UNNAMED,
+    }
+)
+"""The reasons that ``restore --exact`` overrides."""
+
+_GUEST_SECRETS: Final = ("cipassword", "env", "lxc.environment", "lxc.environment.runtime")
+
+
+def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
+    """Yield the sentences of a plan in the order of their kinds, without the kind's prefix."""
+    groups: defaultdict[object, list[Decision]] = defaultdict(list)
+    for each in sorted(dict.fromkeys(decisions), key=lambda each: each.kind.value):
+        is_shared = "{subject}" not in SENTENCES[each.reason]
+        groups[(each.kind, each.reason, each.facts) if is_shared else each].append(each)
+    for group in groups.values():
+        yield group[0].kind, _sentence(group)
+
+
+def text_of(decisions: Iterable[Decision]) -> list[str]:
+    """Return the lines of a plan as they are printed."""
+    return [PREFIXES.get(kind, "") + line for kind, line in lines_of(decisions)]
+
+
+def notes_of(decisions: Iterable[Decision]) -> list[str]:
+    """Return the lines of a plan for the JSON key ``notes``, in which a note has no prefix."""
+    return [
+        line if kind in (Kind.KEPT, Kind.NOTE) else PREFIXES.get(kind, "") + line
+        for kind, line in lines_of(decisions)
+    ]
+
+
+def sentence_of(decision: Decision) -> str:
+    """Return the sentence for a single decision."""
+    return _sentence([decision])
+
+
+def as_json(decision: Decision) -> dict[str, object]:
+    """Return a decision as a JSON object."""
+    subject: dict[str, object]
+    match decision.subject:
+        case int(vmid):
+            subject = {"guest": vmid}
+        case bytes(path):
+            subject = {"path": printable(path)}
+        case Entry(path, name):
+            subject = {"path": printable(path), "entry": printable(name)}
+        case str(name):
+            subject = {"name": name}
+        case _:
+            subject = {}
+    return {
+        "kind": decision.kind.name.lower(),
+        "subject": subject,
+        "reason": decision.reason.name.lower(),
+        "details": list(decision.details),
+        "facts": dict(decision.facts),
+    }
+
+
+def stayed(decisions: Iterable[Decision]) -> list[str]:
+    """Name each thing that stays on purpose."""
+    kept = (each for each in decisions if each.kind is Kind.KEPT)
+    return [*dict.fromkeys(_kept_part(each, name_of(each.subject)) for each in kept)]
+
+
+def summary_of_stayed(decisions: Iterable[Decision]) -> str:
+    """Name what stays on purpose in one phrase, for a command's last line."""
+    groups: defaultdict[str, list[Decision]] = defaultdict(list)
+    for each in decisions:
+        if each.kind is Kind.KEPT:
+            groups[KEPT_PARTS.get(each.reason, "{}")].append(each)
+    parts = (_kept_part(group[0], names_of(x.subject for x in group)) for group in groups.values())
+    return "; ".join(parts)
+
+
+def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
+    """Say how to get what a restore has left. No command names a key, since people paste it."""
+    reasons = {each.reason for each in plan.decisions}
+    restore = f"pmxcfs-ctl restore {backup}"
+    sentences = []
+    if names := _arguments_for(plan, {Reason.STATE_IN_USE, Reason.MAY_BE_IN_DIRECTORY}):
+        sentences.append(f"If {listed(names)} is damaged, name it: {restore} {shlex.join(names)}")
+    if reasons & _LEFT_BY_DEFAULT:
+        sentences.append(
+            "If the backup's whole file is right, check the plan of pmxcfs-ctl restore --exact "
+            f"--dry-run {backup} WHAT"
+        )
+    elif reasons & {Reason.SECRET_IN_USE} and not sentences:
+        sentences.append(f"If one of those files is damaged, name it: {restore} FILE")
+    elif (plan.failures or plan.of_kind(Kind.KEPT)) and not sentences:
+        sentences.append(f"To read the old files: pmxcfs-db extract {backup} DIR")
+    if not is_named:
+        return ". ".join(sentences)
+    if newer := _arguments_for(plan, {Reason.NEWER_FILE}):
+        sentences.append(f"The backup lacks {listed(newer)}: remove it, if that is the damage")
+    elif not (plan.changes or plan.failures or plan.of_kind(Kind.KEPT)):
+        sentences.append(
+            "If this backup has the damage too, choose an older one: pmxcfs-ctl backup --list"
+        )
+    related = {dict(x.facts)["path"] for x in plan.decisions if x.reason is Reason.ALSO_HAD}
+    if related and not plan.failures:
+        paths = shlex.join(sorted(related)) if len(related) <= ITEMS_MAX else "FILE..."
+        sentences.append(
+            f"Other files have lost entries that belonged to it. To restore them: {restore} {paths}"
+        )
+    return ". ".join(sentences)
+
+
+def name_of(subject: Subject) -> str:
+    """Return a subject as it appears in a sentence."""
+    match subject:
+        case int(vmid):
+            return f"guest {vmid}"
+        case bytes(path):
+            return printable(path)
+        case Entry(path, name):
+            return f"{printable(name)} in {printable(path)}"
+        case _:
+            return subject or ""
+
+
+def names_of(subjects: Iterable[Subject]) -> str:
+    """List subjects, as in "guests 100-104 and 200"."""
+    distinct = [*dict.fromkeys(subjects)]
+    vmids = [each for each in distinct if isinstance(each, int)]
+    entries: defaultdict[bytes, list[str]] = defaultdict(list)
+    for each in distinct:
+        if isinstance(each, Entry):
+            entries[each.path].append(printable(each.name))
+    names = [f"{listed(names)} in {printable(path)}" for path, names in entries.items()]
+    names += (name_of(each) for each in distinct if isinstance(each, bytes | str))
+    if vmids:
+        names.insert(0, f"{'guests' if len(vmids) > 1 else 'guest'} {vmid_list(vmids)}")
+    return listed(names)
+
+
+def vmid_list(vmids: Iterable[int]) -> str:
+    """List VMIDs. More than three consecutive ones are shown as a range."""
+    items = []
+    for _, pairs in groupby(enumerate(sorted(vmids)), key=lambda pair: pair[1] - pair[0]):
+        run = [str(vmid) for _, vmid in pairs]
+        items += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
+    return listed(items, 5 * ITEMS_MAX)
+
+
+def listed(items: Sequence[str], limit: int = ITEMS_MAX) -> str:
+    """Join items into an English list of limited length."""
+    if len(items) > limit:
+        return join_words([*items[:limit], f"{len(items) - limit} more"])
+    return join_words(items) if items else ""
+
+
+def step_of(step: Decision | Change) -> str:
+    """Return the line for one step."""
+    if isinstance(step, Decision):
+        return sentence_of(step)
+    name = printable(step.path)
+    if step.source:
+        return f"move {printable(step.source)} to {name}"
+    if step.shows_lines:
+        pairs = zip(*(text.split(b"\n") for text in step.texts), strict=True)
+        edits = (b"%s -> %s" % (old.strip(), new.strip()) for old, new in pairs if old != new)
+        return f"edit {name}: {printable(b'; '.join(edits))}"
+    if step.after is DIRECTORY:
+        return f"create {name}/"
+    return f"{'remove' if step.after is None else 'write'} {name}"
+
+
+def short_steps(steps: Iterable[Decision | Change]) -> Iterator[str]:
+    """Yield the lines for steps. Many similar changes in one directory share a line."""
+    groups: defaultdict[object, list[Decision | Change]] = defaultdict(list)
+    for step in steps:
+        is_file = isinstance(step, Change) and isinstance(step.after, bytes)
+        groups[_directories_of(step) if isinstance(step, Change) and is_file else step].append(step)
+    for group in groups.values():
+        first = group[0]
+        if len(group) <= STEPS_MAX or isinstance(first, Decision):
+            yield from map(step_of, group)
+            continue
+        source, target = _directories_of(first)
+        files = plural(len(group), "file")
+        yield f"move {files} from {source} to {target}" if source else f"write {files} in {target}"
+
+
+def difference_of(change: Change) -> Iterator[bytes]:
+    """Yield the lines of a change's diff, without keys and passwords."""
+    before, after = change.texts
+    name = printable(change.path)
+    if before == after:
+        return
+    if is_secret(change.path, before + after):
+        yield f"{name} is private, so its difference is not shown".encode()
+    elif b"\0" in before + after:
+        yield f"{name} is binary, so its difference is not shown".encode()
+    else:
+        for line in unified_diff(before, after, (f"{name} (now)", f"{name} (afterwards)")):
+            yield _without_secret(change.path, line)
+
+
+def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
+    """Return the subjects of some decisions as the operator would type them."""
+    subjects = (each.subject for each in plan.decisions if each.reason in reasons)
+    return [str(each) if isinstance(each, int) else name_of(each) for each in subjects]
+
+
+def _sentence(group: Sequence[Decision]) -> str:
+    first = group[0]
+    by_details: defaultdict[tuple[str, ...], list[Subject]] = defaultdict(list)
+    for each in group:
+        by_details[each.details].append(each.subject)
+    parts = []
+    numbers = []
+    for details, subjects in by_details.items():
+        suffix = f" ({listed(details)})" if details else ""
+        parts.append(names_of(subjects) + suffix)
+        numbers.append(vmid_list(x for x in subjects if isinstance(x, int)) + suffix)
+    return SENTENCES[first.reason].format(
+        subject=name_of(first.subject),
+        vmid=first.subject,
+        details=listed(first.details),
+        guest_counts=guest_counts(first.details),
+        subjects=_joined_parts(parts),
+        vmids=_joined_parts(numbers),
+        **dict(first.facts),
+    )
+
+
+def _joined_parts(parts: Sequence[str]) -> str:
+    rest = [f"and {len(parts) - ITEMS_MAX} more"] if len(parts) > ITEMS_MAX else []
+    return "; ".join([*parts[:ITEMS_MAX], *rest])
+
+
+def _kept_part(decision: Decision, names: str) -> str:
+    return KEPT_PARTS.get(decision.reason, "{}").format(names)
+
+
+def _directories_of(change: Change) -> tuple[str, str]:
+    """Return the directories from which and into which a change puts a file."""
+    source, target = (path.rpartition(b"/")[0] for path in (change.source or b"", change.path))
+    return printable(source), printable(target) or "/etc/pve"
+
+
+def _without_secret(path: bytes, line: bytes) -> bytes:
+    """Hide the value of a secret, and of an unknown key, which may be one."""
+    kind = kind_of(path)
+    if kind.syntax is Syntax.GUEST and (found := re.match(rb"[-+ ]([a-z][\w.-]*)\s*[:=]\s*", line)):
+        key = found[1].decode()
+        is_public = is_known(line_of(line[1:])) and key not in _GUEST_SECRETS
+    elif kind.syntax is Syntax.SECTIONS and (found := re.match(rb"[-+ ][ \t]+(\S+)[ \t]+", line)):
+        public = (kind.plain, kind.selection, kind.nodes, REQUIRED, "shared", *LOCATION.values())
+        is_public = is_listed(found[1].decode(errors="replace"), " ".join(public))
+    elif found := re.match(rb"[-+ ]http_proxy:\s*", line):
+        is_public = False
+    else:
+        return line
+    return line if is_public else found[0] + b"HIDDEN"
