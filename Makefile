@@ -210,6 +210,9 @@ mixed: setup ## run all scenarios in mixed clusters with the C daemon: PMXCFS_RE
 test-pve: setup ## run Proxmox's own programs on clusters of this daemon, of the C daemon (PMXCFS_REFERENCE) and of both: PVE_PERL_LIB=path. API clients: PVE_IMAGE=image PVE_COLLECTION=path
 	@$(SUITE)
 
+restore-oracle: setup ## repair accidents in histories that Proxmox's API has made, and judge the results: OUTSIDE=folder SEED=1 HISTORIES=100 DAEMON=python, c or both, NODES=2 for a cluster, CHECKOUT=folder to test another
+	@$(BIN)/python -m tests.oracle $(SEED:%=--seed %) $(HISTORIES:%=--histories %) $(DAEMON:%=--daemon %) $(NODES:%=--nodes %) $(CHECKOUT:%=--checkout %) $(ARGS)
+
 deb-test: setup ## build the packages, and test them on new machines with systemd (RELEASE=bookworm)
 	@$(SUITE)
 

@@ -1,0 +1,121 @@
+"""Causes an accident at the end of a history, and chooses the commands that repair it."""
+
+from contextlib import suppress
+
+from tests.oracle import facts, host, proxmox
+from tests.oracle.host import NODE
+
+LOST, INVALID, WRONG = "lost", "invalid", "wrong"
+"""What an accident leaves: a file that is gone or cut off, a line that Proxmox cannot use, or a
+valid value that nobody wanted. Only a backup can show the last one."""
+
+GUEST_TYPOS = {
+    "broken settings": (INVALID, r"s/^memory: .*/&MB/"),
+    "broken keys": (INVALID, r"s/^\(memory\|cores\): /\1=/"),
+    "broken disk lines": (INVALID, r"s/^\(\(scsi\|mp\)[0-9]\|rootfs\): \([a-z0-9]*\):/\1: \32/"),
+    "wrong storage": (INVALID, r"s/^\(\(scsi\|mp\)[0-9]\|rootfs\): [a-z0-9]*:/\1: tank:/"),
+    "wrong bridge": (WRONG, r"s/bridge=vmbr[0-9]/bridge=vmbr9/"),
+    "deleted network lines": (WRONG, r"/^net0:/d"),
+}
+FILE_TYPOS = {
+    "storage.cfg": r"s/^\tpath /\tpaht /",
+    "user.cfg": r"s/^\(user\|acl\|pool\):/\1;/",
+    "jobs.cfg": r"s/^vzdump: /vzdump /",
+    "ha/resources.cfg": r"s/^\(vm\|ct\): /\1 /",
+    "datacenter.cfg": r"s/^keyboard: .*/keyboard: qwerty/",
+}
+FILES = ("storage.cfg", "storage.cfg", "user.cfg", "jobs.cfg", "ha/resources.cfg", "datacenter.cfg")
+
+
+def cause(history, recording):
+    """Cause one accident that changes the tree, and return its record."""
+    in_backup = facts.tree_after(recording["steps"][: recording["backup"]["steps"]])
+    scene = Scene(history, in_backup)
+    weights = {
+        scene.lose_guest: 7,
+        scene.edit_guests: 4,
+        scene.set_wrong_value: 2,
+        scene.lose_folder: 1,
+        scene.lose_file: 4,
+        scene.edit_file: 2,
+    }
+    before = dict(history.tree)
+    while True:
+        [kind] = history.random.choices(list(weights), list(weights.values()))
+        with suppress(IndexError):  # the history has no such victim
+            accident = kind()
+            if accident.get("command"):
+                host.shell(accident["command"])
+            if (damaged := host.read_tree()) != before:
+                break
+    is_rollback = history.chance(0.4)
+    what = ["--rollback", "latest"] if is_rollback else ["latest", *accident["restore"]]
+    return accident | {
+        "restore": ["restore", "--yes", *what],
+        "undo": ["undo", "--yes", *(f"/etc/pve/{path}" for path in accident["undo"])],
+        "prefers_undo": history.chance(0.2),
+        "changes": [
+            [path, damaged.get(path)] for path in before if damaged.get(path) != before[path]
+        ],
+        "complaints": proxmox.complaints(),
+    }
+
+
+class Scene:
+    """The accidents. A victim is a file or VMID that the backup has, if only under that name."""
+
+    def __init__(self, history, in_backup):
+        self.history = history
+        self.choose = history.random.choice
+        saved = facts.guests(in_backup)
+        self.guests = [guest for guest in history.guests() if guest.vmid in saved]
+        self.files = [path for path in FILES if history.tree.get(path) and in_backup.get(path)]
+
+    def _loss(self, path):
+        cut = self.history.random.randrange(1, len(self.history.tree[path]) - 2)
+        commands = {
+            "deleted": f"rm {path}",
+            "emptied": f": >{path}",
+            "truncated": f'text=$(head -c {cut} {path}); printf %s "$text" >{path}',
+        }
+        how = self.choose(["deleted", "deleted", "emptied", "emptied", "truncated"])
+        return how, {"damage": LOST, "command": commands[how], "undo": [path]}
+
+    def lose_guest(self):
+        guest = self.choose(self.guests)
+        how, accident = self._loss(guest.path)
+        return accident | {"name": f"{how} guest", "restore": [guest.vmid]}
+
+    def lose_file(self):
+        path = self.choose(self.files)
+        how, accident = self._loss(path)
+        return accident | {"name": f"{how} {path}", "restore": [path]}
+
+    def lose_folder(self):
+        folder = f"nodes/{self.choose(self.guests).node}"
+        accident = {"name": "deleted node folder", "damage": LOST, "command": f"rm -r {folder}"}
+        return accident | {"restore": [folder], "undo": [folder]}
+
+    def edit_guests(self):
+        name = self.choose(list(GUEST_TYPOS))
+        damage, script = GUEST_TYPOS[name]
+        one = [self.choose(self.guests)]
+        victims = one if self.history.chance(0.5) else self.guests
+        paths = [guest.path for guest in victims]
+        command = f"sed -i '{script}' {' '.join(paths)}"
+        accident = {"name": name, "damage": damage, "command": command, "undo": paths}
+        return accident | {"restore": [guest.vmid for guest in victims]}
+
+    def edit_file(self):
+        path = self.choose(self.files)
+        command = f"sed -i '{FILE_TYPOS[path]}' {path}"
+        accident = {"name": f"broken {path}", "damage": INVALID, "command": command}
+        return accident | {"restore": [path], "undo": [path]}
+
+    def set_wrong_value(self):
+        usable = [guest for guest in self.guests if "lock" not in guest.main]
+        guest = self.choose([guest for guest in usable if guest.node == NODE])
+        mistake = self.choose([{"memory": 16}, {"delete": "net0"}, {"cpulimit": 0.01}])
+        self.history.call_for(guest, "update_vm", "::Config", **mistake)
+        accident = {"name": "wrong set", "damage": WRONG, "step": self.history.steps[-1]}
+        return accident | {"restore": [guest.vmid], "undo": [guest.path]}

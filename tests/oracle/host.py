@@ -1,0 +1,181 @@
+"""The lab node on which the oracle runs: its daemon, its /etc/pve and its commands."""
+
+import gc
+import io
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import traceback
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
+from importlib import import_module
+from pathlib import Path
+from pkgutil import walk_packages
+
+from tests.support.polling import until
+
+HERE = Path(__file__).parent
+MOUNT = Path("/etc/pve")
+RUN = Path("/run/oracle")
+STORAGES = RUN / "storages"
+STATE = Path("/var/lib/pve-cluster")
+TASKS = Path("/var/log/pve/tasks")
+PID_FILES = Path("/run/qemu-server")
+BACKUPS = Path("/var/backups/pmxcfs")
+NODE = "node1"
+
+PRIVATE = (STATE, BACKUPS, TASKS, STORAGES, PID_FILES, Path("/var/lib/pve-manager/jobs"))
+"""The folders that each history finds empty. They are in memory, since no disk is under test."""
+
+
+def prepare():
+    """Take pmxcfs over from the lab, and create the folders that Proxmox's programs expect."""
+    subprocess.run(["systemctl", "stop", "pve-cluster"], check=True)
+    socket.sethostname(NODE)  # each of several standalone hosts is the node of the recordings
+    for folder in PRIVATE:
+        folder.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", folder], check=True)
+    for name in ("pve-manager", "qemu-server", "lxc"):
+        Path("/run/lock", name).mkdir(parents=True, exist_ok=True)
+    os.mkfifo(RUN / "idle")
+    (RUN / "bin").mkdir()
+    os.environ["PATH"] = f"{RUN}/bin:{os.environ['PATH']}"
+
+
+def preload_product():
+    """Import the commands once, which takes longer than running one."""
+    import_module("pmxcfs.daemon")
+    for module in walk_packages(import_module("pmxcfs.tools").__path__, "pmxcfs.tools."):
+        import_module(module.name)
+    # The first command line imports more of the libraries.
+    sys.argv = ["pmxcfs-ctl", "backup", "--list", "--keep", "1", "--json"]
+    with suppress(SystemExit), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        import_module("pmxcfs.tools.ctl").main()
+    gc.freeze()
+
+
+def _fork_command(entry_point, words, output):
+    """Run one of the product's commands in a session of its own, and return its process id."""
+    sys.stdout.flush()
+    if pid := os.fork():
+        return pid
+    status = 70
+    try:
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+        sys.argv = list(words)
+        import_module(entry_point).main()
+        status = 0
+    except SystemExit as end:
+        status = end.code or 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status if isinstance(status, int) else 1)
+
+
+def ctl(*words):
+    """Run pmxcfs-ctl, and return its exit status and output."""
+    with tempfile.TemporaryFile("w+", dir=RUN) as output:
+        pid = _fork_command("pmxcfs.tools.ctl", ["pmxcfs-ctl", *words], output)
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        output.seek(0)
+        return status, output.read()
+
+
+def shell(command):
+    """Run an operator's command line in a new session."""
+    subprocess.run(["sh", "-c", command], cwd=MOUNT, start_new_session=True, check=True)
+
+
+@contextmanager
+def _daemon(c_daemon, is_cluster, keeps_history):
+    options = ["-f"] if is_cluster else ["-f", "-l"]
+    with (RUN / "daemon.log").open("w") as log:
+        if c_daemon:
+            redirect = [(os.POSIX_SPAWN_DUP2, log.fileno(), target) for target in (1, 2)]
+            pid = os.posix_spawn(
+                c_daemon, [c_daemon, *options], os.environ, file_actions=redirect, setsid=True
+            )
+        else:
+            options += [] if keeps_history else ["--history=0"]
+            pid = _fork_command("pmxcfs.__main__", ["pmxcfs", *options], log)
+    try:
+        until(_is_writable, "/etc/pve is writable", within_s=120)
+        yield
+    finally:
+        os.killpg(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        subprocess.run(["umount", "--lazy", MOUNT], check=False)
+        for segment in Path("/dev/shm").glob(f"qb-{pid}-*"):
+            shutil.rmtree(segment, ignore_errors=True)
+
+
+def _is_writable():
+    try:
+        if not (MOUNT / ".version").exists():
+            return False
+        (MOUNT / "nodes").mkdir(exist_ok=True)
+        (MOUNT / "probe").mkdir()
+        (MOUNT / "probe").rmdir()
+    except OSError:
+        return False
+    return True
+
+
+def _empty(folder, keep=()):
+    for path in folder.iterdir():
+        if path.name in keep:
+            continue
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+@contextmanager
+def new_installation(c_daemon, nodes, keeps_history):
+    """Run a new daemon, with a tree that has only the standard folders."""
+    for folder in (*PRIVATE, Path("/run/pve-cluster")):
+        if folder.exists():
+            _empty(folder)
+    for digit in "0123456789ABCDEF":
+        (TASKS / digit).mkdir()
+    with _daemon(c_daemon, len(nodes) > 1, keeps_history):
+        for folder in ("priv/lock", "ha", "firewall"):
+            (MOUNT / folder).mkdir(parents=True, exist_ok=True)
+        for node in nodes:
+            for kind in ("qemu-server", "lxc"):
+                (MOUNT / "nodes" / node / kind).mkdir(parents=True, exist_ok=True)
+        try:
+            yield
+        finally:
+            for pid_file in PID_FILES.glob("*.pid"):
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid_file.read_text()), signal.SIGKILL)
+            if len(nodes) > 1:  # or the next daemon would get these files from the other nodes
+                for path in read_tree():
+                    (MOUNT / path).unlink()
+
+
+def read_tree():
+    """Return the content of each file in /etc/pve, except for corosync.conf and virtual files."""
+    tree = {}
+    for folder, _, names in os.walk(MOUNT):
+        for name in names:
+            if not name.startswith(".") and name != "corosync.conf":
+                path = Path(folder, name)
+                if not path.is_symlink():
+                    tree[str(path.relative_to(MOUNT))] = path.read_text(errors="replace")
+    return tree
+
+
+def running_vms():
+    return sorted(path.stem for path in PID_FILES.glob("*.pid"))
