@@ -169,15 +169,12 @@ def extract(files: Mapping[str, HostFile], target: Path) -> None:
     """
     try:
         prepare_directory(target, must_be_empty=True)
+        target.chmod(0o700)  # on its host, a private parent such as /root may protect a file
         # All directories exist before the first link does, so no path can lead through a link.
         for path, file in files.items():
             is_directory = file.type is FileType.DIRECTORY
             directory = PurePosixPath(path) if is_directory else PurePosixPath(path).parent
             (target / directory).mkdir(parents=True, exist_ok=True)
-        directories = {path: x for path, x in files.items() if x.type is FileType.DIRECTORY}
-        # Private directories must be private before they have any content.
-        for path, file in directories.items():
-            (target / path).chmod(file.mode & 0o755 | 0o700)
         for path, file in files.items():
             if file.type is FileType.LINK:
                 (target / path).symlink_to(os.fsdecode(file.content))

@@ -76,7 +76,9 @@ def reasons(result):
 def test_extracted_files_have_their_content_mode_and_links(back_up, root, run, tmp_path):
     (root / "etc/localtime").symlink_to("/usr/share/zoneinfo/UTC")
     archive, out = back_up().archive, tmp_path / "out"
+    out.mkdir(0o755)
     assert run("extract", "--host-files", archive, out).status == 0
+    assert out.stat().st_mode & 0o777 == 0o700
     saved = [path for path in FILES if (out / path).exists()]
     assert saved == [*FILES][:10]
     for path in saved:
