@@ -2,8 +2,8 @@
 
 When diverged nodes reconnect, one side's file tree replaces the other's completely. The losing side
 stores its own tree as a *kept tree*, together with the *merge base*: the last tree that both sides
-had. ``pmxcfs-ctl merge`` passes the base, the kept tree and the *current* one to ``plan_merge``,
-and applies the plan through the mount. This package is pure: trees go in, a plan comes out.
+had. ``pmxcfs-ctl merge`` passes the base, the kept tree and the *current* one to ``merge_files``.
+This package is pure: trees go in, and merged files and conflicts come out.
 
 A conflict costs an operator five minutes, but a wrong merge is found weeks later. So a change is
 merged only if it is certain, and everything else is reported as a conflict:
@@ -34,6 +34,7 @@ The table in ``pmxcfs.pve`` says which format a file has.
 
 Outside this package, ``replication/divergence/`` finds the version at which two trees diverged,
 ``tree/comparison.py`` checks it and rewinds a tree to it, ``storage/kept/`` stores trees and bases,
-``admin/kept_trees.py`` notifies the other nodes, and ``tools/merge/`` is the command.
+``admin/kept_trees.py`` notifies the other nodes, ``tools/plans/merging.py`` checks the result and
+makes the plan, and ``tools/merge/`` is the command.
 The rules and their tests are in docs/protocol/merge.md.
 """

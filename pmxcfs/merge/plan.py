@@ -1,4 +1,4 @@
-"""Plans the three-way merge of a node's lost changes into the cluster, and finds the conflicts.
+"""Computes the three-way merge of each file, and finds the conflicts.
 
 ``kept`` is always the side that lost the synchronisation, and ``current`` the cluster. A conflict
 arises in one of three passes:
@@ -6,14 +6,16 @@ arises in one of three passes:
 1. within a file: ``_plan_part`` for a section or an entry, ``_plan_whole_file`` for all else;
 2. because a guest is in use: ``_protect_guest``;
 3. between changes that depend on each other: ``_mark_conflicts``.
+
+``pmxcfs.tools.plans.merging`` checks the result as a whole, and turns it into a plan.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.guests import is_locked, is_node_independent, is_recreated, is_same_guest
@@ -27,7 +29,6 @@ from pmxcfs.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of, p
 from pmxcfs.pve.kept_on_rollback import united_ids
 from pmxcfs.tree.entry import split
 from pmxcfs.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
-from pmxcfs.tree.tree import Tree
 
 _FORMATS: Final = {
     Syntax.SECTIONS: SECTIONS,
@@ -61,50 +62,64 @@ class Removals(Enum):
 
 
 class Reason(Enum):
-    """The reasons why a change is not merged. ``{}`` is replaced by the object involved."""
+    """The reasons why a change is not merged."""
 
-    BOTH = "both sides have changed it"
-    OVERLAP = "both sides have changed the same lines"
-    REMOVED_IN_CLUSTER = "the cluster has removed it, but this node has changed it"
-    REMOVED_HERE = "this node has removed it, but the cluster has changed it"
-    FIREWALL = "both sides have changed this firewall, and its options could lock somebody out"
-    NUMBER = "each side has given this VMID to a new guest of its own"
-    OTHER_GUEST = "one side may have given this VMID to another guest"
-    LOCKED = "a task has locked this guest"
-    IN_USE = "{}, so its configuration is neither moved nor removed"
-    NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
-    PAIR = "both sides have renewed this key or its certificate"
-    UNKNOWN_BASE = "it is not known which side has changed it"
-    UNKNOWN_SECRET = "it is an unknown file that may hold a key in use"
-    NEVER = "it is never merged"
-    NAMES = "it refers to {}, which differs between the two sides"
-    NAMED = "this node has removed or replaced {}, which the cluster still refers to"
-    CLAIMED = "both sides have made a change that affects {}"
-    REMOVAL = "removed on this node"
-    WITH_REMOVAL = "it depends on the removal of {}"
-    EARLIER = "it was merged before, and may have been reverted since"
+    BOTH = auto()
+    OVERLAP = auto()
+    """Both sides changed the same lines."""
+    REMOVED_IN_CLUSTER = auto()
+    REMOVED_HERE = auto()
+    FIREWALL = auto()
+    """The combined firewall options could lock somebody out."""
+    NUMBER = auto()
+    """Each side created a guest with this VMID."""
+    OTHER_GUEST = auto()
+    LOCKED = auto()
+    IN_USE = auto()
+    NO_PLACE = auto()
+    """The cluster removed the parent directory, or has something else at this path."""
+    PAIR = auto()
+    """Both sides renewed a key or its certificate."""
+    UNKNOWN_BASE = auto()
+    UNKNOWN_SECRET = auto()
+    NEVER = auto()
+    NAMES = auto()
+    """The change refers to an object that differs between the two sides."""
+    NAMED = auto()
+    """The change removes or replaces an object that the cluster still refers to."""
+    CLAIMED = auto()
+    """Both sides made a change that takes the same resource."""
+    UNSAFE_RESULT = auto()
+    """The caller has found that the merged tree would be harmful."""
+    REMOVAL = auto()
+    WITH_REMOVAL = auto()
+    AWAITS_REMOVALS = auto()
+    """The merged tree would be harmful without the removals."""
+    EARLIER = auto()
+    """An earlier run has merged the change, which may have been reverted since."""
 
 
-@dataclass(frozen=True, slots=True)
-class MergeChange:
-    """A change that the merge will make to one file in the cluster's tree.
+class Skipped(Enum):
+    """The reasons why a changed file is neither merged nor a conflict."""
+
+    TEMPORARY = auto()
+    """It is a temporary file, or HA's state."""
+    TICKET_KEY = auto()
+    """Both sides have rotated the key that signs login tickets."""
+
+
+class Veto(NamedTuple):
+    """A change that the caller keeps out of the merge, along with whatever depends on it.
 
     Attributes:
-        before: the file as the cluster has it now; None if it has none.
-        after: the file as it will be; None if it is to be removed.
-        labels: the names of the merged sections or entries; empty if the file is merged as a whole.
+        path: the file's ``Versions.path``.
+        entry: the name of one section; None for the whole file.
+        needs_removals: whether the change is safe once the kept tree's removals are applied too.
     """
 
-    before: File | None
-    after: File | None
-    labels: tuple[bytes, ...] = ()
-
-    @property
-    def file(self) -> File:
-        """The file after the change; for a removal, the file before it."""
-        file = self.after or self.before
-        assert file is not None, "a change must have an old or a new version of the file"
-        return file
+    path: bytes
+    entry: bytes | None
+    needs_removals: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,34 +146,28 @@ class Conflict:
     @property
     def is_removal(self) -> bool:
         """Whether this change is left unmerged only because ``--removals`` was not given."""
-        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL)
+        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL, Reason.AWAITS_REMOVALS)
 
 
-@dataclass(frozen=True, slots=True)
-class MergePlan:
-    """The changes that a merge would make, and its conflicts, sorted by path.
-
-    After a split brain, the losing side's tree is kept. A merge applies the
-    changes in that tree to the cluster.
+class MergedFile(NamedTuple):
+    """The outcome of the merge for one file.
 
     Attributes:
-        has_base: whether the merge base is known. If not, nothing is done.
-        changes: the files to create, change, move or remove.
-        directories: the empty directories to create, which only the kept tree has.
-        emptied: directories to remove if they are empty afterwards, the deepest first.
-        conflicts: the kept tree's changes that are not applied, each with the reason.
-        ignored: HA state and temporary files that the kept tree changed, but are never merged.
-        superseded: the files of the authentication ticket key that are not merged, because both
-            sides have rotated that key.
+        result: the file as it will be; None if it will not exist.
+        merged_parts: the sections or entries that are added or changed, if it is merged by parts.
+        removed_parts: those that are removed.
     """
 
-    has_base: bool
-    changes: tuple[MergeChange, ...]
-    directories: tuple[bytes, ...]
-    emptied: tuple[bytes, ...]
+    versions: Versions
+    result: File | None
+    merged_parts: tuple[bytes, ...]
+    removed_parts: tuple[bytes, ...]
     conflicts: tuple[Conflict, ...]
-    ignored: tuple[bytes, ...]
-    superseded: tuple[bytes, ...]
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the merge creates, changes, moves or removes the cluster's file."""
+        return self.result != self.versions.current
 
 
 @dataclass(slots=True, eq=False)
@@ -240,11 +249,17 @@ class _FilePlan:
         parts = {**(self.current_parts or {}), **taken}
         return File(versions.path, self.format.join(filter(None, parts.values())))
 
-    def merged_labels(self) -> Iterator[bytes]:
-        """Yield the names of the sections or entries that are merged."""
-        for each in self.differences:
-            if each.is_taken and each.label:
-                yield each.label if each.kept else b"removes " + each.label
+    def outcome(self) -> MergedFile:
+        """Return the merged file, and its conflicts."""
+        result = self.result()
+        taken = [each for each in self.differences if each.is_taken and each.label]
+        return MergedFile(
+            self.versions,
+            result,
+            merged_parts=tuple(each.label for each in taken if each.kept),
+            removed_parts=tuple(each.label for each in taken if not each.kept),
+            conflicts=tuple(self.conflicts(result)),
+        )
 
     def conflicts(self, result: File | None) -> Iterator[Conflict]:
         """Yield the changes that are held back. ``result`` is the file after the merge."""
@@ -257,62 +272,33 @@ class _FilePlan:
             yield Conflict(each.reason, versions, each.label, texts, each.thing, each.objection)
 
 
-def plan_merge(
-    bases: Sequence[Tree],
-    kept: Tree,
-    current: Tree,
-    removals: Removals = Removals.LEAVE,
-    objection: Callable[[bytes], str | None] = lambda path: None,
-) -> MergePlan:
-    """Plan a three-way merge of the kept (losing) tree's changes into the current tree.
+def merge_files(
+    trees: ThreeTrees,
+    removals: Removals,
+    objection: Callable[[bytes], str | None],
+    vetoes: Collection[Veto] = (),
+) -> list[MergedFile]:
+    """Merge each file in which the kept tree and the cluster differ, in the order of their paths.
 
-    Args:
-        bases: the merge base candidates: the latest, then the earliest. There is only one if the
-            base is known exactly, and none if it is unknown.
-        kept: the kept tree of the side that lost the synchronisation.
-        current: the cluster's tree.
-        removals: what to do about files that the kept tree has removed.
-        objection: returns why the guest at a path must stay there, for example because it runs.
+    ``objection`` returns why the guest at a path must stay there, for example because it runs.
     """
-    trees = ThreeTrees(bases, kept, current)
-    differing = (each for each in trees.differences() if each.path not in _OWN_FILES)
-    files = sorted(differing, key=lambda versions: versions.path)
-    rewritten_in_cluster = {each.path for each in files if each.current not in (None, each.base)}
-    has_new_ticket_key = rewritten_in_cluster.issuperset(TICKET_KEY)
-
-    plans = []
-    ignored = []
-    superseded = []
-    for versions in files:
-        if has_new_ticket_key and is_ticket_key(versions.path):
-            if versions.kept != versions.base:
-                superseded.append(versions.path)
-        elif _is_ignored(versions.path):
-            if versions.kept not in (None, versions.base):
-                ignored.append(versions.path)
-        else:
-            plans.append(_plan_by_parts(versions, trees) or _plan_whole_file(versions, trees))
-
+    plans = [
+        _plan_by_parts(versions, trees) or _plan_whole_file(versions, trees)
+        for versions, skipped in _differing_files(trees)
+        if skipped is None
+    ]
     for plan in plans:
         _protect_guest(plan, objection)
-    _mark_conflicts([each for plan in plans for each in plan.differences], removals)
+    _mark_conflicts([each for plan in plans for each in plan.differences], removals, vetoes)
+    return [plan.outcome() for plan in plans]
 
-    changes = []
-    conflicts: list[Conflict] = []
-    for plan in plans:
-        result = plan.result()
-        if result != plan.versions.current:
-            changes.append(MergeChange(plan.versions.current, result, tuple(plan.merged_labels())))
-        conflicts += plan.conflicts(result)
-    return MergePlan(
-        has_base=trees.has_base,
-        changes=tuple(changes),
-        directories=_directories_to_create(trees, removals),
-        emptied=_directories_to_remove(trees, changes, removals),
-        conflicts=tuple(conflicts),
-        ignored=tuple(ignored),
-        superseded=tuple(superseded),
-    )
+
+def skipped_files(trees: ThreeTrees) -> Iterator[tuple[bytes, Skipped]]:
+    """Yield the files that the kept tree has changed, and that are dropped without a conflict."""
+    for versions, skipped in _differing_files(trees):
+        is_removed_temporary = skipped is Skipped.TEMPORARY and versions.kept is None
+        if skipped is not None and versions.kept != versions.base and not is_removed_temporary:
+            yield versions.path, skipped
 
 
 def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
@@ -333,6 +319,20 @@ def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
 
 
 # Planning the changes within one file.
+
+
+def _differing_files(trees: ThreeTrees) -> Iterator[tuple[Versions, Skipped | None]]:
+    differing = (each for each in trees.differences() if each.path not in _OWN_FILES)
+    files = sorted(differing, key=lambda versions: versions.path)
+    rewritten_in_cluster = {each.path for each in files if each.current not in (None, each.base)}
+    has_new_ticket_key = rewritten_in_cluster.issuperset(TICKET_KEY)
+    for versions in files:
+        if has_new_ticket_key and is_ticket_key(versions.path):
+            yield versions, Skipped.TICKET_KEY
+        elif _is_ignored(versions.path):
+            yield versions, Skipped.TEMPORARY
+        else:
+            yield versions, None
 
 
 def _is_ignored(path: bytes) -> bool:
@@ -572,7 +572,7 @@ def _is_free(path: bytes, trees: ThreeTrees) -> bool:
     return True
 
 
-def _directories_to_create(trees: ThreeTrees, removals: Removals) -> tuple[bytes, ...]:
+def directories_to_create(trees: ThreeTrees, removals: Removals) -> tuple[bytes, ...]:
     """Return the empty directories that the losing side has created."""
     if removals is Removals.ONLY:
         return ()
@@ -581,14 +581,18 @@ def _directories_to_create(trees: ThreeTrees, removals: Removals) -> tuple[bytes
     return tuple(sorted(path for path in created - filled if _is_free(path, trees)))
 
 
-def _directories_to_remove(
-    trees: ThreeTrees, changes: Sequence[MergeChange], removals: Removals
-) -> tuple[bytes, ...]:
-    """Return the directories that the losing side has removed, the deepest first."""
+def directories_to_remove(
+    trees: ThreeTrees, files: Sequence[MergedFile], removals: Removals
+) -> list[bytes]:
+    """Return the directories that the losing side has removed, the deepest first.
+
+    The cluster may have added files to them, so only those that end up empty can be removed.
+    """
     gone = (trees.base_directories & trees.current.directories.keys()) - set(trees.kept.directories)
     if removals is Removals.LEAVE:  # remove only directories whose files have moved
-        gone &= {parent for each in changes if each.before for parent in _parents(each.before.path)}
-    return tuple(sorted(gone, reverse=True))
+        changed = (each.versions.current for each in files if each.is_changed)
+        gone &= {parent for file in changed if file for parent in _parents(file.path)}
+    return sorted(gone, reverse=True)
 
 
 def _parents(path: bytes) -> Iterator[bytes]:
@@ -599,7 +603,9 @@ def _parents(path: bytes) -> Iterator[bytes]:
 # Dependencies between changes.
 
 
-def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> None:
+def _mark_conflicts(
+    differences: Sequence[_Difference], removals: Removals, vetoes: Collection[Veto]
+) -> None:
     """Set ``reason`` on each change that must not be merged.
 
     A change is held back if it conflicts with another change, or if the mode ``removals`` excludes
@@ -608,11 +614,12 @@ def _mark_conflicts(differences: Sequence[_Difference], removals: Removals) -> N
     """
     _hold_back_renewed_keys(differences)
     _hold_back_contested_claims(differences)
+    _hold_back_vetoed(differences, [each for each in vetoes if not each.needs_removals])
     _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
     if removals is Removals.LEAVE:
-        _hold_back_removals(differences)
+        _hold_back_removals(differences, vetoes)
     elif removals is Removals.ONLY:
-        _hold_back_all_but_removals(differences)
+        _hold_back_all_but_removals(differences, vetoes)
 
 
 def _taken(differences: Sequence[_Difference]) -> list[_Difference]:
@@ -653,18 +660,32 @@ def _hold_back_contested_claims(differences: Sequence[_Difference]) -> None:
             step.hold_back(Reason.CLAIMED, min(contested))
 
 
-def _hold_back_removals(differences: Sequence[_Difference]) -> None:
+def _hold_back_vetoed(differences: Sequence[_Difference], vetoes: Collection[Veto]) -> None:
+    by_subject = {(veto.path, veto.entry): veto for veto in vetoes}
+    for step in _taken(differences):
+        parts = (part for part in (step.kept, step.current) if part)
+        entries = [None, *(part.defines[1] for part in parts if part.defines)]
+        for entry in entries:
+            if veto := by_subject.get((step.versions.path, entry)):
+                reason = Reason.AWAITS_REMOVALS if veto.needs_removals else Reason.UNSAFE_RESULT
+                step.hold_back(reason)
+
+
+def _hold_back_removals(differences: Sequence[_Difference], vetoes: Collection[Veto]) -> None:
     """Hold back the removals of files, and the changes that depend on them."""
     for step in _taken(differences):
         if step.versions.kept is None:
             step.hold_back(Reason.REMOVAL)
+    _hold_back_vetoed(differences, [each for each in vetoes if each.needs_removals])
     _propagate_conflicts(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
 
 
-def _hold_back_all_but_removals(differences: Sequence[_Difference]) -> None:
+def _hold_back_all_but_removals(
+    differences: Sequence[_Difference], vetoes: Collection[Veto]
+) -> None:
     """Take exactly the changes that an earlier merge without removals has left."""
     steps = _taken(differences)
-    _hold_back_removals(differences)
+    _hold_back_removals(differences, vetoes)
     for step in steps:
         if step.is_taken:
             step.hold_back(Reason.EARLIER)

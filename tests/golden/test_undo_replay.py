@@ -34,6 +34,9 @@ def test_undo_restores_the_state_before_a_command(tmp_path, command, is_named):
             else:
                 node.do({"create": Create, "rename": Rename, "unlink": Delete}[call](path, *rest))
         paths = [path.encode() for path in recorded["paths"]]
-        assert node.undone(*paths) == {p: recorded["before"][p.decode()].encode() for p in paths}
+        wanted = {path: recorded["before"][path.decode()].encode() for path in paths}
+        assert node.undone(*paths, is_forced=True) == wanted
+        loses_snapshot = command.startswith("qm snapshot")
+        assert (node.undone(*paths) != wanted) == loses_snapshot
     finally:
         node.close()

@@ -13,11 +13,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from pmxcfs.merge.files import File
-from pmxcfs.merge.plan import Removals, plan_merge
+from pmxcfs.merge.plan import Removals
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from tests.property import proxmox_model as model
+from tests.support.scenes.merge import merge_trees
 from tests.support.seeding import SEED
 
 COUNT = int(os.environ.get("SEEDS", "200"))
@@ -91,17 +92,16 @@ class Side:
     def carry_out(self, plan):
         """Apply a merge plan. Every step must succeed."""
         for change in plan.changes:
-            before, after = change.before, change.after
-            if after is None:
-                assert self.do(Delete(before.path))
+            if change.after is None:
+                assert self.do(Delete(change.path))
                 continue
-            self.make_directory(dirname(after.path))
-            if before is None:
-                assert self.do(Create(after.path)), after
-            elif before.path != after.path:
-                assert self.tree.find(after.path) is None
-                assert self.do(Delete(before.path), Create(after.path)), after
-            assert self.do(Write(after.path, 0, after.content, truncate=True))
+            self.make_directory(dirname(change.path))
+            if change.before is None:
+                assert self.do(Create(change.path)), change
+            elif change.source:
+                assert self.tree.find(change.path) is None
+                assert self.do(Delete(change.source), Create(change.path)), change
+            assert self.do(Write(change.path, 0, change.after, truncate=True))
         for path in plan.directories:
             self.make_directory(path)
         for path in plan.emptied:
@@ -128,7 +128,7 @@ class Split:
 
     def merge(self, removals):
         """Return the plan, and the facts after it."""
-        plan = plan_merge([self.common.tree], self.kept.tree, self.current.tree, removals)
+        plan = merge_trees([self.common.tree], self.kept.tree, self.current.tree, removals)
         self.current.carry_out(plan)
         files = {path.decode(): text.decode() for path, text in self.current.files.items()}
         return plan, model.facts_in(files)
@@ -249,7 +249,7 @@ def test_after_merging_all_kept_trees_only_reported_conflicts_are_missing(base, 
     current = changed(common.tree, winner, 2)
     for node_id, loser in enumerate(losers, 3):
         kept, before = changed(common.tree, loser, node_id), current.files
-        plan = plan_merge([common.tree], kept.tree, current.tree)
+        plan = merge_trees([common.tree], kept.tree, current.tree)
         current.carry_out(plan)
         after = current.files
         for path, content in kept.files.items() - common.files.items():
@@ -260,9 +260,9 @@ def test_after_merging_all_kept_trees_only_reported_conflicts_are_missing(base, 
             is_moved = content in common.files.values()
             assert is_there or is_moved or path in named_in(plan), path
         for path, content in before.items():  # the cluster loses none of its own changes
-            is_changed = any(each.before and each.before.path == path for each in plan.changes)
+            is_changed = any((each.source or each.path) == path for each in plan.changes)
             assert after.get(path) == content or is_changed, path
-        assert plan_merge([common.tree], kept.tree, current.tree).changes == ()
+        assert merge_trees([common.tree], kept.tree, current.tree).changes == ()
 
 
 @example(
@@ -294,9 +294,12 @@ def test_uncertain_merge_base_yields_only_changes_valid_for_the_true_base(
     true = changed(earliest.tree, received, 1)
     latest = changed(true.tree, unreceived, 1)
     kept, current = changed(latest.tree, loser, 1), changed(true.tree, winner, 2)
-    plan = plan_merge([latest.tree, earliest.tree], kept.tree, current.tree, Removals.TOO)
-    right = plan_merge([true.tree], kept.tree, current.tree, Removals.TOO)
-    written, right_ones = ({each.after for each in its.changes} - {None} for its in (plan, right))
+    plan = merge_trees([latest.tree, earliest.tree], kept.tree, current.tree, Removals.TOO)
+    right = merge_trees([true.tree], kept.tree, current.tree, Removals.TOO)
+    written, right_ones = (
+        {File(each.path, each.after) for each in its.changes if each.after is not None}
+        for its in (plan, right)
+    )
     # Both sides have removed a name that only the true base has. If it is recreated, it is new.
     transient = names_in(true) - names_in(earliest) - names_in(latest) - names_in(current)
     for file in written - right_ones:

@@ -97,10 +97,12 @@ def test_undo_restores_the_state_before_a_command(shell, command):
 
     plan = shell.run(f"{CTL} undo {paths[0]}")[1]
     assert all(f"/etc/pve/{other}" in plan for other in paths[1:]), plan
-    assert ("disks are not restored" in plan) == ("destroy" in command), plan
+    loses_snapshot = command.startswith("qm snapshot")
+    assert ("name them: guest 100 (snapshot before)" in plan) == loses_snapshot, plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
-    whole = printed_commands(plan)[0 if "to undo the whole action" in plan else -1]
+    is_first = "to undo the whole action" in plan or loses_snapshot
+    whole = printed_commands(plan)[0 if is_first else -1]
     status, said = shell.run_printed(f"{whole} --yes --exact")
     assert status == 0, said
     assert files_of(shell) == before
@@ -121,23 +123,25 @@ def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
             shell, f"mkdir /run/{name}; pvesm add dir {name} --path /run/{name} --content images"
         )
     printed(shell, "qm create 200 --memory 64 --scsi0 one:0.001,format=qcow2")
-    volume = "scsi0 (one:200/vm-200-disk-0.qcow2)"
+    volume = "scsi0=one:200/vm-200-disk-0.qcow2"
 
     printed(shell, "qm snapshot 200 monday; qm set 200 --memory 128")
     before, status, said = undo_after("qm rollback 200 monday")
     assert (status, printed(shell, f"cat {path}")) == (0, before), said
-    assert f"{volume} stays rolled back" in said
+    assert re.search(f"stay rolled back.*{volume}", said)
 
     printed(shell, "qm delsnapshot 200 monday")
     before, status, said = undo_after(MOVE_DISK)
     assert (status, "scsi0: two:" in printed(shell, "qm config 200")) == (1, True), said
-    assert f"would use {volume} instead of scsi0 (two:200/" in said
+    assert f"would use {volume} instead of scsi0=two:200/" in said
     assert shell.run_printed(printed_commands(said)[0])[0] == 0
     assert printed(shell, f"cat {path}") == before
 
     before, status, said = undo_after("qm destroy 200")
-    assert (status, printed(shell, f"cat {path}")) == (0, before), said
-    assert f"{volume} is not restored" in said
+    assert status == 1, said
+    assert "were deleted: guest 200 (one:vm-200-disk-0.qcow2)" in said
+    assert shell.run_printed(printed_commands(said)[0])[0] == 0
+    assert printed(shell, f"cat {path}") == before
 
 
 def record(command, paths, before, trace):

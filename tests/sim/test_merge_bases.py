@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.plan import Removals, plan_merge
+from pmxcfs.merge.plan import Removals
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.jobs import do_job
@@ -27,6 +27,7 @@ from tests.sim.soak import live, mending
 from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
 from tests.sim.world.random_actions import WEIGHTS, ActionGenerator
+from tests.support.scenes.merge import merge_trees
 
 SPLITS = {**WEIGHTS, "split": 2, "mute": 1, "tick": 4, "doom": 0, "disk": 0, "tell_quorum": 3}
 """Quorum is reported late, so both sides of a partition accept changes for a while."""
@@ -77,7 +78,7 @@ class TrueBases(Checker):
         bases = [state_of(each) for each in trees]
         self.counts[("none", "exact", "around")[len(bases)]] += 1
         self.branches[node_id] = branch_of(kept)
-        self.plans.append(plan_merge(trees, tree, winner, Removals.TOO))
+        self.plans.append(merge_trees(trees, tree, winner, Removals.TOO))
         if common is None:
             return
         chain = [lost, bases[0], common, bases[-1]] if bases else []
@@ -88,8 +89,8 @@ class TrueBases(Checker):
     def _judge(self, plan, base, ours, theirs):
         result = dict(theirs)
         for change in plan.changes:
-            result.pop(change.before and change.before.path, None)
-            result |= {change.after.path: change.after.content} if change.after else {}
+            result.pop(change.source or change.path, None)
+            result |= {} if change.after is None else {change.path: change.after}
         versions = [each.versions for each in plan.conflicts]
         named = {file.path for each in versions for file in (each.kept, each.current) if file}
         for path in filter(is_merged, {*base, *ours, *theirs, *result}):
@@ -222,7 +223,7 @@ def test_changes_of_only_the_losing_side_are_merged_after_any_history(
             story += [f"stop {two}; {ours}; write {one} /later lost; {ours}; restart {two}; {ours}"]
             story += [f"quorum {two} on; {ours}; write {two} /last lost; {ours}"]
         plans = after(directory, 4, ";".join([*story, "heal; settle"])).bases.plans
-        merged = [{each.after.path for each in plan.changes} for plan in plans]
+        merged = [{each.path for each in plan.changes} for plan in plans]
         lost = {b"a", b"new", *(b"later", b"last") * is_restarted}
         assert lost in merged or (is_restarted and not tells_lineage), seed
 

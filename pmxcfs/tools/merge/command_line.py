@@ -19,7 +19,7 @@ def merge(
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
     ] = False,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show the diff, and change nothing.")
+        bool, typer.Option("--dry-run", help="Show the diff without changing anything.")
     ] = False,
     with_removals: Annotated[
         bool,
@@ -38,8 +38,8 @@ def merge(
         bool,
         typer.Option(
             "--force",
-            help="Move and remove guests even if they run, or HA manages them. Such a guest can "
-            "then be started twice, which destroys its disks.",
+            help="Move and remove guests even if they are running or managed by HA. Such a guest "
+            "can then be started twice, which corrupts its disks.",
         ),
     ] = False,
     state_dir: StateDir = STATE_DIR,
@@ -58,7 +58,8 @@ def merge(
 
     Files that this node removed are kept in the cluster unless you use --removals, in this run or a
     later one. corosync.conf, locks and HA status files are never merged. Moving or removing a guest
-    that runs, or that HA manages, is a conflict.
+    that is running or managed by HA is a conflict. So is a change that would leave the
+    configuration inconsistent, such as two guests with the same UUID.
 
     The exit status is 1 if a conflict or a removal remains, or if --dry-run finds a change.
 

@@ -26,9 +26,9 @@ _EDIT: Final = (
 )
 _REMOVE: Final = "To remove a file even though the cluster has changed it or refers to it:"
 _IN_USE: Final = (
-    "A guest that is in use may still run on both sides. Look for its process on each of them, and "
-    "end one that runs on a node without the guest's configuration. Then migrate or destroy the "
-    "guest with Proxmox VE, if you still want to:"
+    "A guest that is in use may still run on both sides. Look for its process on each node, and "
+    "stop any instance on a node that does not have the guest's configuration. Then migrate or "
+    "destroy the guest with Proxmox VE, if you still want to:"
 )
 _COROSYNC: Final = "To reapply this node's changes to corosync.conf by hand:"
 _KEYS: Final = (
@@ -112,6 +112,8 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str,
     place = mountpoint / os.fsdecode(conflict.versions.path)
     if conflict.versions.path == b"corosync.conf":
         return _COROSYNC, "pmxcfs-ctl cluster edit"
+    if conflict.reason is Reason.UNSAFE_RESULT:
+        return None  # copying or removing the file would do the harm that the merge has avoided
     if conflict.reason is Reason.IN_USE:
         guests = [file.guest for file in (current, kept) if file and file.guest]
         pattern = f"'[/]{guests[0].vmid}.pid|[l]xc-start .*-n {guests[0].vmid}$'"

@@ -3,26 +3,26 @@
 Such a copy (a *kept tree*) is saved before a synchronisation replaces the node's database.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.history.author_lookup import MERGE_NAME
-from pmxcfs.merge.files import Versions
-from pmxcfs.merge.plan import MergePlan, Reason, Removals, plan_merge
+from pmxcfs.merge.files import ThreeTrees, Versions
+from pmxcfs.merge.plan import Conflict, Reason, Removals
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
 from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import has_unsaved_tree
 from pmxcfs.tools.database.check import load_undamaged_tree
-from pmxcfs.tools.executor.dialogue import Dialogue, ask_yes_no
+from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
 from pmxcfs.tools.output import notes, out, plural, printable
-from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.merging import plan_merge
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
@@ -153,31 +153,30 @@ class Merger:
             return False
         bases = self._bases(path, removals)
         mount = Mount(self.mountpoint)
-        current = load_undamaged_tree(self.database)
+        trees = ThreeTrees(bases, kept, load_undamaged_tree(self.database))
         activity = GuestActivity(mount.text)
-        plan = self._plan(bases, kept, current, removals, activity)
-        writes = _writes(plan, current)
+        plan, conflicts = self._plan(trees, removals, activity)
 
         def plan_again() -> Plan:
-            nonlocal plan, current  # the conflicts are saved as they are now
-            current = load_undamaged_tree(self.database)
+            nonlocal trees, conflicts  # the conflicts are saved as they are now
+            trees = ThreeTrees(bases, kept, load_undamaged_tree(self.database))
             now = activity if self.assume_yes else GuestActivity(mount.text)
-            plan = self._plan(bases, kept, current, removals, now)
-            return _writes(plan, current)
+            latest, conflicts = self._plan(trees, removals, now)
+            return latest
 
-        Dialogue().show(writes)
-        report.show_plan(plan, path, read_metadata(path))
-        if not plan.has_base:
-            return self._save_without_base(path, plan)
+        report.show_origin(plan, path, read_metadata(path), has_base=trees.has_base)
+        report.show_plan(plan, conflicts)
+        if not trees.has_base:
+            return self._save_without_base(path, plan, conflicts)
         report.warn_of_guests(plan, activity)
-        count = len(plan.changes) + len(plan.directories)
-        has_removals = any(each.is_removal for each in plan.conflicts)
+        count = _count_changes(plan)
+        has_removals = any(each.is_removal for each in conflicts)
         if self.is_dry_run:
-            self._totals.add(count, len(plan.conflicts))
-            purpose = "To run this merge:" if count or plan.conflicts else "To clear the warning:"
+            self._totals.add(count, len(conflicts))
+            purpose = "To run this merge:" if count or conflicts else "To clear the warning:"
             report.show_command(purpose, self.command(*options))
-            self._offer_removals(plan)
-            return not (count or plan.conflicts)
+            self._offer_removals(conflicts)
+            return not (count or conflicts)
         if not self.assume_yes and (count or has_removals):
             question = f"Merge {plural(count, 'change')} into the cluster?"
             if not self._ask(
@@ -186,12 +185,12 @@ class Merger:
                 else "Finish the merge without applying this node's file removals?",
                 *options,
             ):
-                self._offer_removals(plan)
+                self._offer_removals(conflicts)
                 report.show_command("To discard this node's changes:", self.command("--dismiss"))
-                self._totals.add(0, count + len(plan.conflicts))
+                self._totals.add(0, count + len(conflicts))
                 return False
         try:
-            failed = execute(writes, Job(MERGE_NAME, plan_again, goes_on=_goes_on), mount)
+            failed = execute(plan, Job(MERGE_NAME, plan_again, goes_on=_goes_on), mount)
         except OutdatedPlanError:
             out.print(
                 "\nThe cluster's files changed in the meantime. This is the updated merge plan."
@@ -201,25 +200,22 @@ class Merger:
             for change, reason in failed.items():
                 notes.print(f"not merged: {printable(change.path)}: {reason}")
             report.show_command("To merge the rest:", self.command(*options))
-            self._totals.add(max(0, count - len(failed)), len(failed) + len(plan.conflicts))
+            self._totals.add(max(0, count - len(failed)), len(failed) + len(conflicts))
             return False
-        guests = {guest.vmid for tree in (kept, current) for guest in Memdb(tree, 0).guests}
+        guests = {
+            guest.vmid for tree in (kept, trees.current.tree) for guest in Memdb(tree, 0).guests
+        }
         # Removals.ONLY is a second run, which applies the file removals that the first skipped.
-        self._finish(path, plan, guests, is_first=removals is not Removals.ONLY)
-        self._offer_removals(plan)
-        return not plan.conflicts
+        self._finish(path, plan, conflicts, guests, is_first=removals is not Removals.ONLY)
+        self._offer_removals(conflicts)
+        return not conflicts
 
     def _plan(
-        self,
-        bases: list[Tree],
-        kept: Tree,
-        current: Tree,
-        removals: Removals,
-        activity: GuestActivity,
-    ) -> MergePlan:
+        self, trees: ThreeTrees, removals: Removals, activity: GuestActivity
+    ) -> tuple[Plan, list[Conflict]]:
         if self.is_forced:
-            return plan_merge(bases, kept, current, removals)
-        return plan_merge(bases, kept, current, removals, activity.objection)
+            return plan_merge(trees, removals)
+        return plan_merge(trees, removals, activity.objection)
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the kept tree ``path``.
@@ -248,7 +244,15 @@ class Merger:
             )
             return []
 
-    def _finish(self, path: Path, plan: MergePlan, guests: set[int], *, is_first: bool) -> None:
+    def _finish(
+        self,
+        path: Path,
+        plan: Plan,
+        conflicts: Sequence[Conflict],
+        guests: set[int],
+        *,
+        is_first: bool,
+    ) -> None:
         """Finish the merge of the kept tree ``path``: save its conflicts, and mark it merged.
 
         The warning about its unmerged changes then disappears on all nodes.
@@ -261,11 +265,11 @@ class Merger:
         directory = _conflict_directory(path)
         metadata = read_metadata(path)
         vmids = records.free_vmids(guests, self.mountpoint)
-        vmid_conflicts = [each.versions for each in plan.conflicts if each.reason is Reason.NUMBER]
+        vmid_conflicts = [each.versions for each in conflicts if each.reason is Reason.NUMBER]
         offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
-        if plan.conflicts:
-            self._save_conflicts(plan, directory, offered)
-        if is_first and any(each.is_removal for each in plan.conflicts):
+        if conflicts:
+            self._save_conflicts(plan, conflicts, directory, offered)
+        if is_first and any(each.is_removal for each in conflicts):
             (directory / _REMOVALS_MARKER).touch(0o600)
         # The record is in /etc/pve, for all nodes to see. The mark is in a file beside ``path``.
         if is_first and metadata is not None:
@@ -273,10 +277,10 @@ class Merger:
                 metadata.checksum, branch_of(path), offered.values(), self.mountpoint
             )
         mark_merged(path, metadata)
-        self._totals.add(len(plan.changes) + len(plan.directories), len(plan.conflicts), directory)
+        self._totals.add(_count_changes(plan), len(conflicts), directory)
         self._totals.has_finished_any = True
 
-    def _save_without_base(self, path: Path, plan: MergePlan) -> bool:
+    def _save_without_base(self, path: Path, plan: Plan, conflicts: Sequence[Conflict]) -> bool:
         """Save the files that differ between a kept tree and the cluster, to merge by hand.
 
         This is the fallback when there is no common ancestor for a three-way merge. ``path`` is the
@@ -286,7 +290,7 @@ class Merger:
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
-            self._save_conflicts(plan, directory, {})
+            self._save_conflicts(plan, conflicts, directory, {})
             # By default the tree stays marked as unmerged: another node may have the merge base.
             question = (
                 "Have you copied everything you need from the saved files? If so, these changes "
@@ -299,19 +303,21 @@ class Merger:
                 "Once you have copied everything you need, dismiss these changes:",
                 self.command("--dismiss"),
             )
-        self._totals.add(0, len(plan.conflicts) + len(plan.directories), directory)
+        self._totals.add(0, len(plan.failures), directory)
         return False
 
-    def _save_conflicts(self, plan: MergePlan, directory: Path, vmids: dict[Versions, int]) -> None:
-        records.save_conflicts(plan.conflicts, directory)
-        commands = instructions(plan.conflicts, directory, self.mountpoint, vmids)
+    def _save_conflicts(
+        self, plan: Plan, conflicts: Sequence[Conflict], directory: Path, vmids: dict[Versions, int]
+    ) -> None:
+        records.save_conflicts(conflicts, directory)
+        commands = instructions(conflicts, directory, self.mountpoint, vmids)
         write_atomically(
-            directory / "left.txt", (report.conflict_summary(plan.conflicts) + commands).encode()
+            directory / "left.txt", (report.conflict_summary(plan, conflicts) + commands).encode()
         )
         out.print(commands, end="")
 
-    def _offer_removals(self, plan: MergePlan) -> None:
-        if any(each.is_removal for each in plan.conflicts):
+    def _offer_removals(self, conflicts: Sequence[Conflict]) -> None:
+        if any(each.is_removal for each in conflicts):
             report.show_command("To apply this node's removals too:", self.command("--removals"))
 
     def _ask(self, question: str, *options: str) -> bool:
@@ -326,22 +332,9 @@ class Merger:
         return False
 
 
-def _writes(plan: MergePlan, current: Tree) -> Plan:
-    """Return a merge as a plan for the executor. Guests come first: other files refer to them."""
-    changes = []
-    for each in sorted(plan.changes, key=lambda change: change.file.guest is None):
-        before, after = (file.content if file else None for file in (each.before, each.after))
-        source = each.before.path if each.before and each.before.path != each.file.path else None
-        changes.append(Change(each.file.path, before, after, source))
-    changes += (Change(path, None, DIRECTORY) for path in plan.directories)
-    paths = {current.path_of(each.inode) for each in current.entries()} if plan.emptied else set()
-    paths -= {each.source or each.path for each in changes}
-    paths |= {each.path for each in changes if each.after is not None}
-    for path in plan.emptied:
-        if not any(each.startswith(path + b"/") for each in paths):
-            changes.append(Change(path, DIRECTORY, None))
-            paths.remove(path)
-    return Plan(changes, effects_of(changes))
+def _count_changes(plan: Plan) -> int:
+    """Count the changes that the plan lists. Removing an emptied directory is not among them."""
+    return sum(change.before is not DIRECTORY for change in plan.changes)
 
 
 def _goes_on(change: Change, failed: Collection[Change]) -> bool:

@@ -1,23 +1,32 @@
 """Prints the plan and the result of ``pmxcfs-ctl merge``."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.merge.files import File
-from pmxcfs.merge.plan import Conflict, MergeChange, MergePlan, Reason
+from pmxcfs.merge.plan import Conflict
 from pmxcfs.merge.text import LINES_MAX, changed_lines, is_text, section_headings
 from pmxcfs.pve.files import Syntax, kind_of
 from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.tools.diff import escaped, unified_diff
 from pmxcfs.tools.merge.conflict_commands import quote_path
 from pmxcfs.tools.output import format_period, join_words, out, plural, printable
+from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
+from pmxcfs.tools.plans.merging import MergeNote, decision_of
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tree.paths import is_secret
 
 SHOWN_MAX = 6
-"""The maximum number of diff lines printed per conflict, and of section names per change."""
+"""The maximum number of diff lines printed per conflict."""
+
+SEPARATE_MAX = 3
+"""If more conflicts than this have the same reason, it is printed only once."""
+
+_PART_NOTES = (MergeNote.PARTS_MERGED, MergeNote.PARTS_REMOVED)
 
 _PUBLIC_KEYS = (Syntax.AUTHORIZED_KEYS, Syntax.KNOWN_HOSTS)
 """Files in ``priv`` without secrets. Their diff is shown, so the operator sees who gets access."""
@@ -68,12 +77,16 @@ def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
     out.print(f"{quote_path(path)} contains changes that this node made{_period_text(metadata)}.")
 
 
-def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) -> None:
-    """Print what merging a kept tree would do, with a diff of each change."""
-    if not (plan.changes or plan.directories or plan.conflicts):
-        which = "all relevant changes" if plan.superseded else "all changes"
+def show_origin(
+    plan: Plan, path: Path, metadata: KeptTreeMetadata | None, *, has_base: bool
+) -> None:
+    """Print the effects of a merge, and which kept tree its changes come from."""
+    for line in wording.text_of(plan.of_kind(Kind.EFFECT)):
+        out.print(line)
+    if not (plan.changes or plan.failures):
+        which = "all relevant changes" if plan.of_kind(Kind.KEPT) else "all changes"
         out.print(f"The cluster already has {which} that this node made{_period_text(metadata)}.")
-    elif not plan.has_base:
+    elif not has_base:
         out.print(
             f"The merge base of {path} (the last state that it shared with the cluster) is not "
             "known, so nothing is merged automatically."
@@ -86,45 +99,43 @@ def show_plan(plan: MergePlan, path: Path, metadata: KeptTreeMetadata | None) ->
             "changes from before the network partition. Check that the changes below were made "
             "during the partition."
         )
-    changes = [line for each in plan.changes if each.after for line in _change_lines(each)]
-    directories = [f"{printable(each)}/: new directory" for each in plan.directories]
-    removed = [line for each in plan.changes if not each.after for line in _change_lines(each)]
-    _show_list("To merge:" if plan.has_base else "Only on this node:", changes + directories)
-    _show_list("To remove:", removed)
-    removals = (each for each in plan.conflicts if each.is_removal)
-    _show_list(
-        "These files stay in the cluster, unless you add --removals:", _conflict_lines(removals, 0)
-    )
-    conflicts = _conflict_lines((each for each in plan.conflicts if not each.is_removal), SHOWN_MAX)
-    _show_list("Conflicts (the cluster's version is kept until you resolve them):", conflicts)
-    _show_list(
-        "Skipped, because temporary files and HA status files are never merged:",
-        map(printable, plan.ignored),
-    )
-    _show_list(
-        "Skipped, because both sides have rotated the authentication ticket key. This is "
-        "harmless, but users may have to log in again:",
-        map(printable, plan.superseded),
-    )
 
 
-def warn_of_guests(plan: MergePlan, activity: GuestActivity) -> None:
+def show_plan(plan: Plan, conflicts: Sequence[Conflict]) -> None:
+    """Print each change with its diff, and then everything that is not merged."""
+    parts = defaultdict(list)
+    for note in plan.decisions:
+        if note.reason in _PART_NOTES:
+            parts[note.subject].append(wording.sentence_of(note))
+    changes = sorted(plan.changes, key=lambda each: each.source or each.path)
+    written = (each for each in changes if each.after is not None)
+    removed = (each for each in changes if each.after is None and each.before is not DIRECTORY)
+    _show_list("To merge:", (x for each in written for x in _change_lines(each, parts[each.path])))
+    _show_list("To remove:", (line for each in removed for line in _change_lines(each, [])))
+    directories = (x for x in plan.failures if x.reason is MergeNote.DIRECTORY_WITHOUT_BASE)
+    _show_list("Only on this node:", (f"{wording.name_of(x.subject)}/" for x in directories))
+    removals = _conflict_lines([each for each in conflicts if each.is_removal], 0)
+    _show_list("These files stay in the cluster, unless you add --removals:", removals)
+    others = _conflict_lines([each for each in conflicts if not each.is_removal], SHOWN_MAX)
+    _show_list("Conflicts (the cluster's version is kept until you resolve them):", others)
+    _show_list("If these conflicts were merged:", _avoided_harm(plan))
+    _show_list("Skipped:", (line for _, line in wording.lines_of(plan.of_kind(Kind.KEPT))))
+
+
+def warn_of_guests(plan: Plan, activity: GuestActivity) -> None:
     """Name the guests that a merge moves or removes, although they are not known to be stopped."""
-    paths = [
-        each.before.path
-        for each in plan.changes
-        if each.before and (each.after is None or each.after.path != each.before.path)
-    ]
+    paths = [each.source or each.path for each in plan.changes if each.source or each.after is None]
     warnings = (activity.objection(path) or activity.doubt(path) for path in paths)
     _show_list("Make sure that these guests are stopped:", filter(None, warnings))
 
 
-def conflict_summary(conflicts: Iterable[Conflict]) -> str:
+def conflict_summary(plan: Plan, conflicts: Sequence[Conflict]) -> str:
     """Return text that lists each merge conflict, its reason, and what this node had changed.
 
     The caller saves it as ``left.txt``, in the directory with the conflicting files.
     """
-    return "".join(f"{line}\n" for line in _conflict_lines(conflicts, None))
+    lines = (*_conflict_lines(conflicts, None), *_avoided_harm(plan))
+    return "".join(f"{line}\n" for line in lines)
 
 
 def show_command(purpose: str, command: str) -> None:
@@ -137,14 +148,18 @@ def _show_list(title: str, lines: Iterable[str]) -> None:
         out.print(f"\n{title}\n  {text}")
 
 
-def _change_lines(change: MergeChange) -> Iterator[str]:
+def _avoided_harm(plan: Plan) -> list[str]:
+    findings = (each for each in plan.of_kind(Kind.NOTE) if each.reason not in _PART_NOTES)
+    return [line for _, line in wording.lines_of(findings)]
+
+
+def _change_lines(change: Change, parts: Sequence[str]) -> Iterator[str]:
     """Yield a summary of a change, followed by its complete diff."""
-    yield _summary(change)
-    files = [file for file in (change.before, change.after) if file is not None]
-    old, new = (file.content if file else b"" for file in (change.before, change.after))
+    yield _summary(change, parts)
+    old, new = change.texts
     if old == new:
         return
-    if any(map(_is_private, files)):
+    if _is_private(change.source or change.path, old) or _is_private(change.path, new):
         yield "    (private content is not shown)"
     elif not (is_text(old) and is_text(new)):
         yield "    (keys, certificates and binary content are not shown)"
@@ -169,49 +184,60 @@ def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
             yield b"@@ line " + start[1] + (b", in " + heading if heading else b"")
 
 
-def _is_private(file: File) -> bool:
-    return kind_of(file.path).syntax not in _PUBLIC_KEYS and is_secret(file.path, file.content)
+def _is_private(path: bytes, content: bytes) -> bool:
+    return kind_of(path).syntax not in _PUBLIC_KEYS and is_secret(path, content)
 
 
-def _summary(change: MergeChange) -> str:
-    before = change.before
-    after = change.after
-    name = printable(change.file.path)
-    if before is None or after is None:
-        return f"{name}: {'new' if after else Reason.REMOVAL.value}"
-    if before.path != after.path:
-        also = "" if before.content == after.content else ", and changed"
-        return f"{printable(before.path)}: moved to {name}{also}"
-    labels = [printable(label) for label in change.labels[:SHOWN_MAX]]
-    if len(change.labels) > SHOWN_MAX:
-        labels.append(f"{len(change.labels) - SHOWN_MAX} more")
-    return f"{name}: changed ({join_words(labels)})" if labels else f"{name}: changed"
+def _summary(change: Change, parts: Sequence[str]) -> str:
+    name = printable(change.path)
+    if change.after is DIRECTORY:
+        return f"{name}/: new directory"
+    if change.before is None:
+        return f"{name}: new"
+    if change.after is None:
+        return f"{name}: removed on this node"
+    if change.source:
+        also = "" if change.before == change.after else ", and changed"
+        return f"{printable(change.source)}: moved to {name}{also}"
+    return f"{name}: changed ({'; '.join(parts)})" if parts else f"{name}: changed"
 
 
-def _conflict_lines(conflicts: Iterable[Conflict], shown_max: int | None) -> Iterator[str]:
+def _conflict_lines(conflicts: Sequence[Conflict], shown_max: int | None) -> Iterator[str]:
     """Yield the report's lines for each conflict: its reason, then a diff of this node's changes.
 
-    Each diff is cut off after ``shown_max`` lines; None means no limit.
+    Each diff is cut off after ``shown_max`` lines. With a limit, many conflicts that have the same
+    reason are only listed; ``left.txt`` has their diffs.
     """
+    groups = defaultdict(list)
     for conflict in conflicts:
-        versions = conflict.versions
-        kind, thing = conflict.thing or ("", b"")
-        name = printable(b", ".join(filter(None, (versions.path, conflict.label))))
-        if conflict.reason is Reason.NUMBER and versions.kept is not None:
-            name = f"guest {versions.kept.key!r}"
-        subject = conflict.objection or f"{kind} {printable(thing)}"
-        yield f"{name}: {conflict.reason.value.format(subject)}"
-        lines = _diff(conflict) if shown_max != 0 else []
-        yield from (f"    {printable(line.expandtabs(1))}" for line in lines[:shown_max])
-        if shown_max is not None and len(lines) > shown_max:
-            yield f"    ... and {plural(len(lines) - shown_max, 'more line')}"
+        decision = decision_of(conflict)
+        groups[decision.reason, decision.details].append((decision, conflict))
+    for group in groups.values():
+        reason = wording.sentence_of(group[0][0])
+        if shown_max is not None and len(group) > SEPARATE_MAX:
+            yield f"{reason}, for each of these:"
+            yield from (f"    {_name(decision)}" for decision, _ in group)
+            continue
+        for decision, conflict in group:
+            yield f"{_name(decision)}: {reason}"
+            lines = _diff(conflict) if shown_max != 0 else []
+            yield from (f"    {printable(line.expandtabs(1))}" for line in lines[:shown_max])
+            if shown_max is not None and len(lines) > shown_max:
+                yield f"    ... and {plural(len(lines) - shown_max, 'more line')}"
+
+
+def _name(decision: Decision) -> str:
+    subject = decision.subject
+    if isinstance(subject, Entry):
+        return f"{printable(subject.path)}, {printable(subject.name)}"
+    return wording.name_of(subject)
 
 
 def _diff(conflict: Conflict) -> list[bytes]:
     base, kept = conflict.versions.base, conflict.versions.kept
     moves = [b"moved to " + kept.path] if base and kept and base.path != kept.path else []
     paths = [file.path for file in (base, kept) if file is not None]
-    is_hidden = any(_is_private(File(path, text)) for path in paths for text in conflict.texts)
+    is_hidden = any(_is_private(path, text) for path in paths for text in conflict.texts)
     if kept is None or is_hidden or not all(map(is_text, conflict.texts)):
         return moves
     return moves + changed_lines(*conflict.texts)

@@ -10,5 +10,6 @@ either. A plan consists of changes and of ``decisions``, which ``wording`` turns
   facts.
 - ``restoring`` replaces a host's database. ``replacing`` decides what stays of the old one.
 - ``moving`` is for a renamed or dead node, and ``reverting`` for a restore point.
-- ``undo`` plans from the history, and ``impact`` judges an edit of corosync.conf.
+- ``undo`` plans from the history, and ``merging`` from a kept tree.
+- ``impact`` judges an edit of corosync.conf.
 """

@@ -14,6 +14,8 @@ from typing import Final
 
 from pmxcfs.advice import Recipe
 from pmxcfs.tools.plans.decisions import Reason
+from pmxcfs.tools.plans.sentences_merge import OF_MERGE
+from pmxcfs.tools.plans.sentences_undo import OF_UNDO
 
 _OF_ANY_PLAN: Final[dict[Enum, str]] = {
     Reason.GUEST_RETURNS: "guests that return to {node}: {vmids}",
@@ -345,7 +347,13 @@ _OF_MOVES: Final[dict[Enum, str]] = {
 }
 
 SENTENCES: Final[Mapping[Enum, str]] = (
-    _OF_ANY_PLAN | _OF_RESTORED_GUESTS | _OF_RESTORED_FILES | _OF_HOSTS | _OF_MOVES
+    _OF_ANY_PLAN
+    | _OF_RESTORED_GUESTS
+    | _OF_RESTORED_FILES
+    | _OF_HOSTS
+    | _OF_MOVES
+    | OF_UNDO
+    | OF_MERGE
 )
 
 KEPT_PARTS: Final[Mapping[Enum, str]] = {

@@ -1,9 +1,8 @@
 """``pmxcfs-ctl undo``: restores an earlier state of files and directories."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache, partial
-from hashlib import sha256
 from pathlib import Path
 from typing import Annotated
 
@@ -15,26 +14,29 @@ from pmxcfs.history.author_lookup import UNDO_NAME
 from pmxcfs.history.db_reader import Revision
 from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.process.files import mount_on
-from pmxcfs.tools.executor.dialogue import Dialogue, ask_yes_no
+from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.output import MountPoint, StateDir, notes, plural, printable
-from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.plan import Change, Plan
-from pmxcfs.tools.plans.undo.last_action import Ambiguity, actions_on, start_of_last_action
-from pmxcfs.tools.plans.undo.plan import Cause, Planner, Request, UndoStep
+from pmxcfs.tools.plans.decisions import Kind
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.undo.differences import Facts, Request, find_differences
+from pmxcfs.tools.plans.undo.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.plans.undo.plan import plan_undo, refusals_in
+from pmxcfs.tools.plans.undo.reasons import Ambiguity, UndoReason
 from pmxcfs.tools.plans.undo.timeline import (
     ABSENT,
-    DIRECTORY,
     BeforeRevision,
     SinceTime,
-    State,
     Target,
     Timeline,
     ToRevision,
 )
+from pmxcfs.tools.plans.wording import sentence_of
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.undo.commands import Commands
+from pmxcfs.tools.undo.plan_report import PlanReport
 from pmxcfs.tools.undo.report import Report
 from pmxcfs.tools.undo.revisions import (
     TIME_HELP,
@@ -45,29 +47,8 @@ from pmxcfs.tools.undo.revisions import (
     recorded_paths,
 )
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
+from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.paths import is_recorded
-
-
-@dataclass(frozen=True, slots=True)
-class _Plan:
-    """The steps of an undo, and whether they do all that was requested."""
-
-    request: Request
-    steps: Sequence[UndoStep]
-    is_complete: bool
-
-    @property
-    def doable(self) -> list[UndoStep]:
-        return [step for step in self.steps if not step.refusal]
-
-    @property
-    def writes(self) -> Plan:
-        """The plan for the executor. Removals come last, and a directory after its files."""
-        others, removals = list[Change](), list[Change]()
-        for step in self.doable:
-            removes = step.goal.state is ABSENT or step.present is DIRECTORY
-            (removals if removes else others).append(step.change)
-        return Plan(others + removals[::-1], effects_of(others + removals))
 
 
 def undo(
@@ -109,15 +90,15 @@ def undo(
         typer.Option(
             "--force",
             help=(
-                "Restore a guest configuration even if the guest would switch to a different "
-                "disk volume, and remove one even if the guest runs or HA manages it; the file "
-                "itself must be given as a PATH. Also overwrite changes "
-                "that were not recorded in the history."
+                "Restore a file even if a guest would lose a disk, snapshot or saved state, or "
+                "refer to a deleted one, and remove a guest's configuration even if the guest may "
+                "be running. The file itself must be given as a PATH. Also overwrite changes that "
+                "were not recorded in the history."
             ),
         ),
     ] = False,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")
+        bool, typer.Option("--dry-run", help="Show the plan without changing anything.")
     ] = False,
     assume_yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
@@ -133,13 +114,13 @@ def undo(
     after another undo, nothing is changed: the last actions are listed, each with the command that
     rolls back to just before it.
 
-    The plan is shown for confirmation first. Each skipped path is listed with the reason, and with
-    the command that undoes it anyway. Disks and snapshots of guests are never restored.
+    The plan is shown for confirmation first. It leaves out changes that could harm a guest, and
+    lists each skipped path with the reason and, where possible, a command that undoes it anyway.
+    Only files are restored, never the disks or snapshots of guests. An undo needs quorum.
 
-    The exit status is 1 if you have to choose an action, if a path is skipped (except for new files
-    in a directory) or was last changed by an earlier action, if only the last of a series of
-    removals is undone, or if the history does not cover the requested time or revision. An undo
-    needs quorum.
+    The exit status is 1 if the undo is incomplete: you have to choose an action, a path was skipped
+    (except for new files in a directory), a path was last changed by an earlier action, only the
+    last of a series of removals was undone, or the history does not cover the requested time.
 
     \b
     Examples:
@@ -165,37 +146,49 @@ def undo(
         if to is not None and len(scopes) > 1:
             raise typer.BadParameter("the pattern matches several files", param_hint="--to")
         scopes = list(dict.fromkeys(scopes))
-        _check_recorded(timeline, scopes, target, mount, revisions)
-        activity = GuestActivity(lambda path: _read_state(mount, path)[1])
-        planner = Planner(timeline, cache(partial(_read_state, mount)), activity.objection)
-        report = Report(planner, state_dir, mountpoint)
+        facts = Facts(timeline, _read_files(mount), GuestActivity(mount.text).objection)
+        _check_recorded(facts, scopes, target, revisions)
+        commands = Commands(facts, state_dir, mountpoint)
+        report = Report(facts, commands)
         request = Request(target or BeforeRevision(0), scopes, is_exact, is_forced)
         if target is None:
             request = _last_action(timeline, request, report, is_current=is_current)
-        is_known = report.target(request, history.state("steady_ms") or 0)
-        is_known &= is_current or isinstance(target, ToRevision)
-        plan = _plan(planner, request, report, is_known=is_known, is_last_action=target is None)
+        is_covered = report.target(request, history.state("steady_ms") or 0)
+        is_known = is_covered and (is_current or isinstance(target, ToRevision))
+        plan = plan_undo(facts, request)
+        PlanReport(facts, request, commands).show(plan)
+        is_action_undone = target is not None or _covers_last_action(plan, request, report)
+        is_complete = is_known and is_action_undone and not plan.failures
+        idle_guests = _idle_guests(plan, facts, request)
     if is_dry_run:
-        _report_dry_run(plan)
+        echo(f"dry run: {plural(len(plan.changes), 'change')} would be made")
+        if not is_complete:
+            raise CommandError("the undo would not be complete, for the reasons shown above")
         return
-    if plan.doable and not assume_yes:
-        _ask(plan, report, mountpoint)
+    if plan.changes and not assume_yes:
+        _ask(plan, commands.undo(request, assume_yes=True), mountpoint)
     # The history before the target cannot change, and the executor compares each file.
-    plan_again = None if assume_yes else partial(_refuse_started_guests, plan, mount)
-    failures = execute(plan.writes, Job(UNDO_NAME, plan_again, goes_on=_goes_on), mount)
+    plan_again = None if assume_yes else partial(_refuse_started_guests, plan, idle_guests, mount)
+    failures = execute(plan, Job(UNDO_NAME, plan_again, goes_on=_goes_on), mount)
     for change, reason in failures.items():
         notes.print(f"left {printable(change.path)} as it is: {reason}")
-    _report_result(plan, len(failures), report)
+    if failures:
+        echo(f"To try again: {commands.undo(request)}")
+    if failures or not is_complete:
+        made = plural(len(plan.changes) - len(failures), "change")
+        raise CommandError(f"the undo is not complete ({made} made), for the reasons shown above")
+    _report_success(plan, request, commands)
 
 
-def _read_state(mount: Mount, path: bytes) -> tuple[State, bytes]:
+def _read_files(mount: Mount) -> Snapshot:
+    """Read the whole tree, since the result check compares each guest with all others."""
     try:
-        content = mount.read(path)
+        files, directories = mount.snapshot()
+        if mount.read(LOCK_DIRECTORY) is DIRECTORY:  # the history records it, though not its locks
+            directories |= {LOCK_DIRECTORY}
     except OSError as error:
-        raise CommandError(f"cannot read {printable(path)}: {error.strerror}") from error
-    if isinstance(content, bytes):
-        return sha256(content).digest(), content
-    return ABSENT if content is None else DIRECTORY, b""
+        raise CommandError(f"cannot read {mount.root}: {error.strerror}") from error
+    return Snapshot(files, directories)
 
 
 def _goes_on(change: Change, _failed: Collection[Change]) -> bool:
@@ -203,68 +196,51 @@ def _goes_on(change: Change, _failed: Collection[Change]) -> bool:
     return change.after is not None or not isinstance(change.before, bytes)
 
 
-def _plan(
-    planner: Planner, request: Request, report: Report, *, is_known: bool, is_last_action: bool
-) -> _Plan:
-    """Plan the steps, and print them. ``is_known`` says whether the history covers the target."""
-    steps = planner.plan(request)
-    is_complete = is_known and not any(_makes_incomplete(step, request.paths) for step in steps)
-    plan = _Plan(request, steps, is_complete)
-    Dialogue().show(plan.writes)
-    report.plan(steps, request)
-    if not is_last_action:
-        return plan
-    if plan.doable:
-        return replace(plan, is_complete=False) if report.earlier_actions(request) else plan
+def _covers_last_action(plan: Plan, request: Request, report: Report) -> bool:
+    """Whether a plain ``undo PATH`` does all that the operator means. If not, print the rest."""
+    if plan.changes:
+        return not report.earlier_actions(request)
     report.choices(request)  # the operator probably means an earlier action
-    if not steps:
+    if not refusals_in(plan):
         raise _ambiguity_error(Ambiguity.NO_EFFECT)
-    return replace(plan, is_complete=False)
+    return False
 
 
-def _ask(plan: _Plan, report: Report, mountpoint: Path) -> None:
+def _ask(plan: Plan, command: str, mountpoint: Path) -> None:
     """Abort unless the operator confirms the plan."""
-    if not ask_yes_no(f"{plural(len(plan.doable), 'change')} in {mountpoint}: continue?"):
-        echo(f"\nTo run this without confirmation: {report.command(plan.request, assume_yes=True)}")
+    if not ask_yes_no(f"{plural(len(plan.changes), 'change')} in {mountpoint}: continue?"):
+        echo(f"\nTo run this without confirmation: {command}")
         raise CommandError("nothing was changed")
 
 
-def _refuse_started_guests(plan: _Plan, mount: Mount) -> Plan:
-    """Fail if a guest that would lose its configuration has come into use since the plan."""
-    activity = GuestActivity(lambda path: _read_state(mount, path)[1])
-    for step in plan.doable:
-        is_at_risk = step.displaces_guest and not step.objection
-        if is_at_risk and (objection := activity.objection(step.goal.path)):
+def _idle_guests(plan: Plan, facts: Facts, request: Request) -> list[bytes]:
+    """Return the guests that lose their configuration, and that the plan found not to be in use."""
+    differences = find_differences(facts, request)
+    forced = {each.subject for each in plan.decisions if each.reason is UndoReason.GUEST_IN_USE}
+    paths = (change.path for change in plan.changes if change.path not in forced)
+    return [path for path in paths if differences[path].displaced_guest]
+
+
+def _refuse_started_guests(plan: Plan, idle_guests: Sequence[bytes], mount: Mount) -> Plan:
+    """Fail if one of these guests has come into use while the operator read the plan."""
+    activity = GuestActivity(mount.text)
+    for path in idle_guests:
+        if objection := activity.objection(path):
             raise CommandError(f"nothing was changed, because now {objection}")
-    return plan.writes
+    return plan
 
 
-def _report_dry_run(plan: _Plan) -> None:
-    echo(f"dry run: {plural(len(plan.doable), 'change')} would be made")
-    if not plan.is_complete:
-        raise CommandError("the undo would not be complete, for the reasons shown above")
-
-
-def _report_result(plan: _Plan, failures: int, report: Report) -> None:
-    """Print what was changed; raise CommandError if that is less than was requested."""
-    doable = plan.doable
-    scopes = list(plan.request.paths)
-    if failures:
-        echo(f"To try again: {report.command(plan.request)}")
-    if failures or not plan.is_complete:
-        made = plural(len(doable) - failures, "change")
-        raise CommandError(f"the undo is not complete ({made} made), for the reasons shown above")
-    if [step.goal.path if step.verb != "remove" else None for step in doable] == scopes:
-        verb = "are" if len(scopes) > 1 else "is"
-        echo(f"{' '.join(map(report.full_path, scopes))} {verb} restored")
-    elif doable:
-        echo(f"{plural(len(doable), 'change')} made")
+def _report_success(plan: Plan, request: Request, commands: Commands) -> None:
+    restored = [change.path for change in plan.changes if change.after is not None]
+    if restored == list(request.paths) and len(restored) == len(plan.changes):
+        verb = "are" if len(restored) > 1 else "is"
+        echo(f"{' '.join(map(commands.full_path, restored))} {verb} restored")
+    elif plan.changes:
+        echo(f"{plural(len(plan.changes), 'change')} made")
+    elif refusals_in(plan):
+        echo("nothing was changed")
     else:
-        echo(
-            "nothing was changed"
-            if plan.steps
-            else "nothing to undo: the files are already in the requested state"
-        )
+        echo("nothing to undo: the files are already in the requested state")
 
 
 def _given_target(
@@ -285,21 +261,13 @@ def _given_target(
 
 
 def _check_recorded(
-    timeline: Timeline,
-    scopes: Sequence[bytes],
-    target: Target | None,
-    mount: Mount,
-    revisions: Sequence[Revision],
+    facts: Facts, scopes: Sequence[bytes], target: Target | None, revisions: Sequence[Revision]
 ) -> None:
     """Raise CommandError if the history does not know a requested path or revision number.
 
-    Args:
-        timeline: the recorded changes, indexed by path.
-        scopes: the paths to undo. Each of them is checked.
-        target: the time or revision to roll back to; None to undo the latest changes.
-        mount: the mounted /etc/pve.
-        revisions: all records of the history, in which a ``--before`` number is looked up.
+    ``target`` is None if the last action is to be undone.
     """
+    timeline = facts.timeline
     has_target = isinstance(target, SinceTime | BeforeRevision) or bool(
         actions_on(timeline, scopes)
     )
@@ -307,11 +275,11 @@ def _check_recorded(
         if has_target and timeline.below([scope]):
             continue
         # Given a point to roll back to, an existing path without records is simply unchanged.
-        if not (has_target and is_recorded(scope) and _read_state(mount, scope)[0] is not ABSENT):
+        if not (has_target and is_recorded(scope) and facts.state_at(scope) is not ABSENT):
+            hint = "; another node's history may go back further" if facts.has_other_nodes else ""
             raise CommandError(
                 f"no changes to {printable(scope) or '/'} have been recorded since this node's "
-                f"history began at {format_time_with_zone(timeline.begins_ms)}; another node's "
-                "history may go back further"
+                f"history began at {format_time_with_zone(timeline.begins_ms)}{hint}"
             )
     if isinstance(target, ToRevision):
         change_of(timeline, scopes[0], target.number)
@@ -350,19 +318,5 @@ def _last_action(
 
 
 def _ambiguity_error(reason: Ambiguity) -> CommandError:
-    return CommandError(
-        f"nothing was changed, because {reason.value}: run one of the commands listed above"
-    )
-
-
-def _makes_incomplete(step: UndoStep, scopes: Sequence[bytes]) -> bool:
-    """Whether this step is skipped, and the undo must therefore exit with status 1.
-
-    ``scopes`` are the paths given on the command line.
-    """
-    # It is no failure to skip an editor's swap file. Nor is it one to keep a path that was created
-    # after the rollback point, unless it is a file that the user has named explicitly.
-    if step.refusal is None or step.refusal.cause is Cause.SWAP_FILE:
-        return False
-    is_named_file = step.goal.path in scopes and step.present is not DIRECTORY
-    return step.refusal.cause is not Cause.NEW or is_named_file
+    why = sentence_of(Kind.IMPOSSIBLE.of(None, reason))
+    return CommandError(f"nothing was changed, because {why}: run one of the commands listed above")

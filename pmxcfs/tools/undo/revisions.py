@@ -116,7 +116,7 @@ def history(
     hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
     rows = [row for row in rows if as_json or row.number not in hidden][-count:]
     if any(scopes) and not any(row.path for row in rows):
-        reason = "" if is_recorded(scopes[0]) else " Locks and HA status files never are."
+        reason = "" if is_recorded(scopes[0]) else " Locks and HA status files are never recorded."
         notes.print(
             f"No matching changes are recorded on this node for {printable(scopes[0])}.{reason}"
         )
@@ -214,7 +214,7 @@ def diff(
             before = _before_last_change(timeline, inner)
         else:
             before = change_of(timeline, inner, old).after
-        print_change(inner, *(_public_content(found, inner, state) for state in (before, after)))
+        _print_change(inner, *(_public_content(found, inner, state) for state in (before, after)))
 
 
 def parse_since(text: str) -> int:
@@ -239,7 +239,9 @@ def _refuse_vmid(vmid: str, mountpoint: Path, found: History) -> None:
     paths = {name for row in found.revisions() for name in (row.path, row.target) if name}
     if files := find_typed(vmid, paths, mountpoint):
         names = join_words([printable(each) for each in files], "or")
-        raise CommandError(f"{vmid} is a VMID. Name the guest's file instead: {names}")
+        raise CommandError(
+            f"{vmid} is a VMID. Specify the guest's configuration file instead: {names}"
+        )
 
 
 def _recorded_file(path: str, mountpoint: Path, found: History) -> bytes:
@@ -305,7 +307,7 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
     )
 
 
-def print_change(path: bytes, old: bytes, new: bytes) -> None:
+def _print_change(path: bytes, old: bytes, new: bytes) -> None:
     """Print the difference between two versions of a file's content."""
     name = printable(path)
     print_diff(unified_diff(old, new, (f"{name} (before)", f"{name} (after)")), is_patch=True)
@@ -328,6 +330,25 @@ def format_author(person: str | None, program: str | None) -> str:
     """Format the user and the program that made a change, omitting unknown parts."""
     words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
     return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
+
+
+def by_author(revision: Revision) -> str:
+    """Return the node and the author of a change, as in "by node1 ann (vim)"."""
+    who = format_author(revision.author.person, revision.author.program)
+    words = " ".join(filter(None, (printable((revision.node or "").encode()), who)))
+    return f"by {words}" if words else ""
+
+
+def other_node(revision: Revision) -> str:
+    """Name the node whose history may contain a change that this node has missed."""
+    node = revision.node
+    return "another node" if node is None or node == host_name() else printable(node.encode())
+
+
+def gap_period(gap: Revision) -> str:
+    """Return the period in which a change that was found after a gap may have been made."""
+    since = f"from {format_time(gap.since_ms / 1000)} " if gap.since_ms else ""
+    return f"{since}until {format_time(gap.time_ms / 1000)}"
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:
@@ -369,7 +390,7 @@ def _public_content(found: History, path: bytes, state: State) -> bytes:
     if content is None and isinstance(state, bytes):
         content = found.content(state)
     if content is None:
-        raise CommandError(f"{NOT_KEPT}. Another node's history may have it")
+        raise CommandError(f"{NOT_KEPT}. In a cluster, another node's history may contain it")
     if is_secret(path, content):
         raise CommandError(
             f"{printable(path)} is private, so its content is never printed; to restore it, use "

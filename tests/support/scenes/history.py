@@ -5,7 +5,6 @@ import shlex
 import threading
 import time
 from contextlib import ExitStack, closing, contextmanager
-from hashlib import sha256
 from unittest.mock import patch
 
 import typer
@@ -19,9 +18,12 @@ from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
 from pmxcfs.replication.events import Commit
 from pmxcfs.tools.plans import plan as executor
-from pmxcfs.tools.plans.undo.last_action import Ambiguity, actions_on, start_of_last_action
-from pmxcfs.tools.plans.undo.plan import Planner, Request
-from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, SinceTime, Timeline
+from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.undo.differences import Facts, Request
+from pmxcfs.tools.plans.undo.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.plans.undo.plan import plan_undo, refusals_in
+from pmxcfs.tools.plans.undo.reasons import Ambiguity
+from pmxcfs.tools.plans.undo.timeline import SinceTime, Timeline
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
@@ -133,11 +135,10 @@ class Node:
         with self._open_history(None) as (history, _):
             return history.revisions(path)
 
-    def read_state(self, path):
-        entry = self.memdb.tree.find(path)
-        if entry is None or entry.is_directory:
-            return ABSENT if entry is None else DIRECTORY, b""
-        return sha256(entry.data).digest(), entry.data
+    def snapshot(self):
+        tree = self.files()
+        files = {path: text for path, text in tree.items() if text is not None}
+        return executor.Snapshot(files, frozenset(tree.keys() - files.keys()))
 
     def files(self):
         """Return the content of each path; None for a directory."""
@@ -156,7 +157,7 @@ class Node:
             raise result.exception
         return result.exit_code, result.output
 
-    def steps(self, *scopes, since=None, is_exact=False):
+    def plan(self, *scopes, since=None, is_exact=False, is_forced=False):
         """Return the plan of an undo, or the reason why the last action is ambiguous."""
         with self._open_history(None) as (history, _):
             timeline = Timeline(history.revisions(), history.content)
@@ -167,16 +168,19 @@ class Node:
                 if isinstance(start, Ambiguity):
                     return start
                 target = timeline.just_before(start, scopes)
-            return Planner(timeline, self.read_state).plan(Request(target, scopes, is_exact))
+            request = Request(target, scopes, is_exact, is_forced)
+            return plan_undo(Facts(timeline, self.snapshot()), request)
 
     def undone(self, *scopes, **options):
         """Return what an undo would write to each path, its other operation, or why it refuses."""
-        steps = self.steps(*scopes, **options)
-        if isinstance(steps, Ambiguity):
-            return steps
-        return {
-            step.goal.path: step.refusal.reason if step.refusal else step.content or step.verb
-            for step in steps
+        plan = self.plan(*scopes, **options)
+        if isinstance(plan, Ambiguity):
+            return plan
+        verbs = {None: "remove", executor.DIRECTORY: "restore"}
+        written = {change.path: verbs.get(change.after, change.after) for change in plan.changes}
+        return written | {
+            path: "; ".join(map(wording.sentence_of, reasons))
+            for path, reasons in refusals_in(plan).items()
         }
 
     @contextmanager
@@ -197,6 +201,9 @@ class _Mount(Mount):
     def read(self, path):
         entry = self._node.memdb.tree.find(path)
         return entry and (executor.DIRECTORY if entry.is_directory else entry.data)
+
+    def snapshot(self):
+        return self._node.snapshot()
 
     def write(self, change):
         node, (path, before, after, *_) = self._node, change

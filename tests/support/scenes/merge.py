@@ -1,6 +1,12 @@
 """A merge base, the edits of two sides, and the plan that merges them."""
 
-from pmxcfs.merge.plan import Removals, plan_merge
+from typing import NamedTuple
+
+from pmxcfs.merge.files import ThreeTrees
+from pmxcfs.merge.plan import Removals
+from pmxcfs.tools.plans.decisions import Kind
+from pmxcfs.tools.plans.merging import plan_merge
+from pmxcfs.tools.plans.plan import DIRECTORY
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
@@ -71,11 +77,35 @@ def edited(memdb, *edits):
     return side
 
 
+class Outcome(NamedTuple):
+    """A merge's plan, sorted into the parts that tests ask about."""
+
+    changes: tuple
+    directories: tuple
+    emptied: tuple
+    conflicts: tuple
+    skipped: tuple
+    has_base: bool
+
+
+def merge_trees(bases, kept, current, removals=Removals.LEAVE):
+    trees = ThreeTrees(bases, kept, current)
+    plan, conflicts = plan_merge(trees, removals)
+    return Outcome(
+        tuple(each for each in plan.changes if DIRECTORY not in (each.before, each.after)),
+        tuple(each.path for each in plan.changes if each.after is DIRECTORY),
+        tuple(each.path for each in plan.changes if each.before is DIRECTORY),
+        tuple(conflicts),
+        tuple(each.subject for each in plan.of_kind(Kind.KEPT)),
+        trees.has_base,
+    )
+
+
 def merged(there, here, before=(), removals=Removals.LEAVE):
     """Return the plan after both sides of a partition have made their edits."""
     common = edited(base(), *before)
     current = edited(common, write("priv/lock/of-the-cluster", ""), *here)
-    return plan_merge([common.tree], edited(common, *there).tree, current.tree, removals)
+    return merge_trees([common.tree], edited(common, *there).tree, current.tree, removals)
 
 
 def is_empty(plan):
@@ -86,7 +116,7 @@ def changes(plan):
     """Return the resulting content by path, for a plan without conflicts."""
     assert plan.conflicts == ()
     return {
-        change.file.path.decode(): change.after.content.decode()
+        change.path.decode(): change.after.decode()
         for change in plan.changes
         if change.after is not None
     }
@@ -98,6 +128,6 @@ def reasons(plan):
 
 def merged_file(path, before, there, here):
     plan = merged([write(path, there)], [write(path, here)], [write(path, before)])
-    return [change.after.content.decode() for change in plan.changes], [
+    return [change.after.decode() for change in plan.changes], [
         conflict.label.decode() for conflict in plan.conflicts
     ]

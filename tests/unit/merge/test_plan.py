@@ -2,8 +2,8 @@
 
 import pytest
 
-from pmxcfs.merge.files import File
-from pmxcfs.merge.plan import MergeChange, Reason, Removals, plan_merge
+from pmxcfs.merge.plan import Reason, Removals
+from pmxcfs.tools.plans.plan import Change
 from tests.support.scenes.merge import (
     GUESTS,
     base,
@@ -11,6 +11,7 @@ from tests.support.scenes.merge import (
     copied,
     edited,
     is_empty,
+    merge_trees,
     merged,
     merged_file,
     move,
@@ -101,9 +102,9 @@ def test_guest_conflict_extends_to_files_that_refer_to_it(there, here, reason):
 
 def test_guest_with_changed_vmid_is_renamed_and_never_duplicated():
     other = f"{GUESTS}/200.conf"
-    before, after = (File(path.encode(), guest().encode()) for path in (VM, other))
+    text = guest().encode()
     assert merged([move(VM, other)], [], [write(VM, guest())]).changes == (
-        MergeChange(before, after),
+        Change(other.encode(), text, text, source=VM.encode()),
     )
     assert merged([move(VM, other)], [write(VM, guest(1))], [write(VM, guest())]).changes == ()
     assert merged([move(VM, other)], [remove(VM)]).changes == ()
@@ -161,7 +162,10 @@ ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n
             write("sdn/vnets.cfg", "vnet: b\n\ttag 2\n"),
         ),
         (write("replication.cfg", "local: 100-0\n\ttarget two\n"), move(VM, MOVED)),
-        (write(f"{GUESTS}/7.conf", "scsi0: a:100/base-100-disk-0/7/vm-7-disk-0\n"), remove(VM)),
+        (
+            write(f"{GUESTS}/7.conf", "scsi0: a:101/base-101-disk-0/7/vm-7-disk-0\n"),
+            remove(f"{GUESTS}/101.conf"),
+        ),
         (write("vzdump.cron", "0 2 * * * root vzdump --storage local\n"), write("storage.cfg", "")),
         (write(VM, guest(more="hookscript: local:snippets/h.pl\n")), write("storage.cfg", "")),
         (write(VM, guest(more="vmstatestorage: local\n")), write("storage.cfg", "")),
@@ -290,7 +294,7 @@ def test_ha_state_locks_and_temporary_files_are_never_merged():
     )
     plan = merged([write(path, "new") for path in paths], [])
     assert (plan.changes, reasons(plan)) == ((), {"corosync.conf": Reason.NEVER})
-    assert set(map(bytes.decode, plan.ignored)) == set(paths[1:]) - {"priv/lock/file"}
+    assert set(map(bytes.decode, plan.skipped)) == set(paths[1:]) - {"priv/lock/file"}
 
 
 def test_a_key_and_its_certificate_are_taken_together_or_not_at_all():
@@ -308,22 +312,22 @@ def test_empty_directories_are_merged():
 
 def test_diverged_tree_is_not_a_merge_base():
     other, later = (edited(base(), write(name, "1")) for name in ("other", "later"))
-    plan = plan_merge([other.tree], edited(other, write("new", "1")).tree, later.tree)
+    plan = merge_trees([other.tree], edited(other, write("new", "1")).tree, later.tree)
     assert (plan.has_base, plan.changes) == (False, ())
 
 
 def test_last_change_is_merged_if_the_cluster_provably_never_received_it():
     certain = base()
     last = edited(certain, write("datacenter.cfg", "last"), write("last", "1"))
-    plan = plan_merge([last.tree, certain.tree], last.tree, certain.tree)
-    assert [change.file.path for change in plan.changes] == [b"datacenter.cfg"]
+    plan = merge_trees([last.tree, certain.tree], last.tree, certain.tree)
+    assert [change.path for change in plan.changes] == [b"datacenter.cfg"]
     assert reasons(plan) == {"last": Reason.UNKNOWN_BASE}, "it may have got it, and removed it"
 
 
 def test_outdated_merge_base_does_not_resurrect_a_destroyed_guest():
     stale, new = base(), f"{GUESTS}/300.conf"
     true = edited(stale, write(new, "name: x"), write("shared", "1"))
-    plan = plan_merge([stale.tree], true.tree, edited(true, remove(new)).tree)
+    plan = merge_trees([stale.tree], true.tree, edited(true, remove(new)).tree)
     assert (plan.changes, reasons(plan)) == ((), {new: Reason.UNKNOWN_BASE})
 
 
@@ -345,7 +349,7 @@ def test_used_ids_are_united_and_the_cluster_id_is_ignored():
     ids = "virtual-guest/used-guest-ids"
     sides = ([write(ids, text), write("cluster-id", text)] for text in ("100-102\n", "103\n200\n"))
     plan = merged(*sides)
-    assert (changes(plan), plan.conflicts, plan.ignored) == ({ids: "100-103\n200\n"}, (), ())
+    assert (changes(plan), plan.conflicts, plan.skipped) == ({ids: "100-103\n200\n"}, (), ())
 
 
 def test_an_unknown_private_file_is_added_but_not_replaced():
@@ -354,6 +358,44 @@ def test_an_unknown_private_file_is_added_but_not_replaced():
     kept = copied(common)
     for path in ("priv/vendor", "priv/added"):
         write(path, "new")(kept)
-    plan = plan_merge([common.tree], kept.tree, common.tree)
-    assert [each.file.path for each in plan.changes] == [b"priv/added"]
+    plan = merge_trees([common.tree], kept.tree, common.tree)
+    assert [each.path for each in plan.changes] == [b"priv/added"]
     assert reasons(plan) == {"priv/vendor": Reason.UNKNOWN_SECRET}
+
+
+COPY = f"{GUESTS}/1100.conf"
+POOL = "zfspool: {}\n\tpool tank\n\n"
+
+
+@pytest.mark.parametrize(
+    ("there", "here"),
+    [
+        (write(COPY, guest()), write(f"{GUESTS}/2100.conf", guest())),
+        (write("storage.cfg", POOL.format("one")), write("storage.cfg", POOL.format("two"))),
+    ],
+    ids=["one UUID", "one pool"],
+)
+def test_changes_whose_combination_is_harmful_are_conflicts(there, here):
+    plan = merged([there, write("notes", "x")], [here], [write("storage.cfg", "")], Removals.TOO)
+    assert [change.path for change in plan.changes] == [b"notes"]
+    assert list(reasons(plan).values()) == [Reason.UNSAFE_RESULT]
+
+
+def test_only_the_ha_resource_without_a_guest_is_left_out():
+    plan = merged([write("ha/resources.cfg", "vm: 100\n\nvm: 7\n")], [])
+    assert [change.after.strip() for change in plan.changes] == [b"vm: 100"]
+    assert reasons(plan) == {"ha/resources.cfg": Reason.UNSAFE_RESULT}
+
+
+@pytest.mark.parametrize("removals", Removals)
+def test_a_guest_that_was_renumbered_by_a_copy_waits_for_the_removal_of_its_old_file(removals):
+    plan = merged([write(COPY, guest()), remove(VM)], [], [write(VM, guest())], removals)
+    if removals is Removals.LEAVE:
+        assert (plan.changes, [each.is_removal for each in plan.conflicts]) == ((), [True, True])
+    else:
+        assert ({each.path.decode() for each in plan.changes}, plan.conflicts) == ({VM, COPY}, ())
+
+
+def test_a_disk_that_the_losing_side_has_deleted_is_not_lost():
+    plan = merged([write(VM, guest())], [], [write(VM, guest(more="scsi0: local:vm-100-disk-0\n"))])
+    assert changes(plan) == {VM: guest()}

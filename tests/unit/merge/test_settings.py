@@ -121,7 +121,7 @@ def rotation(old, new):
 def test_ticket_key_rotated_on_both_sides_keeps_the_cluster_key_without_conflict():
     plan = merged(rotation("1", "2"), rotation("1", "3"), rotation("0", "1"))
     assert is_empty(plan)
-    assert plan.superseded == (b"authkey.pub", b"priv/authkey.key")
+    assert plan.skipped == (b"authkey.pub", b"priv/authkey.key")
     assert len(changes(merged(rotation("1", "2"), [], rotation("0", "1")))) == 3
 
 

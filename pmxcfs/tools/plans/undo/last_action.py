@@ -8,11 +8,11 @@ Source: docs/protocol/history.md, "The last action".
 """
 
 from collections.abc import Collection, Iterable, Sequence
-from enum import Enum
 from itertools import takewhile
 from typing import NamedTuple
 
 from pmxcfs.history.db_reader import Revision
+from pmxcfs.tools.plans.undo.reasons import Ambiguity
 from pmxcfs.tools.plans.undo.timeline import (
     ABSENT,
     DIRECTORY,
@@ -27,22 +27,6 @@ from pmxcfs.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 
 SERIES_PAUSE_MS = 600_000
 """Removals that are further apart than this are unrelated."""
-
-
-class Ambiguity(Enum):
-    """The reasons why ``undo PATH`` cannot tell what to revert, as shown to the operator."""
-
-    NOT_RECORDED = "the last action is unknown"
-    IN_GAP = "the last changes were made while this node was not recording its history"
-    AFTER_GAP = "the last action may have begun while this node was not recording its history"
-    IS_UNDO = "the last action was itself an undo"
-    OVERLAPS = "another command made changes while the last action was in progress"
-    RESUMED = (
-        "the last action wrote to a file again after a pause, so it is unclear when the action "
-        "began"
-    )
-    NO_EFFECT = "the last action had no net effect on the content of the given paths"
-    CREATED_AND_CHANGED = "the last action created a file and then changed or removed it"
 
 
 class Action(NamedTuple):

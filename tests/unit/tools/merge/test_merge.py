@@ -379,3 +379,20 @@ def test_addresses_in_a_diff_do_not_become_emoji(scene):
     line = "net0: virtio=BC:24:11:AB:7F:01,ip6=fd00:100::1"
     scene.split([write(GUEST, f"{line}\n")], [write("notes", "x")])
     assert line in scene.merge("--dry-run")[1]
+
+
+def test_a_harmful_result_is_explained_and_no_command_is_offered_that_causes_it(scene):
+    twin = "smbios1: uuid=1\n"
+    scene.split([write(GUEST, twin)], [write("nodes/two/qemu-server/106.conf", twin)])
+    status, output = scene.merge("--yes", "--force")
+    assert (status, (scene.mount / GUEST).exists()) == (1, False)
+    assert "guest 105 would have the same UUID 1 as guest 106" in output
+    assert "cp -i" not in output
+
+
+def test_many_conflicts_with_one_reason_state_it_once(scene):
+    paths = [f"nodes/one/qemu-server/{vmid}.conf" for vmid in range(200, 230)]
+    scene.split(*([write(path, f"name: {name}\n") for path in paths] for name in "ab"))
+    output = scene.merge("--dry-run")[1]
+    assert output.count("each side has given this VMID") == 1
+    assert "guest 229" in output

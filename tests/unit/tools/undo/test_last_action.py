@@ -5,7 +5,7 @@ import re
 import pytest
 
 from pmxcfs.history.author_lookup import Author
-from pmxcfs.tools.plans.undo.last_action import Ambiguity
+from pmxcfs.tools.plans.undo.reasons import Ambiguity
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from tests.support.scenes.history import ANN, BOB, printed_commands
 

@@ -195,9 +195,12 @@ class Model:
         self.require(status == 1 or not left & set(wanted), "the status is 0")
 
     def judge_override(self, wanted, said):
-        refusals = re.findall(r"^leave +(\S+?)/?: .*\n((?:warning.*\n)*.*)", said, re.MULTILINE)
+        # Many paths that are left for the same reason share the way out that follows them.
+        pattern = r"^leave +(\S+?)/?: .*\n(?=(?:.*: for the same reason.*\n)*((?:warning.*\n)*.*))"
+        refusals = re.findall(pattern, said, re.MULTILINE)
         for _, way_out in refusals:
-            self.require(re.search(": (pmxcfs-ctl|mkdir|pct) ", way_out), "no way out is printed")
+            has_way_out = re.search(": (pmxcfs-ctl|mkdir|pct) |add --force", way_out)
+            self.require(has_way_out, "no way out is printed")
         if offers := [(p.encode(), c) for p, text in refusals for c in undo_commands(text)]:
             path, command = self.chance.choice(offers)
             self.tally["overrides"] += 1

@@ -1,5 +1,7 @@
 """What an undo refuses, and that the printed command overrides each refusal."""
 
+import re
+
 import pytest
 
 from pmxcfs.history.author_lookup import Author
@@ -100,10 +102,10 @@ def changed_unrecorded(node, path):
         (HERE, moved_and_removed, "on another node"),
         (HERE, created_again, "another guest"),
         (HERE, OLD + b"lock: migrate\n", "locked by a task"),
-        (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "scsi1 (ceph:vm-100-disk-1) will be removed"),
-        (HERE, OLD + SNAPSHOT, "snapshot monday will be removed"),
-        (HERE, OLD.replace(b"1G", b"2G"), "actual size stays 2G"),
-        (HERE, b"memory: 1\n", "scsi0 (local:vm-100-disk-0) is not in the latest configuration"),
+        (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "name them: guest 100 (ceph:vm-100-disk-1)"),
+        (HERE, OLD + SNAPSHOT, "name them: guest 100 (snapshot monday)"),
+        (HERE, OLD.replace(b"1G", b"2G"), "scsi0 stays 2G"),
+        (HERE, b"memory: 1\n", "were deleted: guest 100 (local:vm-100-disk-0)"),
     ],
 )
 def test_a_refusal_prints_the_command_that_overrides_it(node, path, change, reason):
@@ -135,7 +137,7 @@ def test_switching_to_another_volume_after_proxmox_needs_force(node, author, res
     node.author = author
     node.save(HERE, OLD.replace(b"local", b"ceph") + rest)
     said = refused(node, moment, HERE.decode())
-    assert "use scsi0 (local:vm-100-disk-0) instead of scsi0 (ceph:vm-100-disk-0)" in said
+    assert "use scsi0=local:vm-100-disk-0 instead of scsi0=ceph:vm-100-disk-0" in said
     assert "--force" in printed_commands(said)[0]
     override(node, said)
     assert node.files()[HERE] == OLD
@@ -147,7 +149,7 @@ def test_an_edit_of_a_disk_line_is_undone_like_any_other(node):
     node.save(HERE, OLD.replace(b"local", b"typo"))
     status, said = node.run("undo --yes /etc/pve")
     assert (status, node.files()[HERE]) == (0, OLD)
-    assert "will use scsi0 (local:vm-100-disk-0) again" in said
+    assert re.search("will be used again.*scsi0=local:vm-100-disk-0", said)
 
 
 def test_undo_of_a_snapshot_rollback_warns_that_disks_stay_rolled_back(node):
@@ -155,19 +157,21 @@ def test_undo_of_a_snapshot_rollback_warns_that_disks_stay_rolled_back(node):
     moment = node.pause()
     by_a_task(node, b"lock: rollback\n" + OLD + SNAPSHOT, OLD + SNAPSHOT)
     said = override(node, refused(node, moment))
-    assert "scsi0 (local:vm-100-disk-0) stays rolled back" in said
+    assert re.search("stay rolled back.*scsi0=local:vm-100-disk-0", said)
 
 
-def test_destroyed_guest_is_restored_with_a_warning_for_each_disk_and_snapshot(node):
+def test_destroyed_guest_is_only_restored_by_force_with_a_warning_for_each_disk_and_snapshot(node):
     text = b"ide2: local:iso/a.iso,media=cdrom\nunused0: nfs:100/b.raw\n" + OLD + SNAPSHOT
     node.save(HERE, text)
     node.pause()
     by_a_task(node, b"lock: destroyed\n")
     node.do(Delete(HERE))
     status, said = node.run("undo --yes /etc/pve")
-    assert (status, node.files()[HERE]) == (0, text)
+    assert (status, HERE in node.files()) == (1, False)
+    said = override(node, said)
+    assert node.files()[HERE] == text
     warnings = "".join(line for line in said.splitlines() if line.startswith("warning"))
-    assert all(name in warnings for name in ("vm-100-disk-0", "nfs:100/b.raw", "snapshot monday"))
+    assert all(name in warnings for name in ("vm-100-disk-0", "nfs:b.raw", "snapshot monday"))
     assert "a.iso" not in warnings
 
 
@@ -242,13 +246,14 @@ def test_an_exact_undo_restores_nothing_that_the_action_has_created(node):
 
 
 def test_a_guest_that_ha_manages_is_only_removed_by_force(node):
-    node.save(b"ha/resources.cfg", b"vm: 100\n")
     moment = node.pause()
     node.save(HERE, OLD)
+    node.save(b"ha/resources.cfg", b"vm: 100\n")
+    arguments = f"--exact {HERE.decode()} ha/resources.cfg"
     said = refused(node, moment, f"--exact {HERE.decode()}")
     assert "guest 100 is managed by HA" in said
-    assert not printed_commands(said), "no line to paste removes a guest that is in use"
-    assert node.run(f"undo --yes --force --exact --since @{moment / 1000} {HERE.decode()}")[0] == 0
+    assert "--force" not in "".join(printed_commands(said)), "that would remove a guest in use"
+    assert node.run(f"undo --yes --force --since @{moment / 1000} {arguments}")[0] == 0
     assert HERE not in node.files()
 
 

@@ -1,0 +1,190 @@
+"""Plans ``pmxcfs-ctl merge``: checks the result of the three-way merge, and states its decisions.
+
+``pmxcfs.merge`` merges each file. A change that causes a finding of the result check is vetoed,
+and the merge is repeated, so that whatever depends on that change is held back too.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
+
+from pmxcfs.conf.parser import settings_of
+from pmxcfs.merge.files import File, ThreeTrees, Versions
+from pmxcfs.merge.plan import (
+    Conflict,
+    MergedFile,
+    Reason,
+    Removals,
+    Veto,
+    directories_to_create,
+    directories_to_remove,
+    merge_files,
+    skipped_files,
+)
+from pmxcfs.pve.files import HA_RESOURCES
+from pmxcfs.pve.guest_config import Asset, assets_of
+from pmxcfs.tools.output import printable
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
+from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.result_check import Context, check_result
+from pmxcfs.tree.entry import LOCK_DIRECTORY
+from pmxcfs.tree.paths import COROSYNC_CONF
+
+Objection = Callable[[bytes], str | None]
+"""Returns why the guest at a path must stay there, for example because it is running."""
+
+
+class MergeNote(Enum):
+    """The reasons of a merge's notes. The details of a part name its sections or entries."""
+
+    PARTS_MERGED = auto()
+    PARTS_REMOVED = auto()
+    DIRECTORY_WITHOUT_BASE = auto()
+    """Only the kept tree has this directory, but it is unknown whether the cluster removed it."""
+
+
+def plan_merge(
+    trees: ThreeTrees, removals: Removals = Removals.LEAVE, objection: Objection = lambda _: None
+) -> tuple[Plan, list[Conflict]]:
+    """Plan the merge of a kept tree into the cluster.
+
+    Each change that is left out is an ``IMPOSSIBLE`` decision. The second result has the file
+    versions of these conflicts, which the command saves for the operator.
+    """
+    # What is harmful even with all removals is a conflict. Anything else can wait for them.
+    vetoes: dict[Veto, Decision] = {}
+    files = _merge_safely(trees, Removals.TOO, objection, vetoes)
+    if removals is not Removals.TOO:
+        files = _merge_safely(trees, Removals.LEAVE, objection, vetoes)
+    if removals is Removals.ONLY:
+        files = _merge_safely(trees, Removals.ONLY, objection, vetoes)
+
+    changes = _file_changes(files)
+    decisions = [*effects_of(changes), *_check(files, trees)]
+    decisions += (note for each in files for note in _notes_on_parts(each))
+    decisions += (Kind.KEPT.of(path, reason) for path, reason in skipped_files(trees))
+    conflicts = [conflict for each in files for conflict in each.conflicts]
+    decisions += map(decision_of, conflicts)
+    decisions += (x.as_kind(Kind.NOTE) for veto, x in vetoes.items() if not veto.needs_removals)
+    directories = directories_to_create(trees, removals)
+    if trees.has_base:
+        changes += (Change(path, None, DIRECTORY) for path in directories)
+        changes += _emptied_directories(trees, files, changes, removals)
+    else:
+        decisions += (Kind.IMPOSSIBLE.of(x, MergeNote.DIRECTORY_WITHOUT_BASE) for x in directories)
+    return Plan(changes, decisions), conflicts
+
+
+def decision_of(conflict: Conflict) -> Decision:
+    """Return the decision to leave a conflicting change out."""
+    versions = conflict.versions
+    subject: Subject = versions.path
+    if conflict.label:
+        subject = Entry(versions.path, conflict.label)
+    elif conflict.reason is Reason.NUMBER and versions.kept is not None:
+        subject = versions.kept.key
+    if conflict.objection is not None:
+        return Kind.IMPOSSIBLE.of(subject, conflict.reason, [conflict.objection])
+    if conflict.thing is not None:
+        kind, name = conflict.thing
+        return Kind.IMPOSSIBLE.of(subject, conflict.reason, [f"{kind} {printable(name)}"])
+    return Kind.IMPOSSIBLE.of(subject, conflict.reason)
+
+
+def _merge_safely(
+    trees: ThreeTrees, removals: Removals, objection: Objection, vetoes: dict[Veto, Decision]
+) -> list[MergedFile]:
+    """Merge until the result check finds no harm. Each finding is added to ``vetoes``."""
+    while True:
+        files = merge_files(trees, removals, objection, vetoes)
+        harm = [each for each in _check(files, trees) if each.kind is Kind.WARNING]
+        if not harm:
+            return files
+        count = len(vetoes)
+        for finding in harm:
+            veto = _veto_for(finding, files)._replace(needs_removals=removals is Removals.LEAVE)
+            # The entry may be part of a file that can only be merged as a whole.
+            vetoes[veto._replace(entry=None) if veto in vetoes else veto] = finding
+        assert len(vetoes) > count, "a change that is held back cannot cause a finding"
+
+
+def _veto_for(finding: Decision, files: Sequence[MergedFile]) -> Veto:
+    subject = finding.subject
+    if isinstance(subject, Entry):
+        return Veto(subject.path, subject.name)
+    for each in files:
+        keys: set[Subject] = {file.key for file in (each.versions.current, each.result) if file}
+        if each.is_changed and subject in keys:
+            return Veto(each.versions.path, None)
+    # The guest does not change, so its HA resource has changed its type.
+    return Veto(HA_RESOURCES, str(subject).encode())
+
+
+def _check(files: Sequence[MergedFile], trees: ThreeTrees) -> list[Decision]:
+    before = {file.path: file.content for file in trees.current.files.values()}
+    origin = {file.path: file.content for file in trees.kept.files.values()}
+    after = Snapshot(before).after(_file_changes(files)).files
+    versions = [each.versions for each in files]
+    removed_here = {x for each in versions for x in _removed_assets(each, each.kept)}
+    removed_there = {x for each in versions for x in _removed_assets(each, each.current)}
+    passed_on = {x for each in versions for x in _assets(each.current)}
+    # A snapshot belongs to one guest, which is a conflict anyway if the cluster has changed it.
+    deleted = {each for each in removed_there - passed_on if each.snaptime is None}
+    context = Context(
+        members={host.name for host in settings_of(before.get(COROSYNC_CONF, b"")).hosts},
+        deleted=lambda _, asset: asset in deleted,
+        origin=origin,
+        is_absent=lambda _, asset: asset in removed_here,
+    )
+    return check_result(before, after, context)
+
+
+def _removed_assets(versions: Versions, side: File | None) -> set[Asset]:
+    """Return the volumes and snapshots that one side has removed from a guest since the base."""
+    return _assets(versions.base) - _assets(side)
+
+
+def _assets(file: File | None) -> set[Asset]:
+    return set(assets_of(file.content)) if file is not None and file.guest else set()
+
+
+def _file_changes(files: Sequence[MergedFile]) -> list[Change]:
+    """Return the changes of files. Guests come first, because other files refer to them."""
+    guests = []
+    others = []
+    for each in files:
+        before = each.versions.current
+        after = each.result
+        file = after or before
+        if not each.is_changed or file is None:
+            continue
+        source = before.path if before and before.path != file.path else None
+        old, new = (x.content if x else None for x in (before, after))
+        change = Change(file.path, old, new, source)
+        if file.guest:
+            guests.append(change)
+        else:
+            others.append(change)
+    return guests + others
+
+
+def _notes_on_parts(file: MergedFile) -> Iterator[Decision]:
+    path = file.versions.path
+    if file.merged_parts:
+        yield Kind.NOTE.of(path, MergeNote.PARTS_MERGED, map(printable, file.merged_parts))
+    if file.removed_parts:
+        yield Kind.NOTE.of(path, MergeNote.PARTS_REMOVED, map(printable, file.removed_parts))
+
+
+def _emptied_directories(
+    trees: ThreeTrees, files: Sequence[MergedFile], changes: Sequence[Change], removals: Removals
+) -> list[Change]:
+    paths = {*trees.current.directories, *(file.path for file in trees.current.files.values())}
+    paths -= {each.source or each.path for each in changes}
+    paths |= {each.path for each in changes if each.after is not None}
+    emptied = []
+    for path in directories_to_remove(trees, files, removals):
+        if path != LOCK_DIRECTORY and not any(each.startswith(path + b"/") for each in paths):
+            emptied.append(Change(path, DIRECTORY, None))
+            paths.remove(path)
+    return emptied

@@ -1,0 +1,94 @@
+"""The templates for the decisions of ``undo``. ``sentences`` explains their fields.
+
+A path that is left out is printed before its reason, so a template that never appears as a warning
+can refer to that path as "it".
+"""
+
+from enum import Enum
+from typing import Final
+
+from pmxcfs.tools.plans.undo.reasons import Ambiguity, UndoReason
+
+OF_UNDO: Final[dict[Enum, str]] = {
+    UndoReason.ONLY_ADVANCES: "it is {what}",
+    UndoReason.STATE_UNKNOWN: "its state at the requested time is unknown",
+    UndoReason.CONTENT_NOT_KEPT: (
+        "the file's content is not kept in this node's history: it was never recorded, was deleted "
+        "to stay within the daemon's --history size limit, or was private and has expired"
+    ),
+    UndoReason.REPLICA_OUTDATED: (
+        "{subject} is replicated, and may have newer data on its current node, which the next "
+        "replication would overwrite: migrate it instead"
+    ),
+    UndoReason.GUEST_LEFT: "{subject} is now at {path}",
+    UndoReason.GUEST_ARRIVED: "{subject} was moved to this path from {path}",
+    UndoReason.VMID_TAKEN: "VMID {vmid} now belongs to another guest, {path}",
+    UndoReason.SWAP_FILE: "it is an editor's swap file",
+    UndoReason.CHANGE_NOT_RECORDED: (
+        "the most recent change was not recorded in the history, and would be lost: {subjects}"
+    ),
+    UndoReason.CHANGES_TYPE: (
+        "a file was replaced by a directory, or a directory by a file: {subjects}"
+    ),
+    UndoReason.CREDENTIALS_IN_USE: "credentials that are in use would change in {subjects}",
+    UndoReason.LASTING_FILE: "this would replace or remove {what}: {subjects}",
+    UndoReason.SEVERAL_AUTHORS: "several people seem to have changed {subjects}",
+    UndoReason.UNKNOWN_AUTHOR: (
+        "the author of a change is unknown, so somebody else's work may be lost in {subjects}"
+    ),
+    UndoReason.RECONFIGURES_CLUSTER: (
+        "restoring corosync.conf reconfigures the cluster, and increases config_version"
+    ),
+    UndoReason.GUEST_IN_USE: "{details}",
+    UndoReason.GUEST_LOCKED: "locked by a task ({lock}): {subjects}",
+    UndoReason.GUEST_IS_NEW: "created after the requested time, and possibly running: {subjects}",
+    UndoReason.GUEST_RETURNS_LOCKED: (
+        "{subjects} would be restored with the lock that a task held at the requested time ({lock})"
+    ),
+    UndoReason.GUEST_STAYS_ON_NODE: (
+        "{subjects} migrated after the requested time, and would stay on the current node"
+    ),
+    UndoReason.GUEST_WAS_ELSEWHERE: (
+        "last seen on another node, and possibly running there: {subjects}"
+    ),
+    UndoReason.VMID_REUSED: (
+        "the VMID was reused, so the configuration to restore belongs to another guest: {subjects}"
+    ),
+    UndoReason.GUEST_RECREATED: (
+        "the VMID now belongs to another guest, which would lose its configuration. The old "
+        "guest's disks were deleted, and volumes with their names contain other data: {subjects}"
+    ),
+    UndoReason.SNAPSHOT_ROLLBACK: (
+        "these disks stay rolled back to a snapshot, because undo does not restore disk images: "
+        "{subjects}"
+    ),
+    UndoReason.DISK_RESIZED: (
+        "the configuration would list the old size of resized disks: {subjects}"
+    ),
+    UndoReason.DISK_SWITCHED: (
+        "{subject} would use {details} instead of {present}, without the data written there"
+    ),
+    UndoReason.DISK_USED_AGAIN: (
+        "these disks will be used again, so they must still exist and be up to date: {subjects}"
+    ),
+    UndoReason.IS_NEW: "it is new",
+    UndoReason.PART_OF_MOVE: (
+        "a move is only reverted as a whole, and guest {guest} cannot be moved back"
+    ),
+    UndoReason.ONLY_COPY: "it contains the only copy of the old content of {path}",
+    UndoReason.ORIGIN_NOT_RESTORED: "it was moved from {path}, which this undo does not restore",
+    UndoReason.NOT_EMPTY: "the directory contains a file that the undo does not remove",
+    Ambiguity.NOT_RECORDED: "the last action is unknown",
+    Ambiguity.IN_GAP: "the last changes were made while this node was not recording its history",
+    Ambiguity.AFTER_GAP: (
+        "the last action may have begun while this node was not recording its history"
+    ),
+    Ambiguity.IS_UNDO: "the last action was itself an undo",
+    Ambiguity.OVERLAPS: "another command made changes while the last action was in progress",
+    Ambiguity.RESUMED: (
+        "the last action wrote to a file again after a pause, so it is unclear when the action "
+        "began"
+    ),
+    Ambiguity.NO_EFFECT: "the last action had no net effect on the content of the given paths",
+    Ambiguity.CREATED_AND_CHANGED: "the last action created a file and then changed or removed it",
+}

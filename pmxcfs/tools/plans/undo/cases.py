@@ -1,0 +1,186 @@
+"""Lists the reasons why an undo leaves one path unchanged, and the consent that overrides each.
+
+An *obstacle* cannot be overridden. A *risk* can, and is then shown as a warning. Most risks are
+accepted by naming the exact path on the command line. Those that can cost a guest its data also
+need ``--force``.
+
+Source: docs/protocol/history.md, "Files that need consent".
+"""
+
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Final
+
+from pmxcfs.history.db_reader import Revision
+from pmxcfs.pve.files import REPLICATION, Syntax, kind_of
+from pmxcfs.pve.guests import Storage, lock_of, storage_of, switches_volume
+from pmxcfs.pve.kept_on_rollback import rolled_back
+from pmxcfs.tools.plans.decisions import Decision, Kind
+from pmxcfs.tools.plans.reverting import replica_objection
+from pmxcfs.tools.plans.undo.differences import Difference, Facts, GuestPast, Request
+from pmxcfs.tools.plans.undo.reasons import UndoReason
+from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, ToRevision
+from pmxcfs.tree.paths import COROSYNC_CONF, is_swap_file
+
+_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.GUEST_RECREATED, UndoReason.DISK_SWITCHED)
+
+
+def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
+    """Return the reason why no option can undo this path."""
+    path = difference.path
+    guest = difference.guest
+    refuse = Kind.IMPOSSIBLE.of
+    if difference.only_advances:
+        return refuse(path, UndoReason.ONLY_ADVANCES, what=kind_of(path).description)
+    if difference.goal.gap is not None:
+        return refuse(path, UndoReason.STATE_UNKNOWN)
+    if difference.source:
+        files = (facts.text_at(REPLICATION), facts.text_at(COROSYNC_CONF))
+        if replica_objection(difference.source, path, *files) is not None:
+            return refuse(path, UndoReason.REPLICA_OUTDATED, path=as_fact(difference.source))
+    elif guest and guest.now_at:
+        reason = UndoReason.VMID_TAKEN if guest.is_reused else UndoReason.GUEST_LEFT
+        return refuse(path, reason, path=as_fact(guest.now_at))
+    elif guest and guest.came_from and difference.goal.state == difference.present:
+        return refuse(path, UndoReason.GUEST_ARRIVED, path=as_fact(guest.came_from))
+    if difference.content is None:
+        return refuse(path, UndoReason.CONTENT_NOT_KEPT)
+    return None
+
+
+def is_skipped_swap_file(path: bytes, request: Request) -> bool:
+    """Whether a path is an editor's swap file that the operator has not asked for."""
+    return is_swap_file(path) and path not in request.paths and not request.is_exact
+
+
+def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator[Decision]:
+    """Yield a warning for each way in which undoing this path may do harm."""
+    path = difference.path
+    warn = Kind.WARNING.of
+    displaced = difference.displaced_guest
+    if displaced and (objection := facts.objection(displaced)):
+        yield warn(path, UndoReason.GUEST_IN_USE, [objection], path=as_fact(displaced))
+    if difference.source:  # the guest only moves back, with its present content
+        return
+    if not difference.is_recorded:
+        yield warn(path, UndoReason.CHANGE_NOT_RECORDED)
+    if difference.changes_type:
+        yield warn(path, UndoReason.CHANGES_TYPE)
+    if _loses_secret_or_state(difference, request):
+        kind = kind_of(path)
+        if kind.secrets:
+            yield warn(path, UndoReason.CREDENTIALS_IN_USE)
+        else:
+            yield warn(path, UndoReason.LASTING_FILE, what=kind.description)
+    if reason := _mixed_authors(difference):
+        yield warn(path, reason)
+    if path == COROSYNC_CONF and difference.content != difference.latest_text:
+        yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
+    if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
+        yield from _guest_risks(difference, difference.guest)
+        yield from _disk_risks(difference, difference.guest, facts)
+
+
+def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
+    """Whether the command line gives the consent that a risk needs."""
+    is_named = path in request.paths
+    if reason is UndoReason.DISK_USED_AGAIN:
+        return True
+    if reason is UndoReason.CHANGE_NOT_RECORDED:
+        return request.is_forced or isinstance(request.target, ToRevision)
+    if reason is UndoReason.CHANGES_TYPE:
+        return request.is_exact
+    return is_named and (request.is_forced or reason not in _NEED_FORCE)
+
+
+def as_fact(path: bytes) -> str:
+    """Convert a path into the value of a decision's fact, without losing a byte."""
+    return path.decode(errors="surrogateescape")
+
+
+def related_path(decision: Decision) -> bytes | None:
+    """Return the other path that a decision involves, if any."""
+    path = dict(decision.facts).get("path")
+    return None if path is None else path.encode(errors="surrogateescape")
+
+
+def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
+    path = difference.path
+    stays_anyway = difference.goal.state is ABSENT and not request.is_exact
+    has_own_rule = path == COROSYNC_CONF or kind_of(path).syntax in (Syntax.ID_RANGES, Syntax.GUEST)
+    if stays_anyway or has_own_rule:
+        return False
+    old = difference.content or b""
+    return rolled_back(path, difference.text, old) != old
+
+
+def _mixed_authors(difference: Difference) -> UndoReason | None:
+    if difference.goal.state is DIRECTORY and difference.present is ABSENT:
+        return None  # creating a directory discards nobody's work
+    revisions = (each.revision for each in difference.goal.undone)
+    people = {_person(each) for each in revisions if each.action != "touch"}
+    if sum(isinstance(each, str) for each in people) > 1:
+        return UndoReason.SEVERAL_AUTHORS
+    return UndoReason.UNKNOWN_AUTHOR if len(people) > 1 else None
+
+
+def _person(revision: Revision) -> str | int | None:
+    """Return the name of the person who made a change; the node's id if the author is unknown."""
+    author = revision.author
+    if author.program is None:
+        return revision.writer
+    name = author.guess or ("web" if author.is_web else author.account or author.user or "root")
+    if author.user not in (None, "root@pam"):
+        name = author.user
+    return name.removesuffix("@pam")
+
+
+def _guest_risks(difference: Difference, guest: GuestPast) -> Iterator[Decision]:
+    path = difference.path
+    warn = Kind.WARNING.of
+    if lock := lock_of(difference.text):
+        yield warn(path, UndoReason.GUEST_LOCKED, lock=lock)
+    if difference.goal.state is ABSENT:
+        yield warn(path, UndoReason.GUEST_IS_NEW)
+        return
+    if lock := lock_of(difference.content or b""):
+        yield warn(path, UndoReason.GUEST_RETURNS_LOCKED, lock=lock)
+    if guest.came_from:
+        yield warn(path, UndoReason.GUEST_STAYS_ON_NODE)
+    elif difference.present is ABSENT and guest.changes[-1].path != path:
+        yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
+    if guest.is_reused and guest.assets.deleted:  # Proxmox VE reuses the names of volumes too
+        yield warn(path, UndoReason.GUEST_RECREATED)
+    elif guest.is_reused:
+        yield warn(path, UndoReason.VMID_REUSED)
+
+
+def _disk_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
+    """Yield the risks that concern a volume's data. The result check only sees its name."""
+    if not difference.content:
+        return
+    path = difference.path
+    warn = Kind.WARNING.of
+    old = storage_of(difference.content)
+    latest = storage_of(difference.latest_text)
+    returning = _disks(old, old.attached - latest.attached)
+    if any(lock_of(facts.timeline.text_of(each.after)) == "rollback" for each in guest.changes):
+        yield warn(path, UndoReason.SNAPSHOT_ROLLBACK, _disks(old, old.attached))
+    if guest.assets.has_changed and switches_volume(old, latest):
+        present = _disks(latest, latest.attached - old.attached)
+        yield warn(path, UndoReason.DISK_SWITCHED, returning, present=", ".join(present))
+    elif returning and (latest.disks or not guest.assets.has_changed):
+        yield warn(path, UndoReason.DISK_USED_AGAIN, returning)
+    if guest.assets.has_changed and (resized := [*_resized_disks(old, latest)]):
+        yield warn(path, UndoReason.DISK_RESIZED, resized)
+
+
+def _disks(storage: Storage, volumes: Iterable[str]) -> list[str]:
+    return [f"{storage.disks[volume].key}={volume}" for volume in sorted(volumes)]
+
+
+def _resized_disks(old: Storage, latest: Storage) -> Iterator[str]:
+    for volume, disk in latest.disks.items():
+        earlier = old.disks.get(volume)
+        if earlier and earlier.size and disk.size not in (None, earlier.size):
+            yield f"{disk.key} stays {disk.size}"

@@ -1,0 +1,60 @@
+"""The reasons for an undo's decisions, apart from those that every plan shares."""
+
+from enum import Enum, auto
+
+
+class UndoReason(Enum):
+    """Why a path is left out, or needs a warning. The fact ``path`` is another path involved."""
+
+    # Obstacles
+    ONLY_ADVANCES = auto()
+    STATE_UNKNOWN = auto()
+    CONTENT_NOT_KEPT = auto()
+    REPLICA_OUTDATED = auto()
+    GUEST_LEFT = auto()
+    GUEST_ARRIVED = auto()
+    VMID_TAKEN = auto()
+
+    # Risks
+    SWAP_FILE = auto()
+    CHANGE_NOT_RECORDED = auto()
+    CHANGES_TYPE = auto()
+    CREDENTIALS_IN_USE = auto()
+    LASTING_FILE = auto()
+    SEVERAL_AUTHORS = auto()
+    UNKNOWN_AUTHOR = auto()
+    RECONFIGURES_CLUSTER = auto()
+    GUEST_IN_USE = auto()
+    GUEST_LOCKED = auto()
+    GUEST_IS_NEW = auto()
+    GUEST_RETURNS_LOCKED = auto()
+    GUEST_STAYS_ON_NODE = auto()
+    GUEST_WAS_ELSEWHERE = auto()
+    VMID_REUSED = auto()
+    GUEST_RECREATED = auto()
+    SNAPSHOT_ROLLBACK = auto()
+    DISK_RESIZED = auto()
+    DISK_SWITCHED = auto()
+
+    # Dependencies between paths
+    IS_NEW = auto()
+    PART_OF_MOVE = auto()
+    ONLY_COPY = auto()
+    ORIGIN_NOT_RESTORED = auto()
+    NOT_EMPTY = auto()
+
+    # A caveat that needs no consent
+    DISK_USED_AGAIN = auto()
+
+
+class Ambiguity(Enum):
+    """Why ``undo PATH`` cannot tell which changes belong to the last action."""
+
+    NOT_RECORDED = auto()
+    IN_GAP = auto()
+    AFTER_GAP = auto()
+    IS_UNDO = auto()
+    OVERLAPS = auto()
+    RESUMED = auto()
+    NO_EFFECT = auto()
+    CREATED_AND_CHANGED = auto()

@@ -1,0 +1,214 @@
+"""An undo leaves out what would harm a guest, and everyday accidents still take one command."""
+
+import pytest
+
+from pmxcfs.history.author_lookup import Author
+from pmxcfs.tree.operations import Delete, Rename, Write
+from tests.support.scenes.history import ANN, printed_commands
+
+VM, RENUMBERED = b"nodes/a/qemu-server/100.conf", b"nodes/a/qemu-server/1100.conf"
+RESOURCES = b"ha/resources.cfg"
+STORAGES = b"zfspool: tank\n\tpool tank\n\nzfspool: fast\n\tpool fast\n"
+STATE = b"vmstate: tank:vm-100-state-suspend-1\n"
+TASK = Author("task qm 100", None, "root@pam", None, "task 7 7")
+
+
+def guest(vmid=100, more=b""):
+    return (
+        b"memory: 512\nscsi0: tank:vm-%d-disk-0,size=1G\nsmbios1: uuid=%d\n" % (vmid, vmid) + more
+    )
+
+
+def by_proxmox(node, *texts, path=VM):
+    """Save each text in a task of its own. None removes the file."""
+    for text in texts:
+        node.author = TASK._replace(session=f"task {node.pause()}")
+        node.do(Delete(path)) if text is None else node.save(path, text)
+    node.author = ANN
+
+
+def refused(node, arguments):
+    before = node.files()
+    status, said = node.run(f"undo --yes {arguments}")
+    assert (status, node.files()) == (1, before), said
+    return said
+
+
+@pytest.fixture(autouse=True)
+def _storages(node):
+    node.save(b"storage.cfg", STORAGES)
+
+
+HIBERNATED = guest(more=b"lock: suspended\n" + STATE)
+PENDING = guest(more=b"\n[PENDING]\nscsi1: tank:vm-100-disk-1\n")
+WITH_RAM = guest(more=b"\n[clean]\n" + guest(more=b"snaptime: 1\nvmstate: tank:vm-100-state-a\n"))
+WITHOUT_RAM = guest(more=b"\n[clean]\n" + guest(more=b"snaptime: 2\n"))
+WITH_DISK = guest(more=b"scsi1: tank:vm-100-disk-1\n")
+WITH_TPM = guest(more=b"tpmstate0: tank:vm-100-disk-1\n")
+
+
+@pytest.mark.parametrize(
+    ("old", "later", "name"),
+    [
+        pytest.param(HIBERNATED, [guest()], "vm-100-state-suspend-1", id="resumed"),
+        pytest.param(guest(), [HIBERNATED], "vm-100-state-suspend-1", id="hibernated"),
+        pytest.param(PENDING, [guest()], "vm-100-disk-1", id="pending disk deleted"),
+        pytest.param(guest(), [PENDING], "vm-100-disk-1", id="pending disk added"),
+        pytest.param(WITH_RAM, [guest(), WITHOUT_RAM], "vm-100-state-a", id="snapshot taken again"),
+        pytest.param(WITHOUT_RAM, [guest()], "clean", id="snapshot deleted"),
+        pytest.param(guest(), [WITHOUT_RAM], "clean", id="snapshot taken"),
+        pytest.param(WITH_DISK, [guest(), WITH_TPM], "vm-100-disk-1", id="volume name reused"),
+        pytest.param(guest(), [b"lock: destroyed\n", None], "vm-100-disk-0", id="destroyed"),
+    ],
+)
+def test_storage_that_proxmox_has_changed_needs_force_and_is_named(node, old, later, name):
+    by_proxmox(node, old)
+    moment = node.pause()
+    by_proxmox(node, *later)
+    said = refused(node, f"--since @{moment / 1000} {VM.decode()}")
+    assert name in said.partition("pmxcfs-ctl undo")[0]
+    status, forced = node.run(printed_commands(said)[0])
+    assert (status, node.files()[VM]) == (0, old)
+    assert any(name in line for line in forced.splitlines() if line.startswith("warning"))
+
+
+@pytest.mark.parametrize("rest", [None, b"", b"memory: 512\n"], ids=["removed", "emptied", "cut"])
+def test_a_disk_that_was_added_before_the_file_was_damaged_is_not_dropped(node, rest):
+    by_proxmox(node, guest())
+    moment = node.pause()
+    by_proxmox(node, WITH_DISK)
+    node.pause()
+    node.do(Delete(VM)) if rest is None else node.save(VM, rest)
+    assert "vm-100-disk-1" in refused(node, f"--since @{moment / 1000} {VM.decode()}")
+    assert (node.run(f"undo --yes {VM.decode()}")[0], node.files()[VM]) == (0, WITH_DISK)
+
+
+def test_a_destroyed_guest_only_replaces_its_successor_by_force(node):
+    by_proxmox(node, guest())
+    moment = node.pause()
+    by_proxmox(node, b"lock: destroyed\n", None, guest().replace(b"uuid=100", b"uuid=2"))
+    said = refused(node, f"--since @{moment / 1000} {VM.decode()}")
+    assert "would lose its configuration" in said
+    assert "--force" in printed_commands(said)[0]
+
+
+def renumber(node):
+    node.save(VM, guest())
+    moment = node.pause()
+    node.save(RENUMBERED, guest().replace(b"vm-100", b"vm-1100"))
+    node.do(Delete(VM))
+    return moment
+
+
+@pytest.mark.parametrize("options", ["", "--force", "--force --exact"])
+def test_a_renumbered_guest_does_not_return_beside_itself(node, options):
+    moment = renumber(node)
+    assert "1100" in refused(node, f"--since @{moment / 1000} {options} {VM.decode()}")
+
+
+def test_reverting_a_renumbering_names_the_volume_that_no_guest_would_have(node):
+    moment = renumber(node)
+    said = refused(node, f"--since @{moment / 1000} --exact {VM.decode()} {RENUMBERED.decode()}")
+    assert "tank:vm-1100-disk-0" in said
+
+
+def test_a_renamed_guest_file_goes_back_with_the_printed_command(node):
+    node.save(VM, guest())
+    before = node.files()
+    node.pause()
+    node.do(Rename(VM, RENUMBERED))
+    assert node.run(printed_commands(refused(node, VM.decode()))[0])[0] == 0
+    assert node.files() == before
+
+
+@pytest.mark.parametrize("options", ["", "--force --exact"])
+def test_only_the_ha_entries_of_existing_guests_return(node, options):
+    node.save(VM, guest())
+    node.save(RESOURCES, b"vm: 100\n\tstate started\n\nvm: 102\n\tstate started\n\n")
+    node.pause()
+    node.save(RESOURCES, b"")
+    status, said = node.run(f"undo --yes {options} {RESOURCES.decode()}")
+    assert (status, node.files()[RESOURCES].strip()) == (1, b"vm: 100\n\tstate started"), said
+    assert "102" in said
+
+
+@pytest.mark.parametrize("state", [b"started", b"ignored"])
+def test_a_guest_is_not_removed_while_ha_has_an_entry_for_it(node, state):
+    moment = node.pause()
+    by_proxmox(node, b"memory: 512\n")
+    by_proxmox(node, b"vm: 100\n\tstate %b\n" % state, path=RESOURCES)
+    said = refused(node, f"--since @{moment / 1000} --force --exact {VM.decode()}")
+    assert "ha-manager remove" in said
+
+
+def test_an_ha_entry_does_not_return_without_its_refused_guest(node):
+    by_proxmox(node, guest())
+    by_proxmox(node, b"vm: 100\n", path=RESOURCES)
+    moment = node.pause()
+    by_proxmox(node, b"", path=RESOURCES)
+    by_proxmox(node, b"lock: destroyed\n", None)
+    refused(node, f"--since @{moment / 1000}")
+
+
+def test_a_storage_that_a_guest_uses_is_only_removed_by_force(node):
+    moment = node.pause()
+    node.save(b"storage.cfg", STORAGES + b"\nzfspool: new\n\tpool new\n")
+    by_proxmox(node, guest().replace(b"tank", b"new"))
+    said = refused(node, f"--since @{moment / 1000} storage.cfg")
+    assert "--force" in printed_commands(said)[0]
+
+
+def remove_node(node):
+    node.do(*map(Delete, sorted((x for x in node.files() if b"nodes/a" in x), reverse=True)))
+
+
+ACCIDENTS = {
+    "deleted file": lambda node: node.do(Delete(VM)),
+    "emptied file": lambda node: node.do(Write(VM, 0, b"", truncate=True)),
+    "truncated file": lambda node: node.save(VM, WITH_RAM[:30]),
+    "deleted node folder": remove_node,
+    "sed over storages": lambda node: node.save(VM, WITH_RAM.replace(b"tank", b"fast")),
+    "sed over volumes": lambda node: node.save(VM, WITH_RAM.replace(b"vm-100", b"vm-200")),
+    "sed over colons": lambda node: node.save(VM, WITH_RAM.replace(b"tank:", b"tank2")),
+    "broken storage.cfg": lambda node: node.save(b"storage.cfg", STORAGES.replace(b":", b"")),
+    "wrong qm set": lambda node: by_proxmox(node, WITH_RAM.replace(b"512", b"5", 1)),
+    "detached disk": lambda node: by_proxmox(node, WITH_RAM.replace(b"scsi0", b"unused0", 1)),
+}
+
+
+@pytest.mark.parametrize("accident", ACCIDENTS)
+def test_an_everyday_accident_takes_one_command(node, accident):
+    by_proxmox(node, WITH_RAM)
+    node.save(RESOURCES, b"vm: 100\n")
+    before = node.files()
+    node.pause()
+    ACCIDENTS[accident](node)
+    path = VM.decode() if accident == "detached disk" else "/etc/pve"
+    status, said = node.run(f"undo --yes {path}")
+    assert (status, node.files()) == (0, before), said
+
+
+@pytest.mark.parametrize("is_destroyed", [False, True])
+def test_a_plan_for_many_guests_states_each_caveat_and_each_command_once(node, is_destroyed):
+    paths = {vmid: b"nodes/a/qemu-server/%d.conf" % vmid for vmid in range(100, 200)}
+    for vmid, path in paths.items():
+        node.save(path, guest(vmid))
+    moment = node.pause()
+    for vmid, path in paths.items():
+        if is_destroyed:
+            by_proxmox(node, b"lock: destroyed\n", None, path=path)
+        else:
+            node.save(path, guest(vmid).replace(b"512", b"5"))
+    said = node.run(f"undo --dry-run --since @{moment / 1000}")[1]
+    assert len(said.splitlines()) < 115, said
+    assert len(printed_commands(said)) == is_destroyed
+    assert ("vm-199-disk-0" if is_destroyed else "memory") in said
+
+
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_only_a_cluster_is_sent_to_the_history_of_another_node(node, is_cluster):
+    if is_cluster:
+        hosts = "".join(f"node {{\nname: {x}\nnodeid: {n}\n}}\n" for n, x in enumerate("ab", 1))
+        node.save(b"corosync.conf", f"nodelist {{\n{hosts}}}\n".encode())
+    for arguments in ("--since yesterday", "missing.cfg"):
+        assert ("nother node" in refused(node, arguments)) == is_cluster
