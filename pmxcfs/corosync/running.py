@@ -33,7 +33,7 @@ def run_tool(*command: str) -> str | None:
 
 
 def run_briefly(
-    command: Sequence[str], environment: Mapping[str, str]
+    command: Sequence[str], environment: Mapping[str, str], timeout_s: float | None = None
 ) -> subprocess.CompletedProcess[bytes] | None:
     """Run a command; None on timeout. One that hangs on a mount or a disk is left behind."""
     pipe = subprocess.PIPE
@@ -41,7 +41,7 @@ def run_briefly(
         command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=environment
     )
     try:
-        output, errors = child.communicate(timeout=ANSWER_S_MAX)
+        output, errors = child.communicate(timeout=timeout_s or ANSWER_S_MAX)
     except subprocess.TimeoutExpired:
         child.kill()
         with suppress(subprocess.TimeoutExpired):

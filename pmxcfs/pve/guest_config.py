@@ -156,9 +156,8 @@ def text_of(blocks: Iterable[Block]) -> bytes:
 
 
 def volume_name(volume: str) -> str:
-    """Return a volume ID without its directory or base image, which a listing may lack."""
-    storage, _, name = volume.partition(":")
-    return f"{storage}:{name.rpartition('/')[2]}"
+    """Return a volume ID without the base image of a linked clone, which a listing may lack."""
+    return re.sub(r":(?:\d+/)?base(?:vol)?-\d+-[^/]*/", ":", volume, count=1)
 
 
 def assets_of(text: bytes) -> dict[Asset, str]:

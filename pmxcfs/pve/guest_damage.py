@@ -11,6 +11,7 @@ from typing import Final
 
 from pmxcfs.pve.guest_config import (
     BLANK,
+    INVALID,
     Block,
     Line,
     blocks_of,
@@ -23,6 +24,8 @@ from pmxcfs.pve.guest_settings import is_known
 
 SIMILARITY_MIN: Final = 0.6
 """How much a damaged line must resemble a line of the older version to count as that line."""
+
+KEY_SIMILARITY_MIN: Final = 0.8
 
 LINE_BYTES_MAX: Final = 500
 DAMAGED_LINES_MAX: Final = 1000
@@ -113,20 +116,33 @@ def _is_cut_snapshot(block: Block, old: Block) -> bool:
 
 
 def _before_typo(line: Line, block: Block, old: Block | None) -> Line | None:
-    """Return the lost line of the older version whose key was mistyped to become this line."""
-    if old is None or line.key == BLANK or is_known(line) or line.key in old.settings:
+    """Return a line with the lost key of the older version that its unknown key stands for."""
+    if old is None or line.key in (BLANK, INVALID) or is_known(line) or line.key in old.settings:
         return None
-    for candidate in _lost_lines(block, old):
+    previous, following = _neighbours(line, block)
+    # Proxmox VE sorts the keys, also those of a version that we do not know.
+    is_out_of_order = line.key < previous or "" < following < line.key
+    for lost in _lost_lines(block, old):
         # Many settings have the value 0 or 1, so that alone shows no relation.
-        is_related = len(line.value) > 1 or _similarity(line, candidate) > SIMILARITY_MIN
-        if candidate.value == line.value and is_related:
-            return candidate
+        has_its_value = lost.value == line.value and len(line.value) > 1
+        has_similar_key = SequenceMatcher(None, line.key, lost.key).ratio() >= KEY_SIMILARITY_MIN
+        has_its_place = _neighbours(lost, old) == (previous, following)
+        if has_its_value or (has_its_place and (is_out_of_order or has_similar_key)):
+            return line_of(lost.key.encode() + line.text[len(line.key) :])
     return None
+
+
+def _neighbours(line: Line, block: Block) -> tuple[str, str]:
+    """Return the keys before and after a line's key."""
+    keys = ["", *(key for key in block.settings if key != "description"), ""]
+    place = keys.index(line.key)
+    return keys[place - 1], keys[place + 1]
 
 
 def _lost_lines(block: Block, old: Block) -> list[Line]:
     present = block.settings
-    return [line for key, lines in old.settings.items() if key not in present for line in lines]
+    lost = old.settings.keys() - present.keys() - {"description"}
+    return [line for line in old.lines if line.key in lost and line.is_valid]
 
 
 def _similarity(one: Line, other: Line) -> float:

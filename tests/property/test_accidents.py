@@ -70,7 +70,7 @@ def restore(world, tree, selection, *, has_history):
         tree = applied(snapshot(*tree), plan.changes)
         said += f"\n{said_by(plan)}"
         rest = plan_rollback(snapshot(*tree), source.snapshot, facts, selection)
-        assert (rest.changes, causes(rest.failures) - causes(plan.decisions)) == ([], set())
+        assert (rest.changes, causes(rest.failures) - causes(plan.decisions)) == ([], set()), said
         if "Run this command on the node where it runs" not in said_by(plan):
             break
     return tree, said, plan

@@ -224,7 +224,7 @@ class World:
             if path not in own:
                 yield f"a file has changed that was not named: {path}"
         for guest in named:
-            if f"guest {guest.vmid} is missing too" not in said:
+            if not _is_named_in(guest.vmid, re.findall("missing too.*", said)):
                 yield from self._faults_of_guest(guest, files, said, is_success)
         if is_success and not named and files[what] == self.files[what]:
             yield f"a file is not restored: {what}"
@@ -273,7 +273,7 @@ class World:
             if is_moved != (self._can_run(guest, heir) and not is_left_to_ha):
                 yield f"a guest is moved to where it cannot run, or not at all: {guest.vmid}"
             replica = min({*self.pair} - {dead})
-            names_replica = bool(re.search(rf"{guest.vmid} .*replica on {replica}\b", said))
+            names_replica = _is_named_in(guest.vmid, re.findall(rf".*replica on {replica}\b", said))
             if not is_left_to_ha and names_replica != (guest.storage == "tank"):
                 yield f"a disk is described wrongly: {guest.volume}"
             if is_moved and guest.volume.startswith("nas") and heir not in new[1].split(","):
@@ -296,7 +296,7 @@ class World:
     def _faults_of_guest(self, guest, files, said, is_success):
         vmid, path = guest.vmid, _path_of(guest.vmid, files)
         old = self.backup.get(_path_of(vmid, self.backup), "")
-        is_doubted = re.search(rf"not checked: .*guest {vmid}\b", said)
+        is_doubted = _is_named_in(vmid, re.findall("not checked: .*", said))
         text, was_intact = files.get(path, ""), self.files.get(guest.path) == guest.text
         if path and path != guest.path and (guest.is_running or not is_doubted):
             yield f"a guest can run twice, or is away from its disks: {vmid}"
@@ -331,7 +331,9 @@ class World:
                 yield f"a guest has lost its storage: {guest.vmid}"
 
     def _has_excuse(self, guests):
-        """Whether a damaged guest runs without its file, or is no longer what the backup has."""
+        """Whether a damaged guest runs without its file, or the backup lacks what was lost."""
+        if self.appended and "usb" not in self.files.get("storage.cfg", ""):
+            return True
         old = "".join(self.backup.values())
         return any(
             (x.is_running and x.path not in self.files)
@@ -361,6 +363,12 @@ class World:
 
     def _word(self):
         return "".join(self.random.choices("abcdefghijklmnopqrstuvwxyz", k=20))
+
+
+def _is_named_in(vmid, lines):
+    """Whether one of these lines has a VMID, alone or in a range."""
+    ranges = re.findall(r"(?<![\w-])(\d+)(?:-(\d+))?\b", " ".join(lines))
+    return any(int(first) <= vmid <= int(last or first) for first, last in ranges)
 
 
 def _path_of(vmid, files):

@@ -8,7 +8,7 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION
 from pmxcfs.pve.guest_config import assets_of, blocks_of, volumes_in
-from pmxcfs.pve.guests import without_backup_lock
+from pmxcfs.pve.guests import has_identity, identities_of, mac_addresses_of, without_backup_lock
 from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Version
 from pmxcfs.tools.plans.guest_versions import Identity, Newest, Place, identity_of, newest_version
 from pmxcfs.tools.plans.inventory import Inventory
@@ -101,19 +101,14 @@ class Guests:
         if texts[-1] == in_backup and not was_replaced:
             return Identity.SAME
         # A damaged file may lack its identity, which an earlier version of that guest then shows.
-        verdicts = [
-            identity_of(
-                in_backup,
-                text,
-                was_replaced=was_replaced,
-                knows_removals=self._observed.has_whole_history or self._observed.has_all_tasks,
-            )
-            for text in texts
-            if volumes_in(blocks_of(text)) or text is texts[-1]
-        ]
-        if was_replaced:
-            return Identity.SAME if Identity.SAME in verdicts else Identity.OTHER
-        return verdicts[-1]
+        with_uuid = [text for text in texts if all(identities_of(in_backup, text))]
+        with_any_mark = [text for text in texts if has_identity(text) or mac_addresses_of(text)]
+        return identity_of(
+            in_backup,
+            (with_uuid or with_any_mark or texts)[-1],
+            was_replaced=was_replaced,
+            knows_removals=self._observed.has_whole_history or self._observed.has_all_tasks,
+        )
 
     def describe(self, vmid: int) -> Guest:
         """Return all that is known about a guest."""

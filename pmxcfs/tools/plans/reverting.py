@@ -80,17 +80,21 @@ def is_revertible(after: Files, changes: Sequence[Change]) -> bool:
     return not any(_replica_objections(after, changes))
 
 
-def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
-    """Say why a guest must not move back to its earlier path. A renamed host has only one copy."""
+def is_replica_outdated(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> bool:
+    """Whether a guest must not move back to its earlier path. A renamed host has only one copy."""
     guest = parse_guest_path(path)
-    if guest is None:
-        return None
-    jobs = references.replication_jobs(replication).get(guest.vmid)
+    jobs = references.replication_jobs(replication).get(guest.vmid) if guest else None
     if not jobs:
-        return None
+        return False
     members = {host.name for host in settings_of(conf).hosts}
     is_turned_around = node_of(earlier) in references.nodes_in(jobs, "target")
-    if not is_turned_around and not {guest.node, node_of(earlier)} <= members:
+    return is_turned_around or {node_of(path), node_of(earlier)} <= members
+
+
+def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
+    """Say why a guest must not move back to its earlier path."""
+    guest = parse_guest_path(path)
+    if guest is None or not is_replica_outdated(path, earlier, replication, conf):
         return None
     return (
         f"guest {guest.vmid} is replicated, and may have newer data on {guest.node}, which the "

@@ -141,30 +141,31 @@ def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[byte
 
 
 def _differences(guest: Guest, content: bytes) -> Iterator[Decision]:
-    """List what stays. Proxmox's work on the storage explains some of it, but not the rest."""
+    """List what stays. Ordinary work on the storage explains some of it, but not the rest."""
     main, *others = blocks_of(content)
     old_main = blocks_of(guest.in_backup)[0]
-    of_storage = guest_settings.changed_sections(content, guest.in_backup)
-    unexplained = []
+    # A mistaken "qm set" on a running guest only shows in its pending changes.
+    pending = {f"[{each.name}]" for each in others if each.is_pending}
+    sections = guest_settings.changed_sections(content, guest.in_backup)
+    explained = [each for each in sections if each not in pending]
+    unexplained = [each for each in sections if each in pending]
     for key in guest_settings.changed_keys(content, guest.in_backup):
-        now, then = (line_of(f"{key}: {x.value(key)}".encode()) for x in (main, old_main))
-        is_disk = now.is_disk or then.is_disk
-        has_only_other_options = now.source == then.source and _options(now.value) != _options(
-            then.value
-        )
-        if (is_disk and not has_only_other_options) or guest_settings.is_listed(
-            key, guest_settings.MANAGED
-        ):
-            of_storage.append(key)
+        if _is_explained(key, main.value(key), old_main.value(key)):
+            explained.append(key)
         elif key != "meta":  # it has got a uid
             unexplained.append(key)
-    # A mistaken "qm set" on a running guest only shows in its pending changes.
-    pending = [f"[{each.name}]" for each in others if each.is_pending]
-    unexplained += (each for each in pending if each in of_storage)
-    if of_storage := [each for each in of_storage if each not in unexplained]:
-        yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, of_storage)
+    if explained:
+        yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, explained)
     if unexplained:
         yield Kind.KEPT.of(guest.vmid, Reason.NOT_PLAIN, unexplained)
+
+
+def _is_explained(key: str, value: str, old_value: str) -> bool:
+    """Whether a key differs because of a snapshot, or because a disk was added or enlarged."""
+    if guest_settings.is_listed(key, f"{guest_settings.MANAGED} unusedN"):
+        return True
+    is_disk = line_of(f"{key}: {value or old_value}".encode()).is_disk
+    return is_disk and (not old_value or _options(value) == _options(old_value))
 
 
 def _options(disk: str) -> set[str]:

@@ -79,9 +79,9 @@ def _restore_section(
     entry = Entry(path, newest.name)
     if old is None:
         return _Result(newest, [Kind.KEPT.of(entry, Reason.NEWER_ENTRY)])
-    guests = references.guests_named(path, newest)
+    guests = references.guests_named(path, newest) | references.guests_named(path, old)
     is_for_other_guests = guests and guests.isdisjoint(around.same_guests)
-    if is_for_other_guests and not newest.values("exclude"):
+    if is_for_other_guests and not (newest.values("all") or old.values("all")):
         return _Result(newest, _references_that_stay(path, guests, newest, old))
     if newest.type != old.type:
         return _of_another_type(entry, newest, old, around)
@@ -96,7 +96,7 @@ def _returning(path: bytes, old: Section, around: Surroundings) -> _Result:
     guests = references.guests_named(path, old)
     others = guests - around.same_guests
     decisions = _references_that_stay(path, others, None, old)
-    if others and others == guests and not old.values("exclude"):
+    if others and others == guests and not old.values("all"):
         return _Result(None, decisions)
     section = old
     for key in kind.guests.split():

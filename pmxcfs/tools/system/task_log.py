@@ -10,7 +10,7 @@ _ROTATED: Final = "index.1"
 
 _TASK: Final = re.compile(
     rb"(?m)(?:^|end task )UPID:(?:[^:\s]+:){3}([0-9A-F]{8}):(\w+):(?:(\d{1,9})|[^:\s]*):[^:\s]+:"
-    rb"(?: [01])?(?: [0-9A-F]{8})?(?: ([^\n\"]*))?"
+    rb"(?: [01]\b)?(?: [0-9A-F]{8}\b)?(?: ([^\n\"]*))?"
 )
 """Captures the start time, type, VMID and result, in the task log and in the cluster log."""
 

@@ -4,11 +4,11 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import time
 from collections.abc import Mapping
 from typing import Final
 
+from pmxcfs.corosync.running import run_briefly
 from pmxcfs.tools.output import notes, printable
 from pmxcfs.tools.plans.evidence import Volume
 
@@ -51,21 +51,14 @@ class VolumeLister:
             return ""
         notes.print(f"asking Proxmox VE for the volumes on {storage} ...")
         began_s = time.monotonic()
-        null = subprocess.DEVNULL
         try:
-            child = subprocess.Popen(
-                [program, *arguments], stdin=null, stdout=subprocess.PIPE, stderr=null
-            )
+            timeout_s = min(ANSWER_S_MAX, self._remaining_s)
+            ended = run_briefly([program, *arguments], os.environ, timeout_s)
         except OSError:
-            return ""
-        try:
-            output, _ = child.communicate(timeout=min(ANSWER_S_MAX, self._remaining_s))
-        except subprocess.TimeoutExpired:
-            child.kill()  # one that hangs on a mount cannot be waited for
             return ""
         finally:
             self._remaining_s -= time.monotonic() - began_s
-        return output.decode(errors="replace") if child.returncode == 0 else ""
+        return ended.stdout.decode(errors="replace") if ended and ended.returncode == 0 else ""
 
 
 def parse_table(output: str) -> dict[str, Volume] | None:

@@ -8,13 +8,12 @@ from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.plan import Change
 from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import Selection
+from pmxcfs.tools.plans.wording import advice_after_restore, difference_of
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot
 
 GUEST, MIGRATED = (f"nodes/{node}/lxc/100.conf" for node in "ab")
 ROOT = "rootfs: local:100/a.raw,size=8G\n"
-DATA = "mp0: local:100/b.raw,mp=/b,size=1G\n"
-SNAPSHOT = "parent: first\n\n[first]\ncores: 4\n"
 KEY = "priv/storage/pbs.enc"
 
 
@@ -26,33 +25,8 @@ def restored(files, backup, *names, **facts):
     return applied(present, plan.changes)[0], plan
 
 
-@pytest.mark.parametrize(
-    ("current", "in_backup", "wanted", "said"),
-    [
-        (ROOT.replace("8G", "9G"), ROOT, ROOT.replace("8G", "9G"), "keeps its newer"),
-        (ROOT + SNAPSHOT, ROOT, ROOT + SNAPSHOT, "keeps its newer"),
-        (ROOT, ROOT + SNAPSHOT, ROOT, "keeps its newer"),
-        (ROOT + DATA, ROOT, ROOT + DATA, "keeps its newer"),
-        (ROOT + "parent: first\n", ROOT + SNAPSHOT, ROOT + SNAPSHOT, "settings change"),
-        (ROOT + "unused0: local:100/b.raw\n", ROOT + DATA, ROOT + DATA, "settings change"),
-        (ROOT, ROOT + DATA, ROOT + DATA, "not checked: whether local:100/b.raw"),
-        (DATA, DATA + ROOT + "template: 1\n", DATA + ROOT + "template: 1\n", "not checked"),
-        (
-            "boot: sata0\nsata0: a:2\n",
-            "boot: ide0\nide0: a:1\n",
-            "boot: sata0\nsata0: a:2\n",
-            "instead",
-        ),
-        (ROOT, ROOT + "unused0: local:gone\n", ROOT, "keeps its newer"),
-        ("rootfs: loc", ROOT, ROOT, "not checked: whether local:100/a.raw"),
-        ("rootfs: rbd:1\n", ROOT, "rootfs: rbd:1\n", "instead of local:100/a.raw"),
-    ],
-)
-def test_a_guest_gets_its_settings_and_still_fits_its_storage(current, in_backup, wanted, said):
-    files, plan = restored({GUEST: f"typo\n{current}"}, {GUEST: f"cores: 1\n{in_backup}"}, GUEST)
-    assert files[GUEST] == f"cores: 1\n{wanted}"
-    assert said in said_by(plan)
-    assert bool(plan.unmet) == ("instead" in said)
+def advice(plan):
+    return advice_after_restore(plan, "B", is_named=True)
 
 
 @pytest.mark.parametrize("command", ["cp", "mv"])
@@ -60,12 +34,12 @@ def test_a_guest_under_anothers_file_only_returns_if_that_is_a_copy(command):
     other = {"nodes/a/lxc/101.conf": "rootfs: local:101/a.raw\n"}
     present = {GUEST: "rootfs: local:101/a.raw\n"} | (other if command == "cp" else {})
     files, plan = restored(present, {GUEST: ROOT, **other}, GUEST)
-    assert (files[GUEST] == ROOT, not plan.unmet) == (command == "cp", command == "cp")
+    assert (files[GUEST] == ROOT, not plan.failures) == (command == "cp", command == "cp")
 
 
 def test_corosync_conf_never_goes_back():
     _, plan = restored({}, {"corosync.conf": corosync_conf(["a"])}, "corosync.conf")
-    assert (plan.changes, "cluster edit" in plan.unmet[0]) == ([], True)
+    assert (plan.changes, "cluster edit" in said_by(plan)) == ([], True)
 
 
 def test_the_plan_names_what_else_a_guest_had():
@@ -77,20 +51,20 @@ def test_the_plan_names_what_else_a_guest_had():
     }
     files, plan = restored({}, {GUEST: "rootfs: nas:1\n", **others}, GUEST)
     assert not files.keys() & others
-    assert plan.related == {*others}
-    for text in ("not the guest's disks", "offers nas on a", *others):
+    assert advice(plan).endswith("restore B " + " ".join(sorted(others)))
+    for text in ("does not bring deleted disks back", "offers nas on a", *others):
         assert text in said_by(plan)
 
 
 def test_the_plan_names_the_lost_key_of_a_storage():
     _, plan = restored({}, {"storage.cfg": "pbs: pbs\n", KEY: "key"}, "storage.cfg")
-    assert plan.related == {KEY}
+    assert advice(plan).endswith(f"restore B {KEY}")
 
 
 @pytest.mark.parametrize(("name", "text"), [("priv", "new"), (KEY, "old")])
 def test_a_key_is_only_replaced_if_it_is_named_itself(name, text):
     files, plan = restored({KEY: "new"}, {KEY: "old"}, name)
-    assert (files[KEY], plan.on_request) == (text, [])
+    assert (files[KEY], KEY in advice(plan)) == (text, False)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +75,7 @@ def test_a_named_file_that_must_stay_is_a_failure(name):
         dict.fromkeys((name, "priv/authkey.key", GUEST), f"meta: uid={x * 20}\n") for x in "ab"
     )
     _, plan = restored(present, backup, name)
-    assert (plan.changes, len(plan.unmet)) == ([], 1)
+    assert (plan.changes, len(plan.failures)) == ([], 1)
 
 
 @pytest.mark.parametrize("running_here", [set(), {100}])
@@ -122,10 +96,15 @@ def test_a_replicated_guest_returns_to_the_source_of_its_job():
 
 def test_a_job_only_returns_enabled_if_the_node_of_its_guest_is_known():
     backup = {GUEST: ROOT, "replication.cfg": "local: 100-0\n\ttarget b\n\tsource a\n"}
-    assert backup.items() <= restored({GUEST: ROOT}, backup, *backup)[0].items()
-    assert "pvesr enable 100-0" in said_by(restored({}, backup, *backup)[1])
-    _, plan = restored({}, backup, GUEST)
-    assert (plan.related, "newest data" in said_by(plan)) == (set(), True)
+    for facts in ({"running_here": {100}}, {"has_whole_history": True}):
+        assert backup.items() <= restored({GUEST: ROOT}, backup, *backup, **facts)[0].items()
+    for present in ({}, {GUEST: ROOT}):  # an earlier run may have restored the guest
+        files, plan = restored(present, backup, *backup)
+        assert (
+            "\tdisable 1" in files["replication.cfg"],
+            "pvesr enable 100-0" in said_by(plan),
+        ) == (True, True)
+    assert "newest data" in said_by(restored({}, backup, GUEST)[1])
 
 
 def test_an_ha_entry_that_returns_with_its_guest_counts_too():
@@ -136,7 +115,7 @@ def test_an_ha_entry_that_returns_with_its_guest_counts_too():
 def test_a_credential_that_stays_is_named():
     present = {"storage.cfg": "pbs: pbs\n\tusername typo\n"}
     _, plan = restored(present, {"storage.cfg": "pbs: pbs\n"}, "storage.cfg")
-    assert "pbs has another username" in said_by(plan)
+    assert "pbs in storage.cfg (username)" in said_by(plan)
 
 
 def test_a_directory_spares_a_guest_that_has_left_it():
@@ -175,8 +154,14 @@ def test_a_lost_key_returns_if_its_certificate_was_only_renewed(tmp_path, signer
 
 @pytest.mark.parametrize(
     ("path", "text"),
-    [(KEY, "hush"), (GUEST, "cipassword: hush\n"), ("status.cfg", "\ttoken hush\n")],
+    [
+        (KEY, "hush"),
+        (GUEST, "cipassword: hush\n"),
+        ("status.cfg", "\ttoken hush\n"),
+        ("storage.cfg", "vendor: san\n\tapi_key hush\n"),
+        (GUEST, "vendor-token: hush\n"),
+    ],
 )
 def test_a_difference_shows_no_secret(path, text):
-    shown = b"\n".join(Change(path.encode(), None, text.encode()).difference()).decode()
+    shown = b"\n".join(difference_of(Change(path.encode(), None, text.encode()))).decode()
     assert (path in shown, "hush" in shown) == (True, False)

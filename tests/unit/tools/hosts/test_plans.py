@@ -10,7 +10,7 @@ from pmxcfs.tools.plans.replacing import adapt_backup, keep_storage_keys
 from pmxcfs.tools.plans.rollback import plan_rollback
 from tests.support.accident_model import corosync_conf
 from tests.support.node_files import FILES
-from tests.support.scenes.plans import applied, said_by, snapshot
+from tests.support.scenes.plans import applied, reasons, said_by, snapshot
 from tests.unit.tools.reports import status
 
 BEFORE = snapshot(FILES)
@@ -46,16 +46,16 @@ def test_a_rename_changes_the_name_only_where_it_means_the_node():
 
 def test_a_dead_node_keeps_its_hardware_and_the_guests_of_ha():
     files, said = moved("node2", is_rename=False)
-    assert said.startswith("guests that move from old to node2: 101 and 100\n")
+    assert said.startswith("guests that move from old to node2: 100 and 101\n")
     assert files["replication.cfg"] == "local: 100-0\n\ttarget old\n\tsource node2\n"
     assert files["storage.cfg"] == FILES["storage.cfg"].replace("nodes old\n", "nodes old,node2\n")
     for text in (
-        "100 uses its replica on node2",
-        "102 is left to HA",
+        "100 will use the replica on node2",
+        "HA recovers guest 102",
         "mapping/pci.cfg still names",
     ):
         assert text in said
-    assert "100 uses the storage tank, which" in said
+    assert "100 cannot start until storage.cfg offers tank on node2" in said
     assert "guest 101 can run on node2" in said
 
 
@@ -85,13 +85,17 @@ def test_a_rollback_after_a_move_takes_no_storage_or_replica_from_a_guest():
     present = moved("node2", is_rename=False)[0] | {"ha/groups.cfg": ""}
     files, plan = rolled_back(present, FILES | {"corosync.conf": corosync_conf(["old"])})
     assert all(files[path] == present[path] for path in ("storage.cfg", "replication.cfg"))
-    for text in ("keeps old, for guest 101", "settings in ha/groups.cfg", "--rename old NEW"):
+    for text in (
+        "no longer be available to guest 101",
+        "settings in ha/groups.cfg",
+        "--rename old NEW",
+    ):
         assert text in said_by(plan)
 
 
 def test_a_rollback_keeps_keys_and_leaves_guests_on_their_nodes_and_disks():
     staying = {
-        "nodes/b/qemu-server/100.conf": "scsi0: other:vm-100-disk-0\n",
+        "nodes/b/qemu-server/100.conf": "name: old\nscsi0: other:vm-100-disk-0\n",
         "nodes/old/pve-ssl.pem": "renewed",
         "cluster-id": "new",
     }
@@ -105,24 +109,24 @@ def test_a_rollback_keeps_keys_and_leaves_guests_on_their_nodes_and_disks():
 @pytest.mark.parametrize(
     ("present", "backup", "said"),
     [
-        ({GUEST: DISK}, {GUEST: DISK + SECOND}, "lacks mp0"),
-        ({GUEST: "lock: migrate\n"}, {GUEST: "cores: 2\n"}, "is locked"),
-        ({GUEST: "cores: 2\n"}, {GUEST: "lock: snapshot\n"}, "during a task"),
-        ({"corosync.conf": ""}, {}, "corosync.conf is lost"),
-        ({"notes/a": ""}, {"notes": ""}, "is a directory"),
-        ({"authkey.pub": "2"}, {"authkey.pub": "1", "priv/authkey.key": "1"}, "other half"),
+        ({GUEST: DISK}, {GUEST: DISK + SECOND}, "disk_line_lost"),
+        ({GUEST: "lock: migrate\n"}, {GUEST: "cores: 2\n"}, "locked"),
+        ({GUEST: "cores: 2\n"}, {GUEST: "lock: create\n"}, "unfinished_in_backup"),
+        ({"corosync.conf": ""}, {}, "conf_lost"),
+        ({"notes/a": ""}, {"notes": ""}, "is_directory"),
+        ({"authkey.pub": "2"}, {"authkey.pub": "1", "priv/authkey.key": "1"}, "other_half_renewed"),
     ],
 )
 def test_what_should_go_back_and_cannot_is_a_failure(present, backup, said):
     _, plan = rolled_back(present, backup)
-    assert said in "".join(plan.unmet)
+    assert reasons(plan.failures) == {said}
     assert not any(isinstance(each.after, bytes) for each in plan.changes)
 
 
 @pytest.mark.parametrize("text", [DISK, UID])
 def test_a_renumbered_guest_does_not_return_beside_itself(text):
     files, plan = rolled_back({"nodes/a/lxc/200.conf": text}, {GUEST: text})
-    assert (GUEST in files, "guest 200 has the" in said_by(plan)) == (False, True)
+    assert (GUEST in files, "guest 200" in said_by(plan), len(plan.failures)) == (False, True, 1)
 
 
 def test_a_guest_keeps_its_uid_and_is_not_locked_by_a_backup_job_that_has_ended():
@@ -139,12 +143,6 @@ def test_only_a_new_installation_gets_the_backups_id_and_keys(is_same, text):
     assert files == dict.fromkeys(paths, text) | {ids: "100-101\n"}
 
 
-def test_a_damaged_guest_does_not_get_a_disk_that_it_is_known_to_have_left():
-    last_seen = {100: (GUEST.encode(), b"rootfs: rbd:vm-100-disk-0\n")}
-    files, plan = rolled_back({GUEST: ""}, {GUEST: DISK}, last_seen=last_seen)
-    assert (files[GUEST], "pmxcfs-ctl undo" in plan.unmet[0]) == ("", True)
-
-
 def test_a_newer_guest_keeps_what_its_job_its_network_and_ha_need():
     needed = {
         "jobs.cfg": "vzdump: job\n\tvmid 100\n\tstorage pbs\n\n",
@@ -155,9 +153,7 @@ def test_a_newer_guest_keeps_what_its_job_its_network_and_ha_need():
         "ha/groups.cfg": "group: web\n\n",
     }
     present = needed | {GUEST: "net0: bridge=lan\n", "storage.cfg": "pbs: pbs\n\ndir: spare\n"}
-    files, plan = rolled_back(present, dict.fromkeys(needed, ""))
-    assert needed.items() <= files.items()
-    assert plan.consequences == ["entries that disappear from storage.cfg: spare"]
+    assert present.items() <= rolled_back(present, dict.fromkeys(needed, ""))[0].items()
 
 
 def test_new_credentials_stay_with_their_new_server():
@@ -169,7 +165,7 @@ def test_a_lifted_expiry_is_named_and_a_newer_guest_stays_in_its_pool():
     old = {"user.cfg": "user:cy@pve:1:0::::::\npool:p::99::\n"}
     files, plan = rolled_back({GUEST: "", "user.cfg": "user:cy@pve:1:9::\npool:p::100::\n"}, old)
     assert "will work again if expired: cy@pve" in said_by(plan)
-    assert files["user.cfg"].split() == ["user:cy@pve:1:0::::::", "pool:p::100,99::"]
+    assert files["user.cfg"].split() == ["user:cy@pve:1:0::::::", "pool:p::100::"]
     assert rolled_back(files, old)[0] == files
 
 
@@ -200,7 +196,7 @@ def test_a_new_installation_loses_no_key_that_the_backup_lacks():
     assert applied(snapshot({}), plan.changes)[0] == keys
 
 
-def test_the_way_back_of_a_host_keeps_the_keys_of_its_storages():
+def test_the_revert_of_a_host_keeps_the_keys_of_its_storages():
     keys = {"priv/storage/pbs.enc": "new", "priv/storage/pbs.pw": "new"}
     kept = snapshot({"priv/storage/pbs.pw": "old"})
     plan = keep_storage_keys(snapshot(keys), kept, is_same_installation=True)
@@ -228,7 +224,7 @@ def test_a_reused_vmid_does_not_inherit_an_ha_entry():
 
 def test_a_guest_does_not_get_back_a_disk_that_it_has_given_away():
     files, plan = rolled_back({GUEST: "", "nodes/a/lxc/200.conf": DISK}, {GUEST: DISK})
-    assert (files[GUEST], "guest 100" in plan.stayed) == ("", True)
+    assert (files[GUEST], reasons(plan.failures)) == ("", {"duplicate_volume"})
 
 
 def test_a_rename_drops_the_state_of_ha_and_overwrites_no_file():
@@ -243,4 +239,4 @@ def test_a_disk_that_replication_skips_is_named():
         "replication.cfg": "local: 100-0\n\ttarget b\n",
     }
     said = said_by(plan_move(snapshot(files), "a", "b", is_rename=False))
-    assert ("local disk mp0" in said, "local disk rootfs" in said) == (True, False)
+    assert "b has no replica: 100 (mp0)\n" in said

@@ -88,6 +88,7 @@ def run(tmp_path, monkeypatch):
 
         members = [member(1), member(2), member(3, in_ring=False)]
         usual = {"mountpoint": str(mount), "members": members[:1] if "last" in line else members}
+        usual["database"] = status()["database"] | {"path": str(database)}
         stand_ins = {
             "status_of": lambda _: status(**usual | host.status),
             "host_name": lambda: "node1",
@@ -157,7 +158,7 @@ REFUSALS = [
     (WHOLE, Host(files={"cluster-id": "a"}, backup={"cluster-id": "b"}), "another cluster-id"),
     (WHOLE, Host(running=(300,), backup={OTHER: "cores: 2\n"}), "guest 300 runs on this host"),
     ("restore BACKUP ntes", Host(), "Did you mean notes?"),
-    ("restore BACKUP /etc/hosts", Host(), "tar -xOf BACKUP etc/hosts"),
+    ("restore BACKUP /etc/hosts", Host(), "extract --host-files BACKUP DIR /etc/hosts"),
     ("restore 100", Host(), "restore latest 100"),
     ("restore BACKUP notes 999", Host(), "has no guest 999"),
     ("restore BACKUP pve", Host(HA), "HA is armed"),
@@ -243,8 +244,37 @@ def test_a_command_that_leaves_a_guest_behind_claims_no_success(run, line, files
 def test_the_last_line_says_what_has_stayed_and_how_to_get_it(run):
     files = {OWN: "typo\nrootfs: a:1,size=9G\n", "ceph.conf": "typo"}
     last = run(WHOLE, Host(files=files, backup={"ceph.conf": "old"}))[0].splitlines()[-1]
-    assert last.startswith("the cluster is restored, except for guest 100 and ceph.conf.")
-    assert last.endswith("pmxcfs-ctl restore BACKUP 100 ceph.conf")
+    assert "restored, except for the disks and snapshots of guest 100; ceph.conf." in last
+    assert last.endswith("pmxcfs-ctl restore BACKUP ceph.conf")
+
+
+def test_json_has_the_decisions_as_records(run):
+    host = Host(files={OWN: "cores: 8\nrootfs: a:1\n"})
+    output = run("restore BACKUP 100 --dry-run --json", host)[0]
+    assert {
+        "kind": "effect",
+        "subject": {"guest": 100},
+        "reason": "guest_changes",
+        "details": ["cores"],
+        "facts": {},
+    } in json.loads(output.splitlines()[-1])["decisions"]
+
+
+def test_an_exact_restore_spares_the_disks_of_a_running_guest(run, monkeypatch):
+    monkeypatch.setattr("pmxcfs.tools.system.proxmox._runs_here", lambda _: True)
+    _, error, has_changed = run("restore BACKUP 100 --exact", Host(files={OWN: "rootfs: b:1\n"}))
+    assert ("guest 100 is running" in error, has_changed) == (True, False)
+
+
+def test_a_file_in_another_directory_is_suggested(run):
+    _, error, _ = run("restore BACKUP cluster.fw", Host(backup={"firewall/cluster.fw": ""}))
+    assert "Did you mean firewall/cluster.fw?" in error
+
+
+@pytest.mark.parametrize("is_replicated", [False, True])
+def test_a_move_only_prints_a_revert_that_works(run, is_replicated):
+    files = {"replication.cfg": "local: 300-0\n\ttarget node1\n" * is_replicated}
+    assert ("restore --revert" in run(DEAD, Host(files=files))[0]) != is_replicated
 
 
 def test_the_last_line_names_a_newer_file_in_a_restored_directory(run):
@@ -294,7 +324,7 @@ MEMBER = {"corosync.conf": CONF}
         (MEMBER, None, Host(conf="", at_the_prompt={"answering": NODE2}), "an answer from node2"),
     ],
 )
-def test_an_unsafe_way_back_is_refused(run, tmp_path, kept, changes, host, said):
+def test_an_unsafe_revert_is_refused(run, tmp_path, kept, changes, host, said):
     (place := tmp_path / "BACK").mkdir()
     write_tree({"notes": "old", **kept}, place / "config.db")
     record = {"format": 1, "node": "node1", "changes": changes}

@@ -1,0 +1,206 @@
+"""A guest gets its newest good version, with only the plain settings of the backup."""
+
+import pytest
+
+from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.decisions import Kind, Reason
+from pmxcfs.tools.plans.evidence import Observed, Writer
+from pmxcfs.tools.plans.rollback import plan_rollback
+from pmxcfs.tools.plans.sentences import SENTENCES
+from tests.support.accident_model import corosync_conf
+from tests.support.scenes.plans import applied, reasons, said_by, snapshot
+from tests.unit.tools.hosts.scene import CT, DISK, GIB, VM, another_vm, past, restored, vm
+
+SECOND, MOVED, STATE = "tank:vm-100-disk-1", "thin:vm-100-disk-0", "tank:vm-100-state-clean"
+ONE_DISK, TWO_DISKS = {DISK: 8 * GIB}, {DISK: 8 * GIB, SECOND: GIB}
+
+
+def snapshot_named(name, time, **settings):
+    return {"parent": name, "sections": f"\n[{name}]\n{vm(snaptime=time, **settings)}"}
+
+
+NEWER_STATES = {
+    "added disk": ({}, {"scsi1": f"{SECOND},size=1G"}),
+    "deleted disk": ({"scsi1": f"{SECOND},size=1G"}, {}),
+    "detached disk": ({"scsi1": f"{SECOND},size=1G"}, {"unused0": SECOND}),
+    "resized disk": ({}, {"scsi0": f"{DISK},size=9G"}),
+    "moved disk with a pending change": (
+        {"sections": f"\n[PENDING]\nscsi0: {DISK},cache=none,size=8G\n"},
+        {"scsi0": f"{MOVED},size=8G", "unused0": DISK},
+    ),
+    "added snapshot": ({}, snapshot_named("clean", 1)),
+    "deleted snapshot": (snapshot_named("clean", 1), {}),
+    "snapshot taken again": (snapshot_named("clean", 1, vmstate=STATE), snapshot_named("clean", 2)),
+    "resumed": ({"lock": "suspended", "vmstate": STATE}, {}),
+    "volume name reused": ({"scsi1": f"{SECOND},size=1G"}, {"tpmstate0": f"{SECOND},size=4M"}),
+    "template": ({}, {"template": 1, "scsi0": "tank:base-100-disk-0,size=8G"}),
+    "unknown key": ({"vendor-key": "revoked"}, {"vendor-key": "renewed"}),
+    "new boot disk": (
+        {"boot": "order=scsi0"},
+        {"boot": "order=scsi1;scsi0", "scsi1": f"{SECOND},size=1G"},
+    ),
+}
+EACH_STATE = pytest.mark.parametrize(("old", "new"), NEWER_STATES.values(), ids=NEWER_STATES)
+
+
+def volumes_of(text):
+    return {
+        each: 0 for each in (DISK, SECOND, MOVED, STATE, "tank:base-100-disk-0") if each in text
+    }
+
+
+@EACH_STATE
+def test_only_plain_settings_go_back_and_the_plan_lists_what_stays(old, new):
+    present = vm(memory=64, name="wrong", **new)
+    files, plan = restored({VM: present}, {VM: vm(**old)}, VM, volumes=volumes_of(present))
+    assert (files[VM], plan.failures) == (vm(**new), [])
+    assert "guests whose settings change: 100 (memory and name)" in said_by(plan)
+    assert plan.of_kind(Kind.KEPT)
+
+
+ACCIDENTS = {
+    "deleted": lambda _: None,
+    "emptied": lambda _: "",
+    "truncated": lambda text: text[: len(text) // 2],
+    "overwritten": lambda _: "memory: 1\n",
+    "disk lines broken": lambda text: text.replace(":vm-", "2vm-").replace(":base", "2base"),
+    "all lines broken": lambda text: text.replace(": ", " "),
+    "storage mistyped": lambda text: text.replace("tank:", "tnak:"),
+    "key mistyped": lambda text: text.replace("scsi0:", "scis0:"),
+    "disk line deleted": lambda text: text.replace("scsi0:", "#", 1),
+}
+EACH_ACCIDENT = pytest.mark.parametrize("accident", ACCIDENTS.values(), ids=ACCIDENTS)
+
+
+@EACH_STATE
+@EACH_ACCIDENT
+def test_a_damaged_guest_gets_its_last_good_version_from_the_history(old, new, accident):
+    good = vm(**new)
+    damaged = accident(good)
+    present = {} if damaged is None else {VM: damaged}
+    history = {100: past(VM, vm(**old), good, damaged or "")}
+    files, plan = restored(present, {VM: vm(**old)}, VM, guests=history, volumes=volumes_of(good))
+    assert (files[VM], plan.failures) == (good, [])
+
+
+@EACH_ACCIDENT
+def test_without_a_history_an_unchanged_guest_is_repaired_from_the_backup(accident):
+    good = vm(scsi1=f"{SECOND},size=1G", **snapshot_named("clean", 1))
+    damaged = accident(good)
+    present = {} if damaged is None else {VM: damaged}
+    files, plan = restored(present, {VM: good}, VM, volumes=TWO_DISKS)
+    assert (files[VM], plan.failures) == (good, [])
+
+
+def test_broken_disk_lines_are_repaired_with_the_disks_that_are_newer_than_the_backup():
+    good = vm(scsi0=f"{DISK},size=9G", scsi1=f"{SECOND},size=1G", **snapshot_named("clean", 1))
+    present = {VM: good.replace(":vm-", "2vm-")}
+    files, plan = restored(present, {VM: vm()}, volumes=TWO_DISKS)
+    assert (files[VM], plan.failures) == (good, [])
+    assert reasons(restored(present, {VM: vm()})[1].failures) == {"still_damaged"}
+
+
+@pytest.mark.parametrize(
+    ("facts", "reason"),
+    [
+        ({"volumes": {}}, "asset_deleted"),
+        ({"volumes": TWO_DISKS}, "volume_unnamed"),
+        ({"volumes": ONE_DISK | {MOVED: 8 * GIB}}, "volume_unnamed"),
+        ({"volumes": {DISK: GIB}}, "volume_resized"),
+        ({"volumes": ONE_DISK, "tasks": {100: ["qmsnapshot"]}}, "task_since_backup"),
+        ({"tasks": {100: ["qmdestroy"]}}, "destroyed"),
+        ({"tasks": {100: ["qmdestroy", "qmcreate"]}, "volumes": ONE_DISK}, "lost_as_another"),
+    ],
+)
+def test_a_backup_that_is_known_to_be_outdated_is_not_written(facts, reason):
+    files, plan = restored({}, {VM: vm()}, VM, **facts)
+    assert (VM in files, reasons(plan.failures)) == (False, {reason})
+
+
+def test_a_storage_that_cannot_be_asked_is_not_checked_and_says_so_once():
+    backup = {f"nodes/pve/qemu-server/{vmid}.conf": another_vm(vmid) for vmid in range(100, 200)}
+    files, plan = restored({}, backup, "nodes/pve")
+    assert backup.items() <= files.items()
+    lines = [*wording.text_of(plan.decisions), *wording.short_steps(plan.steps)]
+    assert len(lines) == 4
+    assert all("100-199" in each for each in lines[:3])
+    assert sum("pvesm list" in each for each in lines) == 1
+
+
+def test_a_hibernated_guest_stays_whole():
+    present = vm(memory=1024, lock="suspended", vmstate=STATE)
+    files, plan = restored({VM: present}, {VM: vm()})
+    assert (files[VM], reasons(plan.failures)) == (present, {"hibernated"})
+
+
+def test_a_guest_that_is_newer_than_the_backup_returns_with_its_directory():
+    newer = "nodes/pve/qemu-server/101.conf"
+    history = {100: past(VM, vm(), ""), 101: past(newer, another_vm(101), "")}
+    files, plan = restored({}, {VM: vm()}, "nodes/pve", guests=history)
+    assert (files[newer], plan.failures) == (another_vm(101), [])
+    _, plan = restored({}, {VM: vm()}, "nodes/pve", volumes=ONE_DISK | {"tank:vm-101-disk-0": 0})
+    assert [(each.subject, each.reason) for each in plan.failures] == [(101, Reason.NO_VERSION)]
+
+
+def test_an_emptied_guest_with_a_reused_vmid_gets_its_own_last_version():
+    history = {100: past(VM, another_vm(memory=64), "", was_replaced=True)}
+    assert restored({VM: ""}, {VM: vm()}, guests=history)[0][VM] == another_vm(memory=64)
+
+
+@pytest.mark.parametrize("facts", [{"tasks": {100: ["vzdestroy", "vzcreate"]}}, {}])
+def test_a_container_with_a_reused_vmid_and_mac_address_stays(facts):
+    rest = f"net0: name=eth0,hwaddr=BC:24:11:00:00:01\nrootfs: {DISK}\n"
+    present = f"hostname: new\n{rest}"
+    facts = facts or {"guests": {100: past(CT, present, last=Writer.PROXMOX, was_replaced=True)}}
+    files, _ = restored({CT: present}, {CT: f"hostname: old\n{rest}unprivileged: 1\n"}, **facts)
+    assert files[CT] == present
+
+
+def test_a_renumbered_guest_does_not_return_beside_itself():
+    present = {"nodes/pve/qemu-server/1100.conf": vm().replace("vm-100-", "vm-1100-")}
+    files, plan = restored(present, {VM: vm()})
+    assert (VM in files, reasons(plan.failures)) == (False, {"duplicate_identity"})
+    assert "undo" not in said_by(plan)
+
+
+def test_guests_that_shared_a_disk_in_the_backup_may_share_it_again():
+    other = {"nodes/pve/qemu-server/101.conf": another_vm(101, scsi1=DISK)}
+    assert restored(other, {VM: vm(), **other}, VM)[0][VM] == vm()
+
+
+def test_a_guest_of_a_removed_node_is_not_called_restored():
+    path = VM.replace("pve", "dead")
+    present = snapshot({"corosync.conf": corosync_conf(["pve"])})
+    backup = snapshot({"corosync.conf": corosync_conf(["pve", "dead"]), path: vm()})
+    plan = plan_rollback(present, backup, Observed("pve"))
+    assert path in applied(present, plan.changes)[0]
+    [failure] = plan.failures
+    assert "pmxcfs-ctl move-node --dead dead NEW" in wording.sentence_of(failure)
+
+
+def test_a_running_guest_and_one_on_another_node_are_reported():
+    conf = {"corosync.conf": corosync_conf(["pve", "other"])}
+    present, backup = (snapshot(conf | {VM: vm(cores=cores)}) for cores in (4, 1))
+    plan = plan_rollback(present, backup, Observed("other", running={100}))
+    assert reasons(plan.decisions) == {"guest_changes", "is_running", "lock_is_remote"}
+
+
+def test_a_named_guest_of_which_nothing_can_be_restored_is_a_failure():
+    _, plan = restored({VM: vm(scsi0=f"{DISK},backup=0,size=8G")}, {VM: vm()}, VM)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"not_plain"})
+    assert "--exact" in wording.advice_after_restore(plan, "latest", is_named=True)
+
+
+@EACH_STATE
+def test_exact_restores_the_whole_file_and_warns_of_what_is_lost(old, new):
+    present = vm(**new)
+    files, plan = restored(
+        {VM: present}, {VM: vm(**old)}, VM, volumes=volumes_of(present), is_exact=True
+    )
+    assert (files[VM], plan.failures) == (vm(**old), [])
+    is_harmful = volumes_of(present) != volumes_of(vm(**old)) or "parent" in old | new
+    assert bool(plan.of_kind(Kind.WARNING)) == is_harmful
+
+
+def test_each_reason_has_a_sentence():
+    assert {*Reason} <= SENTENCES.keys()
