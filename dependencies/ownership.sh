@@ -12,7 +12,7 @@ holds_a_system() { [ -n "$(find "$1" -maxdepth 6 -path '*/var/lib/dpkg' -print -
 
 restore() (
     cd "$CHECKOUT" && [ "$(id -u)" = 0 ] && [ ! -O . ] || exit 0
-    set -- .venv ./*.egg-info .hypothesis .*_cache pmxcfs/_*.so pmxcfs/_*.o pmxcfs/_*.c
+    set -- .git/index .venv ./*.egg-info .hypothesis .*_cache pmxcfs/_*.so pmxcfs/_*.o pmxcfs/_*.c
     for path in build/*; do holds_a_system "$path" || set -- "$@" "$path"; done
     owner=$(ls -nd . | awk '{ print $3 ":" $4 }')
     # A file may vanish meanwhile, and a workspace's file system may ignore owners.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# prepare.sh FILE IMAGE QDEVICE: install what a native lab needs beyond `dependencies/setup.sh lab`. Each argument may be empty.
+# prepare.sh FILE IMAGE QDEVICE PLACE: install what a lab needs beyond `dependencies/setup.sh lab`. The first three may be empty.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 provider='' image='' qdevice=''
@@ -14,5 +14,6 @@ PYTHON
 ) || true
 
 [ -z "$3$qdevice" ] || dependencies/setup.sh
+[ "$4" = host ] || exit 0  # a nested kernel only has light nodes
 [ "${2:-$image}" != debian ] || .venv/bin/pmxcfs-lab images | grep '^debian:' >/dev/null || make lab-image
 [ "${PROVIDER:-$provider}" != docker ] || lab/docker-engine.sh start

@@ -41,10 +41,7 @@ up() {
     find_place
     refuse_bad_arguments "$place"
     install
-    case $place in
-    host) lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice" ;;
-    nested-kernel) if [ -n "$qdevice" ] || grep -qs qdevice "${FILE:-}"; then dependencies/setup.sh; fi ;;
-    esac
+    [ "$place" = container ] || lab/prepare.sh "${FILE:-}" "${IMAGE:-}" "$qdevice" "$place"
     lab up "$@"
 }
 

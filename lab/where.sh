@@ -8,7 +8,7 @@ set -u
 CHECKOUT=$(cd "$(dirname "$0")/.." && pwd -P)
 cd "$CHECKOUT" || exit
 . lab/container/engine.sh
-readonly WHAT="$1" CAP_NET_ADMIN=12
+readonly WHAT="$1" CAP_NET_ADMIN=12 CAP_SYS_ADMIN=21
 PATH=$PATH:/usr/sbin:/sbin
 
 # choose PLACE [REASON [ADVICE]]
@@ -54,7 +54,11 @@ can_create_networks() {
     fi
 }
 
-is_container() { [ -e /.dockerenv ] || [ -e /run/.containerenv ] || [ -n "${KUBERNETES_SERVICE_HOST:-}" ]; }
+# Whether not even root has the privileges for a lab.
+is_unprivileged_container() {
+    bounding_set=$(sed -n 's/^CapBnd:.//p' /proc/self/status 2>/dev/null)
+    [ -n "$bounding_set" ] && [ $((0x$bounding_set >> CAP_SYS_ADMIN & 0x$bounding_set >> CAP_NET_ADMIN & 1)) = 0 ]
+}
 
 # An obstacle is a word. Only `reason` and `remedy` turn it into text.
 
@@ -107,8 +111,8 @@ remedy() {
     not-linux) echo 'Install and start Docker or Podman.' ;;
     not-debian) echo 'Install and start Docker or Podman. In a container, use an image of Debian 12 or 13 instead.' ;;
     *)
-        if is_container; then echo 'Start this container with `--privileged`, and run the command as root.'
-        elif is_root; then echo 'Use a kernel that allows namespaces, bridges and FUSE.'
+        if is_unprivileged_container; then echo 'Start this container with `--privileged`, and run the command as root.'
+        elif is_root; then echo 'Use a kernel with namespaces, bridges and FUSE. A container also needs the options in docs/containers.md.'
         elif [ "$WHAT" = tests ]; then echo 'Run `sudo make test`.'
         elif [ "$1" = no-fuse ]; then echo 'Run `sudo chmod 666 /dev/fuse`, or run the command with sudo.'
         else echo 'Run the command with sudo, or allow user namespaces: see "Without root" in docs/lab.md.'
@@ -123,7 +127,7 @@ engine_remedy() {
     if [ -n "${PMXCFS_LAB_CONTAINER:-}" ]; then
         return
     elif ! has "${CONTAINER_ENGINE:-docker}" && ! has podman; then
-        is_container || echo 'Or install Docker or Podman.'
+        is_unprivileged_container || echo 'Or install Docker or Podman.'
     elif [ -S "$socket" ] && [ ! -w "$socket" ]; then
         group=$(ls -ldL "$socket" | awk '{ print $4 }')
         case $group in
