@@ -53,13 +53,11 @@ suite_test-unprivileged() {
     needs=('--require=corosync,rrdcached' -rfE --left-out=build/left-out.txt)
     # In a user namespace, the tests that only give files to other users can run. Without SYS_ADMIN, no others try.
     local as_root=(unshare --map-root-user --map-auto setpriv '--bounding-set=-sys_admin')
-    if [ "$(id -u)" != 0 ] && unshare --user true 2>/dev/null && "${as_root[@]}" true 2>/dev/null; then
-        # pytest's own folder for root may exist, and belong to the real one.
-        PYTEST_DEBUG_TEMPROOT=$(mktemp -d)
-        export PYTEST_DEBUG_TEMPROOT
-        trap 'unshare --map-root-user --map-auto rm -rf --one-file-system "$PYTEST_DEBUG_TEMPROOT"' EXIT
-        wrapper=("${as_root[@]}")
-    fi
+    if [ "$(id -u)" != 0 ] && unshare --user true 2>/dev/null && "${as_root[@]}" true 2>/dev/null; then wrapper=("${as_root[@]}"); fi
+    # pytest's own folder contains the user's name, which can make the paths of sockets too long.
+    scratch=$(mktemp -d /tmp/pmxcfs-XXXXXX)
+    trap '"${wrapper[@]}" chmod -Rf u+rwX "$scratch" || true; "${wrapper[@]}" rm -rf --one-file-system "$scratch"' EXIT
+    needs+=("--basetemp=$scratch/t")
     suite_test
 }
 

@@ -15,11 +15,13 @@ import subprocess
 import sys
 from functools import cache, partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
 from pmxcfs_lab.host import container
 
+from pmxcfs.pve.files import locks_of
 from tests import tiers
 from tests.support import left_out, pairwise, repetition, time_limits
 from tests.support.cgroups import parent_of_limits
@@ -76,7 +78,8 @@ def _has_chromium():
 
 
 def _can_limit_processes():
-    return _is_root() and parent_of_limits() is not None
+    parent = parent_of_limits()
+    return _is_root() and parent is not None and os.access(parent, os.W_OK)
 
 
 def _locks_memory():
@@ -235,6 +238,20 @@ def pytest_make_collect_report(
         report.outcome = "failed"
         report.longrepr = f"skipped in a run that allows no skip (--require): {report.longrepr}"
     return report
+
+
+@pytest.fixture(autouse=True)
+def no_host_locks(request):
+    """Keep the tools in this process away from /run/lock, whose files may be another user's."""
+    if tiers.level_of(request.node) not in IN_PROCESS:
+        yield
+        return
+
+    def cluster_locks_of(path):
+        return [name for name in locks_of(path) if not name.startswith("/")]
+
+    with mock.patch("pmxcfs.tools.executor.locks.locks_of", cluster_locks_of):
+        yield
 
 
 @pytest.fixture(scope="session", params=["pyfuse3", "lowlevel"])

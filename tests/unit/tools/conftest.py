@@ -2,7 +2,6 @@
 
 import pytest
 
-from pmxcfs.pve.files import locks_of
 from pmxcfs.storage.database import Database
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.snapshots import build
@@ -18,15 +17,6 @@ NOW_S = 1_700_000_000
 def no_pause(monkeypatch):
     """Skip the wait for files to stop changing before a copy. Nothing writes to them in tests."""
     monkeypatch.setattr(snapshots, "PAUSE_S", 0.0001)
-
-
-@pytest.fixture(autouse=True)
-def no_host_locks(monkeypatch):
-    """Leave out the locks in this machine's /run/lock, which may belong to another user."""
-    monkeypatch.setattr(
-        "pmxcfs.tools.executor.locks.locks_of",
-        lambda path: [name for name in locks_of(path) if not name.startswith("/")],
-    )
 
 
 @pytest.fixture
