@@ -1,7 +1,9 @@
 """What the tools know about Proxmox VE's files. This package is pure.
 
 - ``files`` is the table: each kind of file, with its role, format, locks and references.
-- ``sections`` and ``guests`` parse the two main formats.
+- ``sections`` and ``guest_config`` parse the two main formats. ``guests`` reads single settings.
+- ``guest_settings`` lists a guest's plain settings, and ``guest_damage`` repairs a damaged file.
+- ``storages`` says where a storage keeps its volumes, and whether a guest can use it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.
 - ``kept_on_rollback`` decides what stays of a file when it goes back to an older content.
 

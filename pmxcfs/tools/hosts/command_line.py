@@ -21,6 +21,8 @@ from pmxcfs.tree.guests import parse_guest_path
 AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")]
 
+_KEYS_OF_FAILURE = ("decisions", "kept", "undo")
+
 
 @contextmanager
 def running(dialogue: Dialogue) -> Iterator[Dialogue]:
@@ -35,11 +37,11 @@ def running(dialogue: Dialogue) -> Iterator[Dialogue]:
         raise
     except (CommandError, StorageError, OSError) as error:
         if dialogue.as_json:
-            restore_points = {
-                key: x for key, x in dialogue.result.items() if key in ("kept", "undo")
+            partial_result = {
+                key: x for key, x in dialogue.result.items() if key in _KEYS_OF_FAILURE
             }
             print(
-                json.dumps(restore_points | {"error": {"code": "failed", "sentence": str(error)}})
+                json.dumps(partial_result | {"error": {"code": "failed", "sentence": str(error)}})
             )
         raise CommandError(str(error)) from error
     if dialogue.as_json:

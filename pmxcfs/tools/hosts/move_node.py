@@ -113,7 +113,8 @@ def _move(
         plan.decisions.append(Kind.NOTE.of(bytes(path), Reason.GRAPHS_STAY, old=old))
     if is_rename and is_proxmox_host():
         plan.decisions.append(Kind.NOTE.of(None, Reason.RENEW_CERTIFICATES))
-    can_revert = is_revertible(mount.snapshot().after(plan.changes).files, plan.changes)
+    result = mount.snapshot().after(plan.changes).files
+    can_revert = is_revertible(result, plan.changes, is_ha_armed=guards.is_ha_armed(status))
     prepare = partial(
         keep_restore_point, database=Path(status["database"]["path"]), is_revertible=can_revert
     )

@@ -7,7 +7,7 @@ from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.pve import references
-from pmxcfs.pve.files import REPLICATION, Role, kind_of
+from pmxcfs.pve.files import HA_RESOURCES, REPLICATION, Role, kind_of
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans import result_check
 from pmxcfs.tools.plans.decisions import Kind, Reason
@@ -75,8 +75,12 @@ def plan_revert(
     return plan
 
 
-def is_revertible(after: Files, changes: Sequence[Change]) -> bool:
+def is_revertible(after: Files, changes: Sequence[Change], *, is_ha_armed: bool) -> bool:
     """Whether the guests that these changes move could be moved back by a revert."""
+    moved = (parse_guest_path(each.path) for each in changes if each.source)
+    managed = references.managed_guests(after.get(HA_RESOURCES, b""))
+    if is_ha_armed and any(guest and guest.vmid in managed for guest in moved):
+        return False
     return not any(_replica_objections(after, changes))
 
 

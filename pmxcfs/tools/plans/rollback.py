@@ -79,7 +79,7 @@ def plan_rollback(
     result = present.after(plan.changes).files
     plan.changes += _missing_directories(scene, result)
     plan.decisions[:0] = effects_of(plan.changes)
-    plan.decisions = [_judged(each, scene) for each in plan.decisions]
+    plan.decisions = [_as_failure_if_node_is_gone(each, scene) for each in plan.decisions]
     plan.decisions += _guests_that_lack_a_storage(scene, plan, result)
     plan.decisions += _guests_without_any_file(scene, plan, result)
     plan.decisions += _things_to_check(scene, plan, result)
@@ -265,12 +265,14 @@ def _is_absent(scene: Scene, vmid: int, asset: Asset) -> bool:
     return is_cut_off or scene.guests.inventory.lacks(guest.node, asset.name)
 
 
-def _judged(decision: Decision, scene: Scene) -> Decision:
+def _as_failure_if_node_is_gone(decision: Decision, scene: Scene) -> Decision:
     """A guest that could start in the backup, but cannot afterwards, is not fully restored."""
-    facts = dict(decision.facts)
-    if decision.reason is Reason.NOT_A_MEMBER and facts["node"] in members_of(scene.backup.files):
-        return decision.as_kind(Kind.IMPOSSIBLE)
-    return decision
+    if decision.reason is not Reason.NOT_A_MEMBER:
+        return decision
+    was_removed = dict(decision.facts)["node"] in members_of(scene.backup.files)
+    home = b"nodes/" + scene.observed.node.encode()
+    was_renamed = scene.observed.is_standalone and home not in scene.backup.directories
+    return decision.as_kind(Kind.IMPOSSIBLE) if was_removed or was_renamed else decision
 
 
 def _guests_that_lack_a_storage(scene: Scene, plan: Plan, result: Files) -> Iterator[Decision]:

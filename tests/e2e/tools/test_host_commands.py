@@ -52,7 +52,6 @@ def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_na
     alone.run("node1", RUN_GUEST)
     assert "guest 100 is running" in refusal(alone, "node1", f"{undo} --yes")
     assert alone.run("node1", CONTENT) == moved
-    alone.run("node1", f"{undo} nodes/old/qemu-server/100.conf --force --dry-run")
     alone.run("node1", f"{STOP_GUEST}; {undo} --yes")
     assert alone.run("node1", CONTENT) == before
     alone.run("node1", f"! {KILLED} 3 {RENAME} && pmxcfs-ctl {RENAME}")

@@ -65,9 +65,11 @@ def test_a_replicated_guest_stays_with_its_newest_data(make_lab, daemon):
     cook.run("node1", "mkdir /run/backups; pmxcfs-ctl backup /run/backups")
     said = cook.run("node1", "pmxcfs-ctl move-node --dead --yes old node1").decode()
     assert "except for guest 100" in said.splitlines()[-1]
-    said = cook.run("node1", advice_in(re.search("guest 100 stays.*", said)[0])).decode()
+    said = cook.run("node1", advice_in(re.search("guest 100 can only run.*", said)[0])).decode()
     before = read(cook)[0]
-    assert "migrate it" in refusal(cook, "node1", advice_in(said))
+    assert "--revert" not in said
+    revert = f"pmxcfs-ctl restore --yes --revert {re.search('kept in (.*)', said)[1]}"
+    assert "migrate it" in refusal(cook, "node1", revert)
     assert read(cook)[0] == before
 
     cook.run("node1", f"rm {guest}; mkdir -p /etc/pve/priv/lock/ha_manager_lock")

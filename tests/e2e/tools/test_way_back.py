@@ -1,4 +1,4 @@
-"""Without a history, each form of restore and move-node prints a way back, which is typed here."""
+"""Without a history, each form of restore and move-node prints a revert, which is typed here."""
 
 import json
 
