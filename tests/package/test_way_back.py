@@ -197,3 +197,22 @@ def test_the_c_daemon_serves_what_was_written_on_a_full_disk(host):
     host.until(REMOVE)
     assert host.run("readlink /proc/$(cat /run/pve-cluster.pid)/exe") == "/root/reference"
     host.run(COMPARE)
+
+
+def test_an_upgrade_waits_for_a_slow_but_orderly_stop(host):
+    """A locked database delays the stop for longer than the new daemon may take to start."""
+    is_stopping = "os.system('systemctl is-active pve-cluster | grep -q deactivating') == 0"
+    program = (
+        f"{LOCK}; open('/run/locked', 'w'); import os\n"
+        f"while not {is_stopping}: time.sleep(0.5)\n"
+        "time.sleep(36)"
+    )
+    python = "/usr/lib/pmxcfs/bin/python"
+    host.run(f'systemd-run -q -u locker {python} -c "{program}" {DATA}/config.db')
+    host.until("test -e /run/locked")
+    host.run(WRITE.replace("sync", "test -s"))  # fsync would wait for the lock
+    said = host.run("dpkg-reconfigure pmxcfs 2>&1")
+    assert "now serves /etc/pve" in said, said
+    assert "KILL" not in host.run("journalctl -b -u pve-cluster")
+    host.run(f"{COMPARE} && ! systemctl is-active locker")
+    assert_ours_runs(host)
