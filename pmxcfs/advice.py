@@ -31,7 +31,8 @@ _CHECKS: Final = (
     r"ip( -s| -brief)? (address|link|route)|tc -s qdisc",
     r"ip6?tables-save -c|nft list ruleset|zfs list -o \S+",
     r"corosync-(cfgtool -[ns]|cpgtool|quorumtool -s|qdevice-tool -s)|(qm|pct) status \d+",
-    r"pmxcfs-ctl (status|explain|diff \S+)|pmxcfs-db (check \S+|diff \S+ \S+|files)",
+    r"pmxcfs-ctl (status|explain|members|metrics|list-values)( \S+)*",
+    r"pmxcfs-ctl diff \S+|pmxcfs-db (check \S+|diff \S+ \S+|files)",
 )
 _FIXES: Final = (
     r"systemctl ((start|reset-failed) (corosync(-qdevice)?|pve-cluster)|restart pve-cluster)",

@@ -25,6 +25,7 @@ from pmxcfs.process.mountpoint import abbreviate_names, is_dead
 log = get_logger("main")
 
 GROUP_NAME = "www-data"
+RAFT_CONF_NAME = "raft.conf"
 FUSE_DEVICE = Path("/dev/fuse")
 FREE_BYTES_MIN = 8 * 1024 + max(32 * 1024, os.sysconf("SC_PAGESIZE"))  # two pages, and the index
 """The free space that a new database needs. An existing one can be read on a full disk too."""
@@ -61,6 +62,7 @@ def check_host(options: Options) -> Iterator[Advice]:
     for directory in (options.state_dir, options.run_dir):
         yield from _check_directory(directory)
     yield from _check_disk(options.state_dir)
+    yield from _check_raft(options.state_dir)
     try:
         os.close(os.open(FUSE_DEVICE, os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
@@ -182,6 +184,23 @@ def _check_directory(directory: Path) -> Iterator[Advice]:
     if found.st_uid != 0 or is_shared:
         sentence = f"users other than root can write to {directory}"
         yield Advice("directory", sentence, fix=f"chown root {place} && chmod go-w {place}")
+
+
+def _check_raft(directory: Path) -> Iterator[Advice]:
+    """Yield a problem if this host belongs to a cluster that does not replicate by corosync."""
+    path = directory / RAFT_CONF_NAME
+    if os.path.lexists(path):
+        yield Advice(
+            "raft",
+            f"{path} exists, so this host replicates /etc/pve by Raft, which Python pmxcfs does "
+            "not support: its changes would not reach the other nodes",
+            (
+                "a fork of Proxmox VE uses this file. Keep that fork's daemon, which would also "
+                "discard all changes made here at its next start",
+                "only if this host has left that cluster for good, move the file away",
+            ),
+            (f"cat {shlex.quote(str(path))}",),
+        )
 
 
 def _check_disk(directory: Path) -> Iterator[Advice]:

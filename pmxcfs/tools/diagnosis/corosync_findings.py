@@ -8,7 +8,7 @@ from pmxcfs.admin.node_report import HA_RESET_S
 from pmxcfs.advice import Advice, Condition, Recipe
 from pmxcfs.tools.diagnosis.cluster_view import vote_counts
 from pmxcfs.tools.diagnosis.facts import COROSYNC_LOGS, HOST_CONF, TREE_CONF, Facts
-from pmxcfs.tools.diagnosis.units import NO_LIBRARY, missing_file_advice, unmasking
+from pmxcfs.tools.diagnosis.units import NO_LIBRARY, dropped_at_boot, missing_file_advice, unmasking
 from pmxcfs.tools.output import join_words, plural
 
 LAST_LINES: Final = 3
@@ -96,6 +96,24 @@ def former_nodes(facts: Facts) -> Iterator[Advice]:
         )
 
 
+def foreign_senders(facts: Facts) -> Iterator[Advice]:
+    """Report hosts outside of the cluster whose corosync keeps sending to this node."""
+    network = facts.network
+    if senders := [x for x in network.foreign_senders if x not in network.unlisted_senders]:
+        yield Advice(
+            "foreign-packets",
+            f"corosync keeps getting packets from {join_words(senders)}, but this cluster has no "
+            "node with such an address",
+            (
+                "a removed host, or another cluster, still has this node's address in its "
+                "corosync.conf. corosync discards the packets, but may log an error for each",
+                "on a removed host, stop and disable corosync. In another cluster, remove the node "
+                "that had this address. Change nothing here",
+                "if the sender is a node of this cluster, correct its address or its routes",
+            ),
+        )
+
+
 def not_usable(facts: Facts) -> Iterator[Advice]:
     """Report that this host's corosync is stopped, or cannot be a member of the cluster."""
     if facts.is_clustered and (advice := local_obstacle(facts)):
@@ -172,6 +190,8 @@ def _not_running(facts: Facts) -> Advice:
         return advice.leading_to(Recipe.COPY_COROSYNC_FILES, Recipe.EDIT_HOST_CONF, seen=facts.seen)
     if masked := unmasking(Advice(code, sentence), "corosync", facts.corosync.unit_file):
         return masked
+    if facts.corosync.cycle:
+        return dropped_at_boot(Advice(code, sentence), "corosync", facts.corosync.cycle)
     last_words = log.strip().splitlines()[-LAST_LINES:]
     if facts.corosync.has_failed or "exiting with status" in "".join(last_words[-1:]):
         hint = "it fails in the same way until the cause is removed. Then start it again"

@@ -12,7 +12,7 @@ from pmxcfs.options import COROSYNC_CONF
 from pmxcfs.process import procfs
 from pmxcfs.process.files import is_read_only
 from pmxcfs.tools.diagnosis.facts import START_S_MAX, CorosyncState, Facts
-from pmxcfs.tools.diagnosis.units import failed_start, missing_file, unit_properties
+from pmxcfs.tools.diagnosis.units import failed_start, missing_file, ordering_cycle, unit_properties
 from pmxcfs.tools.plans.impact import awaits_restart
 
 
@@ -37,6 +37,7 @@ def query_corosync() -> CorosyncState:
             has_failed=has_failed,
             unit_file=unit.get("UnitFileState", ""),
             missing=missing_file("corosync", failed_start("corosync", "corosync")),
+            cycle=tuple(ordering_cycle("corosync")),
         )
     used = running.settings("totem.", "system.")
     conf = settings_of(text_in_use(COROSYNC_CONF))

@@ -107,6 +107,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.NOTICE, files.set_aside),
     (Rank.NOTICE, files.large_files),
     (Rank.NOTICE, host.temporary_settings),
+    (Rank.NOTICE, corosync.foreign_senders),
     (Rank.NOTICE, network.earlier_trouble),
     (Rank.NOTICE, host.dead_mounts),
 )

@@ -58,6 +58,7 @@ class CorosyncState:
         device: why a configured quorum device may cast no vote: its service is "stopped" or has
             "failed", or its votes were "taken" away by hand. Empty if the service runs.
         missing: the program or library that a start would lack.
+        cycle: the units of the ordering cycle for which systemd has not started it.
     """
 
     state: str
@@ -74,6 +75,7 @@ class CorosyncState:
     flags: tuple[str, ...] = ()
     device: str = ""
     missing: MissingFile | None = None
+    cycle: tuple[str, ...] = ()
 
 
 class Interface(NamedTuple):
@@ -112,6 +114,7 @@ class Network:
         full_queues: the kind of each send queue that overflows, by its interface.
         resolved: the IP addresses of the names in the node list, if a link may be down.
         unlisted_senders: other addresses from which corosync's packets reach a restored host.
+        foreign_senders: the addresses of no node from which corosync's packets reach any host.
     """
 
     now_s: float = 0
@@ -127,6 +130,7 @@ class Network:
     full_queues: Mapping[str, str] = field(default_factory=dict)
     resolved: Mapping[str, Sequence[str]] = field(default_factory=dict)
     unlisted_senders: Sequence[str] = ()
+    foreign_senders: Sequence[str] = ()
 
     @property
     def links(self) -> Sequence[Link]:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, cast
 
@@ -25,7 +26,7 @@ from pmxcfs.pve.guests import lock_of
 from pmxcfs.pve.references import managed_guests
 from pmxcfs.tools.diagnosis.facts import DeadMount, Facts, Guests, MisplacedGuest, Reset
 from pmxcfs.tools.diagnosis.units import unit_properties
-from pmxcfs.tools.output import printable
+from pmxcfs.tools.output import format_time, printable
 from pmxcfs.tools.system.c_daemon.probes import unless_stalled
 from pmxcfs.tools.system.client import UnreachableError, follow
 from pmxcfs.tools.system.last_backup import LastBackup
@@ -86,7 +87,40 @@ def restart_problems(facts: Facts) -> list[Advice]:
 
     database = facts.status["database"]
     damage = unless_stalled(_damage, Path(database["path"])) if database["answers"] else None
-    return [*check_address(host_name()), *(damage or ())]
+    state_dir = Path(database["path"]).parent
+    return [*check_address(host_name()), *(with_last_backup(x, state_dir) for x in damage or ())]
+
+
+def with_last_backup(advice: Advice, state_dir: Path) -> Advice:
+    """Name this host's newest backup, if the advice is about a damaged database."""
+    if advice.code != "database-damaged":
+        return advice
+    last = LastBackup.load(state_dir)
+    archives = unless_stalled(_backups, state_dir)
+    if last and archives:  # an older one must not stand in for it
+        archives = [each for each in archives if each[0].name == last.archive.name]
+    if archives:
+        path, time_s = archives[-1]
+        found = [f"this host's newest backup is {path}, made {format_time(time_s)}"]
+    elif last:
+        found = [f"this host's newest backup is {last.archive}, but it cannot be found now"]
+    elif archives is None:
+        found = ["the backups could not be listed"]
+    else:
+        found = ["no backup of this host was found"]
+    if last and last.last_good:
+        found.append(f"that backup lacks guests, which {last.last_good} still has")
+    return replace(advice, details=(*advice.details, *found))
+
+
+def _backups(state_dir: Path) -> list[tuple[Path, int]] | None:
+    """Return the path and time of this host's backups, oldest first. Their share can hang."""
+    from pmxcfs.tools.database.backup_lookup import host_archives  # late, as it loads SQLite
+
+    try:
+        return [(each.path, each.time_s) for each in host_archives(state_dir)]
+    except CommandError:
+        return None
 
 
 def _damage(database: Path) -> list[Advice]:

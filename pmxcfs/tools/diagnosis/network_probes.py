@@ -23,6 +23,7 @@ from pmxcfs.corosync.statistics import read_statistics
 from pmxcfs.options import COROSYNC_CONF
 from pmxcfs.tools.diagnosis.facts import RECENT_S, Facts, Interface, Network, Route
 from pmxcfs.tools.diagnosis.firewall import LISTINGS
+from pmxcfs.tools.diagnosis.network_findings import ONGOING_S
 from pmxcfs.tools.system.logs import corosync_log
 from pmxcfs.tools.system.ping_check import ping_senders
 from pmxcfs.tools.system.state_names import BEFORE_RESTORE_PREFIX
@@ -54,7 +55,13 @@ def inspect_network(facts: Facts, *, listens: bool) -> Network:
         later = read_statistics(status["node_id"])
         network = replace(network, earlier_links=network.links, statistics=later)
     if listens and os.geteuid() == 0 and facts.is_writable and not status["waits"]:
-        network = replace(network, unlisted_senders=_unlisted_senders(facts, conf))
+        heard = _listen_for_former_nodes(facts, conf)
+    else:
+        heard = set()
+    foreign = _unlisted({*heard, *rejected_senders(network)}, network)
+    network = replace(network, foreign_senders=foreign)
+    if heard and _may_be_restored(facts, conf):
+        network = replace(network, unlisted_senders=[each for each in foreign if each in heard])
     if replace(facts, network=network).suspect_links or not facts.is_writable:
         network = replace(network, resolved=_resolve_names(conf))
     facts = replace(facts, network=network)
@@ -75,14 +82,39 @@ def inspect_network(facts: Facts, *, listens: bool) -> Network:
     return network
 
 
-def _unlisted_senders(facts: Facts, conf: Configuration) -> list[str]:
-    """Listen for the old nodes, if this one may have been restored without them."""
+def _may_be_restored(facts: Facts, conf: Configuration) -> bool:
+    """Whether this node may have been restored without the other nodes of its old cluster."""
     state_dir = Path(facts.status["database"]["path"]).parent
+    return len(conf.hosts) == 1 or any(state_dir.glob(f"{BEFORE_RESTORE_PREFIX}*"))
+
+
+def _listen_for_former_nodes(facts: Facts, conf: Configuration) -> set[str]:
+    """Return all senders of corosync's packets. It does not log strangers that have its key."""
     own = conf.host(facts.status["node"])
-    may_be_restored = len(conf.hosts) == 1 or any(state_dir.glob(f"{BEFORE_RESTORE_PREFIX}*"))
-    senders = ping_senders(conf, own, LISTEN_S) if own and may_be_restored else None
-    listed = (ip for host in conf.hosts for each in host.addresses for ip in _resolve(each) or ())
-    return sorted(senders - {*listed}) if senders else []
+    has_changed = (conf.version or 0) > 1  # or else no node has ever been removed
+    if own is None or not (has_changed or _may_be_restored(facts, conf)):
+        return set()
+    return {*(ping_senders(conf, own, LISTEN_S, stops_early=False) or ())}
+
+
+def rejected_senders(network: Network) -> set[str]:
+    """Return the addresses whose packets corosync has just logged as unreadable or rejected."""
+    pattern = r"(?:decrypt packet|Packet rejected) from \[?([0-9a-f.:]+)\S*:\d+(?: |$)"
+    return {match[1] for _, match in network.logged(pattern, ONGOING_S)}
+
+
+def _unlisted(senders: Collection[str], network: Network) -> list[str]:
+    """Return the senders that are no node; none if the address of a node is unknown."""
+    if not senders:
+        return []
+    names = {each for host in (*network.hosts, *network.running_hosts) for each in host.addresses}
+    listed = set()
+    for name in names:
+        addresses = [name] if ip_of(name) else _resolve(name)
+        if not addresses:
+            return []
+        listed |= {ip_of(each) for each in addresses}
+    return sorted(each for each in senders if listed and ip_of(each) not in listed)
 
 
 def _resolve_names(conf: Configuration) -> dict[str, list[str]]:

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from pmxcfs.advice import Advice
+from pmxcfs.advice import Advice, is_check
 from pmxcfs.conf.parser import ip_of, settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
 from pmxcfs.errors import ExitStatus
@@ -14,13 +14,17 @@ from pmxcfs.options import Options
 from pmxcfs.process import procfs
 from pmxcfs.process.files import is_read_only, mount_on
 from pmxcfs.tools.diagnosis.facts import LOGS, MissingFile
+from pmxcfs.tools.diagnosis.host_probes import with_last_backup
 from pmxcfs.tools.diagnosis.units import (
     NO_LIBRARY,
+    dropped_at_boot,
     failed_start,
     missing_file,
+    ordering_cycle,
     unit_properties,
     unmasking,
 )
+from pmxcfs.tools.output import command_with
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.client import UnreachableError, daemon_process
 from pmxcfs.tools.system.proxmox import WATCHDOG_ARMED
@@ -52,7 +56,7 @@ _SYSTEMD_RESULTS = {
 _CHECKED_FAILURES = (
     "resolve node|not empty|pmxcfs lock|is full|malformed|not a database|load failed"
     "|no group|/dev/fuse|already (uses|mounted)|stop it first|does not resolve|is damaged"
-    f"|other than root|is read-only|no free inodes|cannot mount on|{NO_LIBRARY}"
+    f"|by Raft|other than root|is read-only|no free inodes|cannot mount on|{NO_LIBRARY}"
     r"|locate executable \S+/pmxcfs:"
 )
 """Either daemon's words for causes that ``explain`` would find if they still existed."""
@@ -71,6 +75,7 @@ class Silence:
         unit: systemd's properties of the service.
         last_words: the errors with which the service's last start has failed.
         missing: the program or library that a start would lack.
+        cycle: the units of the ordering cycle for which systemd has not started the service.
     """
 
     failure: str
@@ -85,6 +90,7 @@ class Silence:
     has_watchdog: bool
     last_words: Sequence[str] = ()
     missing: MissingFile | None = None
+    cycle: Sequence[str] = ()
 
 
 def inspect_silence(error: UnreachableError) -> Silence:
@@ -108,6 +114,7 @@ def inspect_silence(error: UnreachableError) -> Silence:
         has_watchdog=WATCHDOG_ARMED.exists(),
         last_words=last_words,
         missing=None if state else missing_file("pve-cluster", last_words),
+        cycle=[] if state else ordering_cycle("pve-cluster"),
     )
 
 
@@ -118,7 +125,7 @@ def silence_advice(facts: Silence) -> Advice:
     if facts.is_forbidden:
         sentence = "permission denied: only root and the group www-data may query pmxcfs"
         sentence = "permission denied: only root may do this" if facts.is_c_daemon else sentence
-        return Advice("not-allowed", sentence, (), ("sudo pmxcfs-ctl status",))
+        return _repeated_as_root(Advice("not-allowed", sentence))
     if state == "Z" and facts.threads > 1:
         return Advice(
             "exit-blocked",
@@ -141,7 +148,19 @@ def silence_advice(facts: Silence) -> Advice:
         sentence = f"pmxcfs (process {pid}) is running, but its control socket is missing"
         hint = "it is starting or stopping, or the socket was removed and needs a restart"
         return Advice("no-socket", sentence, (*details, hint), (LOGS,))
-    evidence = [facts.failure, _last_exit(facts), *facts.last_words]
+    return _not_running(facts, _last_exit(facts))
+
+
+def _repeated_as_root(advice: Advice) -> Advice:
+    """Add the typed command with sudo. Only one that changes nothing is offered for pasting."""
+    line = f"sudo {command_with()}"
+    if is_check(line):
+        return replace(advice, checks=(line,))
+    return replace(advice, details=(f"repeat it as root: {line}",))
+
+
+def _not_running(facts: Silence, *how_it_ended: str) -> Advice:
+    evidence = [facts.failure, *how_it_ended, *facts.last_words]
     if facts.has_watchdog:
         evidence.append("HA is active: the watchdog resets this node a minute after pmxcfs stopped")
     return Advice(
@@ -160,10 +179,15 @@ def other_daemon_advice(refusal: str) -> Advice:
 def start_advice(facts: Silence, obstacles: Sequence[Advice]) -> Advice:
     """Report a daemon that is not running. It is only started if nothing is in its way."""
     advice = replace(silence_advice(facts), checks=(LOGS,))
+    if _has_left_no_error(facts) and any(each.code == "database-damaged" for each in obstacles):
+        # A clean exit would suggest that the database is sound.
+        return replace(_not_running(facts), checks=(LOGS,))
     if obstacles:
         return advice
     if masked := unmasking(advice, "pve-cluster", facts.unit.get("UnitFileState", "")):
         return masked
+    if facts.cycle:
+        return dropped_at_boot(advice, "pve-cluster", facts.cycle)
     if _would_fail_again(facts):
         hint = "it fails in the same way until that cause is removed. Then start pve-cluster"
         checks = (LOGS, "systemctl cat pve-cluster")
@@ -179,6 +203,12 @@ def start_advice(facts: Silence, obstacles: Sequence[Advice]) -> Advice:
         ),
         fix=fix,
     )
+
+
+def _has_left_no_error(facts: Silence) -> bool:
+    """Whether neither systemd nor a PID file shows that the last daemon has failed."""
+    has_failed = facts.unit.get("ExecMainStatus", "0") != "0"
+    return not (has_failed or facts.last_words or facts.pid)
 
 
 def _would_fail_again(facts: Silence) -> bool:
@@ -219,13 +249,14 @@ def startup_problems(options: Options) -> Iterator[Advice]:
 
     if os.geteuid() != 0:
         sentence = "only root can check what prevents pmxcfs from starting"
-        yield Advice("not-root", sentence, (), ("sudo pmxcfs-ctl explain",))
+        yield _repeated_as_root(Advice("not-root", sentence))
         return
     yield from start_checks.check_host(options)
     others = list(start_checks.check_other_daemon(options))
     yield from others
     has_cluster = another_node(options.corosync_conf) is not None
-    yield from damage_advice(options.database, has_cluster=has_cluster)
+    for damage in damage_advice(options.database, has_cluster=has_cluster):
+        yield with_last_backup(damage, options.state_dir)
     hosts = settings_of(text_in_use(options.corosync_conf)).hosts
     own = next((host for host in hosts if host.name == options.node_name), None)
     if own is not None and (own.is_loopback or ip_of(own.address) is None):

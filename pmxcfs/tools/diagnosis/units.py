@@ -44,6 +44,48 @@ def failed_start(unit: str, program: str) -> list[str]:
     return errors_of_last_start(journal("--boot", *of_unit, "+", *of_program, count=400))
 
 
+def ordering_cycle(unit: str) -> list[str]:
+    """Return the units of the cycle for which systemd has dropped a unit's start at boot.
+
+    Return nothing if there was none, or if the unit has been started since.
+    """
+    started = "InactiveExitTimestampMonotonic"
+    if unit_properties(unit, started).get(started) != "0":
+        return []
+    # Before the journal runs, systemd logs through the kernel, without the unit's name as a field.
+    sources = ("_PID=1", "+", "_TRANSPORT=kernel", "SYSLOG_IDENTIFIER=systemd")
+    lines = journal("--boot", "--grep=ordering cycle|Found dependency on", *sources, count=400)
+    return cycle_in([line.text for line in lines], f"{unit}.service")
+
+
+def cycle_in(messages: Sequence[str], unit: str) -> list[str]:
+    """Return the units of the first cycle that systemd has broken by dropping a unit's start."""
+    members: list[str] = []
+    for message in messages:
+        if "Found ordering cycle" in message:
+            members = []
+        members += re.findall(r"(\S+)/start\b", message)
+        if f"Job {unit}/start deleted to break ordering cycle" in message:
+            return [*dict.fromkeys(members)]
+    return []
+
+
+def dropped_at_boot(advice: Advice, unit: str, cycle: Sequence[str]) -> Advice:
+    """Add the cause and the fix to the advice about a unit that an ordering cycle has kept down."""
+    return replace(
+        advice,
+        sentence=f"{advice.sentence}: systemd did not start it at boot, to break an ordering cycle",
+        details=(
+            *advice.details,
+            f"these units wait for each other: {', '.join(cycle)}",
+            "this can happen at each boot until you remove the After= or Before= that closes the "
+            "cycle. Look in drop-ins and in your own units first",
+        ),
+        checks=(f"systemctl cat -- {shlex.join(cycle)}",),
+        fix=f"systemctl start {unit}",
+    )
+
+
 def errors_of_last_start(lines: Sequence[LogLine]) -> list[str]:
     """Return the errors of the last start that has an outcome in these lines of the journal."""
     attempts: list[list[LogLine]] = []

@@ -87,8 +87,13 @@ def port_of(cluster: Configuration, link: int) -> int:
     return (port and as_number(port.value)) or COROSYNC_PORT + link
 
 
-def ping_senders(cluster: Configuration, own: Host, listen_s_max: float) -> AbstractSet[str] | None:
+def ping_senders(
+    cluster: Configuration, own: Host, listen_s_max: float, *, stops_early: bool = True
+) -> AbstractSet[str] | None:
     """Return the addresses from which corosync pings arrive at this host.
+
+    With ``stops_early``, three packets of one sender end the wait. That is too soon on a member,
+    which gets the token all the time.
 
     Returns None if the pings cannot be observed, for example with a transport other than knet/UDP.
     """
@@ -102,14 +107,14 @@ def ping_senders(cluster: Configuration, own: Host, listen_s_max: float) -> Abst
     for link, name in own.by_link.items():
         for address in set(resolve(name)) & set(interface_addresses()):
             try:
-                senders |= _listen(str(address), port_of(cluster, link), listen_s_max)
+                senders |= _listen(str(address), port_of(cluster, link), listen_s_max, stops_early)
             except OSError:
                 continue
             could_listen = True
     return senders if could_listen else None
 
 
-def _listen(address: str, port: int, listen_s_max: float) -> set[str]:
+def _listen(address: str, port: int, listen_s_max: float, stops_early: bool) -> set[str]:
     """Return the source addresses of UDP packets that arrive at a local address and port.
 
     A raw socket is used, which does not take the packets away from a running corosync.
@@ -119,7 +124,9 @@ def _listen(address: str, port: int, listen_s_max: float) -> set[str]:
     deadline_s = time.monotonic() + listen_s_max
     with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_UDP) as listener:
         listener.bind((address, 0))
-        while (left_s := deadline_s - time.monotonic()) > 0 and max(counts.values(), default=0) < 3:
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            if stops_early and max(counts.values(), default=0) >= 3:
+                break
             listener.settimeout(left_s)
             try:
                 packet, (sender, *_) = listener.recvfrom(128)

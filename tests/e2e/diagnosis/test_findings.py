@@ -3,6 +3,7 @@
 import shlex
 
 import pytest
+from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.catalogue import from_words
 from pmxcfs_lab.faults.stalls import DiskStall
 from pmxcfs_lab.plan import Options
@@ -162,3 +163,19 @@ def test_a_power_failure_is_a_reset_but_a_reboot_with_a_separate_var_log_is_not(
     lab.boot("node1")
     assert_findings(lab, "node1", "power-failure", "reset")
     lab.down()
+
+
+def test_a_removed_host_that_keeps_sending(make_lab):
+    lab = make_lab(3, options=Options(crypto=True))
+    cook = Cook(lab)
+    conf = "/etc/corosync/corosync.conf"
+    cook.run("node3", f"cp {conf} /root/old.conf; systemctl stop pve-cluster corosync")
+    lab.wait(["node1", "node2"])
+    cook.run("node1", "pmxcfs-ctl cluster remove node3 --yes")
+    cook.run("node3", f"cp /root/old.conf {conf}; systemctl start corosync")
+    assert_findings(lab, "node1", "removed-host-sends", "foreign-packets")
+    new_key = "head -c 256 /dev/urandom >/etc/corosync/authkey"
+    cook.run("node3", f"systemctl stop corosync; {new_key}; systemctl start corosync")
+    assert_findings(lab, "node1", "stranger-sends", "foreign-packets")
+    cook.run("node3", "systemctl stop corosync")
+    eventually(lambda: b"10.97.0.3" not in lab.run("node1", "pmxcfs-ctl", "explain"), within_s=60)

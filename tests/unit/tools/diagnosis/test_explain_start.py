@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from pmxcfs.tools.ctl import main
 from pmxcfs.tools.diagnosis import no_answer, units
 from pmxcfs.tools.diagnosis.no_answer import startup_problems
 from pmxcfs.tools.system.client import UnreachableError
+from pmxcfs.tools.system.last_backup import LastBackup
 from pmxcfs.tools.system.logs import LogLine
 from tests.support.command_line import CommandLine
 
@@ -87,6 +89,10 @@ def _stray_file(host):
     (host.mountpoint / "storage.cfg").touch()
 
 
+def _raft(host):
+    (host.state_dir / "raft.conf").touch()
+
+
 def _no_device(host):
     start_checks.FUSE_DEVICE.unlink()
 
@@ -101,6 +107,7 @@ def _open_directory(host):
         (_stray_file, "mountpoint-not-empty", "storage.cfg"),
         (_no_device, "no-fuse", "No such file"),
         (_open_directory, "directory", "users other than root can write"),
+        (_raft, "raft", "replicates /etc/pve by Raft"),
     ],
 )
 def test_each_startup_obstacle_is_reported_with_a_command(host, spoil, code, words):
@@ -208,3 +215,54 @@ def test_an_earlier_error_is_not_given_as_the_cause(silence_after, before):
 def test_a_library_is_blamed_until_it_is_back(silence_after, name, is_missing):
     line = NO_LIBRARY._replace(text=NO_LIBRARY.text.format(name))
     assert bool(silence_after(STARTING, line, FAILED).missing) == is_missing
+
+
+def test_a_damaged_database_names_the_last_backup_and_no_clean_exit(host, monkeypatch, capsys):
+    monkeypatch.setattr(units, "SYSTEMD", host.run_dir / "absent")
+    (host.run_dir / "cfs-restart-flag").touch()
+    host.database.write_bytes(b"garbage\n" * 100)
+    LastBackup(Path("/no-such-share/last.tar.gz"), last_good="good.tar.gz").save(host.state_dir)
+    options = [f"--run-dir={host.run_dir}", f"--state-dir={host.state_dir}"]
+    said = CommandLine(monkeypatch, capsys, main)("explain", "--json", *options).out
+    assert "/no-such-share/last.tar.gz, but it cannot be found now" in said
+    assert "good.tar.gz" in said
+    assert "cleanly" not in said
+
+
+@pytest.mark.parametrize(
+    ("words", "is_pasted"), [("explain", True), ("members --json", True), ("debug on", False)]
+)
+def test_a_user_without_permission_is_told_to_repeat_the_same_command(
+    host, monkeypatch, words, is_pasted
+):
+    monkeypatch.setattr("sys.argv", ["/usr/bin/pmxcfs-ctl", *words.split()])
+    silence = no_answer.inspect_silence(UnreachableError(host.run_dir, "", PermissionError()))
+    advice = no_answer.silence_advice(silence)
+    [line] = advice.commands if is_pasted else advice.details
+    assert line.endswith(f"sudo pmxcfs-ctl {words}")
+
+
+# From systemd 252, whose first line names the unit at which it began to search.
+CYCLE = [
+    "early.service: Found ordering cycle on pve-cluster.service/start",
+    "early.service: Found dependency on early.service/start",
+    "early.service: Job pve-cluster.service/start deleted to break ordering cycle starting with "
+    "early.service/start",
+]
+
+
+@pytest.mark.parametrize(("unit", "has_run"), [("pve-cluster", 0), ("pve-cluster", 1), ("cron", 0)])
+def test_an_ordering_cycle_is_blamed_if_it_has_kept_the_service_from_starting(
+    host, monkeypatch, unit, has_run
+):
+    lines = [LogLine(0, "systemd", text.replace("pve-cluster", unit)) for text in CYCLE]
+    shown = f"Result=success\nInactiveExitTimestampMonotonic={has_run}\n"
+    monkeypatch.setattr(units, "SYSTEMD", host.run_dir)
+    monkeypatch.setattr(units, "run_tool", lambda *words: shown)
+    monkeypatch.setattr(units, "journal", lambda *filters, count: lines)
+    silence = no_answer.inspect_silence(UnreachableError(host.run_dir, "", OSError()))
+    advice = no_answer.start_advice(silence, ())
+    is_blamed = unit == "pve-cluster" and not has_run
+    assert ("ordering cycle" in advice.sentence) == is_blamed
+    assert ("pve-cluster.service, early.service" in " ".join(advice.details)) == is_blamed
+    assert advice.fix == "systemctl start pve-cluster"
