@@ -6,6 +6,8 @@
 use strict;
 use warnings;
 
+# Proxmox depends on it. Without it, JSON falls back to a parser in Perl, which would dominate the times.
+use JSON::XS ();
 use POSIX ();
 use Time::HiRes qw(time sleep);
 

@@ -36,7 +36,7 @@ from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.history.feed import ChangeFeed
 from pmxcfs.history.recorder import record_history
 from pmxcfs.ids import Pid
-from pmxcfs.ipc.freshness import Freshness
+from pmxcfs.ipc.freshness import Freshness, PreparedVersion
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.log import get_logger
@@ -146,7 +146,10 @@ async def _build_and_serve(
                 identity = virtual_files.Process(Pid(os.getpid()), started_s)
                 handlers = Handlers(replica, status, identity, gid, now_s)
                 ipc = IpcService(options.ipc_name, gid, handlers.answer)
-                freshness = Freshness(replica, known, ipc.page)
+                version_text = partial(virtual_files.version_text, replica, known, identity)
+                freshness = Freshness(
+                    replica, known, ipc.page, PreparedVersion(ipc.page, version_text)
+                )
                 virtual = virtual_files.status_files(
                     replica, known, identity, now_s, freshness.version_of
                 )

@@ -162,9 +162,12 @@ struct pmxcfs_client {
     bool has_chunks;
 };
 struct pmxcfs_page { uint64_t hits[256], versions[]; };  /* see ipc/shared_page.py */
+struct pmxcfs_prepared { uint64_t version; uint32_t topic, size; char response[]; };
 struct pmxcfs_relay {
     int channel;
     struct pmxcfs_page *page;
+    struct pmxcfs_prepared *prepared;  /* the end of the page */
+    uint32_t prepared_bytes_max;  /* 0 if the daemon is of a release that prepares nothing */
     struct pmxcfs_client clients[PMXCFS_DESCRIPTORS];
     int fd, events;  /* of the last event */
     const char *data;  /* the request or response that is handed over, until the next call */
@@ -177,6 +180,7 @@ extern struct pmxcfs_relay pmxcfs_relay;
 enum pmxcfs_turn pmxcfs_relay_run(int epoll, int timeout_ms);
 enum pmxcfs_turn pmxcfs_relay_answer(void);
 bool pmxcfs_relay_heartbeat(void);
+void pmxcfs_prepare(void *prepared, uint32_t topic, uint64_t version, const char *, uint32_t size);
 int32_t pmxcfs_relay_take(qb_ipcs_connection_t *, void *, size_t);
 """
 

@@ -9,7 +9,17 @@ import struct
 from typing import Final
 
 FORMAT: Final = "2"
-"""Changes with the frames or the shared page. After an upgrade, a daemon starts a newer proxy."""
+"""Changes if a daemon and a proxy of different releases could not work together.
+
+That happens if the proxy is restarted during an upgrade or a downgrade. The prepared response needs
+no new value: an earlier proxy ignores it, and a later one sees from the page's size if it is there.
+"""
+
+TOPICS: Final = 4096
+HIT_COUNTERS: Final = 256
+PREPARED_AT: Final = 8 * (HIT_COUNTERS + TOPICS)
+"""The shared page has a hit counter for each lowest byte of a request's id, then the version of
+each topic, and from this offset on the prepared response."""
 
 REQUEST: Final = struct.Struct("=II16s")
 """The header of a request: size of the body, 1, and a ``CLIENT``."""

@@ -14,21 +14,31 @@ and that version, and the proxy repeats it while the version is the same::
 A file's name is enough, since only empty directories can be moved or removed. Names that share a
 topic only cost each other a request.
 
+Each request to Proxmox's API begins with GET_VERSION, whose answer has nearly always changed since
+the last one. So ``PreparedVersion`` puts it into the shared memory before anybody asks.
+
 Source: docs/design.md, "IPC".
 """
 
+from collections.abc import Callable
 from errno import ENOENT
 from typing import Final
 
 from pmxcfs.ipc import protocol
+from pmxcfs.ipc.channel import TOPICS
 from pmxcfs.ipc.protocol import RequestId
-from pmxcfs.ipc.shared_page import NO_TOPIC, TOPICS, SharedPage
+from pmxcfs.ipc.shared_page import NO_TOPIC, SharedPage
+from pmxcfs.loop.event_loop import callback_scheduler
 from pmxcfs.replication.replica import Replica
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.tree.entry import split
 
 REQUEST_BYTES_MAX: Final = 1024
 """Proxmox's queries are shorter. Longer ones would only fill the cache."""
+
+PREPARE_DELAY_S = 0.02
+"""How long after a change the answer to GET_VERSION is prepared. The caller of that change is
+answered first, and a burst of changes shares the work."""
 
 _PRIVATE: Final = b"priv"
 """Part of every private path. Those files are not cached: clients might read the proxy's memory."""
@@ -80,13 +90,40 @@ def _topic_of_name(name: bytes) -> int:
     return _FIRST_NAME + (hash(name) & 0xFFFF_FFFF) % (TOPICS - _FIRST_NAME)
 
 
+class PreparedVersion:
+    """Keeps the answer to GET_VERSION in the shared page; ``text`` returns the present one."""
+
+    def __init__(self, page: SharedPage, text: Callable[[], bytes]) -> None:
+        self._page = page
+        self._text = text
+        self._loop = callback_scheduler()
+        self._is_scheduled = False
+
+    def schedule(self) -> None:
+        """Renew the answer soon. Until then, the proxy forwards the request."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_later(PREPARE_DELAY_S, self._prepare)
+
+    def _prepare(self) -> None:
+        self._is_scheduled = False
+        self._page.prepare(_VERSIONS, protocol.encode_response(RequestId.GET_VERSION, self._text()))
+
+
 class Freshness:
     """Gives a topic a new version when its data has changed.
 
     It observes the state itself, not the operations, so no way of changing it can be forgotten.
     """
 
-    def __init__(self, replica: Replica, status: ClusterStatus, page: SharedPage) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        status: ClusterStatus,
+        page: SharedPage,
+        prepared: PreparedVersion | None = None,
+    ) -> None:
+        self._prepared = prepared
         self._replica = replica
         self._status = status
         self._page = page
@@ -113,14 +150,15 @@ class Freshness:
             self._tree.changed_names = self._names
             for topic in range(TOPICS):
                 page.advance(topic)
+            self._advance_versions()
         if memdb.guests.version != self._guests:
             self._guests = memdb.guests.version
             page.advance(_GUESTS)
             page.advance(_PROPERTIES)
-            page.advance(_VERSIONS)
+            self._advance_versions()
         if memdb.counters.total != self._counters or self._keys:
             self._counters = memdb.counters.total
-            page.advance(_VERSIONS)
+            self._advance_versions()
         if status.log.revision != self._log:
             self._log = status.log.revision
             page.advance(_LOG)
@@ -131,3 +169,8 @@ class Freshness:
             page.advance(_topic_of_name(name))
             if name.endswith(b".conf"):  # a path with a doubled slash bypasses the guest list
                 page.advance(_PROPERTIES)
+
+    def _advance_versions(self) -> None:
+        self._page.advance(_VERSIONS)
+        if self._prepared is not None:
+            self._prepared.schedule()

@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple
 
 from pmxcfs._corosync import ffi, lib
+from pmxcfs.ipc.channel import PREPARED_AT
 from pmxcfs.ipc.chunks import Chunks
 from pmxcfs.ipc.protocol import Client, may_connect
 
@@ -78,6 +79,9 @@ class LibqbServer:
         self._page = ffi.from_buffer("char[]", page)  # keeps it mapped
         _relay.channel = channel
         _relay.page = ffi.cast("struct pmxcfs_page *", self._page)
+        _relay.prepared = ffi.cast("struct pmxcfs_prepared *", self._page + PREPARED_AT)
+        room_bytes = len(page) - PREPARED_AT - ffi.sizeof("struct pmxcfs_prepared")
+        _relay.prepared_bytes_max = max(room_bytes, 0)
         self._name = name.encode()
         self._gid = gid
         self._watches: dict[int, _Watch] = {}

@@ -14,7 +14,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-enum { CHUNKED = 1 << 30, GET_CHUNK = 1 << 16 };
+enum { GET_VERSION = 1, CHUNKED = 1 << 30, GET_CHUNK = 1 << 16 };
 enum { BUCKETS = 4096, HASHED_BYTES_MAX = 512 };
 enum { CACHE_BYTES_MAX = 16 << 20, RESPONSE_BYTES_MAX = CACHE_BYTES_MAX / 4 };
 
@@ -125,6 +125,51 @@ static void keep_current(struct exchange **bucket)
     current = NULL;
 }
 
+/* The prepared response to GET_VERSION. shared_page.py explains the order of the stores. */
+
+/* The daemon's side. It is in C because Python has no memory barriers. */
+static void pmxcfs_prepare(void *place, uint32_t topic, uint64_t version, const char *response,
+                           uint32_t size)
+{
+    struct pmxcfs_prepared *prepared = place;
+    /* The topic's new version must be visible before any byte of the old response changes. */
+    __atomic_thread_fence(__ATOMIC_SEQ_CST);
+    __atomic_store_n(&prepared->topic, topic, __ATOMIC_RELAXED);
+    __atomic_store_n(&prepared->size, size, __ATOMIC_RELAXED);
+    memcpy(prepared->response, response, size);
+    __atomic_store_n(&prepared->version, version, __ATOMIC_RELEASE);
+}
+
+static bool is_get_version(const struct exchange *each)
+{
+    static const uint32_t request[] = {GET_VERSION, 0, 16, 0};  /* the id and the size, padded */
+    return each->header.size == sizeof request && !memcmp(each->request, request, sizeof request);
+}
+
+/* Fill in the response to a request from the shared page; return false if none there is fresh. */
+static bool take_prepared(struct exchange *each)
+{
+    const struct pmxcfs_prepared *prepared = pmxcfs_relay.prepared;
+    if (pmxcfs_relay.prepared_bytes_max == 0 || !is_get_version(each)) return false;
+    each->stamp.version = __atomic_load_n(&prepared->version, __ATOMIC_ACQUIRE);
+    each->stamp.topic = __atomic_load_n(&prepared->topic, __ATOMIC_RELAXED);
+    uint32_t size = __atomic_load_n(&prepared->size, __ATOMIC_RELAXED);
+    if (each->stamp.version == 0 || size > pmxcfs_relay.prepared_bytes_max ||
+        size > each->header.caller.buffer_bytes || !is_fresh(each))
+        return false;
+    char *copy = allocate(size);
+    memcpy(copy, prepared->response, size);
+    /* If any byte of the copy is from a later response, the next load sees a later version. */
+    __atomic_thread_fence(__ATOMIC_SEQ_CST);
+    if (!is_fresh(each)) {
+        free(copy);
+        return false;
+    }
+    each->response = copy;
+    each->stamp.size = size;
+    return true;
+}
+
 /* The channel. These functions block, and return false if the daemon is gone. */
 
 static bool transfer(void *data, size_t size, bool is_sending)
@@ -190,6 +235,10 @@ static enum pmxcfs_turn hand_over(enum pmxcfs_turn turn, const char *data, uint3
 static enum pmxcfs_turn pmxcfs_relay_answer(void)
 {
     struct exchange **bucket = bucket_of(current), *each = find(bucket, current);
+    if (each == NULL && take_prepared(current)) {
+        each = current;
+        keep_current(bucket);
+    }
     if (each != NULL) {
         pmxcfs_relay.page->hits[(uint8_t)id_of(each->request, each->header.size)]++;
     } else {

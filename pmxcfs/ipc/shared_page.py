@@ -1,6 +1,6 @@
-"""The memory that the daemon shares with the IPC proxy: versions of topics, and cache hits.
+"""The memory that the daemon shares with the IPC proxy: topics' versions, hits, and one response.
 
-Plain stores are enough, also where the processor reorders them, as on arm64:
+For versions and hits, plain stores are enough, also where the processor reorders them, as on arm64:
 
 - Each number is an aligned 64-bit word with one writer, so nobody reads half of a store.
 - A version announces no other memory. The response and its version reach the proxy by a socket.
@@ -9,6 +9,18 @@ Plain stores are enough, also where the processor reorders them, as on arm64:
   through a ring of libqb. Both pair a release with an acquire, and so does the ring that brings
   the request. These orders are transitive, and the proxy loads the version after the request.
 - The hit counters are statistics, and may lag.
+
+The *prepared response* is a sequence lock, with its barriers in ``relay.c``. It is valid while its
+version equals that of its topic. The daemon writes it at most once for each version::
+
+    daemon                                      proxy
+    store the topic's new version               load the response's version (acquire)
+    barrier                                     copy the response
+    overwrite the response                      barrier
+    store the response's version (release)      load the topic's version, and compare
+
+The acquire gives the proxy all bytes of that version. The barriers make it see a newer version of
+the topic if it has copied any newer byte. It then asks the daemon, as it does without the page.
 """
 
 import ctypes
@@ -18,14 +30,15 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
+from pmxcfs._corosync import ffi, lib
+from pmxcfs.ipc.channel import HIT_COUNTERS, PREPARED_AT, TOPICS
 from pmxcfs.ipc.protocol import RequestId
 
-TOPICS: Final = 4096
 NO_TOPIC: Final = 0
 """The topic of a response that must not be cached."""
 
-_HIT_COUNTERS: Final = 256
-"""They come first, one for each lowest byte of a request's id. The versions follow."""
+PREPARED_BYTES_MAX: Final = 128 * 1024
+"""A larger response is not prepared. GET_VERSION normally has a few KiB."""
 
 
 class SharedPage:
@@ -36,14 +49,26 @@ class SharedPage:
     """
 
     def __init__(self) -> None:
-        self.fd = _new_memory(8 * (_HIT_COUNTERS + TOPICS))
+        self.fd = _new_memory(
+            PREPARED_AT + ffi.sizeof("struct pmxcfs_prepared") + PREPARED_BYTES_MAX
+        )
         self.versions = [0] * TOPICS
-        self._numbers = memoryview(mmap.mmap(self.fd, 0)).cast("Q")
+        memory = memoryview(mmap.mmap(self.fd, 0))
+        self._numbers = memory.cast("Q")
+        self._prepared = ffi.from_buffer("char[]", memory[PREPARED_AT:])
+        self._prepared_version = 0
 
     def advance(self, topic: int) -> None:
         """Invalidate the cached responses that depend on a topic."""
         self.versions[topic] += 1
-        self._numbers[_HIT_COUNTERS + topic] = self.versions[topic]
+        self._numbers[HIT_COUNTERS + topic] = self.versions[topic]
+
+    def prepare(self, topic: int, response: bytes) -> None:
+        """Give the proxy the present response to GET_VERSION. ``topic`` must always be the same."""
+        version = self.versions[topic]
+        if version != self._prepared_version and len(response) <= PREPARED_BYTES_MAX:
+            self._prepared_version = version
+            lib.pmxcfs_prepare(self._prepared, topic, version, response, len(response))
 
     def counts(self) -> Mapping[str, int]:
         """Return the number of cache hits, by request name."""

@@ -5,8 +5,11 @@ import struct
 import subprocess
 from contextlib import closing
 from errno import EMSGSIZE
+from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -14,7 +17,9 @@ from pmxcfs_lab.ipc_client import HEADER, IpcConnection
 
 from pmxcfs import virtual_files
 from pmxcfs.ids import Member
-from pmxcfs.ipc.freshness import Freshness
+from pmxcfs.ipc import shared_page
+from pmxcfs.ipc.channel import PREPARED_AT
+from pmxcfs.ipc.freshness import Freshness, PreparedVersion
 from pmxcfs.ipc.handlers import Handlers
 from pmxcfs.ipc.protocol import CHUNKED, Client, RequestId, errno_in
 from pmxcfs.ipc.proxy_supervisor import IpcService
@@ -70,10 +75,19 @@ class Node(Scene):
         self.replica, self.known = self.driver.replica, ClusterStatus("a")
         self.status = StatusDriver(StatusNode(self.known), lambda: NOW_S)
         self.service = IpcService(NAME, os.getgid(), self._answer)
-        self.freshness = Freshness(self.replica, self.known, self.service.page)
+        self.timers = []
+        loop = SimpleNamespace(call_later=lambda delay_s, call: self.timers.append(call))
+        text = partial(virtual_files.version_text, self.replica, self.known, PROCESS)
+        with patch("pmxcfs.ipc.freshness.callback_scheduler", lambda: loop):
+            prepared = PreparedVersion(self.service.page, text)
+        self.freshness = Freshness(self.replica, self.known, self.service.page, prepared)
         self.driver.wiring = self.status.wiring = Wiring(on_change=self.freshness.update)
         self.asked, self.trees, self.applied = [], [], 0
         self._handlers = self._new_handlers()
+
+    def pass_time(self):
+        while self.timers:
+            self.timers.pop()()
 
     def _new_handlers(self):
         return Handlers(self.replica, self.status, PROCESS, GROUP_GID, lambda: NOW_S)
@@ -154,6 +168,8 @@ async def test_no_response_is_stale_after_random_changes(node, seed):
     for step in range(400):
         chance.choice([node.change_tree, node.change_another_thing])(chance)
         node.freshness.update()
+        if chance.random() < 0.5:
+            node.pass_time()
         questions = chance.sample(QUESTIONS, 12)
         answers = dict(zip(questions, await node.ask(*questions), strict=True))
         assert answers == {each: node.truth(*each) for each in questions}, step
@@ -162,6 +178,56 @@ async def test_no_response_is_stale_after_random_changes(node, seed):
                 assert (0, each.read()) == node.truth(*STATUS_FILES[each.name]), step
     assert node.applied > 50
     assert sum(node.service.page.counts().values()) > len(node.asked)
+
+
+VERSION = STATUS_FILES[b".version"]
+
+
+async def test_the_versions_are_answered_without_the_daemon_soon_after_each_change(node):
+    chance = Random(1)
+    for step in range(300):
+        chance.choice([node.change_tree, node.change_another_thing])(chance)
+        node.freshness.update()
+        node.pass_time()
+        assert await node.ask(VERSION) == [node.truth(*VERSION)], step
+    assert node.asked == []
+
+
+async def test_publishing_samples_causes_no_preparation(node):
+    node.pass_time()
+    node.status.publish(b"rrd/pve-vm-9.0/100", b"864:web:running:0:%d:1\0" % NOW_S)
+    assert node.known.metrics.dump(NOW_S).text
+    assert node.timers == []
+
+
+async def test_prepared_versions_are_not_used_after_a_change_or_for_another_request(node):
+    node.pass_time()
+    malformed = RequestId.GET_VERSION, b"x"
+    assert await node.ask(malformed) == [node.truth(*malformed)]
+    node.status.publish(b"kv/one", b"1")
+    assert await node.ask(VERSION) == [node.truth(*VERSION)]
+    assert len(node.asked) == 2
+
+
+@pytest.mark.parametrize("keys", [100, 1000], ids=["for the client", "for the page"])
+async def test_versions_that_are_too_large_come_from_the_daemon(node, keys):
+    node.pass_time()
+    for number in range(keys):
+        node.status.publish(b"kv/%0200d" % number, b"1")
+    node.pass_time()
+    assert await node.ask(VERSION) == [node.truth(*VERSION)]
+    assert len(node.asked) == (len(node.truth(*VERSION)[1]) > shared_page.PREPARED_BYTES_MAX)
+    with closing(IpcConnection(NAME.encode(), 16 * 1024)) as node.client:
+        assert await node.ask(VERSION) == [(EMSGSIZE, b"")]
+
+
+async def test_the_proxy_serves_a_daemon_of_a_release_that_prepares_nothing(nursery):
+    node = Node()
+    node.service.page.fd = os.memfd_create("earlier")
+    os.ftruncate(node.service.page.fd, PREPARED_AT)
+    await nursery.start(node.service.run)
+    with closing(IpcConnection(NAME.encode())) as node.client:
+        assert await node.ask(VERSION) == [node.truth(*VERSION)]
 
 
 async def test_earlier_changes_are_seen_at_the_instant_when_a_lock_is_granted(node):
