@@ -90,18 +90,16 @@ class Spool:
         self._directory = path.parent
         self._temporary = f"{path}.new"
         self._header = [MAGIC, *_record(OWNER, [os.urandom(_WRITER_BYTES), bytes(database)])]
-        self._descriptor = self._inode = -1
+        self._descriptor = -1
         self._size_bytes = self._size_bytes_max = self._allocated_bytes = 0
 
     def needs_rewrite(self) -> bool:
         """Whether it has grown too much, or was removed: a recovery would then not find it."""
         if not self.is_intact:
             return False
-        try:  # this runs for each change, and ``suppress`` is not compiled
-            is_in_place = os.stat(self._name).st_ino == self._inode  # noqa: PTH116
-        except OSError:
-            is_in_place = False
-        if is_in_place:
+        # This runs for each change, and ``stat`` would take much longer. If another file has taken
+        # the name, the rewrite after the next transaction replaces it.
+        if os.access(self._name, os.F_OK):
             return self._size_bytes > self._size_bytes_max
         log.warning("the spool was removed: creating a new one", path=self._name)
         self.is_intact = False
@@ -150,7 +148,6 @@ class Spool:
             self._warn(error)
         else:
             descriptor, self._descriptor = self._descriptor, descriptor
-            self._inode = os.fstat(self._descriptor).st_ino
             self._allocated_bytes = 0
             self._size_bytes = size_bytes
             self.is_intact = True
