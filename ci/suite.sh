@@ -181,7 +181,7 @@ suite_diagnosis() {
 
 suite_staleness() {
     TURNS=${TURNS:-2000} SEED=${SEED:-} STALENESS_READS=${READS:-200000} \
-        pytest root,fuse,corosync -s tests/e2e/consistency/test_{turns,staleness}.py
+        pytest root,fuse,corosync -s tests/e2e/consistency/test_{turns,staleness}.py tests/fuse/ipc/test_ipc_versions.py
 }
 
 # --- Randomized tests --------------------------------------------------------------------------------
