@@ -44,7 +44,14 @@ from pmxcfs.loop import event_loop
 from pmxcfs.node.assembly import Node
 from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.storage_lifecycle import open_storage, prepare_stop, run_storage, store_last_saves
+from pmxcfs.node.storage_lifecycle import (
+    OpenStorage,
+    confirm_stop,
+    open_storage,
+    prepare_stop,
+    run_storage,
+    store_last_saves,
+)
 from pmxcfs.node.timer import now_s, report_suppressed_logs, return_free_memory, steady_s
 from pmxcfs.options import MOUNTPOINT, Options
 from pmxcfs.process import boost, instance, start_checks, systemd
@@ -58,7 +65,6 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterStatus
-from pmxcfs.storage.writer import Writer
 from pmxcfs.tree import tree
 
 log = get_logger("main")
@@ -186,12 +192,14 @@ async def _build_and_serve(
                 if replica.is_standalone:
                     driver.start_standalone(identity.pid)
                 try:
-                    await _serve(components, gid, supervisor, on_ready)
+                    await _serve(components, stored, gid, supervisor, on_ready)
                 finally:
-                    await store_last_saves(stored.storage, supervisor.extend_timeout)
+                    await store_last_saves(stored, supervisor.extend_timeout)
                     feed.catch_up()
                     if history is not None:
                         history.stop(within_s=0)  # it syncs while the database does
+            with instance.restart_flag(options.restart_flag, gid):  # it records a clean exit
+                await confirm_stop(stored)
 
 
 @contextmanager
@@ -225,7 +233,11 @@ async def _status_node(options: Options, replica: Replica) -> StatusNode:
 
 
 async def _serve(
-    components: Components, gid: int, supervisor: ServiceManager, on_ready: Callable[[], None]
+    components: Components,
+    stored: OpenStorage,
+    gid: int,
+    supervisor: ServiceManager,
+    on_ready: Callable[[], None],
 ) -> None:
     """Mount the file system, and answer FUSE, IPC and socket requests until the daemon stops.
 
@@ -244,7 +256,7 @@ async def _serve(
             options.fuse_binding,
             moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
         ) as mount,
-        _handle_signals(mount, components.storage, supervisor),
+        _handle_signals(mount, stored, supervisor),
         nullcontext()
         if components.cluster is None
         else components.cluster.stay_connected(is_served),
@@ -321,7 +333,7 @@ async def _serve_mount(mount: Mount, ended: trio.Event) -> None:
 
 @asynccontextmanager
 async def _handle_signals(
-    mount: Mount, storage: Writer, supervisor: ServiceManager
+    mount: Mount, stored: OpenStorage, supervisor: ServiceManager
 ) -> AsyncIterator[None]:
     """Shut the daemon down if SIGTERM or SIGINT arrives during the ``with`` block.
 
@@ -329,14 +341,14 @@ async def _handle_signals(
     same effect, unless the daemon runs under systemd.
     """
     async with trio.open_nursery() as nursery:
-        await nursery.start(_stop_on_signal, mount, storage, supervisor)
+        await nursery.start(_stop_on_signal, mount, stored, supervisor)
         yield
         nursery.cancel_scope.cancel()
 
 
 async def _stop_on_signal(
     mount: Mount,
-    storage: Writer,
+    stored: OpenStorage,
     supervisor: ServiceManager,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -353,5 +365,5 @@ async def _stop_on_signal(
                 continue
             boost.begin_stop()
             log.info("received a signal to stop", signal=signal.Signals(received).name)
-            await prepare_stop(storage, supervisor.extend_timeout)
+            await prepare_stop(stored, supervisor.extend_timeout)
             mount.stop()

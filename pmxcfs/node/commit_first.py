@@ -1,38 +1,40 @@
-"""Makes sure that a call that fails on a standalone node has changed nothing.
+"""Makes a save wait for the disk if this node would have its only copy.
 
-Such a node has the only copy. It applies a change at once if the spool and the disk are known to
-have room for it, and that call cannot fail any more. Any other change is *stored ahead*: the tree
-only gets it after its commit has succeeded. Later changes wait behind it.
+**The rule.** A save is acknowledged only if one of these is true:
 
-The release of a lock needs no room, since a refusal would leave the lock without an owner.
+- another member of the group receives it,
+- the database's *reserve*, which is really allocated, has room for it,
+- its commit has succeeded.
 
-Only a real commit shows whether a change fits on a nearly full disk. Taking it back afterwards
-would be too late for readers, watches and the history. In a cluster this is impossible, since the
-other nodes apply it anyway.
+No prediction of free space counts. Locks and HA's status are not saves: a reboot may lose them, and
+a renewal must not wait for a disk. The release of a lock passes even on a full disk.
 
-The disk is known to have room if the reserve could take the largest change, or if it had 128 MiB to
-spare within the last 0.1 s, or when it last responded.
+A save that is refused should also have changed nothing. So without a member or a reserve, it waits
+here before it is applied:
+
+- A standalone node commits it first, and applies it afterwards. Later changes wait behind it.
+- A cluster node cannot, since another node may join before corosync delivers the message. It
+  commits all earlier changes, and sends the save if a trial allocation of its size succeeds.
+  ``committer.py`` then holds the answer until the commit, also if the last member has left
+  meanwhile.
 """
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Awaitable, Callable
 from errno import EIO
 from functools import partial
-from time import monotonic
 
 import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.log import get_logger
-from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
-from pmxcfs.replication.gate import is_lock_release
+from pmxcfs.replication.gate import CALLERS_MAX, is_lock_release
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage.database import Database, log_bytes_for
-from pmxcfs.storage.disk_space import free_bytes
+from pmxcfs.storage.database import log_bytes_for
+from pmxcfs.storage.disk_space import FREE_BYTES_MIN
 from pmxcfs.storage.writer import Writer
-from pmxcfs.tree.entry import Change, inverse_of
+from pmxcfs.tree.entry import inverse_of
 from pmxcfs.tree.operations import Delete, Operation, Rename, Write
 from pmxcfs.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.tree.tree import Tree
@@ -42,12 +44,6 @@ log = get_logger("database")
 CHANGE_BYTES_MAX = 3500 * 1024
 """What one change can add to the write-ahead log: a rename overwrites two files, and writes one."""
 
-PLENTY_BYTES = 128 * 1024 * 1024
-MEASUREMENT_AGE_S_MAX = 0.1
-
-MEASUREMENT_S_MAX = 1.0
-"""After this long the last result counts: a disk that does not respond does not fill up either."""
-
 SMALL_SAVE_BYTES = 160 * 1024
 """The room that the first step of a save has to leave for the others."""
 
@@ -56,7 +52,7 @@ Perform = Callable[[Callable[[], list[Effect]]], None]
 
 
 class CommitFirst:
-    """Submits the changes of a standalone node. Those that have to wait need ``run``.
+    """The queue of the local changes that wait for the disk. They need ``run``.
 
     Attributes:
         waiting: the changes that are not applied yet, in order. Removing one withdraws it.
@@ -67,19 +63,24 @@ class CommitFirst:
         self._replica = replica
         self._storage = storage
         self._clock = clock
-        self._room = _Room(storage.database)
         self._has_work = trio.Event()
         self._is_storing = False
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
-        """Apply, refuse or queue a change; return the effects, which the storage already has."""
-        if not (self.waiting or self._is_storing) and self._fits(operation):
+        """Apply, refuse or queue a standalone node's change. The storage has the effects."""
+        if not (self.waiting or self._is_storing) and self._may_apply(operation):
             return self._apply(ticket, operation, now_s)
         if refusal := self._replica.gate.admit(ticket, operation, now_s, True):
             return [Answer(ticket, -refusal)]
-        self.waiting[ticket] = operation
-        self._has_work.set()
+        self._enqueue(ticket, operation)
         return []
+
+    def try_to_hold(self, ticket: Ticket, operation: Operation) -> bool:
+        """Queue a cluster node's change and return true, unless it can go to the gate at once."""
+        if self._may_send(operation) or self._replica.gate.callers >= CALLERS_MAX:
+            return False
+        self._enqueue(ticket, operation)
+        return True
 
     def is_moving(self, silent_s_max: float) -> bool:
         """Whether the disk is only slow, so that the waiting changes will get their turn."""
@@ -95,31 +96,47 @@ class CommitFirst:
 
     async def run(self, perform: Perform) -> None:
         """Work through the waiting changes, until cancelled."""
-        with closing(ReserveThread()) as thread:
-            while True:
-                if not self.waiting:
-                    self._has_work = trio.Event()
-                    await self._has_work.wait()
-                await self._room.measure(thread)
-                while self.waiting and self._fits(next(iter(self.waiting.values()))):
-                    perform(self._apply_first)
-                if self.waiting:
-                    await self._store_first(perform)
+        while True:
+            if not self.waiting:
+                self._has_work = trio.Event()
+                await self._has_work.wait()
+            await self._storage.extend_reserve(CHANGE_BYTES_MAX)
+            while self.waiting and self._may_pass(next(iter(self.waiting.values()))):
+                perform(self._apply_first)
+            if self.waiting and self._replica.is_standalone:
+                await self._store_first(perform)
+            elif self.waiting:
+                await self._send_first_if_it_fits(perform)
 
-    def _fits(self, operation: Operation) -> bool:
+    def _enqueue(self, ticket: Ticket, operation: Operation) -> None:
+        self.waiting[ticket] = operation
+        self._has_work.set()
+
+    def _may_pass(self, operation: Operation) -> bool:
+        if self._replica.is_standalone:
+            return self._may_apply(operation)
+        return self._may_send(operation)
+
+    def _may_apply(self, operation: Operation) -> bool:
+        """Whether a standalone node may apply and acknowledge a change before its commit."""
         storage = self._storage
-        pending = self._storage.pending
-        pending.check_spool()
-        if storage.is_stopping and _is_save(operation):  # a reboot may soon delete the spool
-            return False
-        is_spooled = pending.spool.try_to_reserve(_message_bytes(operation))
-        has_room = (
-            is_spooled
-            and not storage.database.is_edited  # the spool cannot be replayed onto an edit
-            and not isinstance(storage.progress.trouble, FullDiskError)
-            and self._room.is_certain(pending.size_bytes)
+        storage.pending.check_spool()
+        is_spooled = storage.pending.spool.try_to_reserve(_message_bytes(operation))
+        if is_spooled and storage.has_reserved(CHANGE_BYTES_MAX):
+            return True
+        if is_spooled and storage.can_write_behind and not _is_save(operation):
+            return True
+        return is_lock_release(operation)
+
+    def _may_send(self, operation: Operation) -> bool:
+        """Whether a cluster node's change can go to the gate without a trial of the disk."""
+        replica = self._replica
+        return (
+            not replica.is_alone
+            or self._storage.has_reserved(CHANGE_BYTES_MAX)
+            or not _is_save(operation)
+            or replica.refusal is not None
         )
-        return has_room or is_lock_release(operation)
 
     def _apply(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         effects = self._replica.submit(ticket, operation, now_s)
@@ -130,6 +147,17 @@ class CommitFirst:
         ticket = next(iter(self.waiting))
         return self._apply(ticket, self.waiting.pop(ticket), self._clock())
 
+    async def _send_first_if_it_fits(self, perform: Perform) -> None:
+        ticket, operation = next(iter(self.waiting.items()))
+        size_bytes = _log_bytes(operation, self._replica.memdb.tree)
+        errno = await self._try(operation, partial(self._storage.try_to_allocate, size_bytes))
+        if errno is None or self.waiting.pop(ticket, None) is None:
+            return
+        if errno:
+            perform(partial(self._finish, ticket, operation, self._clock(), errno))
+        else:
+            perform(partial(self._apply, ticket, operation, self._clock()))
+
     async def _store_first(self, perform: Perform) -> None:
         replica = self._replica
         now_s = self._clock()
@@ -138,8 +166,12 @@ class CommitFirst:
         operation = replica.resolve_expiry(operation, now_s)
         changes = () if errno else replica.memdb.preview(operation, LOCAL_NODE_ID, now_s)
         if changes:
+            room_bytes = 0
+            if _begins_save(operation, replica.memdb.tree):
+                room_bytes = log_bytes_for(changes) + SMALL_SAVE_BYTES
             self._is_storing = True
-            outcome = await self._store(operation, changes)
+            store = partial(self._storage.store_ahead, changes, room_bytes)
+            outcome = await self._try(operation, store)
             self._is_storing = False
             if outcome is None:
                 return
@@ -150,13 +182,12 @@ class CommitFirst:
             self._storage.commit([Commit(inverse_of(changes))])
             self._storage.request_commit()
 
-    async def _store(self, operation: Operation, changes: tuple[Change, ...]) -> int | None:
-        """Return 0 if the changes are stored, None to try again, or else an errno."""
-        room_bytes = 0
-        if _begins_save(operation, self._replica.memdb.tree):
-            room_bytes = log_bytes_for(changes) + SMALL_SAVE_BYTES
+    async def _try(
+        self, operation: Operation, use_disk: Callable[[], Awaitable[None]]
+    ) -> int | None:
+        """Return 0 if ``use_disk`` succeeds, None to try again, or else an errno."""
         try:
-            await self._storage.store_ahead(changes, room_bytes)
+            await use_disk()
         except FullDiskError as error:
             log.warning(
                 "refused a change, since the database's disk has no room for it: free some space",
@@ -177,38 +208,6 @@ class CommitFirst:
         effects = self._replica.send(operation, now_s, ticket)
         self._storage.commit([each for each in effects if not isinstance(each, Commit)])
         return effects
-
-
-class _Room:
-    """The database's reserve, and the free space as it was last measured."""
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._spare_bytes = 0
-        self._valid_until_s = 0.0
-        self._is_measuring = False
-        self._measure()
-
-    def is_certain(self, pending_bytes: int) -> bool:
-        """Whether any change can be stored after those that are pending."""
-        if monotonic() <= self._valid_until_s and 2 * pending_bytes < self._spare_bytes:
-            return True
-        checkpoints = self._database.checkpoints
-        if checkpoints.is_log_reused:  # the next commit has to wait for a sync
-            return False
-        return 2 * pending_bytes + CHANGE_BYTES_MAX < checkpoints.room_bytes
-
-    async def measure(self, thread: ReserveThread) -> None:
-        """Measure the free space again."""
-        if not self._is_measuring:
-            with trio.move_on_after(MEASUREMENT_S_MAX):
-                await in_thread(self._measure, thread=thread, abandon_on_cancel=True)
-        self._valid_until_s = monotonic() + MEASUREMENT_AGE_S_MAX
-
-    def _measure(self) -> None:
-        self._is_measuring = True
-        self._spare_bytes = free_bytes(self._database.path.parent) - PLENTY_BYTES
-        self._is_measuring = False
 
 
 def _is_save(operation: Operation) -> bool:
@@ -232,6 +231,23 @@ def _begins_save(operation: Operation, tree: Tree) -> bool:
     if isinstance(operation, Rename):
         return is_temporary_file(operation.target) or tree.find(operation.target) is None
     return isinstance(operation, Delete)
+
+
+def _log_bytes(operation: Operation, tree: Tree) -> int:
+    """Return how much free space a change needs. Old content is overwritten."""
+    size_bytes = _size_bytes(operation.path, tree)
+    if isinstance(operation, Write):
+        end = operation.offset + len(operation.data)
+        size_bytes += end if operation.truncate else max(end, size_bytes)
+    elif isinstance(operation, Rename):
+        size_bytes += size_bytes + _size_bytes(operation.target, tree)
+    spare_bytes = SMALL_SAVE_BYTES if _begins_save(operation, tree) else FREE_BYTES_MIN
+    return min(size_bytes * 9 // 8, CHANGE_BYTES_MAX) + spare_bytes
+
+
+def _size_bytes(path: bytes, tree: Tree) -> int:
+    entry = tree.find(path)
+    return 0 if entry is None else entry.size
 
 
 def _message_bytes(operation: Operation) -> int:

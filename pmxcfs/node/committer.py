@@ -11,12 +11,13 @@ from errno import EIO
 
 import trio
 
-from pmxcfs.errors import StorageError
+from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.node.commit_first import CommitFirst
-from pmxcfs.replication.events import Answer, Effect, Ticket
+from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
+from pmxcfs.storage.backlog import is_status
 from pmxcfs.storage.writer import Writer
 
 log = get_logger("database")
@@ -26,9 +27,10 @@ class Committer:
     """Decides when a change may be acknowledged. Its methods return the effects that are due.
 
     Attributes:
-        held: the answers that wait for the disk, each with its batch; see ``Writer.awaited``.
+        held: the answers that wait for the disk, each with its batch. Either the spool lacks
+            their changes, or the rule in ``commit_first.py`` requires their commit.
         unconfirmed: the last held changes that were answered with EIO, although they are applied.
-        commit_first: takes the local changes of a standalone node.
+        commit_first: the local changes that wait for the disk before they are applied.
         accepting: unset while changes are refused until the disk works again.
         failed: set once the storage has failed permanently.
         refusal: why changes are refused; None if they are accepted.
@@ -45,6 +47,8 @@ class Committer:
         self.failed = trio.Event()
         self.accepting = trio.Event()
         self.accepting.set()
+        self._is_alone = False
+        self._only_copies: dict[Ticket, int] = {}
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
         """Queue the changes among ``effects`` for the disk."""
@@ -52,15 +56,30 @@ class Committer:
         if self._replica.disk is DiskState.FAILED:
             return effects
         storage.commit(effects)
-        if storage.awaited <= storage.progress.stored:
+        # A node that has just joined did not receive the earlier changes among these effects.
+        was_alone, self._is_alone = self._is_alone, self._replica.is_alone
+        if (was_alone or self._is_alone) and not storage.has_reserved(0):
+            self._note_only_copies(effects)
+        if storage.awaited <= storage.progress.stored and not self._only_copies:
             return effects
         due: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Answer) and effect.result >= 0:
-                self.held.append((storage.awaited, effect))
-            else:
-                due.append(effect)
+            if isinstance(effect, Answer):
+                batch = max(storage.awaited, self._only_copies.pop(effect.ticket, 0))
+                if effect.result >= 0 and batch > storage.progress.stored:
+                    self.held.append((batch, effect))
+                    continue
+            due.append(effect)
         return due
+
+    def _note_only_copies(self, effects: list[Effect]) -> None:
+        """Make the answers to local saves wait for their commit. A claim's answer comes later."""
+        tree = self._replica.memdb.tree
+        for effect in effects:
+            if not isinstance(effect, Commit) or effect.ticket is None:
+                continue
+            if not all(is_status(change, tree) for change in effect.changes):
+                self._only_copies[effect.ticket] = self._storage.request_commit()
 
     @property
     def has_news(self) -> bool:
@@ -74,6 +93,8 @@ class Committer:
         effects: list[Effect] = []
         while self.held and self.held[0][0] <= progress.stored:
             effects.append(self.held.popleft()[1])
+        if self.held and isinstance(progress.trouble, FullDiskError):  # waiting does not help
+            effects += self._fail_held()
         refusal = progress.refusal
         if refusal is not None and disk is DiskState.WRITABLE:
             log.critical(
@@ -82,6 +103,7 @@ class Committer:
             )
             self.refusal = refusal
             self.accepting = trio.Event()
+            self._only_copies.clear()  # they are claims, which fail now
             effects += self._fail_held() + self._replica.on_disk_refusing(self._clock())
         elif refusal is None and disk is DiskState.REFUSING:
             log.warning("the database is writable again: accepting changes")

@@ -197,7 +197,7 @@ class Driver:
     def queued(self) -> int:
         """The number of local changes that are not acknowledged before they are on disk."""
         ahead = self.committer.commit_first
-        return len(self.committer.held) if ahead is None else len(ahead.waiting)
+        return len(self.committer.held) + (0 if ahead is None else len(ahead.waiting))
 
     @property
     def needs_time(self) -> bool:
@@ -307,7 +307,7 @@ class Driver:
         pacer = self.wiring.pacer
         # While the pace or the disk lets changes through, the others only wait for their turn.
         is_moving = pacer is not None and pacer.released_s > overdue_s
-        is_moving |= ahead is not None and ahead.is_moving(limit_s)
+        is_moving |= ahead is not None and self.replica.is_standalone and ahead.is_moving(limit_s)
         while self._awaited:
             began_s, answer = self._awaited[0]
             if not answer.is_done and (is_moving or began_s > overdue_s):
@@ -354,8 +354,8 @@ class Driver:
     def _may_release(self) -> bool:
         return self.replica.mode is Mode.SYNCED and self.replica.gate.release_refusal is None
 
-    async def store_ahead(self) -> None:
-        """On a standalone node, make the changes that wait for the disk, until cancelled."""
+    async def run_commit_first(self) -> None:
+        """Make the changes that wait for the disk, until cancelled."""
         if self.committer.commit_first is not None:
             await self.committer.commit_first.run(self._pump)
 
@@ -399,6 +399,7 @@ class Driver:
         committer = self.committer
         pacer = self.wiring.pacer
         ahead = self.committer.commit_first
+        is_standalone = self.replica.is_standalone
         has_events = begin is not None  # a request changes nothing until it is delivered
         try:
             if begin is not None:
@@ -413,13 +414,13 @@ class Driver:
                     if not isinstance(item, tuple):
                         has_events = True
                         effects += self.replica.step(item, self._now_s)
-                    elif ahead is None:
-                        effects += self.replica.submit(item[0], item[1], self._now_s)
-                    else:
+                    elif ahead is not None and is_standalone:
                         self._perform(ahead.submit(item[0], item[1], self._now_s))
+                    elif ahead is None or not ahead.try_to_hold(item[0], item[1]):
+                        effects += self.replica.submit(item[0], item[1], self._now_s)
                 if pacer is not None and self.replica.gate.pace.outstanding:
                     self._perform(pacer.commit(effects, committer.commit))
-                elif ahead is None or has_events:
+                elif effects or has_events or not is_standalone:
                     self._perform(committer.commit(effects))
         finally:
             self._is_pumping = False

@@ -3,6 +3,7 @@
 import os
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import trio
@@ -29,6 +30,7 @@ from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.migration import recover
 from pmxcfs.storage.pending import Pending
 from pmxcfs.storage.spool import Spool
+from pmxcfs.storage.unstored import SpoolCopy, marker_of, remove_marker
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change
 from pmxcfs.tree.index import fingerprint_of
@@ -46,11 +48,14 @@ CHECK_DELAY_S = 0.1
 SERVING_WAIT_S_MAX = 30
 """How long a daemon that was told to stop goes on serving, while the disk finishes its work."""
 
-EXTENSION_S = 5
-"""What a stop asks of systemd after each second of waiting. It has to cover the unmount."""
+EXTENSION_S = 12
+"""What a stop asks of systemd after each second of waiting. It covers the unmount, and leaves the
+final checkpoint the 10 s that the C daemon has for its own."""
 
 STOP_WAIT_S_MAX = 20
 """How long it then waits for its last commit. Under HA, a restart must take well under 60 s."""
+
+COPY_WAIT_S_MAX = 3
 
 RETRY_PERIOD_S = 60.0
 """The interval between attempts to save the in-memory tree after the database has failed."""
@@ -66,6 +71,8 @@ class OpenStorage:
     kept_trees: KeptTrees
     path: Path
     past_record: bytes
+    spool_copy: SpoolCopy
+    copy_limiter: trio.CapacityLimiter
 
 
 @contextmanager
@@ -180,11 +187,25 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
     used = [each for each in found if each not in recovery.left_out]
     spools = [each for each in used if each.path != logs.redo_of(path)]
     spool_path = logs.take_over(path, options.run_dir, spools, recovery.source)
-    spool = Spool(spool_path, path.resolve())
+    beside = [each for each in used if each.is_spool and each not in spools]
+    spool = Spool(spool_path, path.resolve(), beside[0].writer if beside else b"")
+    _report_last_stop(path, has_spool=recovery.source in spools)
     progress = DiskProgress(options.disk_timeout_s)
     pending = Pending(memdb, spool, backlog, recovery.last_mark)
     storage = Writer(database, pending, kept_trees, progress, has_log_beside=spools != used)
-    return OpenStorage(database, storage, memdb, kept_trees, path, past_record)
+    copy = SpoolCopy(spool_path, path)
+    limiter = trio.CapacityLimiter(1)
+    return OpenStorage(database, storage, memdb, kept_trees, path, past_record, copy, limiter)
+
+
+def _report_last_stop(database: Path, *, has_spool: bool) -> None:
+    if has_spool:
+        remove_marker(database)
+    elif marker_of(database).exists():
+        log.warning(
+            "the last stop could not store some changes, and the spool that had them is gone. In a "
+            "cluster they are copied from any node that has them: run pmxcfs-ctl explain"
+        )
 
 
 @asynccontextmanager
@@ -199,8 +220,7 @@ async def run_storage(
         StorageError: the database cannot be written at startup, and retrying would not help.
     """
     storage = stored.storage
-    if driver.replica.is_standalone:
-        driver.committer.commit_first = CommitFirst(driver.replica, storage, now_s)
+    driver.committer.commit_first = CommitFirst(driver.replica, storage, now_s)
 
     def on_check() -> None:
         storage.pending.check_spool()  # in a stall it has the only copy, even if no change follows
@@ -211,7 +231,7 @@ async def run_storage(
             await nursery.start(storage.run, driver.follow_disk, driver.on_storage_failed)
             await nursery.start(_watch, stored)
             nursery.start_soon(syncs.run)
-            nursery.start_soon(driver.store_ahead)
+            nursery.start_soon(driver.run_commit_first)
             nursery.start_soon(storage.progress.watch, on_check)
             nursery.start_soon(_keep_tree_on_failure, stored, driver)
             yield
@@ -225,29 +245,36 @@ async def run_storage(
         await storage.stop()
 
 
-async def prepare_stop(storage: Writer, extend_timeout: Callable[[float], None]) -> None:
+async def prepare_stop(stored: OpenStorage, extend_timeout: Callable[[float], None]) -> None:
     """Wait for a slow or locked database before the unmount, when that costs nobody anything."""
+    storage = stored.storage
     storage.begin_stop()
-    with suppress(StorageError):  # waiting does not help
-        for waited_s in range(SERVING_WAIT_S_MAX):
+    with suppress(StorageError), trio.move_on_after(SERVING_WAIT_S_MAX):  # errors end the wait
+        for waited_s in count():
             with trio.move_on_after(1):
                 await storage.finish_work()
                 return
             extend_timeout(EXTENSION_S)
             if not waited_s:
                 log.info("serving until the database has caught up", limit_s=SERVING_WAIT_S_MAX)
+            with trio.move_on_after(1):
+                await _update_spool_copy(stored)
 
 
-async def store_last_saves(storage: Writer, extend_timeout: Callable[[float], None]) -> None:
-    """At a stop, wait until a slow or locked database has all saves: a reboot deletes the spool."""
+async def store_last_saves(stored: OpenStorage, extend_timeout: Callable[[float], None]) -> None:
+    """At a stop, wait until the database or a copy of the spool has all saves.
+
+    A reboot deletes the spool, and systemd may kill the daemon at any time after this.
+    """
+    storage = stored.storage
     storage.begin_stop()
-    with suppress(StorageError):  # waiting does not help, and ``Writer.stop`` warns
-        for waited_s in range(STOP_WAIT_S_MAX):
+    with suppress(StorageError), trio.move_on_after(STOP_WAIT_S_MAX):  # errors end the wait
+        for waited_s in count():
             with trio.move_on_after(1):
                 await storage.flush()
-                return
-            if not storage.pending.has_saves or isinstance(storage.progress.trouble, FullDiskError):
-                return
+                break
+            if not storage.lacks_saves or isinstance(storage.progress.trouble, FullDiskError):
+                break
             extend_timeout(EXTENSION_S)
             if not waited_s:
                 log.warning(
@@ -255,7 +282,45 @@ async def store_last_saves(storage: Writer, extend_timeout: Callable[[float], No
                     limit_s=STOP_WAIT_S_MAX,
                     reason=str(storage.progress.trouble or "the disk is slow"),
                 )
+            with trio.move_on_after(1):
+                await _update_spool_copy(stored)
+    is_safe = False
+    with trio.move_on_after(COPY_WAIT_S_MAX):
+        is_safe = await _update_spool_copy(stored)
+    if storage.lacks_saves and is_safe:
+        log.warning(
+            "the database has not taken the last changes: the next start replays their copy",
+            copy=str(stored.spool_copy.path),
+        )
+    elif storage.lacks_saves:
         log.warning("the database has not taken the last changes: a reboot now would lose them")
+
+
+async def confirm_stop(stored: OpenStorage) -> None:
+    """After ``run_storage``, raise StorageError unless all saves would survive a reboot."""
+    error = stored.storage.stop_error
+    if error is None or stored.kept_trees.rescued is not None:  # the log names a rescued tree
+        await in_thread(stored.spool_copy.remove, limiter=stored.copy_limiter)
+    elif not await _update_spool_copy(stored):
+        raise StorageError(
+            f"cannot write the last changes to the disk ({error}): repair it, and start pmxcfs "
+            "before the next reboot, or this node loses them"
+        )
+    elif not isinstance(error, TemporaryStorageError):
+        raise StorageError(
+            f"the database has failed ({error}), and may lack the last changes: run pmxcfs-db check"
+        )
+
+
+async def _update_spool_copy(stored: OpenStorage) -> bool:
+    """Keep a copy of the spool while the database lacks saves; return whether all are on disk."""
+    copy, limiter = stored.spool_copy, stored.copy_limiter
+    if stored.storage.lacks_saves:
+        is_copied = await in_thread(copy.write, limiter=limiter, abandon_on_cancel=True)
+        return is_copied and stored.storage.spool_error is None
+    if copy.is_in_use:
+        await in_thread(copy.remove, limiter=limiter, abandon_on_cancel=True)
+    return True
 
 
 async def _watch(

@@ -159,6 +159,11 @@ class Replica:
         return tuple(sorted(self._core.members.all))
 
     @property
+    def is_alone(self) -> bool:
+        """Whether this node is the only member of its group, so that no other gets its changes."""
+        return len(self._core.members.all) == 1
+
+    @property
     def awaiting(self) -> frozenset[Member]:
         """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()

@@ -17,8 +17,9 @@ place         file                     has a change                 survives
 **Writing** (``writer.py``). ``commit`` appends to the spool and the backlog (``pending.py``). When
 ``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread, and lets the spool drop
 it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
-behind that this node must refuse changes. On a standalone node, a change that may not fit
-is committed before it is applied (``node/commit_first.py``).
+behind that this node must refuse changes. A save of which this node has the only copy waits for
+its commit, unless the reserve has room for it (``node/commit_first.py``). A stop that cannot commit
+copies the spool to the disk (``unstored.py``).
 Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 ``database.py`` names the files that work in the thread.
 

@@ -25,7 +25,8 @@ def may_wait(entry: Entry | None, tree: Tree) -> bool:
     return not is_recorded(tree.path_of(entry.parent) + b"/" + entry.name)
 
 
-def _is_status(change: Change, tree: Tree) -> bool:
+def is_status(change: Change, tree: Tree) -> bool:
+    """Whether a change only concerns such entries."""
     return may_wait(change.before, tree) and may_wait(change.after, tree)
 
 
@@ -86,7 +87,7 @@ class Backlog:
     def has_saves(self, tree: Tree) -> bool:
         """Whether more than locks and HA's status differs from the database."""
         changes = [change for stage in self._stages for change in stage.values()]
-        return not all(_is_status(change, tree) for change in changes)
+        return not all(is_status(change, tree) for change in changes)
 
     def may_defer(self, effects: Sequence[Effect], tree: Tree) -> bool:
         """Whether the effects that were just added may wait for a later commit."""
@@ -95,7 +96,7 @@ class Backlog:
                 return False
             if isinstance(effect, Commit):
                 for change in effect.changes:
-                    if not _is_status(change, tree) or self._releases_stored_lock(change):
+                    if not is_status(change, tree) or self._releases_stored_lock(change):
                         return False
         return True
 

@@ -24,16 +24,16 @@ from pathlib import Path
 
 import apsw
 
-from pmxcfs.errors import FullDiskError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.storage.connection import Connection
-from pmxcfs.storage.disk_space import check_free_space, free_bytes
+from pmxcfs.storage.disk_space import check_free_space, free_bytes, free_bytes_for_root
 from pmxcfs.storage.open_files import OpenFiles, wal_bytes
 from pmxcfs.storage.schema import Row
 
 RESERVED_BYTES = 8 * 1024 * 1024
 
 SHORT_LOG_BYTES = 128 * 1024
-"""How far the log grows on a disk that reports no free space. On ext4, root may still have some."""
+"""How far the log grows on a disk that reports no free space. It may still have a little."""
 
 
 class InterruptedCheckpointError(TemporaryStorageError):
@@ -61,6 +61,7 @@ class Checkpoints:
         self._version_at_begin: Row = ()
         self._has_unsynced_copy = False
         self._reserved_bytes: int | None = None
+        self._extension_bytes = 0
 
     def note_commit(self) -> None:
         """Record that this process has added to the log."""
@@ -71,7 +72,25 @@ class Checkpoints:
 
     def reserve(self) -> None:
         """Allocate as much of the reserve as the disk can spare, now and after each checkpoint."""
-        self._reserved_bytes = self._files.reserve(RESERVED_BYTES)
+        self._reserved_bytes = self._files.reserve(RESERVED_BYTES + self._extension_bytes)
+
+    def extend_reserve(self, size_bytes: int) -> None:
+        """Try to allocate twice this much beyond the log's end, so that a burst rarely waits."""
+        wanted_bytes = self._connection.log_bytes + 2 * size_bytes
+        self._extension_bytes = max(self._extension_bytes, wanted_bytes)
+        with suppress(OSError, StorageError):  # the next commit reports a database that has failed
+            self._check()
+            self.reserve()
+            self._files.note_write()  # or the next check would parse the log for others' writes
+
+    def limit_extension(self, size_bytes: int) -> None:
+        """After a checkpoint, keep only the extension that pending changes still need."""
+        self._extension_bytes = min(self._extension_bytes, size_bytes)
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether any of the reserve is allocated."""
+        return bool(self._reserved_bytes)
 
     @property
     def room_bytes(self) -> int:
@@ -95,8 +114,15 @@ class Checkpoints:
             if size_bytes > self.room_bytes:
                 check_free_space(self.path.parent, size_bytes - self.room_bytes)
 
+    def try_to_allocate(self, size_bytes: int) -> None:
+        """Raise FullDiskError unless the reserve and a trial allocation have this much room."""
+        with suppress(TemporaryStorageError):  # the log may be able to grow instead
+            self.make_room(size_bytes)
+        if size_bytes > self.room_bytes:
+            check_free_space(self.path.parent, size_bytes - self.room_bytes)
+
     def _is_free(self, size_bytes: int) -> bool:
-        if size_bytes > (free_bytes(self.path.parent) or SHORT_LOG_BYTES):
+        if size_bytes > (free_bytes_for_root(self.path.parent) or SHORT_LOG_BYTES):
             return False
         try:
             self._connection.prepare_write(size_bytes)

@@ -18,7 +18,7 @@ from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.storage import spool
 from pmxcfs.storage.backlog import may_wait
-from pmxcfs.storage.logs import Log, set_aside
+from pmxcfs.storage.logs import REDO_SUFFIX, Log, set_aside
 from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Change, Entry
 from pmxcfs.tree.index import fingerprint_of
@@ -68,6 +68,10 @@ def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recover
         for start, records in each.replays.items()
         if spool.fingerprint_in(records) == fingerprint
     ]
+    # A stop copies the spool beside the database. The spool has all that its copy has, or more.
+    writers = {each.writer for _, each, _ in fitting if not _is_beside(each)}
+    logs = [each for each in logs if not (_is_beside(each) and each.writer in writers)]
+    fitting = [fit for fit in fitting if fit[1] in logs]
     _, source, records = max(
         fitting, key=lambda fit: (fit[0], len(fit[2])), default=(False, None, [])
     )
@@ -86,6 +90,10 @@ def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recover
         if each.is_damaged or is_worth_keeping(lacking, memdb.tree):
             left_out[each] = lacking
     return Recovery(source, effects, sum(map(spool.is_change, records[:done])), left_out)
+
+
+def _is_beside(each: Log) -> bool:
+    return each.path.name.endswith(REDO_SUFFIX)
 
 
 def is_worth_keeping(changes: Records, tree: Tree) -> bool:

@@ -145,7 +145,7 @@ class Database(Table):
         try:
             attempt()
         except FullDiskError:
-            if not self._try_to_free_log():
+            if not (self._files.give_back_reserve() or self._try_to_free_log()):
                 raise
             try:
                 attempt()

@@ -23,7 +23,7 @@ POINTER_NAME = ".pmxcfs.spool"
 """A file beside the database that tells tools of a run directory other than the default."""
 
 REDO_SUFFIX = "-redo"
-"""A log beside its database: an earlier release's journal, or the spool in a backup."""
+"""A log beside its database: an earlier release's journal, or a backup's or a stop's spool."""
 
 _HEAD_BYTES = 8192
 _DAMAGE = (errno.EIO, errno.EUCLEAN, errno.EBADMSG, errno.ESTALE, errno.EISDIR, errno.ELOOP)
@@ -36,7 +36,8 @@ class Log:
     Attributes:
         replays: for each mark that its database can have, oldest first, the records to replay.
         changes: all changes that its database may lack.
-        writer: the id of the daemon's run that wrote it; empty for earlier releases.
+        writer: the id of the daemon's run that wrote it; empty for earlier releases. A run that
+            replays a spool from beside the database takes over its id.
         is_damaged: whether records are unreadable for another reason than a crash.
         is_borrowed: whether it may belong to another copy of the database, and so must stay.
     """

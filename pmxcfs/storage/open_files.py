@@ -91,6 +91,10 @@ class OpenFiles:
         """Try to allocate disk space for the beginning of the log; return how much it has."""
         return 0 if self._reserve is None else self._reserve.grow(size_bytes_max)
 
+    def give_back_reserve(self) -> bool:
+        """Free a part of that space, if a commit may need it elsewhere; return whether any."""
+        return self._reserve is not None and self._reserve.give_back()
+
     @property
     def is_log_empty(self) -> bool:
         """Whether the log has no bytes, even if it was removed."""

@@ -75,13 +75,16 @@ class Mark(Effect):
 class Spool:
     """Writes the spool. It takes no records before the first ``rewrite``.
 
+    Args:
+        writer: the id of the log that this spool continues; empty for a new id.
+
     Attributes:
         is_intact: whether it has every record. After an error, only ``rewrite`` restores that.
         error: why it is not intact; None if no write has failed.
         last_mark: the number of the last ``Mark`` that it has taken; None if there is none.
     """
 
-    def __init__(self, path: Path, database: Path) -> None:
+    def __init__(self, path: Path, database: Path, writer: bytes = b"") -> None:
         self.is_intact = False
         self.error: str | None = None
         self.last_mark: int | None = None
@@ -89,7 +92,8 @@ class Spool:
         self._name = os.fspath(path)
         self._directory = path.parent
         self._temporary = f"{path}.new"
-        self._header = [MAGIC, *_record(OWNER, [os.urandom(_WRITER_BYTES), bytes(database)])]
+        owner = [writer or os.urandom(_WRITER_BYTES), bytes(database)]
+        self._header = [MAGIC, *_record(OWNER, owner)]
         self._descriptor = -1
         self._size_bytes = self._size_bytes_max = self._allocated_bytes = 0
 

@@ -56,6 +56,7 @@ class Writer:
     Attributes:
         awaited: the last batch (see ``DiskProgress``) that the spool lacks. It must not be
             acknowledged before it is stored.
+        stop_error: why ``stop`` could not write or sync the database.
         may_defer: returns whether locks and HA's status may wait for a later commit.
         commit_durations: how long it took to spool each batch of changes.
         durations: how long each checkpoint took.
@@ -74,6 +75,7 @@ class Writer:
         self.pending = pending
         self.progress = progress
         self.awaited = 0
+        self.stop_error: StorageError | None = None
         self.may_defer: Callable[[], bool] = lambda: True
         self.commit_durations = Durations()
         self.durations = Durations()
@@ -113,9 +115,46 @@ class Writer:
         return self.pending.size_bytes
 
     @property
+    def lacks_saves(self) -> bool:
+        """Whether a reboot would lose more than locks and HA's status."""
+        return self._needs_spool and (self.pending.has_saves or self.merge_jobs.unsaved_trees > 0)
+
+    @property
     def is_stopping(self) -> bool:
         """Whether the daemon was told to stop."""
         return self._schedule.is_stopping
+
+    @property
+    def can_write_behind(self) -> bool:
+        """Whether the disk has not turned out to be full, and the spool could be replayed."""
+        return not self.database.is_edited and not isinstance(self.progress.trouble, FullDiskError)
+
+    def has_reserved(self, size_bytes: int) -> bool:
+        """Whether the disk has allocated room for all pending changes, and for this much more.
+
+        During a stop that does not count, since a reboot may soon delete the spool.
+        """
+        checkpoints = self.database.checkpoints
+        return (
+            2 * self.pending.size_bytes + size_bytes < checkpoints.room_bytes
+            and not checkpoints.is_log_reused  # the next commit has to wait for a sync
+            and not self._schedule.is_stopping
+            and self.can_write_behind
+        )
+
+    async def extend_reserve(self, size_bytes: int) -> None:
+        """Try to allocate what ``has_reserved`` needs, until the pending changes are stored."""
+        checkpoints = self.database.checkpoints
+        async with self._database_lane.lock:  # the first commit allocates the usual reserve
+            needed_bytes = 2 * self.pending.size_bytes + size_bytes
+            if checkpoints.has_reserve and checkpoints.room_bytes <= needed_bytes:
+                await self._database_lane.call(partial(checkpoints.extend_reserve, needed_bytes))
+
+    async def try_to_allocate(self, size_bytes: int) -> None:
+        """Commit all changes, and briefly allocate room for another; raise StorageError if not."""
+        await self.flush()
+        checkpoints = self.database.checkpoints
+        await self._database_lane.call_with_lock(partial(checkpoints.try_to_allocate, size_bytes))
 
     def commit(self, effects: Sequence[Effect], is_spool_checked: bool = False) -> None:
         """Queue the effects that concern the storage, as one batch."""
@@ -296,7 +335,7 @@ class Writer:
             await self._do_merge_job(self._database_lane)
 
     async def stop(self) -> None:
-        """Write all changes to the database. If that fails, the next start replays the spool.
+        """Write all changes to the database. If that fails, set ``stop_error``, and keep the spool.
 
         Nobody is served meanwhile, so this syncs only twice, as the C daemon does.
         """
@@ -314,11 +353,7 @@ class Writer:
                 await call(self.database.sync)  # a reader or a full disk makes the WAL stay
             self._needs_spool = False
         except StorageError as error:
-            log.warning(
-                "cannot write the last changes to the disk: repair it, and start pmxcfs "
-                "before the next reboot, or this node loses them",
-                error=str(error),
-            )
+            self.stop_error = error
 
     def abandon_file(self) -> None:
         """Leave a removed or replaced database alone, once the tree is saved in another file."""
@@ -468,6 +503,7 @@ class Writer:
         if self.pending.sealed:
             raise InterruptedCheckpointError("a commit has yet to be retried")
         self._schedule.note_checkpoint()
+        self.database.checkpoints.limit_extension(2 * self.pending.size_bytes)
         self._wake()
         await self._sync_lane.call(self.database.checkpoints.sync)
         self.durations.note(perf_counter_ns() - began_ns)

@@ -16,6 +16,7 @@ from pmxcfs.tools.diagnosis import no_answer
 from pmxcfs.tools.diagnosis.explain import findings, gather, with_one_step
 from pmxcfs.tools.diagnosis.host_probes import last_reset
 from pmxcfs.tools.diagnosis.reset_findings import reset_advice
+from pmxcfs.tools.diagnosis.stop_findings import failed_stop
 from pmxcfs.tools.diagnosis.units import missing_file_advice
 from pmxcfs.tools.help import grouped_by_task
 from pmxcfs.tools.hosts.backup import backup
@@ -298,6 +299,7 @@ def _explain_start(silence: no_answer.Silence, options: Options, *, as_json: boo
     """Print that the daemon is not running, how it last exited, and why it cannot start."""
     reset = last_reset(options.run_dir)
     notices = [reset_advice(reset, options.node_name)] if reset else []
+    notices += failed_stop(options.database)
     check = no_answer.c_startup_problems if silence.is_c_daemon else no_answer.startup_problems
     obstacles = [*check(options)]
     if silence.missing:

@@ -15,7 +15,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node import storage_lifecycle
-from pmxcfs.node.storage_lifecycle import open_storage, prepare_stop, store_last_saves
+from pmxcfs.node.storage_lifecycle import confirm_stop, open_storage, prepare_stop, store_last_saves
 from pmxcfs.replication.events import (
     Commit,
     KeepTree,
@@ -111,6 +111,7 @@ class Daemon:
                 (spool.Spool, "rewrite", self._recording(spool.Spool.rewrite)),
                 (spool.Spool, "append", self._recording(spool.Spool.append)),
                 (spool.Spool, "close", self._recording(spool.Spool.close)),
+                (storage_lifecycle, "in_thread", self._copy_spool),
                 (storage_lifecycle, "now_s", lambda: self._time_s),
                 (backlog, "is_recorded", lambda path: path not in (b"/e", b"/f")),  # these wait
             ):
@@ -156,11 +157,11 @@ class Daemon:
                         await self._store_ahead()
                 is_idle = self._rng.random() < 0.5
                 if is_idle:
-                    await prepare_stop(stored.storage, lambda seconds: None)
+                    await prepare_stop(stored, lambda seconds: None)
                 self._act()
                 self._is_serving = False
                 with trio.move_on_after(STOP_S):
-                    await store_last_saves(stored.storage, lambda seconds: None)
+                    await store_last_saves(stored, lambda seconds: None)
                     await stored.storage.flush()  # the deferred changes too
                 self._recorder.mark("stopping")
                 if is_idle:
@@ -172,6 +173,7 @@ class Daemon:
             if is_idle and not self._may_lock:
                 self._recorder.mark("idle")
             await stored.storage.stop()
+            await confirm_stop(stored)
 
     async def _pause(self):
         await trio.sleep(self._rng.choice((0, 0, 0, 0.013, 0.13, 3.1, 11.7, 71.3)))
@@ -196,6 +198,10 @@ class Daemon:
         finally:
             self._recorder.act_between(None)
             await self._let_others_run()
+
+    async def _copy_spool(self, function, **options):
+        await trio.lowlevel.checkpoint()
+        return function()
 
     async def _let_others_run(self):
         for _ in range(self._rng.choice((0, 0, 6))):

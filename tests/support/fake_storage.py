@@ -19,11 +19,13 @@ class Disk:
     Attributes:
         commits: the changes of each batch.
         is_stalled: whether answers have to wait, as with a full run directory and a stalled disk.
+        has_reserve: whether room is allocated for all changes.
     """
 
     def __init__(self):
         self.commits = []
         self.is_stalled = False
+        self.has_reserve = True
         self.awaited = 0
         self.spool_error = None
         self.progress = DiskProgress()
@@ -35,6 +37,13 @@ class Disk:
             if self.is_stalled:
                 self.progress.add()
                 self.awaited = self.progress.added
+
+    def has_reserved(self, size_bytes):
+        return self.has_reserve
+
+    def request_commit(self):
+        self.progress.add()
+        return self.progress.added
 
     def catch_up(self):
         self.is_stalled = False

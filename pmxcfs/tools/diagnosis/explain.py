@@ -29,6 +29,7 @@ from pmxcfs.tools.diagnosis.facts import LOGS, CorosyncState, Facts
 from pmxcfs.tools.diagnosis.loss_probes import with_losses
 from pmxcfs.tools.diagnosis.network_probes import inspect_network
 from pmxcfs.tools.diagnosis.reset_findings import unexpected_reset
+from pmxcfs.tools.diagnosis.stop_findings import failed_stop, unstored_changes
 from pmxcfs.tools.system.client import status_of
 
 
@@ -95,6 +96,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, host.backup_stopped),
     (Rank.CONCERN, host.backup_overdue),
     (Rank.NOTICE, proxmox.guests_left_behind),
+    (Rank.NOTICE, unstored_changes),
     (Rank.NOTICE, unexpected_reset),
     (Rank.NOTICE, host.backup_off),
     (Rank.NOTICE, proxmox.ha_lock_was_late),
@@ -163,6 +165,7 @@ def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
         was_restored=host_probes.was_restored(facts),
         dead_mounts=[*host_probes.dead_mounts(status["mountpoint"])],
         restart_problems=host_probes.restart_problems(facts),
+        failed_stop=failed_stop(Path(status["database"]["path"])),
         reset=host_probes.last_reset(run_dir),
     )
 

@@ -224,6 +224,7 @@ class Facts:
         has_graphs_9: whether there are RRD folders in the format of Proxmox VE 9.
         read_only_conf: /etc/corosync or its corosync.conf, if even root cannot write to it.
         restart_problems: what would keep the running daemon from starting again.
+        failed_stop: the report of a stop that could not store its last changes.
         unjoined: the absent members of a Proxmox cluster that show no trace of a finished join.
         was_restored: whether this host was restored, and has made no backup since.
     """
@@ -241,6 +242,7 @@ class Facts:
     read_only_conf: str = ""
     losses: Sequence[Loss] = ()
     restart_problems: Sequence[Advice] = ()
+    failed_stop: Sequence[Advice] = ()
     unjoined: Sequence[str] = ()
     was_restored: bool = False
     are_backups_unreadable: bool = False

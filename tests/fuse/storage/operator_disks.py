@@ -8,6 +8,7 @@ The model believes each program's exit status:
 3. No lock stays without an owner.
 4. A save only fails on a full disk.
 
+The host is standalone, or alone in a cluster. So it has the only copy of each save.
 The C daemon takes the same steps as a second opinion. It needs a restart after each failed save.
 With ``PVE_PERL_LIB``, Proxmox's own code takes the lock.
 """
@@ -20,6 +21,7 @@ from contextlib import ExitStack, suppress
 
 from pmxcfs.options import MOUNTPOINT
 from tests.fuse.storage.operator_host import (
+    CLUSTERS,
     DATABASE,
     NAMES,
     WITHIN_S,
@@ -54,6 +56,12 @@ STORIES = {
     "small saves to the end": "disks ext4, fill, exhaust shell a 300, save vim b 300, reboot",
     "a nearly full btrfs": "disks btrfs, save cp a 30000, fill 8000, save vim a 300, "
     "free, fill 11500, save cp b 950000",
+    "a quota": "disks large-btrfs, quota 0, save rename a 30000, save cp b 300, reboot",
+    "one member": "disks unreserved, cluster one-member, fill, exhaust cp a 300, reboot",
+    "forced quorum": "disks ext4, cluster expected-1, fill, exhaust rename a 900000, reboot",
+    "one of two nodes": "disks btrfs, cluster two-node, fill, save cp a 300, lock, reboot",
+    "a reboot before a slow sync of config.db.past": "disks ext4, cluster one-member, "
+    "restart 60, save cp a 300, reboot",
     "a reboot with slow syncs": "disks ext4, slow 15, save cp a 300, reboot",
     "a reboot during a checkpoint": "disks ext4, save cp a 300, slow 15, pause 9, "
     "save shell b 300, reboot",
@@ -76,13 +84,18 @@ class User:
             self.save("cp", name, 300)
         self.restart()
 
+    def cluster(self, kind):
+        self._host.form_cluster(kind)
+        self.restart()
+
     def save(self, program, name, size_bytes):
         self._serial += 1
         noise = random.Random(self._serial).randbytes(int(size_bytes) // 2).hex()
         content, source = f"<content {self._serial}>{noise}\n".encode(), self._host.new_path()
         source.write_bytes(content)
         command = ["bash", "-c", PROGRAMS[program], "bash", source, MOUNTPOINT / name]
-        ended = subprocess.run(command, input=b"", capture_output=True, check=False)
+        with self._host.unblocking_the_c_daemon():
+            ended = subprocess.run(command, input=b"", capture_output=True, check=False)
         source.unlink(missing_ok=True)
         if not ended.returncode:
             self._files[name] = content
@@ -123,8 +136,10 @@ class User:
                 raise ViolationError("orphan", "a lock has stayed without an owner")
 
     def fill(self, left_kib=0):
-        self.pause(0.3)  # docs/protocol/guarantees.md excepts space that vanishes in an instant
         self._host.fill(1024 * int(left_kib))
+
+    def quota(self, left_kib):
+        self._host.limit(1024 * int(left_kib))
 
     def free(self):
         def is_writable():
@@ -151,20 +166,20 @@ class User:
     def kill(self):
         self._come_back(self._host.kill)
 
-    def restart(self):
-        self._come_back(self._host.shut_down)
+    def restart(self, sync_s=0):
+        self._come_back(self._host.shut_down, sync_s=sync_s)
 
     def reboot(self):
         self._come_back(self._host.shut_down, self._host.reboot)
 
-    def _come_back(self, *steps):
+    def _come_back(self, *steps, sync_s=0):
         self.unlock()
         for step in steps:
             step()
         self._cleanup.close()
         if self._host.is_full:  # a log that keeps growing takes what the stop has freed
             self._host.fill()
-        self._start()
+        self._start(sync_s)
         compare("lost", "after a start, the mount", files_in(MOUNTPOINT), self._files)
         # As with the C daemon, a reboot brings back a lock whose release a full disk has not taken.
         for lock in LOCKS.iterdir():
@@ -172,8 +187,8 @@ class User:
                 raise ViolationError("orphan", "a released lock is back")
             lock.rmdir()
 
-    def _start(self):
-        self.slow(0)
+    def _start(self, sync_s=0):
+        self.slow(sync_s)
         if self._release == "C":
             self._host.free()
         options = [] if self._release == "C" else ["--history=1", "--disk-timeout=300"]
@@ -205,6 +220,7 @@ def random_steps(rng):
         return [step for step in steps if rng.random() < 0.5]
 
     steps = [f"disks {rng.choice(FILE_SYSTEMS)}"]
+    steps += perhaps(f"cluster {rng.choice([*CLUSTERS])}")
     for _ in range(rng.randint(1, 2)):
         steps += perhaps(save(), "lock")
         full = [

@@ -10,6 +10,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -30,6 +31,8 @@ RELEASES = {
     "0.2.0": "692f45e3",
 }
 DATABASE = STATE_DIR / DATABASE_NAME
+COROSYNC_CONF = Path("/etc/corosync/corosync.conf")
+MEMBERS = MOUNTPOINT / ".members"
 WITHIN_S = 60 * PATIENCE
 DISK_TIMEOUT_S = 4
 """After this long, a daemon refuses the changes that wait for a stalled or full disk."""
@@ -43,9 +46,17 @@ FILE_SYSTEMS = {
     "ext4": ("64M", "ext4 -Fb 4096 -m 0"),
     "unreserved": ("64M", "ext4 -Fb 4096 -m 0 -O ^extent,^64bit"),  # it has no fallocate
     "btrfs": ("160M", "btrfs -f"),
+    "large-btrfs": ("1G", "btrfs -f"),
     "ext4-root": ("400M", "ext4 -Fb 4096"),  # only root may use its last 20 MiB
     "xfs": ("320M", "xfs -f"),
 }
+CLUSTERS = {
+    "one-member": (1, ""),
+    "expected-1": (3, ""),
+    "two-node": (2, "two_node: 1\nwait_for_all: 0"),
+}
+"""Ways to be alone in a cluster: how many nodes it has, and its quorum settings."""
+
 STOP_TIMEOUT_S = 10 * PATIENCE
 """When the unit kills a stopping daemon, unless that asks for more time."""
 
@@ -175,9 +186,9 @@ class Host:
 
     def __init__(self, subject, scratch, disk, stall, thaw):
         self.subject, self.scratch = subject, scratch
-        self.release = self._process = None
+        self.release = self._process = self._corosync = None
         self.syncs = SlowDisk(scratch.parent)
-        self.is_stalled = False
+        self.is_stalled = self._has_quota = False
         self.disk_timeout_s = DISK_TIMEOUT_S
         self.can_stall = stall is not None
         self._disk, self._stall, self._thaw = disk, stall, thaw
@@ -198,6 +209,7 @@ class Host:
     def clear(self):
         """End the daemon, and remove all files."""
         self.kill()
+        self._leave_cluster()
         self.free()
         self.reboot()
         if self.scratch.exists():
@@ -218,10 +230,54 @@ class Host:
         (self.scratch / "log").touch()
         shell('mkdir "$1" && mount --bind "$1" "$2"', self._disk / "state", STATE_DIR)
 
+    # Corosync.
+
+    @property
+    def is_clustered(self):
+        return self._corosync is not None
+
+    def form_cluster(self, kind):
+        """Start a corosync that has quorum alone. The next daemon that starts joins it."""
+        count, quorum = CLUSTERS[kind]
+        nodes = "".join(
+            f"node {{\nname: node{each}\nnodeid: {each}\nring0_addr: 192.0.2.{each}\n}}\n"
+            for each in range(1, count + 1)
+        )
+        text = (
+            "totem {\nversion: 2\ncluster_name: model\nconfig_version: 1\ntransport: udpu\n}\n"
+            f"quorum {{\nprovider: corosync_votequorum\n{quorum}\n}}\nnodelist {{\n{nodes}}}\n"
+            "logging {\nto_syslog: no\nto_stderr: no\n}\nsystem {\nsched_rr: no\n}\n"
+        )
+        shell("mkdir -p /etc/corosync; ip link set lo up; ip address replace 192.0.2.1/24 dev lo")
+        for path in (MOUNTPOINT / "corosync.conf", COROSYNC_CONF):
+            path.write_text(text)
+        self._corosync = subprocess.Popen(["corosync", "-f"])
+        option = "-e 1" if kind == "expected-1" else "-s"
+        command = f"corosync-quorumtool {option} && corosync-quorumtool -s"
+        until(lambda: not subprocess.getstatusoutput(command)[0], within_s=WITHIN_S)
+
+    @contextmanager
+    def unblocking_the_c_daemon(self):
+        """Kill a C daemon if the block hangs. In a cluster, a call whose commit fails does."""
+        timer = threading.Timer(STOP_TIMEOUT_S, self._process.kill)
+        if self.release == "C" and self.is_clustered and self.is_full:
+            timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def _leave_cluster(self):
+        if self._corosync is not None:
+            self._corosync.kill()
+            self._corosync.wait()
+            self._corosync = None
+            COROSYNC_CONF.unlink()
+
     # Daemons.
 
     def start(self, release, *options):
-        """Start a standalone daemon; return whether it serves /etc/pve."""
+        """Start a daemon; return whether it serves /etc/pve."""
         command = [sys.executable, "-m", "pmxcfs", "--history=0"]
         if release == "C":
             command = [os.environ["PMXCFS_REFERENCE"]]
@@ -229,7 +285,7 @@ class Host:
             command.append(f"--disk-timeout={self.disk_timeout_s}")
         with (self.scratch / "log").open("a") as log:
             self._process = process = subprocess.Popen(
-                [*command, "-f", "-l", *options],
+                [*command, "-f", *([] if self.is_clustered else ["-l"]), *options],
                 cwd=source_of(release),
                 env=os.environ | self.syncs.environment,
                 stdout=log,
@@ -245,6 +301,8 @@ class Host:
         until(lambda: process.poll() is not None or is_ready(), within_s=WITHIN_S)
         if process.poll() is not None:
             self.kill()
+        elif self.is_clustered:
+            until(lambda: '"quorate": 1' in MEMBERS.read_text(), within_s=WITHIN_S)
         return self.release is not None
 
     def stop(self):
@@ -258,7 +316,7 @@ class Host:
         return has_ended
 
     def shut_down(self):
-        """Send SIGTERM, and SIGKILL after the unit's timeout."""
+        """Send SIGTERM, and SIGKILL after the unit's timeout, without any extension."""
         self._process.terminate()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(STOP_TIMEOUT_S)
@@ -329,10 +387,24 @@ class Host:
 
     def free(self):
         self.thaw()
+        if self._has_quota:
+            shell('btrfs quota disable "$1"', self._disk)
+            self._has_quota = False
         if self.is_full:
             shell('rm "$1/filler"; sync -f "$1"', self._disk)
             # ZFS frees the space in the background.
             until(lambda: shutil.disk_usage(self._disk).free > FREED_BYTES, within_s=WITHIN_S)
+
+    def limit(self, left_bytes):
+        """Set a btrfs quota this far above the used space. ``statvfs`` does not show it."""
+        shell(
+            """set -e; btrfs quota enable "$1"; btrfs quota rescan -w "$1"; sync -f "$1"
+            used=$(btrfs qgroup show --raw "$1" | awk '$1 == "0/5" { print $2 }')
+            touch "$1/filler"; btrfs qgroup limit $((used + $2)) "$1" """,
+            self._disk,
+            str(left_bytes),
+        )
+        self._has_quota = True
 
     def fill_run(self):
         _fill(RUN_DIR.with_name("filler"))

@@ -195,6 +195,35 @@ def test_small_changes_work_on_a_nearly_full_disk_and_leave_its_last_blocks(kind
     assert space_sweep.main(cases.split()) == 0
 
 
+@pytest.mark.parametrize("disk", ON_LOOP_DEVICES[2:3], indirect=True)
+def test_a_save_is_stored_on_a_full_xfs_although_a_copy_shares_all_blocks(disk, daemon):
+    subprocess.run(["sync", daemon.mountpoint / "recent"], check=True)
+    (disk.path / "copy").mkdir()
+    files = daemon.state_dir.glob("config.db*")
+    subprocess.run(["cp", "--reflink=always", *files, disk.path / "copy"], check=True)
+    disk.fill()
+    (daemon.mountpoint / "old").write_text("new")
+    assert daemon.stop() == 0
+    shutil.rmtree(daemon.run_dir)
+    daemon.start("-l")
+    assert files_of(daemon) == {"old": "new", "recent": "recent"}
+
+
+@pytest.mark.needs("ext4")
+@pytest.mark.parametrize("disk", ["ext4 -b 4096 -m 50"], indirect=True)
+def test_saves_use_the_blocks_of_root_without_early_checkpoints(disk, new_daemon):
+    with (disk.path / "filling").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk.path).free + 2**20)
+    daemon = new_daemon()
+    daemon.start("-l")
+    log, sizes_bytes = daemon.state_dir / "config.db-wal", []
+    for number in range(20):
+        (daemon.mountpoint / f"new{number}").write_bytes(bytes(20_000))
+        sizes_bytes.append(log.stat().st_size)
+    assert shutil.disk_usage(disk.path).free == 0
+    assert max(sizes_bytes) > 400_000
+
+
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[::2], indirect=True)
 def test_the_reserve_outlasts_checkpoints_on_a_full_disk(disk, daemon):
     file, log = daemon.mountpoint / "old", daemon.state_dir / "config.db-wal"

@@ -167,7 +167,7 @@ def test_locked_database_does_not_block_shutdown(daemon):
     with locked(daemon.database):
         (daemon.mountpoint / "new").write_text("new")
         assert daemon.stop() == 0
-        assert daemon.said("start pmxcfs before the next reboot")
+        assert daemon.said("the next start replays their copy")
     daemon.start("-l")
     look_around(daemon, {"kept", "new"})
 

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pmxcfs.errors import OperationError
 from pmxcfs.ids import NodeId
 from pmxcfs.storage.database import read_database
 from pmxcfs.tree.operations import Create, Mkdir, Write
@@ -23,7 +25,7 @@ from tests.sim.live.host import DEFECTS, EPOCH_S, Host, running_as, simulate
 from tests.sim.live.renewals import PERIOD_S, Renewer, file_of, lock_of
 from tests.support.crashed_state import IN_MEMORY
 
-FLOODED = b"flooded"
+FLOODED, SAVED = b"flooded", b"saved"
 FLOOD_PERIOD_S = 0.04
 
 
@@ -78,6 +80,7 @@ class Cluster:
         }
         self.renewers = [Renewer(host, self.hosts) for host in self.hosts.values()]
         self._flooder, self._flood_began, self._acknowledged = None, trio.Event(), 0
+        self._saved = b""
 
     async def flood(self):
         """Keep writing a rising number on the host that the action ``flood`` has named."""
@@ -106,6 +109,17 @@ class Cluster:
                 self.corosync.split(map(int, nodes))
             case ["merge"]:
                 self.corosync.split(())
+            case ["force-quorum", node]:
+                self.corosync.force_quorum(int(node))
+            case ["reserve", node]:
+                self.hosts[int(node)].disk.has_reserve = True
+            case ["save", node, ("acknowledged" | "refused") as outcome]:
+                await self._save(self.hosts[int(node)], outcome)
+            case ["shut-down", node]:
+                await self._shut_down(self.hosts[int(node)])
+            case ["boot", node]:
+                self.hosts[int(node)].defect = None
+                self.corosync.start(int(node))
             case [verb, node]:
                 await self._perform_on(self.hosts[int(node)], verb)
             case _:
@@ -150,6 +164,21 @@ class Cluster:
                 verb
             ]()
 
+    async def _save(self, host, expected):
+        """Save a file that must survive to the end, or be refused without any effect."""
+        content, outcome = b"%f" % trio.current_time(), "refused"
+        with suppress(OperationError), running_as(host):
+            await host.save(SAVED, content)
+            self._saved, outcome = content, "acknowledged"
+        assert outcome == expected, f"the save on node {host.node_id} was {outcome}"
+
+    async def _shut_down(self, host):
+        host.defect = "never-starts"
+        host.stop()
+        await trio.sleep(1)
+        host.cut_power()
+        self.corosync.stop(host.node_id)
+
     async def _interrupt_corosync(self, host, unnoticed_s):
         if unnoticed_s:
             self.corosync.lose_token()
@@ -178,6 +207,8 @@ class Cluster:
             host.resume()
         await self._wait(2 * PERIOD_S - healed_s % PERIOD_S + 1)  # ends between two renewals
         tree = self.hosts[1].tree
+        saved = self.hosts[1].driver.replica.memdb.tree.find(SAVED).data
+        assert saved == self._saved, "the file differs from its last acknowledged save"
         for host, renewer in zip(self.hosts.values(), self.renewers, strict=True):
             assert max(renewer.renewed_s) >= healed_s, f"node {host.node_id} has not recovered"
             assert host.tree == tree, f"the trees of nodes 1 and {host.node_id} differ"
@@ -192,7 +223,7 @@ class Cluster:
 def _first_tree(node_ids):
     memdb = Memdb(Tree.new(), EPOCH_S)
     conf = Create(COROSYNC_CONF), Write(COROSYNC_CONF, 0, corosync_conf(node_ids))
-    for operation in (*conf, Mkdir(b"priv"), Mkdir(b"priv/lock"), Create(FLOODED)):
+    for operation in (*conf, Mkdir(b"priv"), Mkdir(b"priv/lock"), *map(Create, (FLOODED, SAVED))):
         memdb.apply(operation, node_ids[0], EPOCH_S, EPOCH_S)
     for node_id in node_ids:
         for operation in (Mkdir(lock_of(node_id)), Create(file_of(node_id))):

@@ -29,6 +29,8 @@ class Corosync:
         latency_s: the time until an event is delivered.
         changed_s: when the rings last changed.
         quorate_since_s: when each quorate node gained quorum.
+        forced: the nodes that have quorum even alone. A daemon cannot tell whether that is due to
+            ``pvecm expected 1``, ``two_node`` or a QDevice.
     """
 
     def __init__(self, node_ids):
@@ -39,6 +41,7 @@ class Corosync:
         self.latency_s = 0.002
         self.changed_s = 0.0
         self.quorate_since_s = {}
+        self.forced = set()
         self._apart = frozenset()
         self._has_news = trio.Event()
         for node_id in node_ids:
@@ -56,6 +59,10 @@ class Corosync:
             group.stop_node(node_id)
         self.split(self._apart)
 
+    def force_quorum(self, node_id):
+        self.forced.add(node_id)
+        self.split(self._apart)
+
     def lose_token(self):
         """Hold back all messages until the next ``split``."""
         self.changed_s = trio.current_time()
@@ -71,6 +78,7 @@ class Corosync:
             node_id: self.quorate_since_s.get(node_id, self.changed_s)
             for node_id in self.node_ids
             if 2 * len(self.ring_of(node_id)) > len(self.node_ids)
+            or self.forced & self.ring_of(node_id)
         }
         self._set_busy(is_busy=False)
         self.wake()

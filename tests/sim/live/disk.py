@@ -15,6 +15,7 @@ from pmxcfs.errors import FullDiskError, TemporaryStorageError
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.storage.checkpoints import Checkpoints
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.disk_space import Reserve
 from pmxcfs.storage.table import Table
 
 SLOW_SYNC_S = 15.0
@@ -38,13 +39,14 @@ class Disk:
     Attributes:
         fault: one of ``FAULTS``, or None.
         commit_s: how long each transaction takes, even without a fault.
+        has_reserve: whether allocated blocks stay writable when it is full, unlike on btrfs.
         may_block: false while the daemon's event loop runs.
     """
 
     def __init__(self, directory):
         self.fault = None
         self.changed_s = self.commit_s = 0.0
-        self.may_block = True
+        self.may_block, self.has_reserve = True, False
         self._directory = str(directory)
         self._changed = trio.Event()
         self._syncs = 0
@@ -89,7 +91,7 @@ class Disk:
         )
         if self.fault == "locked" and isinstance(target, _SQLITE) and path.endswith(DATABASE_NAME):
             raise TemporaryStorageError("the database is locked")
-        if self.fault == "full" and name == "commit":
+        if self.fault == "full" and name == "commit" and not self.has_reserve:
             raise FullDiskError("the disk is full")
         if self.fault == "full" and _needs_space(name, target, arguments):
             raise OSError(ENOSPC, os.strerror(ENOSPC))
@@ -108,6 +110,12 @@ def intercept(patch, current_disk):
 
         return check_and_call
 
+    def grow_if_possible(reserve, size_bytes):
+        disk = current_disk()
+        return grow(reserve, size_bytes) if disk is not None and disk.has_reserve else 0
+
+    grow = Reserve.grow
+    patch.setattr(Reserve, "grow", grow_if_possible)
     for owner, names in _CALLS.items():
         for name in names.split():
             patch.setattr(owner, name, checked(name, getattr(owner, name)))

@@ -5,11 +5,13 @@ All hosts share one trio loop and no threads. A context variable tells whose cod
 
 import shutil
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from math import inf
 from types import SimpleNamespace
 
+import apsw
 import trio
 
 import pmxcfs.node.cluster  # noqa: F401  # ``simulate`` only patches the modules that are loaded
@@ -21,9 +23,11 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.node.timer import Ticker
 from pmxcfs.options import Options
+from pmxcfs.replication.events import Commit
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.storage.database import write_database
+from pmxcfs.tree.operations import Write
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
 from tests.sim.live.disk import Disk, intercept
@@ -79,6 +83,7 @@ class Host:
         self._stop = trio.Event()
         self._files_at_kill = self._last_tree = None
         self._has_lost_power = False
+        self._applied_alone = set()
         self._restore({})
         write_database(self.options.database, entries)
 
@@ -89,6 +94,26 @@ class Host:
     @property
     def is_starved(self):
         return self.starved_s < inf
+
+    async def save(self, path, content):
+        """Overwrite a file, and check the rule for its acknowledgement.
+
+        Another member must have received the save, or the disk must have it, or room for it.
+        """
+        ticket = self.driver.next_ticket
+        await self.driver.submit(Write(path, 0, content, truncate=True))
+        if ticket in self._applied_alone and not self.disk.has_reserve:
+            with closing(apsw.Connection(str(self.options.database))) as database:
+                query = "SELECT data FROM tree WHERE name = ?"
+                rows = database.execute(query, (path.decode(),)).fetchall()
+            assert rows == [(content,)], (
+                f"node {self.node_id} has acknowledged a save of which it has the only copy, "
+                "in memory"
+            )
+
+    def _note_commits(self, effects):
+        if self.driver is not None and len(self.driver.replica.members) == 1:
+            self._applied_alone |= {each.ticket for each in effects if isinstance(each, Commit)}
 
     def stop(self):
         """Stop the daemon cleanly, unless it cannot stop in time."""
@@ -153,7 +178,9 @@ class Host:
         node = Node(self.options, stored, now_s, trio.current_time)
         status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
         driver = node.driver
-        cluster = node.connect(status, _with_client(driver.replica, status.node.status), None)
+        wiring = _with_client(driver.replica, status.node.status)
+        cluster = node.connect(status, replace(wiring, on_commit=self._note_commits), None)
+        self._applied_alone = set()
         self.driver, self.started_s = driver, trio.current_time()
         assert self._last_tree in (None, self.tree), f"{name} has lost changes in a restart"
         self.disk.may_block, self._watchdog = False, trio.CancelScope()

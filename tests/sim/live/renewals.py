@@ -10,7 +10,7 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.node.timer import next_tick_s
-from pmxcfs.tree.operations import SetMtime, Write
+from pmxcfs.tree.operations import SetMtime
 from tests.sim.live.host import now_s
 
 PERIOD_S, RETRY_S = 10.0, 5.0
@@ -57,7 +57,7 @@ class Renewer:
             await host.awake.wait()
             with suppress(OperationError):
                 await self._renew(driver)
-                await driver.submit(Write(file_of(host.node_id), 0, b"%d" % now_s()))
+                await host.save(file_of(host.node_id), b"%d" % now_s())
             period_s = PERIOD_S if self._due_s is None else RETRY_S
             with trio.move_on_at(next_tick_s(period_s)) as self._pause:
                 await trio.sleep_forever()

@@ -3,8 +3,11 @@
 from pmxcfs.corosync import reconnecting
 from pmxcfs.corosync.group_member import CpgGroup
 from pmxcfs.node import cluster
+from pmxcfs.node.commit_first import CommitFirst
+from pmxcfs.node.committer import Committer
 from pmxcfs.node.driver import Driver
 from pmxcfs.replication.pace import Pace
+from pmxcfs.replication.replica import Replica
 from pmxcfs.status.state import ClusterMembers
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
@@ -12,7 +15,24 @@ from pmxcfs.storage.writer import Writer
 ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
 ONLY_2_AND_3 = "never-starts 1, wait 3, starve 3, flood 2, wait 7, never-starts 2, repair 1"
 """Node 1 misses the changes of node 2, whose daemon then dies before node 3 has read them."""
+REFUSED = "full 1, save 1 refused, wait 11, shut-down 1, boot 1"
 SCRIPTS = {
+    "full disk, and one member": (1, REFUSED),
+    "full disk, and forced quorum": (
+        3,
+        f"shut-down 3, shut-down 2, force-quorum 1, wait 3, {REFUSED}, boot 2, boot 3",
+    ),
+    "full disk, and one of two nodes": (
+        2,
+        f"force-quorum 1, wait 1, shut-down 2, wait 3, {REFUSED}, boot 2",
+    ),
+    "full disk, and the last daemon": (3, f"never-starts 3, never-starts 2, wait 3, {REFUSED}"),
+    "full disk, and other members": (3, "full 1, save 1 acknowledged, shut-down 1, boot 1"),
+    "full disk with a reserve, and one member": (
+        1,
+        "reserve 1, wait 11, full 1, save 1 acknowledged, shut-down 1, boot 1",
+    ),
+    "stalled disk, and one member": (1, "stalled 1, wait 3, save 1 refused, wait 31"),
     "stalled disk": (3, "stalled 3, wait 3, restart 2, wait 21, kill 3, wait 11"),
     "full disk": (3, f"full 3, {ROLLING}"),
     "slow disk": (3, f"slow 3, {ROLLING}"),
@@ -99,7 +119,27 @@ def count_no_change_of_quorum(patch):
     patch.setattr(ClusterMembers, "learn_quorum", learn_silently)
 
 
+def count_on_members_that_have_left(patch):
+    patch.setattr(Replica, "is_alone", False)
+
+
+def acknowledge_after_the_trial_allocation(patch):
+    patch.setattr(Committer, "_note_only_copies", lambda self, effects: None)
+
+
+def trust_the_free_space(patch):
+    patch.setattr(Writer, "has_reserved", lambda self, size_bytes: self.can_write_behind)
+
+
+def apply_a_save_that_does_not_fit(patch):
+    patch.setattr(CommitFirst, "try_to_hold", lambda self, ticket, operation: False)
+
+
 BUGS = [
+    (count_on_members_that_have_left, "full disk, and the last daemon", "the only copy"),
+    (acknowledge_after_the_trial_allocation, "full disk, and one member", "the only copy"),
+    (trust_the_free_space, "full disk, and one member", "the only copy"),
+    (apply_a_save_that_does_not_fit, "stalled disk, and one member", "last acknowledged save"),
     (count_no_change_of_quorum, "flapping link", "changed without its counter"),
     (disconnect_the_pace, "writer beside a C daemon", "node 4 could not renew"),
     (share_transactions_beside_a_c_daemon, "writer beside a C daemon", "node 4 could not renew"),

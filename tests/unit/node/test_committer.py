@@ -6,7 +6,7 @@ from errno import EIO
 import pytest
 from trio.testing import wait_all_tasks_blocked
 
-from pmxcfs.errors import OperationError
+from pmxcfs.errors import FullDiskError, OperationError
 from pmxcfs.replication.events import Delivered
 from pmxcfs.tree.operations import Create, Delete, Mkdir
 from tests.support.fake_storage import Disk
@@ -51,6 +51,26 @@ def test_change_that_would_not_survive_a_crash_is_acknowledged_once_it_is_stored
     assert scene.results == []
     scene.recover()
     assert scene.results == [0]
+
+
+@pytest.mark.parametrize("path", [b"a", b"nodes/node1/lxc/100.conf"], ids=["file", "claim"])
+@pytest.mark.parametrize(("is_full", "result"), [(False, 0), (True, -EIO)])
+def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_full, result):
+    for folder in (b"priv", b"priv/lock", b"nodes", b"nodes/node1", b"nodes/node1/lxc"):
+        scene.driver.begin(Mkdir(folder), lambda result: None)
+    scene.deliver()
+    scene.disk.has_reserve = False
+    scene.create(path)
+    locks = []
+    scene.driver.begin(Mkdir(b"priv/lock/a"), locks.append)
+    scene.deliver()
+    assert (scene.results, locks) == ([], [0])
+    if is_full:
+        scene.disk.progress.note_failure(FullDiskError("the disk is full"))
+    else:
+        scene.disk.catch_up()
+    scene.driver.follow_disk()
+    assert scene.results == [result]
 
 
 def test_changes_fail_until_the_disk_works_again(scene):

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from pmxcfs.errors import OperationError
-from pmxcfs.node import commit_first, storage_lifecycle
+from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
@@ -99,25 +99,28 @@ async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scen
 
 
 @pytest.fixture
-def free_bytes(monkeypatch):
-    """Return the free space of a disk without a reserve, in a list."""
-    free_bytes = [0]
-    monkeypatch.setattr(commit_first, "free_bytes", lambda directory: free_bytes[0])
+def no_reserve(monkeypatch):
+    """Make the disk behave like btrfs or ZFS, where nothing can be allocated in advance."""
     monkeypatch.setattr("pmxcfs.storage.open_files.OpenFiles.reserve", lambda *_: 0)
-    return free_bytes
 
 
-@pytest.mark.parametrize(("free_mib", "committed"), [(1000, set()), (10, {"a"})])
-async def test_a_change_awaits_its_commit_only_if_space_is_short(
-    scene, free_bytes, free_mib, committed
-):
+async def test_without_a_reserve_a_save_awaits_its_commit_but_a_lock_does_not(scene, no_reserve):
     async with scene.running() as driver:
-        free_bytes[0] = free_mib * 2**20
-        await driver.submit(Create(b"a"))
-        assert scene.saved() == committed
+        for path in (b"priv", b"priv/lock", b"a", b"priv/lock/held"):
+            await driver.submit(Mkdir(path))
+        assert scene.saved() == {"priv", "lock", "a"}
 
 
-async def test_without_room_a_change_fails_until_the_database_is_writable(scene, free_bytes):
+async def test_a_burst_extends_the_reserve_instead_of_waiting_for_commits(scene):
+    async with scene.running() as driver:
+        for name in (b"%d" % number for number in range(12)):
+            await driver.submit(Create(name))
+            await driver.submit(Write(name, 0, bytes(2**20)))
+        assert scene.saved() == set()
+        assert 512 * scene.path.with_name("config.db-wal").stat().st_blocks > 24 * 2**20
+
+
+async def test_without_room_a_change_fails_until_the_database_is_writable(scene, no_reserve):
     async with scene.running(disk_timeout_s=1.5) as driver:
         for path in (b"priv", b"priv/lock", b"priv/lock/held"):
             await driver.submit(Mkdir(path))
@@ -132,7 +135,7 @@ async def test_without_room_a_change_fails_until_the_database_is_writable(scene,
 
 
 async def test_a_commit_that_succeeds_after_its_call_has_failed_is_taken_back(
-    scene, free_bytes, monkeypatch
+    scene, no_reserve, monkeypatch
 ):
     is_stalled, is_thawed = threading.Event(), threading.Event()
 

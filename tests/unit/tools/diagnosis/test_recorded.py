@@ -15,6 +15,7 @@ from types import UnionType
 
 import pytest
 
+from pmxcfs.advice import Advice
 from pmxcfs.tools.diagnosis.explain import RULES, findings
 from pmxcfs.tools.diagnosis.facts import Facts, Guests, Loss, Reset
 from pmxcfs.tools.diagnosis.no_answer import Silence, silence_advice
@@ -148,6 +149,7 @@ ALTERED = [
     ),
     ("backup-overdue", reporting(backup={"enabled_s": 1, "last_good_s": 2**40})),
     ("backup-off", replace(logging(), was_restored=True)),
+    ("unstored-changes", replace(logging(), failed_stop=[Advice("unstored-changes", "x")])),
     ("aborted-join", replace(logging(), unjoined=["node3"])),
     ("ring-name", replace(FACTS[STOPPED], network=replace(logging().network, resolved={"a": ()}))),
     ("backup-stopped", reporting(backup_timer_is_stopped=True)),
