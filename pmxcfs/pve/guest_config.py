@@ -23,6 +23,17 @@ _DISK_KEY: Final = re.compile(DISK.decode().removesuffix(":"))
 _VOLUME: Final = re.compile(r"[\w.-]+:\S+")
 _WITHOUT_STORAGE: Final = re.compile(r"/.*|none|cdrom")
 
+_NUMBER: Final = re.compile(r"[+-]?\d+")
+_BOOLEAN: Final = re.compile(r"[01]|on|off|yes|no|true|false", re.IGNORECASE)
+_VALUES: Final = {
+    "memory": re.compile(r"\d+(,.*)?|[\w-]+=.+"),
+    **dict.fromkeys(
+        ("balloon", "cores", "cpuunits", "snaptime", "sockets", "swap", "vcpus"), _NUMBER
+    ),
+    **dict.fromkeys(("kvm", "numa", "onboot", "protection", "template", "unprivileged"), _BOOLEAN),
+}
+"""The values that some common keys accept. Others are not checked."""
+
 
 class Line(NamedTuple):
     """A line with its newline. A comment has the key ``description``, as in Proxmox VE."""
@@ -59,6 +70,8 @@ class Line(NamedTuple):
     @property
     def is_valid(self) -> bool:
         """Whether Proxmox VE can parse the line, as far as its syntax shows."""
+        if pattern := _VALUES.get(self.key):
+            return bool(pattern.fullmatch(self.value))
         if not self.is_disk:
             return self.key != INVALID
         unnamed_options = [each for each in self.value.split(",") if each and "=" not in each]

@@ -28,8 +28,9 @@ SIMILARITY_MIN: Final = 0.6
 KEY_SIMILARITY_MIN: Final = 0.8
 
 LINE_BYTES_MAX: Final = 500
-DAMAGED_LINES_MAX: Final = 1000
-"""These bound the time for comparing lines. A file with more damage is replaced as a whole."""
+SECTION_LINES_MAX: Final = 500
+"""These bound the time for comparing lines. A damaged file with a longer section is not repaired
+line by line, but replaced as a whole."""
 
 _EARLY_IDENTITY: Final = {"arch", "meta"}
 _IDENTITY: Final = {*_EARLY_IDENTITY, "rootfs", "smbios1"}
@@ -52,7 +53,7 @@ def is_incomplete(text: bytes, older: bytes) -> bool:
         return False
     if not main.settings and not any(line.is_disk for line in main.lines):
         return True
-    if older.endswith(b"\n") and not text.endswith(b"\n"):
+    if _lacks_last_newline(text, older):
         return True
     keys = {line.key for line in main.lines}
     if _IDENTITY & (old_blocks[0].settings.keys() - keys):
@@ -84,12 +85,12 @@ def damaged_lines(text: bytes, older: bytes) -> list[Line]:
 
 
 def repaired(text: bytes, older: bytes, volumes: Collection[str] = ()) -> bytes:
-    """Return a file without its damage. A disk's line that cannot be repaired stays as it is.
+    """Return a file without its damage. A disk's or snapshot's line stays if it cannot be repaired.
 
     ``volumes`` are the guest's volumes according to its storages.
     """
     damaged = {line.text for line in damaged_lines(text, older)}
-    if len(damaged) > DAMAGED_LINES_MAX:
+    if damaged and any(len(block.lines) > SECTION_LINES_MAX for block in blocks_of(text)):
         return older
     old_blocks = blocks_of(older)
     known = {*volumes, *(each for line in lines_in(old_blocks) for each in line.volumes)}
@@ -100,12 +101,17 @@ def repaired(text: bytes, older: bytes, volumes: Collection[str] = ()) -> bytes:
         for block in blocks_of(whole)
     ]
     result = text_of(blocks)
-    was_cut = older.endswith(b"\n") and not text.endswith(b"\n")
-    if not was_cut and not is_incomplete(result, older):
+    if not _lacks_last_newline(text, older) and not is_incomplete(result, older):
         return result
     if older.startswith(result) or not blocks[0].settings:
         return older
     return text_of(_completed(blocks, old_blocks)).rstrip(b"\n") + b"\n"
+
+
+def _lacks_last_newline(text: bytes, older: bytes) -> bool:
+    """Proxmox VE ends each file with a newline, but a file that was written by hand may lack it."""
+    is_of_proxmox = older.endswith(b"\n") or _EARLY_IDENTITY & blocks_of(text)[0].settings.keys()
+    return bool(is_of_proxmox) and not text.endswith(b"\n")
 
 
 def _is_cut_snapshot(block: Block, old: Block) -> bool:
@@ -117,7 +123,9 @@ def _is_cut_snapshot(block: Block, old: Block) -> bool:
 
 def _before_typo(line: Line, block: Block, old: Block | None) -> Line | None:
     """Return a line with the lost key of the older version that its unknown key stands for."""
-    if old is None or line.key in (BLANK, INVALID) or is_known(line) or line.key in old.settings:
+    if old is None or line.key in (BLANK, INVALID) or is_known(line):
+        return None
+    if len(block.lines) > SECTION_LINES_MAX or line.key in old.settings:
         return None
     previous, following = _neighbours(line, block)
     # Proxmox VE sorts the keys, also those of a version that we do not know.
@@ -172,13 +180,13 @@ def _with_lines_repaired(
     # Volume IDs come first, since this keeps the options that a disk has now.
     lines = [_with_volume_id(x, volumes) if x.text in damaged else x for x in block.lines]
     block = block._replace(lines=tuple(lines))
-    if old and block.value("snaptime") not in ("", old.value("snaptime")):
+    if old and "snaptime" in block.settings and block.value("snaptime") != old.value("snaptime"):
         old = None  # another snapshot of the same name
     for line in [each for each in block.lines if each.text in damaged]:
         original = _before_typo(line, block, old) or _most_similar(line, block, old)
         if original:
             lines = [original if each is line else each for each in block.lines]
-        elif line.is_disk:  # it may be the only record of a disk
+        elif line.is_disk or (block.name and line.key != INVALID):  # it is the only record
             continue
         else:
             lines = [each for each in block.lines if each is not line]
@@ -204,9 +212,9 @@ def _most_similar(line: Line, block: Block, old: Block | None) -> Line | None:
     candidates = [
         each
         for each in _lost_lines(block, old)
-        if (each.key == line.key or not line.is_disk)
+        if line.key in (each.key, INVALID)
         and not in_use & volumes_in([block._replace(lines=(each,))])
-        and _similarity(line, each) >= SIMILARITY_MIN
+        and (_similarity(line, each) >= SIMILARITY_MIN or not (line.is_disk or line.key == INVALID))
     ]
     return max(candidates, key=lambda each: _similarity(line, each), default=None)
 

@@ -8,6 +8,7 @@ Source: ``$confdesc`` in PVE::QemuServer 9.2 and in PVE::LXC::Config 6.1.
 
 import re
 from collections.abc import Callable
+from functools import cache
 from typing import Final
 
 from pmxcfs.pve.guest_config import Block, Line, blocks_of, text_of
@@ -41,7 +42,12 @@ OTHER_KNOWN: Final = (
 
 def is_listed(key: str, keys: str) -> bool:
     """Whether a key is in a list such as ``PLAIN``."""
-    return bool({key, re.sub(r"\d+$", "N", key)} & {*keys.split()})
+    return not _as_set(keys).isdisjoint((key, re.sub(r"\d+$", "N", key)))
+
+
+def is_plain(key: str) -> bool:
+    """Whether a key is a plain setting of some guests."""
+    return is_listed(key, f"{PLAIN} {PLAIN_IN_VM} {HOST_DEVICES}")
 
 
 def is_known(line: Line) -> bool:
@@ -77,6 +83,37 @@ def with_settings(newest: bytes, old: bytes, goes_back: Callable[[str], bool]) -
     return result
 
 
+def with_sections_unedited(text: bytes, older: bytes, *, includes_pending: bool) -> bytes:
+    """Revert the plain settings in the snapshots that an older version has too.
+
+    Proxmox VE never changes them, so an edit of the whole file has hit them by accident.
+    """
+    old_blocks = {(x.name, x.value("snaptime")): x for x in blocks_of(older)}
+    blocks = blocks_of(text)
+    for at, block in enumerate(blocks):
+        old = old_blocks.get((block.name, block.value("snaptime")))
+        is_same_snapshot = block.is_snapshot and block.value("snaptime")
+        if old is None or not (is_same_snapshot or (block.is_pending and includes_pending)):
+            continue
+        values, old_values = _values(block), _values(old)
+        for key in sorted(values.keys() | old_values.keys()):
+            is_edited = values.get(key) != old_values.get(key)
+            if is_edited and is_plain(key) and key != "description":
+                blocks[at] = blocks[at].with_setting(key, old.settings.get(key, []))
+    return text_of(blocks)
+
+
+def overridden_keys(text: bytes, old: bytes) -> list[str]:
+    """Return the plain settings that pending changes will make differ from the old file's."""
+    pending, old_pending = (_pending_changes(each) for each in (text, old))
+    old_main = blocks_of(old)[0]
+    return sorted(
+        key
+        for key, value in pending.items()
+        if is_plain(key) and value != old_pending.get(key, old_main.value(key))
+    )
+
+
 def changed_keys(one: bytes, other: bytes) -> list[str]:
     """Return the keys in which the main sections of two files differ."""
     first, second = (_values(blocks_of(text)[0]) for text in (one, other))
@@ -88,6 +125,21 @@ def changed_sections(one: bytes, other: bytes) -> list[str]:
     first, second = ({x.name: _values(x) for x in blocks_of(text)[1:]} for text in (one, other))
     names = sorted(first.keys() | second.keys())
     return [f"[{name}]" for name in names if first.get(name) != second.get(name)]
+
+
+@cache
+def _as_set(keys: str) -> frozenset[str]:
+    return frozenset(keys.split())
+
+
+def _pending_changes(text: bytes) -> dict[str, str]:
+    """Return the values that keys get at the next start. A deleted key gets an empty one."""
+    changes: dict[str, str] = {}
+    for block in blocks_of(text):
+        if block.is_pending:
+            changes |= {key: block.value(key) for key in block.settings}
+            changes |= dict.fromkeys(re.findall(r"[\w-]+", changes.pop("delete", "")), "")
+    return changes
 
 
 def _values(block: Block) -> dict[str, list[str]]:

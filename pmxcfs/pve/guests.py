@@ -182,6 +182,14 @@ def size_bytes(size: str) -> int:
     return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
 
 
+def size_of(count_bytes: int) -> str:
+    """Return a disk's size as Proxmox VE writes it, in the largest unit that divides it."""
+    for power, unit in ((4, "T"), (3, "G"), (2, "M"), (1, "K")):
+        if count_bytes % 1024**power == 0:
+            return f"{count_bytes // 1024**power}{unit}"
+    return str(count_bytes)
+
+
 def switches_volume(old: Storage, latest: Storage) -> bool:
     """Whether restoring a guest's ``old`` configuration would swap one disk volume for another."""
     return bool(old.attached - latest.attached) and bool(latest.attached - old.attached)

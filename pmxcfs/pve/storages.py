@@ -4,6 +4,7 @@ Source: the ``options`` of each plugin below PVE::Storage.
 """
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Final
 
 from pmxcfs.pve.guests import storage_of, storages_of
@@ -37,20 +38,19 @@ REQUIRED: Final = (
 _GUEST_CONTENT: Final = {b"images", b"rootdir"}
 
 
-def needed_by(guest: bytes) -> set[bytes]:
+def needed_by(guest: bytes) -> frozenset[bytes]:
     """Return the storages that a guest needs to start."""
-    unused = {disk.storage for disk in storage_of(guest).disks.values() if not disk.is_attached}
-    return storages_of(guest) - (unused - _with_attached_disks(guest))
+    return _needed(guest)[0]
 
 
 def unavailable(storages: Mapping[bytes, Section], guest: bytes, node: bytes) -> set[bytes]:
     """Return the storages that a guest needs, and that storage.cfg does not offer it on a node."""
-    names = needed_by(guest)
+    names, with_disks = _needed(guest)
     defined = names & storages.keys()
     absent = {name for name in names if not is_offered(storages, name, node)}
     disabled = {name for name in defined if is_disabled(storages[name])}
-    with_disks = defined & _with_attached_disks(guest)
-    return absent | disabled | {name for name in with_disks if not holds_guests(storages[name])}
+    unfit = {name for name in defined & with_disks if not holds_guests(storages[name])}
+    return absent | disabled | unfit
 
 
 def holds_guests(storage: Section) -> bool:
@@ -59,27 +59,34 @@ def holds_guests(storage: Section) -> bool:
     return bool(content & _GUEST_CONTENT) if content else storage.type != b"pbs"
 
 
+def location_of(storage: Section) -> tuple[bytes, ...]:
+    """Return a storage's type and the values that identify its pool; nothing if unknown."""
+    keys = LOCATION.get(storage.type, "").split()
+    values = [b",".join(storage.values(key)).rstrip(b"/") for key in keys]
+    return (storage.type, *values) if any(values) else ()
+
+
 def is_same_location(one: Section | None, other: Section | None) -> bool:
     """Whether two definitions are known to mean the same pool or directory."""
-    if one is None or other is None or one.type != other.type or one.type not in LOCATION:
+    if one is None or other is None or not location_of(one):
         return False
-    return all(_normalised(one, x) == _normalised(other, x) for x in LOCATION[one.type].split())
+    return location_of(one) == location_of(other)
 
 
 def overlap(one: Section | None, other: Section | None) -> bool:
     """Whether two storages show the same volumes on some node."""
     if one is None or other is None or not is_same_location(one, other):
         return False
-    has_location = any(one.values(key) for key in LOCATION[one.type].split())
-    return has_location and _intersect(one, other, "nodes") and _intersect(one, other, "content")
+    return _intersect(one, other, "nodes") and _intersect(one, other, "content")
 
 
-def _with_attached_disks(guest: bytes) -> set[bytes]:
-    return {disk.storage for disk in storage_of(guest).disks.values() if disk.is_attached}
-
-
-def _normalised(storage: Section, key: str) -> list[bytes]:
-    return [value.rstrip(b"/") for value in storage.values(key)]
+@cache
+def _needed(guest: bytes) -> tuple[frozenset[bytes], frozenset[bytes]]:
+    """Return the storages that a guest needs, and those of them that have its attached disks."""
+    disks = storage_of(guest).disks.values()
+    with_disks = frozenset(disk.storage for disk in disks if disk.is_attached)
+    only_unused = {disk.storage for disk in disks} - with_disks
+    return frozenset(storages_of(guest) - only_unused), with_disks
 
 
 def _intersect(one: Section, other: Section, key: str) -> bool:

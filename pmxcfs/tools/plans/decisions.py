@@ -111,6 +111,7 @@ class Reason(Enum):
     STORAGE_NOT_ASKED = auto()
     STORAGE_STATE_STAYS = auto()
     NOT_PLAIN = auto()
+    OVERRIDDEN_BY_PENDING = auto()
     ANOTHER_GUEST = auto()
     IDENTITY_DIFFERS = auto()
     LOST_AS_ANOTHER = auto()

@@ -18,6 +18,7 @@ from pmxcfs.pve.guest_config import (
     volume_name,
     volumes_in,
 )
+from pmxcfs.pve.guest_settings import with_sections_unedited
 from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
 from pmxcfs.tools.plans.evidence import Version, Writer
 from pmxcfs.tools.plans.inventory import Inventory
@@ -84,6 +85,9 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
     newest = Newest(in_backup, is_certain=False)
     for version in versions:
         newest = _after(newest, version, place)
+    writers = {each.writer for each in versions[1:]}
+    if writers == {Writer.PROXMOX}:
+        return newest  # it has lost no line that Proxmox VE has not removed on purpose
     older = [*(each.text for each in reversed(versions[:-1])), in_backup]
     return _with_lost_disks(newest, older, versions[-1].writer, place)
 
@@ -94,6 +98,9 @@ def _after(good: Newest, version: Version, place: Place) -> Newest:
     is_cut_by_hand = version.writer is Writer.HAND and good.text.startswith(text)
     if not text.strip() or (is_cut_by_hand and text != good.text):
         return good
+    if version.writer is not Writer.PROXMOX and text.endswith(b"\n"):
+        is_edited = version.writer is Writer.HAND
+        text = with_sections_unedited(text, good.text, includes_pending=is_edited)
     if not guest_damage.is_damaged(text, good.text):
         if version.writer is Writer.HAND and _has_mistyped_volume(text, good.text, place):
             return good

@@ -161,7 +161,10 @@ def _duplicate_storages(old: _Tree, new: _Tree, origin: Files) -> Iterator[Decis
     if old.storages == new.storages:
         return
     earlier = (old.storages, seen_by_proxmox(origin.get(STORAGES, b"")))
-    for one, other in combinations(new.storages, 2):
+    by_location = defaultdict(list)
+    for name, section in new.storages.items():
+        by_location[storages.location_of(section) or name].append(name)
+    for one, other in (pair for names in by_location.values() for pair in combinations(names, 2)):
         is_intended = any(storages.overlap(each.get(one), each.get(other)) for each in earlier)
         if storages.overlap(new.storages[one], new.storages[other]) and not is_intended:
             is_unchanged = storages.is_same_location(old.storages.get(one), new.storages[one])

@@ -6,11 +6,12 @@ the rest of /etc/pve is not decided here, but by ``result_check``.
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from pmxcfs.pve import guest_damage, guest_settings
-from pmxcfs.pve.guest_config import blocks_of, line_of, lines_in, volumes_in
-from pmxcfs.pve.guests import size_bytes, with_uid_of, without_backup_lock
+from pmxcfs.pve.guest_config import Line, blocks_of, line_of, volumes_in
+from pmxcfs.pve.guests import size_bytes, size_of, with_uid_of, without_backup_lock
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.evidence import STORAGE_TASKS
 from pmxcfs.tools.plans.guest_versions import Identity
@@ -25,6 +26,8 @@ def restore_guest(guest: Guest, *, is_named: bool) -> Outcome:
     """Return the content that a guest gets, and the decisions about it."""
     if guest.current is None and not guest.in_backup and not _was_lost(guest):
         return Outcome(None, [])
+    if not guest.newest.is_certain and "resize" in guest.tasks:
+        guest = _with_present_sizes(guest)
     if obstacles := [*_obstacles(guest)]:
         return Outcome(None, obstacles)
     newest = guest.newest.text
@@ -61,14 +64,38 @@ def _was_lost(guest: Guest) -> bool:
     return bool(guest.newest.text) and not guest.is_destroyed and not is_placeholder
 
 
+def _with_present_sizes(guest: Guest) -> Guest:
+    """Take the sizes of enlarged disks from the storages, as ``qm rescan`` does."""
+    text = guest.newest.text
+    for line in blocks_of(text)[0].lines:
+        is_resizable = line.volumes and not line.key.startswith(("efidisk", "tpmstate"))
+        if is_resizable and (old_size := _size_in(line)):
+            present_bytes = guest.place.inventory.size_bytes(guest.node, line.source)
+            if not present_bytes:
+                return guest
+            if present_bytes > size_bytes(old_size):
+                old, new = (f"size={x}".encode() for x in (old_size, size_of(present_bytes)))
+                text = text.replace(line.text, line.text.replace(old, new), 1)
+    tasks = [each for each in guest.tasks if each != "resize"]
+    return replace(guest, newest=replace(guest.newest, text=text), tasks=tasks)
+
+
+def _size_in(line: Line) -> str:
+    found = re.search(r"(?:^|,)size=([^,]+)", line.value)
+    return found[1] if found else ""
+
+
 def _obstacles(guest: Guest) -> Iterator[Decision]:
     """Yield the reasons why nothing may be written for a guest."""
     vmid = guest.vmid
     newest = guest.newest
-    if newest.text == guest.current:
+    was_emptied = guest.backup_path and guest.current != guest.in_backup and not newest.text
+    if newest.text == guest.current and not was_emptied:
         return
     if guest.is_destroyed and (volumes_in(blocks_of(guest.in_backup)) or not newest.text):
         yield Kind.IMPOSSIBLE.of(vmid, Reason.DESTROYED)
+    elif lock := _lock_of(guest.current or b"", but="suspended"):
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])
     elif guest.identity is Identity.DOUBTFUL:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)
     elif guest.identity is Identity.OTHER and not newest.is_certain:
@@ -100,9 +127,8 @@ def _disproofs(guest: Guest, text: bytes) -> Iterator[Decision]:
         yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_UNNAMED, unnamed)
     resized = []
     for line in blocks_of(text)[0].lines:
-        size = re.search(r"(?:^|,)size=([^,]+)", line.value)
-        if size and line.volumes:
-            sizes = size_bytes(size[1]), inventory.size_bytes(guest.node, line.source)
+        if line.volumes:
+            sizes = size_bytes(_size_in(line)), inventory.size_bytes(guest.node, line.source)
             if all(sizes) and max(sizes) - min(sizes) > SIZE_TOLERANCE_BYTES:
                 resized.append(line.source)
     if resized:
@@ -154,6 +180,8 @@ def _differences(guest: Guest, content: bytes) -> Iterator[Decision]:
             explained.append(key)
         elif key != "meta":  # it has got a uid
             unexplained.append(key)
+    if overridden := guest_settings.overridden_keys(content, guest.in_backup):
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.OVERRIDDEN_BY_PENDING, overridden)
     if explained:
         yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, explained)
     if unexplained:
@@ -185,9 +213,7 @@ def _remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterat
         yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, damage)
     if newest.doubtful_disks:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.DISK_LINE_LOST, newest.doubtful_disks)
-    had_lost_disks = bool(newest.returning_disks) or (
-        not volumes_in(blocks_of(content)) and bool(volumes_in(blocks_of(guest.in_backup)))
-    )
+    had_lost_disks = bool(newest.returning_disks) or not volumes_in(blocks_of(content))
     if not had_lost_disks and not (is_named and content == guest.current):
         return
     kind = Kind.IMPOSSIBLE if had_lost_disks else Kind.KEPT
@@ -234,5 +260,6 @@ def _caveats(guest: Guest, content: bytes) -> Iterator[Decision]:
 
 
 def _lock_of(text: bytes, *, but: str = "") -> str:
-    lock = next((x.value for x in lines_in(blocks_of(text)[:1]) if x.key == "lock"), "")
+    whole_lines = text[: text.rfind(b"\n") + 1]  # a truncated file may end within the lock's name
+    lock = blocks_of(whole_lines)[0].value("lock")
     return "" if lock == but else lock

@@ -49,7 +49,7 @@ def restore_users(
             wanted = None
         if wanted:
             result[label] = wanted
-    unknown = [line for line in invalid_lines(current) if line not in invalid_lines(in_backup)]
+    unknown = {*invalid_lines(current)} - {*invalid_lines(in_backup)}
     if unknown:
         decisions.append(Kind.EFFECT.of(path, Reason.UNPARSABLE_TEXT))
     if not versions[:-1] and (unknown or not current.endswith(b"\n")):

@@ -102,6 +102,10 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.NOT_PLAIN: (
         "only plain settings are restored, so these differences from the backup stay: {subjects}"
     ),
+    Reason.OVERRIDDEN_BY_PENDING: (
+        "pending changes stay, and will override the backup's settings at the next start: "
+        "{subjects}. To drop one, run qm set VMID --revert KEY, or pct set VMID --revert KEY"
+    ),
     Reason.ANOTHER_GUEST: (
         "the VMID was reused, so nothing in the backup applies to the present guest: {subjects}"
     ),
@@ -133,8 +137,8 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
         "is known: {subjects}"
     ),
     Reason.VOLUME_UNNAMED: (
-        "the storages have volumes that the configuration does not name: {subjects}. qm rescan or "
-        "pct rescan adds such volumes to an existing guest as unused disks"
+        "the storages have volumes that the configuration does not name: {subjects}. Once the "
+        "guest has a file, qm rescan or pct rescan adds such volumes as unused disks"
     ),
     Reason.VOLUME_RESIZED: (
         "a volume does not have the size that the backup gives, so it was resized or replaced: "
@@ -359,6 +363,7 @@ SENTENCES: Final[Mapping[Enum, str]] = (
 KEPT_PARTS: Final[Mapping[Enum, str]] = {
     Reason.STORAGE_STATE_STAYS: "the disks and snapshots of {}",
     Reason.NOT_PLAIN: "parts of {}",
+    Reason.ANOTHER_GUEST: "the later {}",
     Reason.VOLUME_UNNAMED: "the disks and snapshots of {}",
     Reason.VOLUME_MISSING: "the disks and snapshots of {}",
     Reason.SECRET_IN_USE: "the keys and state in use",

@@ -129,10 +129,11 @@ def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
     sentences = []
     if names := _arguments_for(plan, {Reason.STATE_IN_USE, Reason.MAY_BE_IN_DIRECTORY}):
         sentences.append(f"If {listed(names)} is damaged, name it: {restore} {shlex.join(names)}")
-    if reasons & _LEFT_BY_DEFAULT:
+    if names := _arguments_for(plan, _LEFT_BY_DEFAULT):
+        what = shlex.join(names) if len(names) <= ITEMS_MAX else "WHAT"
         sentences.append(
-            "If the backup's whole file is right, check the plan of pmxcfs-ctl restore --exact "
-            f"--dry-run {backup} WHAT"
+            "To see what the backup's whole files would change: pmxcfs-ctl restore --exact "
+            f"--dry-run {backup} {what}"
         )
     elif reasons & {Reason.SECRET_IN_USE} and not sentences:
         sentences.append(f"If one of those files is damaged, name it: {restore} FILE")
@@ -249,7 +250,8 @@ def difference_of(change: Change) -> Iterator[bytes]:
 def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
     """Return the subjects of some decisions as the operator would type them."""
     subjects = (each.subject for each in plan.decisions if each.reason in reasons)
-    return [str(each) if isinstance(each, int) else name_of(each) for each in subjects]
+    whole = dict.fromkeys(each.path if isinstance(each, Entry) else each for each in subjects)
+    return [str(each) if isinstance(each, int) else name_of(each) for each in whole]
 
 
 def _sentence(group: Sequence[Decision]) -> str:

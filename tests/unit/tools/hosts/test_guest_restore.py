@@ -67,6 +67,8 @@ ACCIDENTS = {
     "all lines broken": lambda text: text.replace(": ", " "),
     "storage mistyped": lambda text: text.replace("tank:", "tnak:"),
     "key mistyped": lambda text: text.replace("scsi0:", "scis0:"),
+    "value mistyped": lambda text: text.replace("memory: 512", "memory: 512MB"),
+    "setting changed everywhere": lambda text: text.replace("vmbr0", "vmbr9"),
     "disk line deleted": lambda text: text.replace("scsi0:", "#", 1),
 }
 EACH_ACCIDENT = pytest.mark.parametrize("accident", ACCIDENTS.values(), ids=ACCIDENTS)
@@ -125,6 +127,29 @@ def test_a_storage_that_cannot_be_asked_is_not_checked_and_says_so_once():
     assert len(lines) == 4
     assert all("100-199" in each for each in lines[:3])
     assert sum("pvesm list" in each for each in lines) == 1
+
+
+def test_a_disk_that_a_task_has_enlarged_gets_its_present_size():
+    files, plan = restored({}, {VM: vm()}, VM, volumes={DISK: 9 * GIB}, tasks={100: ["resize"]})
+    assert (files[VM], plan.failures) == (vm(scsi0=f"{DISK},size=9G"), [])
+
+
+@pytest.mark.parametrize("damaged", ["", another_vm()[:-5], another_vm(vmgenid=1)[:-3]])
+def test_a_later_guest_that_no_version_can_repair_is_a_failure(damaged):
+    _, plan = restored({VM: damaged}, {VM: vm()}, tasks={100: ["qmdestroy", "qmcreate"]})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"lost_as_another"})
+
+
+def test_an_unparsable_value_in_a_snapshot_that_no_version_has_is_a_failure():
+    present = vm(**snapshot_named("clean", 1)).replace("512", "512MB")
+    assert reasons(restored({VM: present}, {VM: vm()})[1].failures) == {"still_damaged"}
+
+
+def test_a_pending_change_that_overrides_a_restored_setting_is_a_failure():
+    present = vm(sections="\n[PENDING]\ndelete: net0\nmemory: 64\n")
+    files, plan = restored({VM: present}, {VM: vm()})
+    [failure] = plan.failures
+    assert (files[VM], failure.details) == (present, ("memory", "net0"))
 
 
 def test_a_hibernated_guest_stays_whole():
