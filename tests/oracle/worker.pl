@@ -190,6 +190,7 @@ sub inspect {
         $ask->($vmid, sub { inspect_guest($storages, $vmid, $guests->{$vmid}->@{qw(type node)}) });
     }
     skip(qw(PVE::HA::Env::PVE2::write_manager_status PVE::HA::Env::PVE2::log));
+    replace('PVE::HA::Env::PVE2::read_crm_commands', sub { '' });    # the real one saves a file
     replace('PVE::HA::Env::PVE2::read_lrm_status', sub { { mode => 'active', timestamp => time() } });
     $ask->('HA manager', sub {
         my $manager = PVE::HA::Manager->new(PVE::HA::Env->new('PVE::HA::Env::PVE2', PVE::INotify::nodename()));
