@@ -19,6 +19,7 @@ def parse_arguments():
     add = parser.add_argument
     add("--seed", type=int, default=random.randrange(10**6), help="that of the first history")
     add("--histories", type=int, default=100, help="how many; one is printed in full")
+    add("--only", type=int, nargs="+", metavar="SEED", help="these histories instead")
     add("--daemon", choices=["python", "c", "both"], default="both")
     add("--nodes", type=int, default=1, help="more than one makes a cluster")
     add("--jobs", type=int, default=2, help="how many standalone hosts work at once")
@@ -37,7 +38,7 @@ def parse_arguments():
 
 def main():
     arguments = parse_arguments()
-    seeds = range(arguments.seed, arguments.seed + arguments.histories)
+    seeds = arguments.only or range(arguments.seed, arguments.seed + arguments.histories)
     c_daemon, library = os.environ.get("PMXCFS_REFERENCE"), os.environ["PVE_PERL_LIB"]
     recordings = arguments.folder / f"nodes-{arguments.nodes}"
     recordings.mkdir(parents=True, exist_ok=True)
@@ -53,7 +54,9 @@ def main():
         results = recordings / f"{checkout.name}-{daemon}"
         results.mkdir(exist_ok=True)
         name = "the C daemon, without a history" if daemon == "c" else "Python pmxcfs"
-        print(f"Repairing seeds {seeds[0]} to {seeds[-1]} with {name}, into {results}", flush=True)
+        print(
+            f"Repairing {len(seeds)} from seed {seeds[0]} with {name}, into {results}", flush=True
+        )
         if not arguments.judge_only:
             binary = c_daemon if daemon == "c" else None
             setup = runs.Setup(

@@ -19,14 +19,15 @@ THEMES = {
     "disks": {
         "add_disk": 4, "delete_disk": 4, "detach_disk": 1, "move_disk": 4, "resize_disk": 1,
         "add_tpm": 2, "change_disk_option": 3, "start": 2, "stop": 2, "change_setting": 2,
-        "rename_storage": 1, "add_storage": 1, "change_storage": 1, "make_template": 1, "clone": 1,
+        "rename_storage": 0.4, "add_storage": 1, "change_storage": 1, "make_template": 1,
+        "clone": 1, "replace_disk": 3, "lose_power": 3,
     },
     "snapshots": {
         "snapshot": 5, "delete_snapshot": 3, "roll_back": 2, "start": 4, "stop": 1, "hibernate": 4,
-        "change_setting": 3, "add_disk": 1, "change_container_feature": 1,
+        "change_setting": 3, "add_disk": 1, "change_container_feature": 1, "retake_snapshot": 2,
     },
     "references": {
-        "create": 2, "destroy": 3, "reuse_vmid": 4, "renumber": 1, "change_pool": 3,
+        "create": 2, "destroy": 4, "reuse_vmid": 3, "renumber": 0.5, "change_pool": 3,
         "change_acl": 3, "change_job": 3, "change_ha": 3, "change_ha_rule": 1,
         "change_firewall": 1, "change_user": 1, "change_setting": 2, "change_datacenter": 1,
         "migrate": 2,
@@ -50,7 +51,7 @@ def draw(seed, nodes):
 
 def _draw(history):
     theme = history.random.choice([*THEMES, *["mixed"] * len(THEMES)])
-    history.install()
+    history.install(theme)
     history.take_steps(THEMES.get(theme, MIXED), history.random.randint(2, 8))
     backup = history.state()
     history.take_steps(THEMES.get(theme, MIXED), history.random.randint(1, 7))
@@ -166,7 +167,7 @@ class History:
         usable = [name for name, keys in defined if "images" in keys.get("content", "")]
         return self.pick(sorted(name for name in usable if name != "local"))
 
-    def install(self):
+    def install(self, theme):
         for name in ("fast", "slow"):
             self._create_storage(name, "images,rootdir")
         self.call("Storage::Config", "update", {"storage": "local", "content": "iso,backup"})
@@ -175,7 +176,9 @@ class History:
         self._create_guest("100", is_vm=True)
         for _ in range(self.random.randint(1, 2)):
             self.create()
-        for step in (self.change_job, self.change_ha, self.change_acl, self.change_datacenter):
+        usual = [self.change_job, self.change_ha, self.change_acl, self.change_datacenter]
+        of_theme = {"disks": self.add_disk, "snapshots": self.snapshot}
+        for step in [*usual, of_theme.get(theme, self.change_ha)]:
             if self.chance(0.6):
                 step()
 
@@ -209,7 +212,10 @@ class History:
     def destroy(self):
         if len(self.identities) < 2:
             raise NotPossibleError
-        guest = self.guest(lambda guest: not self.is_running(guest))
+        stopped = [guest for guest in self.guests() if not self.is_running(guest)]
+        managed = [guest for guest in stopped if self.is_managed(guest)]
+        candidates = managed if managed and self.chance(0.5) else stopped
+        guest = self.guest(lambda guest: guest in candidates)
         self.call_for(guest, "destroy_vm", purge=int(self.is_managed(guest) or self.chance(0.7)))
         del self.identities[guest.vmid]
         return guest
@@ -286,7 +292,13 @@ class History:
         guest = self.guest(lambda guest: self.is_running(guest) and not self.is_managed(guest))
         self.call_for(guest, "vm_stop")
 
+    def lose_power(self):
+        """End a VM abruptly, so that its pending changes stay pending."""
+        host.kill_vm(self.guest(self.is_running).vmid)
+
     def hibernate(self):
+        if not host.running_vms():
+            self.start()
         self.call_for(self.guest(self.is_running), "vm_suspend", todisk=1)
 
     # Disks
@@ -316,6 +328,15 @@ class History:
         guest = self.detach_disk()
         unused = self.pick(key for key in guest.main if key.startswith("unused"))
         self.call_for(guest, "update_vm", "::Config", delete=unused)
+        return guest, guest.main[unused].partition(":")[0]
+
+    def replace_disk(self):
+        """Delete a disk and add another, to which Proxmox gives the same name."""
+        guest, storage = self.delete_disk()
+        if guest.is_vm and "tpmstate0" not in guest.main:
+            self.call_for(guest, "update_vm", tpmstate0=f"{storage}:1,version=v2.0,format=qcow2")
+        elif not guest.is_vm and "mp2" not in guest.main:
+            self.call_for(guest, "update_vm", "::Config", mp2=f"{storage}:{DISK_GIB},mp=/srv")
 
     def move_disk(self):
         guest = self.guest(self.is_stopped)
@@ -348,7 +369,13 @@ class History:
 
     def delete_snapshot(self):
         guest = self.guest(lambda guest: guest.snapshots)
-        self.call_for(guest, "delsnapshot", "::Snapshot", snapname=self.pick(guest.snapshots))
+        name = self.pick(guest.snapshots)
+        self.call_for(guest, "delsnapshot", "::Snapshot", snapname=name)
+        return guest, name
+
+    def retake_snapshot(self):
+        guest, name = self.delete_snapshot()
+        self.call_for(guest, "snapshot", "::Snapshot", snapname=name)
 
     def roll_back(self):
         guest = self.guest(lambda guest: guest.snapshots and not self.is_managed(guest))

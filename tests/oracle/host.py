@@ -157,9 +157,8 @@ def new_installation(c_daemon, nodes, keeps_history):
         try:
             yield
         finally:
-            for pid_file in PID_FILES.glob("*.pid"):
-                with suppress(ProcessLookupError):
-                    os.kill(int(pid_file.read_text()), signal.SIGKILL)
+            for vmid in running_vms():
+                kill_vm(vmid)
             if len(nodes) > 1:  # or the next daemon would get these files from the other nodes
                 for path in read_tree():
                     (MOUNT / path).unlink()
@@ -179,3 +178,9 @@ def read_tree():
 
 def running_vms():
     return sorted(path.stem for path in PID_FILES.glob("*.pid"))
+
+
+def kill_vm(vmid):
+    pid_file = PID_FILES / f"{vmid}.pid"
+    os.kill(int(pid_file.read_text()), signal.SIGKILL)
+    pid_file.unlink()

@@ -94,6 +94,16 @@ class Case:
         found = [*self._wrong_facts(), *self._defects(), *self._complaints(), *self._lost_jobs()]
         return sorted(self._allow_for_look_alikes(finding) for finding in found)
 
+    def is_repairable(self):
+        """Whether the history or the backup has a right value for all that the accident damaged."""
+        if self.has_history:
+            return True
+        all_facts = self.truth.facts.keys() | self.damaged.facts.keys()
+        damaged = [fact for fact in all_facts if not self._is_right(self.damaged, fact)]
+        lost_guests = {vmid for vmid in self.truth.guests if self._is_file_lost(vmid)}
+        damaged += [fact for fact in self.backup.facts if fact[0] in lost_guests]
+        return all(self._is_right(self.backup, fact) for fact in damaged)
+
     # What is right
 
     def _is_right(self, state, fact):

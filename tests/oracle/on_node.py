@@ -15,7 +15,8 @@ def main():
     host.prepare()
     c_daemon, nodes, has_history = orders["c_daemon"], orders["nodes"], orders["has_history"]
     has_proxmox = "PVE_PERL_LIB" in orders["environment"]
-    host.preload_product()
+    if orders["results"] or not c_daemon:
+        host.preload_product()
     with proxmox.running_worker() if has_proxmox else nullcontext():
         for seed in orders["seeds"]:
             recorded = Path(orders["recordings"], f"{seed}.json")

@@ -66,16 +66,18 @@ def repair(recording, *, has_history, has_proxmox):
 
 def judged(recording, result):
     """Return the result of a repair with its findings and its verdict."""
-    findings = judge.Case(
+    case = judge.Case(
         recording,
         result["repaired"],
         result["complaints"],
         has_history=result["has_history"],
         is_undo=result["command"][0] == "undo",
-    ).findings()
+    )
+    findings = case.findings()
     has_crashed = "Traceback (most recent call last)" in result["output"]
     return result | {
         "verdict": judge.CRASH if has_crashed else judge.verdict(findings, result["status"]),
+        "is_repairable": case.is_repairable(),
         "findings": [[finding.kind, finding.subject, finding.text] for finding in findings],
     }
 

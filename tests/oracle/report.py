@@ -11,6 +11,11 @@ def totals(results):
         f"{counts[verdict]:6}  {100 * counts[verdict] / len(results):5.1f} %  {verdict}"
         for verdict in judge.VERDICTS
     ]
+    repairable = [result for result in results if result["is_repairable"]]
+    repaired = sum(result["verdict"] == judge.REPAIRED for result in repairable)
+    lines.append(
+        f"{repaired} repaired of the {len(repairable)} that a history or the backup covers"
+    )
     return "\n".join(lines)
 
 
