@@ -73,12 +73,22 @@ def missing_privileges() -> Iterator[tuple[str, str]]:
         yield what, f"start the container with `{option}`"
 
 
+def lacks_privileges_even_for_root() -> bool:
+    """Return whether sudo would not help, as in a container with an engine's defaults."""
+    possible = _capability_set("CapBnd")
+    return any(not possible >> bit & 1 for bit, _ in CAPABILITIES.values())
+
+
+def _capability_set(name: str) -> int:
+    return int(Path("/proc/self/status").read_text().partition(f"{name}:")[2].split()[0], 16)
+
+
 def _missing_options() -> Iterator[tuple[str, str]]:
     if os.geteuid() != 0:
         if IN_IMAGE:
             yield "root", "--user 0"
         return
-    granted = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
+    granted = _capability_set("CapEff")
     lacking = [name for name, (bit, _) in CAPABILITIES.items() if not granted >> bit & 1]
     for name in lacking:
         yield CAPABILITIES[name][1], f"--cap-add {name}"
