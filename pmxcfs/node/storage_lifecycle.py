@@ -273,14 +273,16 @@ async def store_last_saves(stored: OpenStorage, extend_timeout: Callable[[float]
             with trio.move_on_after(1):
                 await storage.flush()
                 break
-            if not storage.lacks_saves or isinstance(storage.progress.trouble, FullDiskError):
+            # A slow disk is awaited even without saves, or it would use up the checkpoint's time.
+            trouble = storage.progress.trouble
+            if isinstance(trouble, FullDiskError) or (trouble and not storage.lacks_saves):
                 break
             extend_timeout(EXTENSION_S)
             if not waited_s:
                 log.warning(
                     "waiting for the database to take the last changes",
                     limit_s=STOP_WAIT_S_MAX,
-                    reason=str(storage.progress.trouble or "the disk is slow"),
+                    reason=str(trouble or "the disk is slow"),
                 )
             with trio.move_on_after(1):
                 await _update_spool_copy(stored)

@@ -3,25 +3,26 @@
 import contextlib
 import errno
 import threading
+from unittest.mock import patch
 
 import apsw
 import pytest
 import trio
 
-from pmxcfs.errors import OperationError
+from pmxcfs.errors import FullDiskError, OperationError, StorageError
 from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
-from pmxcfs.storage import schedule, writer
+from pmxcfs.storage import schedule, spool, writer
 from pmxcfs.storage.database import write_database
 from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.logs import spool_of
+from pmxcfs.storage.logs import left_out_logs, spool_of
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Write
 from pmxcfs.tree.tree import Tree
-from tests.support.crashed_state import options_for
+from tests.support.crashed_state import options_for, put
 from tests.support.log_capture import capture_logs
 from tests.support.polling import until_async
 from tests.unit.node.scene import ALONE
@@ -90,8 +91,8 @@ async def test_changes_are_written_to_the_database_in_batches(scene):
 
 
 async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scene):
-    spool = spool_of(scene.path, options_for(scene.path.parent).run_dir)
-    spool.with_name(f"{spool.name}.new").mkdir()
+    path = spool_of(scene.path, options_for(scene.path.parent).run_dir)
+    path.with_name(f"{path.name}.new").mkdir()
     async with scene.running() as driver:
         for name in ("a", "b"):
             await driver.submit(Create(name.encode()))
@@ -212,3 +213,72 @@ def test_start_with_a_new_database_logs_existing_kept_trees(tmp_path):
     with capture_logs() as logs, open_storage(options):
         pass
     assert "saved copies of a previous database" in logs[0]["event"]
+
+
+def raising(error):
+    def call(*arguments, **named):
+        raise error
+
+    return call
+
+
+@pytest.mark.parametrize("error", [FullDiskError("it is full"), StorageError("it is broken")])
+async def test_a_save_whose_first_commit_fails_leaves_the_old_content(scene, no_reserve, error):
+    async with scene.running() as driver:
+        await driver.submit(Create(b"a"))
+        await driver.submit(Write(b"a", 0, b"old"))
+        failing = patch.object(scene.storage.database, "commit", raising(error))
+        with failing, pytest.raises(OperationError, match="EIO"):
+            await driver.submit(Write(b"a", 0, b"", truncate=True))
+        assert driver.replica.memdb.tree.find(b"a").data == b"old"
+        assert driver.committer.failed.is_set() == (type(error) is StorageError)
+
+
+async def test_a_change_awaits_its_commit_if_the_run_directory_fills_up(scene):
+    async with scene.running() as driver:
+        with patch.object(spool, "allocate", lambda *_: errno.ENOSPC):
+            await driver.submit(Create(b"a"))
+        assert scene.saved() == {"a"}
+
+
+def test_an_answer_has_to_wait_if_a_write_to_the_spool_fails(tmp_path):
+    with open_storage(options_for(tmp_path)) as stored:
+        trio.run(stored.storage.write_all)
+        with patch.object(spool, "_write", raising(OSError(errno.ENOSPC, "No space left"))):
+            put(stored.storage, stored.memdb, [Create(b"a")])
+        assert "No space left" in stored.storage.spool_error
+        assert stored.storage.awaited > stored.storage.progress.stored
+
+
+async def test_the_daemon_works_without_inotify(scene, monkeypatch):
+    no_watches = raising(OSError(errno.EMFILE, "Too many open files"))
+    monkeypatch.setattr(storage_lifecycle, "DirectoryWatch", no_watches)
+    with capture_logs() as logs:
+        async with scene.running() as driver:
+            await driver.submit(Create(b"a"))
+    assert any("cannot watch the database" in line["event"] for line in logs)
+    assert scene.saved() == {"a"}
+
+
+async def test_a_stop_reports_a_database_that_fails_at_its_final_sync(tmp_path):
+    with open_storage(options_for(tmp_path)) as stored:
+        await stored.storage.write_all()
+        with patch("os.fdatasync", raising(OSError(errno.EIO, "Input/output error"))):
+            await stored.storage.stop()
+        with pytest.raises(StorageError, match="may lack the last changes"):
+            await storage_lifecycle.confirm_stop(stored)
+
+
+def test_an_older_copy_of_the_spool_neither_wins_nor_is_reported(tmp_path):
+    """The copy has more records than the later spools, which are coalesced."""
+    options = options_for(tmp_path)
+    with open_storage(options) as stored:
+        trio.run(stored.storage.write_all)
+        put(stored.storage, stored.memdb, [Create(b"a"), *9 * [Write(b"a", 0, b"old")]])
+        assert stored.spool_copy.write()
+    spool_of(options.database, options.run_dir).unlink()  # a reboot
+    with open_storage(options) as stored:
+        put(stored.storage, stored.memdb, [Write(b"a", 0, b"new")])
+    with open_storage(options) as stored:
+        assert stored.memdb.tree.find(b"a").data == b"new"
+    assert left_out_logs(options.database, options.run_dir) == []
