@@ -39,7 +39,7 @@ add_environment() {
     find "$site" -depth -type d \( -name _tests -o -name sqlite_extra_binaries \) -exec rm -rf {} +
     find "$site" -type f -exec chmod 644 {} +
     mkdir "$home/bin"
-    ln -s "/usr/bin/python$PYTHON_VERSION" "$home/bin/python"
+    ln -s "../../../bin/python$PYTHON_VERSION" "$home/bin/python"
     ln -s python "$home/bin/python3"
     printf 'home = /usr/bin\ninclude-system-site-packages = false\n' >"$home/pyvenv.cfg"
 }
