@@ -14,9 +14,10 @@ URL = "file:///srv/pmxcfs"
 PREPARE = f"""
 set -e
 for name in cc c++ gcc g++ clang rustc $(uname -m)-linux-gnu-gcc; do
-    printf '#!/bin/sh\\ntouch /tmp/compiler-was-called\\nexit 1\\n' >/usr/local/bin/$name
+    printf '#!/bin/sh\\necho "$0 $*" >>/var/log/compilers\\nexit 1\\n' >/usr/local/bin/$name
     chmod 755 /usr/local/bin/$name
 done
+install -m 666 /dev/null /var/log/compilers
 mv {CLONE} /srv/pmxcfs
 git config --system safe.directory '*'
 useradd --create-home ann
@@ -24,7 +25,7 @@ mkdir -p /srv/pve/nodes/pve1/lxc
 echo 'cores: 1' >/srv/pve/nodes/pve1/lxc/100.conf
 """
 NO_BUILD_CHAIN = (
-    "[ ! -e /tmp/compiler-was-called ] && "
+    "! grep -v 'rustc --version$' /var/log/compilers && "  # pip asks this for its User-Agent
     "! dpkg -l | grep -E '^ii +(gcc|binutils|debhelper|dpkg-dev|corosync|libfuse3-dev) '"
 )
 SERVICES = "systemctl show -p Id -p InvocationID '*.service'"
