@@ -139,7 +139,7 @@ def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
 
     before, status, said = undo_after("qm destroy 200")
     assert status == 1, said
-    assert "were deleted: guest 200 (one:vm-200-disk-0.qcow2)" in said
+    assert "were deleted: guest 200 (one:200/vm-200-disk-0.qcow2)" in said
     assert shell.run_printed(printed_commands(said)[0])[0] == 0
     assert printed(shell, f"cat {path}") == before
 

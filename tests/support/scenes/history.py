@@ -210,7 +210,10 @@ class _Mount(Mount):
         author, node.author = node.author, self._author
         if before is not None and (after is None or executor.DIRECTORY in (before, after)):
             node.do(Delete(path))
-        if after is executor.DIRECTORY:
+        if change.source:
+            node.make_directories(path.rpartition(b"/")[0])
+            node.do(Rename(change.source, path))
+        elif after is executor.DIRECTORY:
             node.make_directories(path)
         elif after is not None:
             node.save(path, after)

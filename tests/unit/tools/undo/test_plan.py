@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
+from pmxcfs.history.author_lookup import MOVE_NAME, OWN_PROGRAMS, Author
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
@@ -171,7 +171,7 @@ def test_destroyed_guest_is_only_restored_by_force_with_a_warning_for_each_disk_
     said = override(node, said)
     assert node.files()[HERE] == text
     warnings = "".join(line for line in said.splitlines() if line.startswith("warning"))
-    assert all(name in warnings for name in ("vm-100-disk-0", "nfs:b.raw", "snapshot monday"))
+    assert all(name in warnings for name in ("vm-100-disk-0", "nfs:100/b.raw", "snapshot monday"))
     assert "a.iso" not in warnings
 
 
@@ -196,6 +196,29 @@ def test_the_configuration_of_a_guest_whose_vmid_was_reused_can_be_printed(node)
     node.do(Delete(HERE))
     node.save(b"nodes/a/lxc/100.conf", b"hostname: other\n")
     assert override(node, refused(node, moment, HERE.decode())) == OLD.decode()
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "reason"),
+    [
+        (b"notes", b"", None),
+        (b"ha/resources.cfg", b"vm: 100\n", "guest 100 is managed by HA"),
+        (b"replication.cfg", b"local: 100-0\n\ttarget a\n", "guest 100 is replicated"),
+    ],
+)
+def test_move_node_is_reverted_as_a_whole_or_not_at_all(node, path, text, reason):
+    node.save(HERE, OLD)
+    node.save(b"jobs.cfg", b"vzdump: x\n\tnode a\n")
+    node.save(path, text)
+    node.make_directories(b"nodes/b/qemu-server")
+    moment, before = node.pause(), node.files()
+    node.author = ANN._replace(program=OWN_PROGRAMS[MOVE_NAME], session="task 9 9")
+    node.do(Rename(HERE, THERE))
+    node.save(b"jobs.cfg", b"vzdump: x\n\tnode b\n")
+    if reason:
+        assert reason in refused(node, moment)
+    else:
+        assert (node.run("undo --yes /etc/pve")[0], node.files()) == (0, before)
 
 
 def test_swap_file_is_only_restored_on_request(node):
