@@ -351,7 +351,7 @@ def main() -> None:
         sys.exit(EXIT_USAGE if end.code == EXIT_UNREACHABLE and not is_our_status else end.code)
     except UnreachableError as error:
         if _lacks_daemon(error):
-            _report_unreachable(Advice("not-running", "pmxcfs is not running", (NO_DAEMON,)))
+            _report_unreachable(no_answer.not_installed_advice(NO_DAEMON))
         else:
             _report_unreachable(no_answer.silence_advice(no_answer.inspect_silence(error)))
         sys.exit(EXIT_UNREACHABLE)

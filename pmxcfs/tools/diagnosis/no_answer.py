@@ -171,6 +171,11 @@ def _not_running(facts: Silence, *how_it_ended: str) -> Advice:
     )
 
 
+def not_installed_advice(remedy: str) -> Advice:
+    """Report a machine that has the tools, but no daemon at all."""
+    return Advice("not-running", "pmxcfs is not running", (remedy,))
+
+
 def other_daemon_advice(refusal: str) -> Advice:
     """Report a request that the C daemon has no way to answer."""
     return Advice("no-socket", "this node has Proxmox's C daemon", (refusal,))
