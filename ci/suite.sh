@@ -67,6 +67,7 @@ suite_test-slow() {
 
 # The daemon is compiled, as it is in the packages. The tests of a file share their labs.
 suite_e2e-compiled() {
+    dependencies/apt-install.sh ping iputils-ping
     PYTHONSAFEPATH=1 may_choose_none in_parallel 2 loadfile build/compiled/bin/python -m pytest -o pythonpath= \
         --tier=ci -m 'not machines' tests/e2e
 }

@@ -31,7 +31,7 @@ def answer(client, _):
 
 
 def ask(host, command, stdin=b""):
-    with socket.create_connection((host.rpartition("@")[2], PORT)) as server:
+    with socket.create_connection((host.rpartition("@")[2].strip("[]"), PORT)) as server:
         server.sendall(f"{command}\n".encode() + stdin)
         server.shutdown(socket.SHUT_WR)
         with server.makefile("rb") as reply:

@@ -94,8 +94,9 @@ def test_a_deleted_host_is_separated_without_ha_and_can_join_again(hosts, was_ru
     first.run("pvecm delnode node3")
     if not was_running:
         leaver.run("systemctl restart pve-cluster corosync")
-    check, *steps = recipe_named("cluster.md", "A host was removed").steps
-    first.until(check.command)
+    on_a_member, on_the_leaver, *steps = recipe_named("cluster.md", "A host was removed").steps
+    first.until(on_a_member.command)
+    leaver.run(on_the_leaver.command)
     cause = "removed" if was_running else "no quorum"
     follow(leaver, cause, f"{steps[0].command} || true", *(each.command for each in steps[1:]))
     assert_healthy(leaver)

@@ -26,7 +26,8 @@ def pasted(driver):
 
 
 def test_a_click_copies_one_command_without_its_prompt_and_output(driver):
-    steps = recipe_named("cluster.md", "Add a QDevice").steps[:3]  # the last has a here-document
+    recipe = recipe_named("cluster.md", "Add a QDevice", sets_variables=False)
+    steps = recipe.steps[:3]  # the last has a here-document
     buttons = driver.find_elements("css selector", "#add-a-qdevice ~ * button.copy")[:3]
     for step, button in zip(steps, buttons, strict=True):
         driver.execute_script("arguments[0].scrollIntoView({block: 'center'})", button)

@@ -79,7 +79,7 @@ def test_each_recipe_is_a_heading_of_the_manual(page, title):
 def test_each_recipe_begins_with_a_check_and_needs_no_other_hosts_name(page):
     checks_itself = r"pmxcfs-ctl (backup|cluster|merge|move-node|restore|undo) |apt-get "
     checks_itself += "|pmxcfs-db snapshot "
-    prepares = r"mkdir -p /mnt/\S+|sed '.*' \S+ >/root/\S+"
+    prepares = r"mkdir -p /mnt/\S+|sed .* \S+ >/root/\S+"
     for title in re.findall(r"(?m)^#+ (.*)", (DOCS / f"{page}.md").read_text()):
         recipe = recipe_named(f"{page}.md", title)
         lines = [each.command for each in recipe.steps if not re.fullmatch(prepares, each.command)]

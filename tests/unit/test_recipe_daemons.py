@@ -3,7 +3,7 @@
 import re
 import tomllib
 
-from tests.support.recipes import DOCS
+from tests.support.recipes import DOCS, all_recipes, recipe_named
 
 TESTS = DOCS.parent / "tests"
 TYPED = tomllib.loads((TESTS / "typed_recipes.toml").read_text())
@@ -45,6 +45,19 @@ def test_each_recipe_is_typed_with_the_daemons_that_it_claims():
         for kind, names in by_kind.items():
             typed |= {(name, daemon) for name in names for daemon in DAEMONS[kind]}
     assert claimed == typed
+
+
+def test_no_command_that_repairs_or_changes_a_cluster_has_an_example_address():
+    """It takes addresses from corosync.conf, or from variables that the reader has to set."""
+    steps = [
+        step
+        for page, title in all_recipes()
+        if page in ("cluster.md", "network.md", "recovery.md")
+        for step in recipe_named(page, title, sets_variables=False).steps
+        if not step.command.startswith("EDITOR=")  # the test's own edit
+    ]
+    assert len(steps) > 100
+    assert [step for step in steps if re.search(r"10\.\d+\.0\.|fd00:|node\d", step.command)] == []
 
 
 def test_the_listed_tests_exist_and_ask_for_the_c_daemon():

@@ -188,12 +188,12 @@ def test_documented_cluster_lifecycle_works(hosts):
     nodes = cook.run("node1", "cd /etc/pve/nodes && echo */lxc/*.conf").split()
     assert nodes == [b"node1/lxc/100.conf", b"node2/lxc/200.conf", b"node4/lxc/300.conf"]
     cook.run("node3", "cd /etc/pve/nodes && mv node4/lxc/300.conf node2/lxc")
+    cook.connect("node1", "node2", "node3")
     for recipe in (after_rename(remove), *rest):
         carry_out(cook, recipe)
     cook.run("node2", "systemctl restart corosync")  # makes corosync read the key from disk
     eventually(lambda: has_both_votes(cook), within_s=SETTLED_WITHIN_S)
     cook.run("node3", START_QNETD)  # the host that has left is the third machine
-    cook.connect("node1", "node2", "node3")
     carry_out(cook, add_device)
 
 
