@@ -311,8 +311,9 @@ def command_line() -> argparse.ArgumentParser:
         "--fsync-strict",
         dest="is_fsync_strict",
         action="store_true",
-        help="fail fsync with EIO if a majority has the changes, but its disks have not taken them "
-        "within --fsync-wait. By default, this node's disk then suffices",
+        help="fail fsync with EIO if a majority of the nodes has received the changes, but has not "
+        "written them to disk within --fsync-wait. By default, fsync then succeeds once the local "
+        "disk has them",
     )
     parser.add_argument(
         "--disk-timeout",
@@ -320,8 +321,8 @@ def command_line() -> argparse.ArgumentParser:
         type=partial(_seconds, 1, DISK_TIMEOUT_S_MAX),
         default=DISK_TIMEOUT_S,
         metavar="SECONDS",
-        help="how long this node accepts changes while its disk does not respond. Then it refuses "
-        "those of its own programs, so that HA fences it (default: %(default)g)",
+        help="how long this node keeps accepting changes while its disk does not respond. After "
+        "that, it refuses local changes, so that HA fences it (default: %(default)g)",
     )
     parser.add_argument(
         "--history",

@@ -112,7 +112,7 @@ def publish(
     def plan_again() -> Plan:
         if tree_text() != before:
             raise OutdatedPlanError(
-                "somebody else has changed corosync.conf in the meantime: edit it again"
+                "corosync.conf was changed by someone else in the meantime: edit it again"
             )
         guard(before)
         _require_usable(text)

@@ -106,9 +106,7 @@ def edit(options: EditOptions) -> None:
         is_kept = is_kept and options.is_dry_run and options.file is None
     finally:
         if is_kept:
-            notes.print(
-                f"Your configuration is kept in {temporary}, and can be reused with --file."
-            )
+            notes.print(f"Your configuration was saved in {temporary}. To reuse it, pass --file.")
         else:
             shutil.rmtree(temporary.parent)
 
@@ -382,7 +380,7 @@ def _publish(before: str, after: str, review: ValidationResult) -> None:
             present = ring - conf_update.nodes_without_daemon().keys()
             _print_restarts(text, present, is_ha_active=is_ha_active)
         else:
-            out.print("If the cluster is now read-only, get advice with pmxcfs-ctl explain")
+            out.print("If the cluster is now read-only, run pmxcfs-ctl explain")
         return
     out.print(f"corosync uses version {parse(text).version} of {TREE_CONF}.")
     if pending := query_corosync().awaits_restart:
@@ -433,7 +431,7 @@ def _print_restarts(text: str, present: set[int], *, is_ha_active: bool) -> None
     places = (f"ssh {quote_argument(address)} " for address in addresses.values())
     steps += [f"{place}systemctl restart corosync" for place in ("", *places)]
     out.print(
-        "To activate the new configuration, run this line, without any host that is switched off. "
+        "To activate the new configuration, run this line. Omit any host that is powered off. "
         "Nodes may be read-only until corosync has restarted on all of them:"
     )
     out.print(f"    {' && '.join(steps)}")

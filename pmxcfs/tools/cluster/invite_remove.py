@@ -131,7 +131,7 @@ def _force_quorum(*, assume_yes: bool) -> None:
         f"side's changes will be lost. Have you switched off {absent}?"
     )
     if not (assume_yes or ask_yes_no(question)):
-        raise CommandError(f"nothing was changed. {question} --yes confirms that")
+        raise CommandError(f"nothing was changed. {question} If so, pass --yes")
     _expect_present_votes()
     host.wait_until_writable()
 
