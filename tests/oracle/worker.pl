@@ -94,7 +94,7 @@ sub replace_hypervisor {
     skip(qw(
         PVE::Systemd::enter_systemd_scope PVE::Systemd::wait_for_unit_removed
         PVE::QemuServer::start_swtpm PVE::QemuServer::Network::add_nets_bridge_fdb
-        PVE::Network::tap_unplug PVE::Network::SDN::Zones::tap_plug
+        PVE::Network::tap_unplug PVE::Network::SDN::Zones::tap_plug PVE::QemuServer::CGroup::change_cpu_quota
         PVE::QemuServer::DBusVMState::qemu_del_dbus_vmstate PVE::QemuMigrate::Helpers::set_migration_caps
     ));
     replace('PVE::Network::read_bridge_mtu', sub { 1500 });
