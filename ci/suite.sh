@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 readonly TARGET=${1:-} BIN=$PWD/.venv/bin LIMIT_S=${TEST_LIMIT_S:-2400}
 readonly ARGUMENTS=("${@:2}") UP_TO_CI=('--tier=quick,ci' -m 'not machines')
 readonly SLOWEST=(${CI:+--durations=25 --durations-min=1})
-readonly WITHOUT_LAB=(tests/{unit,property,golden,sim,fuse,cluster})
+readonly WITHOUT_LAB=(tests/{unit,property,golden,sim,fuse,cluster,oracle})
 needs=('--require=root,namespaces,fuse,corosync,rrdcached')
 wrapper=()
 

@@ -34,8 +34,8 @@ configure_hypothesis()
 IN_PROCESS = {"unit", "property", "golden", "sim"}
 """The test levels that need no mount, no corosync and no root."""
 
-CLUSTERS = {"cluster", "e2e"}
-"""The test levels that run several corosync processes."""
+CLUSTERS = {"cluster", "e2e", "oracle"}
+"""The test levels that start a lab, or several corosync processes."""
 
 LACKS_KEY = pytest.StashKey[bool]()
 """Set on a test that was skipped for a missing capability that the run does not require."""

@@ -16,7 +16,7 @@ TIERS = ("quick", "ci", "release")
 
 TIER_OF_FOLDER = {
     **dict.fromkeys(("unit", "property", "golden", "sim"), "quick"),
-    **dict.fromkeys(("fuse", "cluster", "e2e", "report", "site"), "ci"),
+    **dict.fromkeys(("fuse", "cluster", "oracle", "e2e", "report", "site"), "ci"),
     **dict.fromkeys(("bare", "containers", "package", "pve", "vagrant", "zfs"), "release"),
 }
 

@@ -31,7 +31,7 @@ HOUR_S = 3600
 
 LIMITS_S = {
     **dict.fromkeys(("unit", "property", "golden"), 5 * MINUTE_S),
-    **dict.fromkeys(("sim", "fuse", "cluster", "report", "site"), 10 * MINUTE_S),
+    **dict.fromkeys(("sim", "fuse", "cluster", "oracle", "report", "site"), 10 * MINUTE_S),
     "e2e": 20 * MINUTE_S,
     # These levels build packages.
     **dict.fromkeys(("bare", "containers", "package", "pve", "vagrant", "zfs"), 4 * HOUR_S),

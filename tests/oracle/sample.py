@@ -1,0 +1,20 @@
+"""The recorded histories that CI replays: files that Proxmox wrote, and none of its code.
+
+`python -m tests.oracle.sample RECORDING...` replaces the sample.
+"""
+
+import json
+import lzma
+import sys
+from pathlib import Path
+
+SAMPLE = Path(__file__).with_name("sample.json.xz")
+
+
+def recordings():
+    return json.loads(lzma.decompress(SAMPLE.read_bytes()))
+
+
+if __name__ == "__main__":
+    chosen = [json.loads(Path(name).read_text()) for name in sys.argv[1:]]
+    SAMPLE.write_bytes(lzma.compress(json.dumps(chosen).encode()))
