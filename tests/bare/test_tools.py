@@ -10,7 +10,7 @@ from tests.support.pages import typed
 pytestmark = pytest.mark.needs("root")
 
 TOOLS = "docs/tools.md"
-URL = "file:///srv/pmxcfs"
+URL = "file://localhost/srv/pmxcfs"  # pipx needs a host in a URL
 PREPARE = f"""
 set -e
 for name in cc c++ gcc g++ clang rustc $(uname -m)-linux-gnu-gcc; do
