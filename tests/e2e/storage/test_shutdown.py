@@ -35,6 +35,7 @@ class Scene:
             environment = disk.environment | timeouts[node].environment
             lab.start(node, [Service.PMXCFS], environment=environment)
         lab.wait()
+        self.save("node1", "early")  # the C daemon syncs its new write-ahead log
 
     def save(self, node, name):
         self.lab.write(node, f"/etc/pve/{name}", name)

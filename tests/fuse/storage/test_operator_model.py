@@ -18,7 +18,7 @@ def test_known_copies_and_repairs(story):
     assert operator_model.main(["--keep-going", "--alone", "--steps", steps]) == 0
 
 
-@pytest.mark.needs("btrfs")
+@pytest.mark.needs("btrfs", "corosync")
 @pytest.mark.parametrize("story", operator_disks.STORIES)
 def test_what_a_program_is_told_on_a_sick_disk_is_true(story):
     steps = operator_disks.STORIES[story]
