@@ -28,7 +28,7 @@ def watch(event, arguments):
 
 def fsync(descriptor, real=os.fsync):
     real(descriptor)
-    if os.path.realpath(f"/proc/self/fd/{descriptor}") == "/etc/pve":
+    if os.path.realpath(f"/proc/self/fd/{descriptor}") in ("/etc/pve", "/etc/pve/.debug"):
         subprocess.run(os.environ.pop("AT_FSYNC", ""), shell=True, check=True)
 
 
