@@ -2,7 +2,8 @@
 
 - ``files`` is the table: each kind of file, with its role, format, locks and references.
 - ``sections`` and ``guest_config`` parse the two main formats. ``guests`` reads single settings.
-- ``guest_settings`` lists a guest's plain settings, and ``guest_damage`` repairs a damaged file.
+- ``guest_settings`` lists a guest's plain settings.
+- ``guest_damage`` and ``section_damage`` find what is intact in a damaged file.
 - ``storages`` says where a storage keeps its volumes, and whether a guest can use it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.
 - ``kept_on_rollback`` decides what stays of a file when it goes back to an older content.

@@ -124,7 +124,10 @@ class Guests:
         place = Place(vmid, node_of(target), self.inventory)
         identity = self.identity_of(vmid)
         tasks = self._observed.tasks.get(vmid, ())
-        is_destroyed = self._past(vmid).is_destroyed or bool(DESTROYING_TASKS & {*tasks[-1:]})
+        if self._past(vmid).versions:
+            is_destroyed = self._past(vmid).is_destroyed
+        else:  # a clone's task is logged under its source, so this can miss a later guest
+            is_destroyed = bool(DESTROYING_TASKS & {*tasks[-1:]})
         own_backup = without_backup_lock(in_backup) if identity is Identity.SAME else b""
         if current == in_backup:
             newest = Newest(in_backup, is_certain=True, trusted=frozenset(assets_of(in_backup)))

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from pmxcfs.pve import references, storages
 from pmxcfs.pve.files import REPLICATION, STORAGES, kind_of
 from pmxcfs.pve.guest_settings import is_listed
+from pmxcfs.pve.section_damage import intact_sections, unparsable_sections
 from pmxcfs.pve.sections import Section, by_name, changed_settings, joined, sections_of
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
@@ -54,10 +55,13 @@ def restore_sections(
 ) -> Outcome:
     """Return a file's restored content. The last of its ``versions`` is the present one."""
     current = versions[-1].text
-    old = _intact(path, in_backup)
-    present = _intact(path, current, older=versions[-2].text if versions[:-1] else in_backup)
+    old = intact_sections(in_backup, in_backup)
+    present = intact_sections(current, _last_whole(versions[:-1]) or in_backup)
     newest = _newest_sections(path, versions, present, old, around)
-    decisions = [*_lost_text(path, versions, in_backup, newest, old)]
+    unparsable = unparsable_sections(current, in_backup)
+    # Without a history, such a part may be all that is left of a newer section.
+    unknown = [] if versions[:-1] else [x for x in unparsable if _is_unknown(x, old)]
+    decisions = [*_lost_text(path, versions, unparsable, unknown)]
     sections = {}
     for name in _in_order(newest, old, present):
         if Entry(path, name) in around.left_out:
@@ -67,6 +71,9 @@ def restore_sections(
         decisions += result.decisions
         if result.section:
             sections[name] = result.section
+    if unknown:
+        parts = [*sections.values(), *(each._replace(is_well_formed=True) for each in unknown)]
+        return Outcome(joined(parts), decisions)
     return Outcome(_text_with(sections, current, in_backup), decisions)
 
 
@@ -241,26 +248,6 @@ def _disabled_job(job: Section, old: Section) -> list[Decision]:
 # The newest good version of each section
 
 
-def _intact(path: bytes, content: bytes, older: bytes = b"") -> dict[bytes, Section]:
-    """Return the sections that are whole. A missing empty line between two of them is added."""
-    if older.endswith(b"\n") and not content.endswith(b"\n"):
-        whole_lines, newline, last = content.rpartition(b"\n")
-        if any(line.startswith(last) for line in older.split(b"\n")):
-            content = whole_lines + newline
-    sections = sections_of(content)
-    has_bare_names = kind_of(path).nodes == "map.node"
-    intact: dict[bytes, Section] = {}
-    for section, following in zip(sections, [*sections[1:], None], strict=False):
-        has_header = section.has_valid_header and bool(section.type or has_bare_names)
-        # A setting that has lost its indentation splits a section in two.
-        is_split = (
-            following and not section.is_well_formed and following.keys and not following.type
-        )
-        if has_header and not (is_split and not has_bare_names):
-            intact[section.name] = section._replace(is_well_formed=True)
-    return intact
-
-
 def _newest_sections(
     path: bytes, versions: Sequence[Version], present: Sections, old: Sections, around: Surroundings
 ) -> dict[bytes, Section]:
@@ -269,7 +256,7 @@ def _newest_sections(
     later = versions[-1]
     for version in reversed(versions[:-1]):
         is_cut = later.writer is not Writer.PROXMOX and is_truncated(later, version.text)
-        for name, section in _intact(path, version.text).items():
+        for name, section in intact_sections(version.text, version.text).items():
             guests = references.guests_named(path, section)
             is_needed = path == STORAGES and name in around.used_storages
             is_lost = is_cut or is_needed or later.writer is Writer.HAND
@@ -313,22 +300,25 @@ def _without_mistyped_names(
     }
 
 
+def _last_whole(versions: Sequence[Version]) -> bytes:
+    return next((each.text for each in reversed(versions) if each.text.endswith(b"\n")), b"")
+
+
+def _is_unknown(unparsable: Section, old: Sections) -> bool:
+    """Whether a broken section has settings, and its header names no section of the backup."""
+    header = unparsable.text.lstrip().partition(b"\n")[0]
+    return bool(unparsable.keys) and old.keys().isdisjoint(re.findall(rb"[\w.-]+", header))
+
+
 def _lost_text(
-    path: bytes, versions: Sequence[Version], in_backup: bytes, newest: Sections, old: Sections
+    path: bytes, versions: Sequence[Version], unparsable: list[Section], unknown: list[Section]
 ) -> Iterator[Decision]:
     """Report the present text that belongs to no section, and what may be lost with it."""
-    current = versions[-1].text
-    known = newest.keys() | old.keys()
-    intact = _intact(path, current)
-    broken = [x for x in sections_of(current) if x.name not in intact and x.text not in in_backup]
-    broken = [x for x in broken if x.name or x.keys]
-    if broken:
+    if len(unparsable) > len(unknown):
         yield Kind.EFFECT.of(path, Reason.UNPARSABLE_TEXT)
-    words = [{*re.findall(rb"[\w.-]+", each.text.lstrip().partition(b"\n")[0])} for each in broken]
-    is_unknown = any(x.keys and not names & known for x, names in zip(broken, words, strict=True))
-    if is_unknown and not versions[:-1] and old.keys() <= intact.keys():
+    if unknown:
         yield Kind.IMPOSSIBLE.of(path, Reason.STILL_DAMAGED)
-    if not versions[:-1] and (broken or not current.endswith(b"\n")):
+    if not versions[:-1] and (unparsable or not versions[-1].text.endswith(b"\n")):
         yield Kind.UNCHECKED.of(path, Reason.NEWER_ENTRIES_UNKNOWN)
 
 
@@ -346,7 +336,7 @@ def _text_with(sections: Sections, current: bytes, in_backup: bytes) -> bytes:
         is_sound = all(each.is_well_formed and (each.name or not each.keys) for each in found)
         if is_sound and _are_equal(by_name(candidate), sections):
             return candidate
-    if not sections and not by_name(in_backup).keys() & _intact(b"", in_backup).keys():
+    if not sections and not intact_sections(in_backup, in_backup):
         return in_backup  # it has no sections, so there is nothing to judge
     return text
 

@@ -5,6 +5,7 @@ roles and pools stay, with their permissions. The pool and the permissions of a 
 for the same guest.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 
 from pmxcfs.merge.parts import Part
@@ -41,7 +42,7 @@ def restore_users(
                 decisions.append(Kind.KEPT.of(vmid, Reason.REFERENCE_STAYS, path=printable(path)))
         elif label in old:
             wanted = _with_second_factor(old[label], newest.get(label))
-        elif entry.defines or entry.names & newer or not _is_about_the_backup(entry):
+        elif entry.defines or entry.names & newer or not _is_grant(entry):
             wanted = entry
             if entry.defines:
                 decisions.append(Kind.KEPT.of(Entry(path, label), Reason.NEWER_ENTRY))
@@ -49,17 +50,31 @@ def restore_users(
             wanted = None
         if wanted:
             result[label] = wanted
-    unknown = {*invalid_lines(current)} - {*invalid_lines(in_backup)}
-    if unknown:
+    unparsable = {*invalid_lines(current)} - {*invalid_lines(in_backup)}
+    unknown = [] if versions[:-1] else _newer_entries_among(unparsable, in_backup)
+    if len(unparsable) > len(unknown):
         decisions.append(Kind.EFFECT.of(path, Reason.UNPARSABLE_TEXT))
-    if not versions[:-1] and (unknown or not current.endswith(b"\n")):
+    if unknown:
+        decisions.append(Kind.IMPOSSIBLE.of(path, Reason.STILL_DAMAGED))
+    if not versions[:-1] and (unparsable or not current.endswith(b"\n")):
         decisions.append(Kind.UNCHECKED.of(path, Reason.NEWER_ENTRIES_UNKNOWN))
-    if result == entries_in(current) and current.endswith(b"\n") and not unknown:
+    if result == entries_in(current) and current.endswith(b"\n") and unparsable == {*unknown}:
         return Outcome(current, decisions)
-    if result == old:
+    if result == old and not unknown:
         return Outcome(in_backup, decisions)
-    familiar = [line + b"\n" for line in invalid_lines(in_backup)]  # of a newer Proxmox VE
-    return Outcome(USERS.join(result.values()) + b"".join(familiar), decisions)
+    staying = [*invalid_lines(in_backup), *unknown]  # a newer Proxmox VE may know the former
+    return Outcome(USERS.join(result.values()) + b"".join(x + b"\n" for x in staying), decisions)
+
+
+def _newer_entries_among(unparsable: set[bytes], in_backup: bytes) -> list[bytes]:
+    """Return the broken lines that look like entries, and do not have the words of an old one."""
+
+    def words(line: bytes) -> bytes:
+        return b" ".join(re.findall(rb"\w+", line)[1:])
+
+    old = {words(line) for line in in_backup.split(b"\n")}
+    entries = (line for line in unparsable if re.search(rb"\w@\w|(:.*){4}", line))
+    return sorted(x for x in entries if words(x) not in old and x not in in_backup)
 
 
 def _newest_entries(versions: Sequence[Version], in_backup: bytes) -> dict[bytes, Part]:
@@ -82,8 +97,8 @@ def _whole_lines(text: bytes, older: bytes) -> bytes:
     return text[: text.rfind(b"\n") + 1] if is_cut else text
 
 
-def _is_about_the_backup(entry: Part) -> bool:
-    """Whether a newer entry is a permission or a membership, which the backup shows as absent."""
+def _is_grant(entry: Part) -> bool:
+    """Whether an entry is a permission, or the membership in a group or a pool."""
     return entry.meaning[0] in (b"acl", b"guest", b"member")
 
 

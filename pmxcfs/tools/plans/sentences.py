@@ -127,7 +127,7 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     ),
     Reason.HIBERNATED: (
         "hibernated, so the saved memory needs the present settings: {subjects}. Resume the guest "
-        "first"
+        "first. If its file was edited during the hibernation, revert that with pmxcfs-ctl undo"
     ),
     Reason.UNFINISHED_IN_BACKUP: (
         "the backup was made during a task, and has no complete configuration: {subjects}"

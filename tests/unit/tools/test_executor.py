@@ -1,6 +1,7 @@
 """What the contract test cannot see from outside: when locks are held, and failures halfway."""
 
 import fcntl
+import io
 import os
 from errno import EIO
 from unittest.mock import patch
@@ -8,7 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from pmxcfs.errors import CommandError
+from pmxcfs.history.author_lookup import RESTORE_NAME
 from pmxcfs.tools.executor import run
+from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.locks import Locks
 from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.plan import Change, Plan
@@ -109,3 +112,38 @@ def test_an_fsync_that_only_reports_the_split_brain_is_no_failure(tmp_path):
     with patch("os.fsync", side_effect=[OSError(EIO, "Input/output error"), None]) as fsync:
         assert execute(Mount(tmp_path, tmp_path), GUEST) == {}
     assert fsync.call_count == 2
+
+
+def test_a_second_failed_fsync_is_reported(tmp_path):
+    (tmp_path / "priv/lock").mkdir(parents=True)
+    failing = patch("os.fsync", side_effect=OSError(EIO, "Input/output error"))
+    with failing, pytest.raises(CommandError, match="were written, but fsync failed"):
+        execute(Mount(tmp_path, tmp_path), GUEST)
+
+
+@pytest.mark.parametrize(
+    ("program", "is_running", "age_s", "is_freed"),
+    [
+        (None, False, 5, True),
+        (None, True, 5, False),
+        (None, False, 115, False),
+        ("qm", False, 5, False),
+    ],
+)
+def test_only_a_young_lock_of_our_own_killed_command_is_freed(
+    mount, monkeypatch, program, is_running, age_s, is_freed
+):
+    holder = {"program": program or RESTORE_NAME, "is_running": is_running}
+    lock = {"path": "priv/lock/file-user_cfg", "node_id": None, "age_s": age_s, "process": holder}
+    report = status(mountpoint=str(mount.root), locks={"held": [lock], "lifetime_s": 120})
+    monkeypatch.setattr("pmxcfs.tools.executor.locks.status_of", lambda _: report)
+    (mount.root / lock["path"]).mkdir()
+    Locks(mount, 0).free_abandoned()
+    assert (mount.root / lock["path"]).exists() != is_freed
+
+
+def test_without_a_terminal_the_question_is_printed_once(monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    with pytest.raises(CommandError, match="no terminal") as error:
+        require_confirmation("Restore?", assume_yes=False)
+    assert f"{capsys.readouterr().err}{error.value}".count("Restore?") == 1

@@ -121,6 +121,25 @@ def test_a_newer_storage_returns_from_the_history_and_is_missed_without_one():
     assert (files["storage.cfg"], reasons(plan.failures)) == (STORAGES, {"storage_unavailable"})
 
 
+@pytest.mark.parametrize("old", ["\t", ":"])
+def test_a_newer_storage_survives_a_lost_indentation_or_colon(old):
+    good = f"{STORAGES}\nzfspool: fast\n\tpool fast\n"
+    files, plan = restored({"storage.cfg": good.replace(old, "")}, {})
+    assert (files["storage.cfg"], plan.failures) == (good, [])
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "newer"),
+    [
+        ("storage.cfg", STORAGES, NAS.replace("nfs: ", "nfs;;")),
+        (USERS, "user:ann@pve:1:0::::::\n", "acl;1:/vms/101:ann@pve:PVEVMUser:\n"),
+    ],
+)
+def test_a_broken_entry_that_no_version_has_stays_and_is_a_failure(path, old, newer):
+    files, plan = restored({path: old + newer}, {path: old})
+    assert (newer in files[path], reasons(plan.failures)) == (True, {"still_damaged"})
+
+
 def test_a_newer_entry_that_proxmox_has_removed_does_not_return():
     versions = (job(all=1), f"{job(all=1)}\nvzdump: other\n\tall 1\n", job(all=1, enabled=0))
     history = {JOBS.encode(): past(JOBS, *versions, last=Writer.PROXMOX)}

@@ -169,7 +169,9 @@ def test_a_guest_that_is_newer_than_the_backup_returns_with_its_directory():
 
 def test_an_emptied_guest_with_a_reused_vmid_gets_its_own_last_version():
     history = {100: past(VM, another_vm(memory=64), "", was_replaced=True)}
-    assert restored({VM: ""}, {VM: vm()}, guests=history)[0][VM] == another_vm(memory=64)
+    for present in ({VM: ""}, {}):  # the later guest is a clone, whose task has another VMID
+        files, _ = restored(present, {VM: vm()}, guests=history, tasks={100: ["qmdestroy"]})
+        assert files[VM] == another_vm(memory=64)
 
 
 @pytest.mark.parametrize("facts", [{"tasks": {100: ["vzdestroy", "vzcreate"]}}, {}])
