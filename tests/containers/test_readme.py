@@ -183,7 +183,8 @@ def test_user_in_the_group_docker(docker_user):
 def test_user_in_a_dev_container(dev_container_user):
     user = dev_container_user
     assert "so the lab runs in a nested kernel" in type_demo(user)
-    user.run(assert_passes_without_mounts(run_with_advice(user, MAKE_TEST)))
+    run_skipped = assert_passes_without_mounts(run_with_advice(user, MAKE_TEST))
+    assert " passed" in user.run(f"{run_skipped} ARGS='-k test_modes.py'")  # all would take long
     install_plugin(user, FROM_GIT)
     assert_tests_run_in_the_nested_kernel(user, "/opt/venv/bin/pytest")
 
