@@ -6,8 +6,11 @@ The reader answers every question with y, and stops only as the manual says: whe
 or prints something else.
 """
 
+from dataclasses import replace
+
 import pytest
 from pmxcfs_lab.eventually import eventually
+from pmxcfs_lab.plan import Options
 
 from tests.e2e.recipes import PROGRAMS, SETTLED_WITHIN_S, Cook
 from tests.support.recipes import all_recipes, is_printed, recipe_named
@@ -173,3 +176,23 @@ def test_pasted_maintenance_runs_to_its_end_and_loses_nothing(cook, page, title)
     wait_until_writable(cook)
     assert [cook.run(host, FILES) for host in HOSTS.values()] == [files] * len(HOSTS)
     assert len({cook.run(host, "sha256sum /etc/corosync/authkey") for host in HOSTS.values()}) == 1
+
+
+@pytest.mark.tier("release")
+def test_the_last_node_forces_quorum_only_when_the_others_are_silent_on_every_link(make_lab):
+    cook = Cook(lab := make_lab(2, options=Options(links=2, crypto=True)))
+    recipe = recipe_named("recovery.md", "Too few nodes are left for quorum")
+    _, pings = recipe.checks
+    cook.run("node1", "systemctl stop pve-cluster corosync; ip link set eth0 down")
+    cook.until("node2", "corosync-quorumtool -s | grep '^Quorate: *No'")
+    cook.run("node2", "sed -i 's/ring0_addr: 10.97.0./ring0_addr: node/' /etc/corosync/*.conf")
+    assert cook.shell("node2", pings.command).stdout == b"check 10.98.0.1\n"
+
+    cook.run("node1", "ip link set eth1 down")
+    cook.run("node2", "cp /etc/hosts hosts; grep -v node1 hosts >/etc/hosts")
+    assert cook.shell("node2", pings.command).stdout.endswith(b"check node1\n")
+
+    cook.run("node2", "cat hosts >/etc/hosts")
+    last = recipe_named("cluster.md", "Recreate corosync's files").checks + recipe.steps
+    cook.carry_out(replace(recipe, steps=tuple(replace(step, node="node2") for step in last)))
+    lab.down()
