@@ -32,7 +32,7 @@ gather_pages() {
     cp LICENSE "$WORK/docs/LICENSE.txt"
     for page in CHANGELOG.md CONTRIBUTING.md; do sed 's|](docs/|](|g' "$page" >"$WORK/docs/$page"; done
     sed 's|](docs/|](|g' SECURITY.md >"$WORK/docs/security-policy.md"  # some file systems ignore case
-    find "$WORK/docs" -name '*.md' -exec sed -i -E -e 's#\]\(\.\./SECURITY\.md#](security-policy.md#g' \
+    find "$WORK/docs" -name '*.md' -exec sed -i -E -e 's#\]\((\.\./)?SECURITY\.md#](security-policy.md#g' \
         -e 's#\]\(\.\./((\.\./)*(CHANGELOG\.md|CONTRIBUTING\.md|LICENSE))#](\1#g' -e 's#(\]\([./]*LICENSE)\)#\1.txt)#g' {} +
 }
 
