@@ -43,6 +43,12 @@ class Line(NamedTuple):
     value: str = ""
 
     @property
+    def name(self) -> str:
+        """The key, or the first word of a line that has none."""
+        word = re.search(rb"[\w.-]{1,40}", self.text)
+        return word[0].decode() if self.key == INVALID and word else self.key
+
+    @property
     def is_disk(self) -> bool:
         """Whether the line defines a disk, a mount point or a CD-ROM drive."""
         return bool(_DISK_KEY.fullmatch(self.key))

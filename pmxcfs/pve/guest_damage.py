@@ -20,7 +20,7 @@ from pmxcfs.pve.guest_config import (
     text_of,
     volumes_in,
 )
-from pmxcfs.pve.guest_settings import is_known
+from pmxcfs.pve.guest_settings import is_known, is_plain
 
 SIMILARITY_MIN: Final = 0.6
 """How much a damaged line must resemble a line of the older version to count as that line."""
@@ -39,7 +39,8 @@ _IDENTITY: Final = {*_EARLY_IDENTITY, "rootfs", "smbios1"}
 
 def is_damaged(text: bytes, older: bytes) -> bool:
     """Whether a file has lost its end, or has lines that Proxmox VE would drop."""
-    return is_incomplete(text, older) or bool(damaged_lines(text, older))
+    is_merged = has_merged_sections(text) and not has_merged_sections(older)
+    return is_merged or is_incomplete(text, older) or bool(damaged_lines(text, older))
 
 
 def is_incomplete(text: bytes, older: bytes) -> bool:
@@ -65,6 +66,12 @@ def is_incomplete(text: bytes, older: bytes) -> bool:
     return any(_is_cut_snapshot(blocks[-1], old) for old in old_blocks)
 
 
+def has_merged_sections(text: bytes) -> bool:
+    """Whether a snapshot's lines have become part of the section above, as its header is lost."""
+    main, *others = (len(block.settings.get("snaptime", [])) for block in blocks_of(text))
+    return main > 0 or any(count > 1 for count in others)
+
+
 def lost_parents(text: bytes) -> set[str]:
     """Return the snapshots that a file names as a parent, but does not contain."""
     blocks = blocks_of(text)
@@ -85,7 +92,7 @@ def damaged_lines(text: bytes, older: bytes) -> list[Line]:
 
 
 def repaired(text: bytes, older: bytes, volumes: Collection[str] = ()) -> bytes:
-    """Return a file without its damage. A disk's or snapshot's line stays if it cannot be repaired.
+    """Return a file without its damage. A broken line stays if it is the only record of something.
 
     ``volumes`` are the guest's volumes according to its storages.
     """
@@ -95,6 +102,7 @@ def repaired(text: bytes, older: bytes, volumes: Collection[str] = ()) -> bytes:
     old_blocks = blocks_of(older)
     known = {*volumes, *(each for line in lines_in(old_blocks) for each in line.volumes)}
     whole = _with_headers_repaired(_without_cut_line(text, older), damaged, old_blocks)
+    whole = _with_lost_headers(whole, old_blocks)
     by_name = {block.name: block for block in old_blocks}
     blocks = [
         _with_lines_repaired(block, damaged, by_name.get(block.name), known)
@@ -174,6 +182,19 @@ def _with_headers_repaired(text: bytes, damaged: set[bytes], old_blocks: list[Bl
     return text
 
 
+def _with_lost_headers(text: bytes, old_blocks: list[Block]) -> bytes:
+    """Give a deleted header back to the lines that follow an empty line, and have its time."""
+    present = {block.name for block in blocks_of(text)}
+    paragraphs = text.split(b"\n\n")
+    for old in old_blocks:
+        if old.name in present or "snaptime" not in old.settings:
+            continue
+        for at, paragraph in enumerate(paragraphs[1:], 1):
+            if blocks_of(paragraph)[0].value("snaptime") == old.value("snaptime"):
+                paragraphs[at] = old.header + paragraph
+    return b"\n\n".join(paragraphs)
+
+
 def _with_lines_repaired(
     block: Block, damaged: set[bytes], old: Block | None, volumes: set[str]
 ) -> Block:
@@ -186,12 +207,21 @@ def _with_lines_repaired(
         original = _before_typo(line, block, old) or _most_similar(line, block, old)
         if original:
             lines = [original if each is line else each for each in block.lines]
-        elif line.is_disk or (block.name and line.key != INVALID):  # it is the only record
+        elif _is_only_record(line, block):
             continue
         else:
             lines = [each for each in block.lines if each is not line]
         block = block._replace(lines=tuple(lines))
     return block
+
+
+def _is_only_record(line: Line, block: Block) -> bool:
+    """Whether a broken line is what is left of a setting that its section lacks otherwise.
+
+    A plain setting of the main section needs no record: without it, the backup's value applies.
+    """
+    was_setting = is_known(line_of(f"{line.name}: 0".encode())) and line.name not in block.settings
+    return was_setting and bool(block.name or not is_plain(line.name))
 
 
 def _with_volume_id(line: Line, volumes: set[str]) -> Line:
@@ -226,12 +256,12 @@ def _completed(blocks: list[Block], old_blocks: list[Block]) -> list[Block]:
     lost = old_main.settings.keys() - {line.key for line in main.lines}
     if others:
         returning = lost & _IDENTITY
-    elif lost & _EARLY_IDENTITY and not volumes_in([main]):  # it was overwritten
+    elif lost & {*_EARLY_IDENTITY, *[*old_main.settings][:1]} and not volumes_in([main]):
+        # It has lost its beginning too, so it was overwritten.
         returning = lost
     else:
         returning = lost & (_IDENTITY | _keys_behind(main, old_main))
-    for key in sorted(returning):
-        main = main.with_setting(key, old_main.settings[key])
+    main = _with_lines_of(main, old_main, returning)
 
     old_snapshots = {block.name: block for block in old_blocks if block.is_snapshot}
     if others and _is_cut_snapshot(others[-1], old_snapshots.get(others[-1].name, main)):
@@ -241,6 +271,19 @@ def _completed(blocks: list[Block], old_blocks: list[Block]) -> list[Block]:
         behind = [block for name, block in old_snapshots.items() if name > last_snapshot]
         others += behind
     return [_with_empty_line(block) for block in (main, *others)]
+
+
+def _with_lines_of(block: Block, old: Block, keys: set[str]) -> Block:
+    """Add an older section's keys. Raw LXC keys come last, and keep their order, which matters."""
+    raw = [line for line in old.lines if line.key in keys and line.key.startswith("lxc.")]
+    present_raw = [line for line in block.lines if line.key.startswith("lxc.")]
+    others = (x for x in block.lines if x.key != BLANK and not x.key.startswith("lxc."))
+    block = block._replace(lines=tuple(others))
+    for key in sorted(keys - {line.key for line in raw}):
+        block = block.with_setting(key, old.settings[key])
+    was_cut_there = all(line in old.lines for line in present_raw)
+    ordered = [*present_raw, *raw] if was_cut_there else [*raw, *present_raw]
+    return block._replace(lines=(*block.lines, *ordered))
 
 
 def _keys_behind(block: Block, old: Block) -> set[str]:

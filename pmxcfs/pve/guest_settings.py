@@ -39,6 +39,13 @@ OTHER_KNOWN: Final = (
     "amd-sev arch cdrom cipassword delete env intel-tdx meta smbios1 snapstate sshkeys unprivileged"
 )
 
+DISK_OPTIONS: Final = (
+    "acl aio backup cache detect_zeroes discard efitype file format idmap iothread keepattrs media "
+    "model mountoptions mp ms-cert pre-enrolled-keys product queues quota replicate rerror ro "
+    "scsiblock serial shared size snapshot ssd vendor version volume werror wwn"
+)
+"""The options of disks and mount points, besides the limits of their throughput."""
+
 
 def is_listed(key: str, keys: str) -> bool:
     """Whether a key is in a list such as ``PLAIN``."""
@@ -54,6 +61,12 @@ def is_known(line: Line) -> bool:
     """Whether a line's key is in the schema of VMs or of containers."""
     keys = f"{PLAIN} {PLAIN_IN_VM} {HOST_DEVICES} {MANAGED} {OTHER_KNOWN}"
     return line.is_disk or line.key.startswith("lxc.") or is_listed(line.key, keys)
+
+
+def has_unknown_option(disk: Line) -> bool:
+    """Whether a disk's line has an option that the schemas lack, so that Proxmox VE may drop it."""
+    names = (each.partition("=")[0] for each in disk.value.split(",") if "=" in each)
+    return not all(is_listed(x, DISK_OPTIONS) or re.match("m?bps|iops", x) for x in names)
 
 
 def with_plain_settings(

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +37,7 @@ from pmxcfs.tools.plans.plan import (
     Plan,
 )
 from pmxcfs.tools.plans.rollback import plan_rollback
+from pmxcfs.tools.plans.selection import Selection
 from pmxcfs.tools.plans.wording import advice_after_restore
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import status_of
@@ -52,7 +54,7 @@ def roll_back(
     mount = Mount(MOUNTPOINT)
     list_volumes = VolumeLister(status_of(RUN_DIR)["node"])
 
-    def make_plan() -> Plan:
+    def make_plan(selection: Selection = selection) -> Plan:
         status = status_of(RUN_DIR)
         guards.require_writable(status)
         if selection.is_everything:
@@ -70,7 +72,9 @@ def roll_back(
         return plan
 
     plan = make_plan()
-    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
+    # That a named file has nothing left to restore is only suspicious before the restore.
+    remaining = partial(make_plan, replace(selection, named=frozenset()))
+    method = WhileRunning(Job(RESTORE_NAME, make_plan, remaining), mount, keep_restore_point)
     carry_out(plan, method, _rollback_wording(plan, source, names, is_exact=is_exact), dialogue)
 
 
@@ -130,6 +134,10 @@ def restore_alone(
 ) -> None:
     """Replace the database of a single host, or of a cluster's last node."""
     here = observing.host_by_database()
+    if not source.snapshot.files and here.snapshot.files:
+        raise CommandError(
+            "the backup contains no files, and would empty /etc/pve: use another one"
+        )
     if not is_last_node:
         guards.refuse_cluster(here, source)
     origin = restoring.origin_of(source, here.name, node)

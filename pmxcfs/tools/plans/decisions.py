@@ -89,6 +89,7 @@ class Reason(Enum):
     # The findings of result_check
     DUPLICATE_IDENTITY = auto()
     DUPLICATE_VOLUME = auto()
+    ATTACHED_TWICE = auto()
     DUPLICATE_STORAGE = auto()
     HA_WITHOUT_GUEST = auto()
     ASSET_LOST = auto()
@@ -112,6 +113,8 @@ class Reason(Enum):
     STORAGE_STATE_STAYS = auto()
     NOT_PLAIN = auto()
     OVERRIDDEN_BY_PENDING = auto()
+    EDITED_BY_HAND = auto()
+    WRONG_DIRECTORY = auto()
     ANOTHER_GUEST = auto()
     IDENTITY_DIFFERS = auto()
     LOST_AS_ANOTHER = auto()

@@ -52,12 +52,14 @@ class Past:
         path: where the file was last.
         was_replaced: whether the guest was removed, and then another one was created.
         is_destroyed: whether the last change was that Proxmox VE destroyed the guest.
+        was_renumbered: whether the last change was that the file got another VMID.
     """
 
     versions: Sequence[Version] = ()
     path: bytes = b""
     was_replaced: bool = False
     is_destroyed: bool = False
+    was_renumbered: bool = False
 
     @property
     def last_writer(self) -> Writer:
@@ -168,7 +170,8 @@ def _past_of_guest(
     is_destroyed = is_removed and (
         lock_of(last_text) == "destroyed" or recent[-1].revision.author.is_proxmox
     )
-    return Past(versions, path, bool(creations), is_destroyed)
+    was_renumbered = is_removed and bool(parse_guest_path(recent[-1].revision.target or b""))
+    return Past(versions, path, bool(creations), is_destroyed, was_renumbered)
 
 
 def _is_creation(timeline: Timeline, changes: Sequence[Transition], at: int) -> bool:

@@ -14,11 +14,12 @@ from pmxcfs.pve.guest_config import (
     Line,
     assets_of,
     blocks_of,
+    line_of,
     text_of,
     volume_name,
     volumes_in,
 )
-from pmxcfs.pve.guest_settings import with_sections_unedited
+from pmxcfs.pve.guest_settings import changed_keys, with_sections_unedited
 from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
 from pmxcfs.tools.plans.evidence import Version, Writer
 from pmxcfs.tools.plans.inventory import Inventory
@@ -39,14 +40,18 @@ class Newest:
     Attributes:
         text: its content; empty if none is known.
         is_certain: false if the backup had to supply a lost part, which may be outdated.
+        has_history: whether the history has any version before the present one.
         trusted: the volumes and snapshots of the last version that was intact.
+        edited_keys: the keys that the last change has touched, if that was an edit by hand.
         returning_disks: the keys of the disks whose lost lines were taken from older versions.
         doubtful_disks: the keys of the disks that were deleted, or have only lost their lines.
     """
 
     text: bytes
     is_certain: bool
+    has_history: bool = False
     trusted: frozenset[Asset] = frozenset()
+    edited_keys: Sequence[str] = ()
     returning_disks: Sequence[str] = ()
     doubtful_disks: Sequence[str] = ()
 
@@ -84,17 +89,21 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
     """
     newest = Newest(in_backup, is_certain=False)
     for version in versions:
-        newest = _after(newest, version, place)
+        previous = newest
+        newest = _after(previous, version, place)
+    newest = replace(newest, has_history=len(versions) > 1)
     writers = {each.writer for each in versions[1:]}
-    if writers == {Writer.PROXMOX}:
-        return newest  # it has lost no line that Proxmox VE has not removed on purpose
-    older = [*(each.text for each in reversed(versions[:-1])), in_backup]
-    return _with_lost_disks(newest, older, versions[-1].writer, place)
+    if writers != {Writer.PROXMOX}:  # Proxmox VE only removes a disk's line on purpose
+        older = [*(each.text for each in reversed(versions[:-1])), in_backup]
+        newest = _with_lost_disks(newest, older, versions[-1].writer, place)
+    if versions[-1].writer is Writer.HAND and previous.text:
+        newest = replace(newest, edited_keys=changed_keys(previous.text, newest.text))
+    return newest
 
 
 def _after(good: Newest, version: Version, place: Place) -> Newest:
     """Return the newest good version once a file has got another content."""
-    text = version.text
+    text = version.text if b"\r" in good.text else version.text.replace(b"\r\n", b"\n")
     is_cut_by_hand = version.writer is Writer.HAND and good.text.startswith(text)
     if not text.strip() or (is_cut_by_hand and text != good.text):
         return good
@@ -141,8 +150,8 @@ def _with_lost_disks(
             continue
         occupant = next((each for each in main.lines if each.key == line.key), None)
         if occupant and occupant.is_valid:
-            if _is_typo_of(occupant, volume, place):  # also in the snapshots
-                text = text.replace(occupant.source.encode(), volume.encode())
+            if _is_typo_of(occupant, volume, place):
+                text = _with_volume_replaced(text, occupant, volume)
                 returning.append(line.key)
             continue
         exists = place.inventory.has(place.node, volume)
@@ -157,6 +166,17 @@ def _with_lost_disks(
     return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
 
 
+def _with_volume_replaced(text: bytes, disk: Line, volume: str) -> bytes:
+    """Correct one disk, also in the snapshots. Another disk may have been given the same typo."""
+    typo = disk.source.encode()
+    lines = []
+    for each in text.splitlines(keepends=True):
+        line = line_of(each)
+        is_same_disk = (line.key, line.source) == (disk.key, disk.source)
+        lines.append(each.replace(typo, volume.encode(), 1) if is_same_disk else each)
+    return b"".join(lines)
+
+
 def _disks_in(texts: Iterable[bytes]) -> Iterator[Line]:
     """Yield the first line for each volume in the main sections of these files."""
     seen = set()
@@ -168,7 +188,8 @@ def _disks_in(texts: Iterable[bytes]) -> Iterator[Line]:
 
 
 def _is_typo_of(line: Line, volume: str, place: Place) -> bool:
-    """Whether a disk's line names a missing volume, while its earlier one is still there."""
+    """Whether a disk's line names a missing or foreign volume, while its earlier one is there."""
     if not line.volumes or not place.inventory.has(place.node, volume):
         return False
-    return place.inventory.lacks(place.node, line.source)
+    is_foreign = place.inventory.is_used_by_another(place.vmid, line.source)
+    return is_foreign or place.inventory.lacks(place.node, line.source)

@@ -73,7 +73,8 @@ class Guests:
     @property
     def vmids(self) -> list[int]:
         """The guests that have a file now, in the backup or in the history."""
-        recorded = (vmid for vmid, past in self._observed.guests.items() if past.versions)
+        pasts = self._observed.guests.items()
+        recorded = (vmid for vmid, past in pasts if past.versions and not past.was_renumbered)
         return sorted(filter(self.target_of, {*self._places, *self._backup_places, *recorded}))
 
     def backup_path_of(self, vmid: int) -> bytes:

@@ -10,7 +10,7 @@ The findings are decisions:
 - An ``EFFECT`` says that a guest which the plan writes cannot start. Writing it does no harm.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
@@ -20,7 +20,7 @@ from typing import Final
 
 from pmxcfs.pve import references, storages
 from pmxcfs.pve.files import HA_RESOURCES, STORAGES
-from pmxcfs.pve.guest_config import Asset, assets_of
+from pmxcfs.pve.guest_config import Asset, assets_of, blocks_of
 from pmxcfs.pve.guests import identity_marks
 from pmxcfs.pve.sections import seen_by_proxmox
 from pmxcfs.tools.output import printable
@@ -58,7 +58,9 @@ def check_result(before: Files, after: Files, context: Context) -> list[Decision
     findings = [*_ha_without_guest(old, new), *_duplicate_storages(old, new, context.origin)]
     if old.guests != new.guests:
         assets = cache(assets_of)
-        findings += _duplicates(changed, old, new, _Tree(context.origin), assets)
+        origin = _Tree(context.origin)
+        findings += _duplicates(changed, old, new, origin, assets)
+        findings += _attached_twice(changed, old, new, origin)
         findings += _lost_assets(old, new, context, assets)
         findings += _deleted_assets(changed, old, new, context, assets)
     findings += _unavailable_storages(old, new)
@@ -132,6 +134,21 @@ def _duplicates(
                         break
             for other, marks in shared.items():
                 yield Kind.WARNING.of(vmid, reason, marks, other=str(other))
+
+
+def _attached_twice(
+    changed: list[int], old: _Tree, new: _Tree, origin: _Tree
+) -> Iterator[Decision]:
+    def repeated(tree: _Tree, vmid: int) -> set[str]:
+        lines = blocks_of(tree.guests.get(vmid, b""))[0].lines
+        attached = (line for line in lines if not line.key.startswith("unused"))
+        counts = Counter(volume for line in attached for volume in line.volumes)
+        return {volume for volume, count in counts.items() if count > 1}
+
+    for vmid in changed:
+        volumes = repeated(new, vmid)
+        if volumes and (added := volumes - repeated(old, vmid) - repeated(origin, vmid)):
+            yield Kind.WARNING.of(vmid, Reason.ATTACHED_TWICE, sorted(added))
 
 
 def _lost_assets(old: _Tree, new: _Tree, context: Context, assets: _Assets) -> Iterator[Decision]:

@@ -10,12 +10,13 @@ from dataclasses import replace
 from typing import Final
 
 from pmxcfs.pve import guest_damage, guest_settings
-from pmxcfs.pve.guest_config import Line, blocks_of, line_of, volumes_in
-from pmxcfs.pve.guests import size_bytes, size_of, with_uid_of, without_backup_lock
+from pmxcfs.pve.guest_config import Line, blocks_of, line_of, lines_in, volumes_in
+from pmxcfs.pve.guests import identity_marks, size_bytes, size_of, with_uid_of, without_backup_lock
+from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.evidence import STORAGE_TASKS
 from pmxcfs.tools.plans.guest_versions import Identity
-from pmxcfs.tools.plans.plan import Outcome, node_of
+from pmxcfs.tools.plans.plan import Outcome, node_of, on_node
 from pmxcfs.tools.plans.restored_guests import Guest
 
 SIZE_TOLERANCE_BYTES: Final = 8 << 20
@@ -96,6 +97,8 @@ def _obstacles(guest: Guest) -> Iterator[Decision]:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.DESTROYED)
     elif lock := _lock_of(guest.current or b"", but="suspended"):
         yield Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])
+    elif guest_damage.has_merged_sections(newest.text) and newest.text != guest.in_backup:
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, ["snaptime"])
     elif guest.identity is Identity.DOUBTFUL:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)
     elif guest.identity is Identity.OTHER and not newest.is_certain:
@@ -105,6 +108,19 @@ def _obstacles(guest: Guest) -> Iterator[Decision]:
         yield from risks
     elif not newest.is_certain:
         yield from _disproofs(guest, newest.text)
+    elif not newest.has_history and _gains_volumes(guest):
+        # The backup's volume may be the outdated source of a move, whose target is then left over.
+        yield from _unnamed_volumes(guest, newest.text)
+
+
+def _unnamed_volumes(guest: Guest, text: bytes) -> Iterator[Decision]:
+    if unnamed := guest.place.inventory.unnamed(guest.node, guest.vmid, text):
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_UNNAMED, unnamed)
+
+
+def _gains_volumes(guest: Guest) -> bool:
+    before, after = (volumes_in(blocks_of(x)) for x in (guest.current or b"", guest.newest.text))
+    return bool(after - before)
 
 
 def _risks_of_a_second_start(guest: Guest) -> Iterator[Decision]:
@@ -123,8 +139,7 @@ def _disproofs(guest: Guest, text: bytes) -> Iterator[Decision]:
         yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.UNFINISHED_IN_BACKUP, [lock])
     if tasks := sorted(STORAGE_TASKS.intersection(guest.tasks)):
         yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.TASK_SINCE_BACKUP, tasks)
-    if unnamed := inventory.unnamed(guest.node, guest.vmid, text):
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_UNNAMED, unnamed)
+    yield from _unnamed_volumes(guest, text)
     resized = []
     for line in blocks_of(text)[0].lines:
         if line.volumes:
@@ -138,7 +153,14 @@ def _disproofs(guest: Guest, text: bytes) -> Iterator[Decision]:
 def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[bytes, list[Decision]]:
     """Give the newest version the backup's plain settings, if it is the same guest and idle."""
     vmid = guest.vmid
-    if not guest.backup_path or newest == guest.in_backup:
+    if not guest.backup_path:
+        return newest, []
+    is_of_other_type = on_node(guest.backup_path, guest.node) != guest.target
+    is_same = newest == guest.in_backup or identity_marks(newest) & identity_marks(guest.in_backup)
+    if is_of_other_type and is_same:
+        path = printable(on_node(guest.backup_path, guest.node))
+        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.WRONG_DIRECTORY, path=path)]
+    if newest == guest.in_backup:
         return newest, []
     if guest.identity is Identity.OTHER:
         is_failure = is_named and newest == guest.current
@@ -180,6 +202,13 @@ def _differences(guest: Guest, content: bytes) -> Iterator[Decision]:
             explained.append(key)
         elif key != "meta":  # it has got a uid
             unexplained.append(key)
+    # Proxmox VE never removes a container's raw keys.
+    lost_raw = [x for x in unexplained if x.startswith("lxc.") and x not in main.settings]
+    mistyped = [x.key for x in main.lines if x.is_disk and guest_settings.has_unknown_option(x)]
+    by_hand = {*guest.newest.edited_keys, *lost_raw, *mistyped}
+    if edited := [each for each in unexplained if each in by_hand]:
+        unexplained = [each for each in unexplained if each not in edited]
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.EDITED_BY_HAND, edited)
     if overridden := guest_settings.overridden_keys(content, guest.in_backup):
         yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.OVERRIDDEN_BY_PENDING, overridden)
     if explained:
@@ -207,7 +236,7 @@ def _remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterat
     inventory = guest.place.inventory
     if content == guest.in_backup and content == guest.current and not is_named:
         return
-    unparsable = [each.key for each in guest_damage.damaged_lines(content, guest.in_backup)]
+    unparsable = [each.name for each in guest_damage.damaged_lines(content, guest.in_backup)]
     lost = guest_damage.lost_parents(content) - guest_damage.lost_parents(guest.in_backup)
     if damage := [*dict.fromkeys(unparsable), *(f"snapshot {each}" for each in sorted(lost))]:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, damage)
@@ -219,9 +248,10 @@ def _remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterat
     kind = Kind.IMPOSSIBLE if had_lost_disks else Kind.KEPT
     if unnamed := inventory.unnamed(guest.node, vmid, content):
         yield kind.of(vmid, Reason.VOLUME_UNNAMED, unnamed)
-    attached = (x for x in blocks_of(content)[0].lines if x.volumes and "cloudinit" not in x.source)
-    sources = (each.source for each in attached if each.is_disk)
-    if missing := [each for each in sources if inventory.has(guest.node, each) is False]:
+    disks = (x for x in lines_in(blocks_of(content)) if x.volumes and "cloudinit" not in x.source)
+    volumes = dict.fromkeys(volume for line in disks for volume in line.volumes)
+    is_answering = any(inventory.has(guest.node, each) is not None for each in volumes)
+    if is_answering and (missing := [x for x in volumes if inventory.lacks(guest.node, x)]):
         yield kind.of(vmid, Reason.VOLUME_MISSING, missing)
 
 
@@ -235,7 +265,7 @@ def _origin(guest: Guest) -> Iterator[Decision]:
         yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
     elif newest.returning_disks:
         yield Kind.EFFECT.of(vmid, Reason.DISKS_RETURN, newest.returning_disks)
-    elif newest.trusted or not (guest.current or b"").strip():
+    elif newest.has_history:
         yield Kind.EFFECT.of(vmid, Reason.FROM_HISTORY)
     else:
         yield Kind.EFFECT.of(vmid, Reason.LINES_REPAIRED)

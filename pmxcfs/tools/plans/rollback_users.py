@@ -58,7 +58,8 @@ def restore_users(
         decisions.append(Kind.IMPOSSIBLE.of(path, Reason.STILL_DAMAGED))
     if not versions[:-1] and (unparsable or not current.endswith(b"\n")):
         decisions.append(Kind.UNCHECKED.of(path, Reason.NEWER_ENTRIES_UNKNOWN))
-    if result == entries_in(current) and current.endswith(b"\n") and unparsable == {*unknown}:
+    has_unix_lines = current.endswith(b"\n") and b"\r" not in current
+    if result == entries_in(current) and has_unix_lines and unparsable == {*unknown}:
         return Outcome(current, decisions)
     if result == old and not unknown:
         return Outcome(in_backup, decisions)

@@ -39,6 +39,7 @@ _OF_ANY_PLAN: Final[dict[Enum, str]] = {
     Reason.POOL_CHANGES: "guests whose pool changes, with the pool afterwards: {vmids}",
     Reason.DUPLICATE_IDENTITY: "{subject} would have the same {details} as guest {other}",
     Reason.DUPLICATE_VOLUME: "{subject} would share {details} with guest {other}",
+    Reason.ATTACHED_TWICE: "{subject} would have {details} in two drives",
     Reason.DUPLICATE_STORAGE: (
         "{subject} would use the same pool or directory as the storage {other}, so each would "
         "list the other's volumes"
@@ -105,6 +106,13 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.OVERRIDDEN_BY_PENDING: (
         "pending changes stay, and will override the backup's settings at the next start: "
         "{subjects}. To drop one, run qm set VMID --revert KEY, or pct set VMID --revert KEY"
+    ),
+    Reason.EDITED_BY_HAND: (
+        "these keys seem to have been edited by hand, but stay because they are not plain "
+        "settings: {subjects}"
+    ),
+    Reason.WRONG_DIRECTORY: (
+        "the file of {subject} is in the directory of the other guest type: move it to {path}"
     ),
     Reason.ANOTHER_GUEST: (
         "the VMID was reused, so nothing in the backup applies to the present guest: {subjects}"

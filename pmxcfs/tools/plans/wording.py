@@ -40,6 +40,7 @@ _LEFT_BY_DEFAULT: Final = frozenset(
     {
         Reason.CREDENTIALS_STAY,
         Reason.DISK_LINE_LOST,
+        Reason.EDITED_BY_HAND,
         Reason.IDENTITY_DIFFERS,
         Reason.LOCATION_DIFFERS,
         Reason.NEWER_ENTRY,

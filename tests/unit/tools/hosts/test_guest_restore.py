@@ -67,6 +67,8 @@ ACCIDENTS = {
     "all lines broken": lambda text: text.replace(": ", " "),
     "storage mistyped": lambda text: text.replace("tank:", "tnak:"),
     "key mistyped": lambda text: text.replace("scsi0:", "scis0:"),
+    "saved on Windows": lambda text: text.replace("\n", "\r\n"),
+    "header deleted": lambda text: text.replace("[clean]\n", ""),
     "value mistyped": lambda text: text.replace("memory: 512", "memory: 512MB"),
     "setting changed everywhere": lambda text: text.replace("vmbr0", "vmbr9"),
     "disk line deleted": lambda text: text.replace("scsi0:", "#", 1),
@@ -140,9 +142,11 @@ def test_a_later_guest_that_no_version_can_repair_is_a_failure(damaged):
     assert (plan.changes, reasons(plan.failures)) == ([], {"lost_as_another"})
 
 
-def test_an_unparsable_value_in_a_snapshot_that_no_version_has_is_a_failure():
-    present = vm(**snapshot_named("clean", 1)).replace("512", "512MB")
-    assert reasons(restored({VM: present}, {VM: vm()})[1].failures) == {"still_damaged"}
+@pytest.mark.parametrize("broken", ["memory: 512MB", "memory=512"])
+def test_an_unparsable_line_in_a_snapshot_that_no_version_has_stays_and_is_a_failure(broken):
+    present = vm(**snapshot_named("clean", 1)).replace("memory: 512", broken)
+    files, plan = restored({VM: present}, {VM: vm()})
+    assert (files[VM].count(broken), reasons(plan.failures)) == (1, {"still_damaged"})
 
 
 def test_a_pending_change_that_overrides_a_restored_setting_is_a_failure():
@@ -150,6 +154,53 @@ def test_a_pending_change_that_overrides_a_restored_setting_is_a_failure():
     files, plan = restored({VM: present}, {VM: vm()})
     [failure] = plan.failures
     assert (files[VM], failure.details) == (present, ("memory", "net0"))
+
+
+def test_two_disks_with_the_same_typo_get_their_own_volumes_back():
+    good = vm(scsi1=f"{MOVED},size=8G")
+    present = {VM: good.replace("tank:", "typo:").replace("thin:", "typo:")}
+    assert restored(present, {VM: good}, volumes={DISK: 0, MOVED: 0})[0][VM] == good
+
+
+def test_a_mistyped_disk_does_not_get_the_outdated_source_of_its_move():
+    present = {VM: vm(scsi0=f"{MOVED},size=8G".replace("thin", "typo"))}
+    _, plan = restored(present, {VM: vm()}, volumes={DISK: 0, MOVED: 0})
+    assert (plan.changes, "volume_unnamed" in reasons(plan.failures)) == ([], True)
+
+
+RAW = "lxc.cgroup2.devices.deny: a\nlxc.cgroup2.devices.allow: c 10:200 rwm\n"
+CONTAINER = f"arch: amd64\nmemory: 512\nmp0: /media,mp=/media\nrootfs: {DISK}\n{RAW}"
+
+
+def test_an_overwritten_container_gets_its_raw_keys_in_their_order():
+    assert (
+        restored({CT: "lxc.init.cmd: /a\n"}, {CT: CONTAINER})[0][CT]
+        == f"{CONTAINER}lxc.init.cmd: /a\n"
+    )
+
+
+@pytest.mark.parametrize(("lost", "has_history"), [(RAW, False), ("mp0: /media,mp=/media\n", True)])
+def test_an_edit_that_a_restore_does_not_revert_is_a_failure(lost, has_history):
+    present = CONTAINER.replace(lost, "").replace("512", "64")
+    history = {100: past(CT, CONTAINER, present)} if has_history else {}
+    files, plan = restored({CT: present}, {CT: CONTAINER}, guests=history)
+    assert ("512" in files[CT], reasons(plan.failures)) == (True, {"edited_by_hand"})
+
+
+def test_a_mistyped_option_of_a_disk_is_a_failure():
+    _, plan = restored({VM: vm(cores=8, scsi0=f"{DISK},discrad=on,size=8G")}, {VM: vm()})
+    assert reasons(plan.failures) == {"edited_by_hand"}
+
+
+def test_a_container_among_the_vms_is_a_failure():
+    assert reasons(restored({VM: CONTAINER}, {CT: CONTAINER})[1].failures) == {"wrong_directory"}
+
+
+def test_a_disk_that_names_another_guests_volume_gets_its_own_back():
+    other = {"nodes/pve/qemu-server/101.conf": another_vm(101)}
+    present = {VM: vm().replace("vm-100", "vm-101"), **other}
+    volumes = {DISK: 0, "tank:vm-101-disk-0": 0}
+    assert restored(present, {VM: vm(), **other}, volumes=volumes)[0][VM] == vm()
 
 
 def test_a_hibernated_guest_stays_whole():
