@@ -68,7 +68,7 @@ ACCIDENTS = {
     "storage mistyped": lambda text: text.replace("tank:", "tnak:"),
     "key mistyped": lambda text: text.replace("scsi0:", "scis0:"),
     "saved on Windows": lambda text: text.replace("\n", "\r\n"),
-    "header deleted": lambda text: text.replace("[clean]\n", ""),
+    "header deleted": lambda text: text.replace("[clean]\n", "").replace("cores: 1", "cores: 2", 1),
     "value mistyped": lambda text: text.replace("memory: 512", "memory: 512MB"),
     "setting changed everywhere": lambda text: text.replace("vmbr0", "vmbr9"),
     "disk line deleted": lambda text: text.replace("scsi0:", "#", 1),
