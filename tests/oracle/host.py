@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import traceback
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from importlib import import_module
@@ -26,6 +27,7 @@ TASKS = Path("/var/log/pve/tasks")
 PID_FILES = Path("/run/qemu-server")
 BACKUPS = Path("/var/backups/pmxcfs")
 NODE = "node1"
+START_WITHIN_S = 120
 
 PRIVATE = (STATE, BACKUPS, TASKS, STORAGES, PID_FILES, Path("/var/lib/pve-manager/jobs"))
 """The folders that each history finds empty. They are in memory, since no disk is under test."""
@@ -108,7 +110,7 @@ def _daemon(c_daemon, is_cluster, keeps_history):
             options += [] if keeps_history else ["--history=0"]
             pid = _fork_command("pmxcfs.__main__", ["pmxcfs", *options], log)
     try:
-        until(_is_writable, "/etc/pve is writable", within_s=120)
+        _wait_for_start(pid)
         yield
     finally:
         os.killpg(pid, signal.SIGKILL)
@@ -116,6 +118,17 @@ def _daemon(c_daemon, is_cluster, keeps_history):
         subprocess.run(["umount", "--lazy", MOUNT], check=False)
         for segment in Path("/dev/shm").glob(f"qb-{pid}-*"):
             shutil.rmtree(segment, ignore_errors=True)
+
+
+def _wait_for_start(pid):
+    """Wait for the mount. A daemon that hangs would block this process, so it is killed."""
+    watchdog = threading.Timer(START_WITHIN_S, os.kill, [pid, signal.SIGKILL])
+    watchdog.start()
+    try:
+        until(_is_writable, "/etc/pve is writable", within_s=START_WITHIN_S)
+    finally:
+        watchdog.cancel()
+        watchdog.join()
 
 
 def _is_writable():
