@@ -59,6 +59,14 @@ def holds_guests(storage: Section) -> bool:
     return bool(content & _GUEST_CONTENT) if content else storage.type != b"pbs"
 
 
+def missing_keys(storage: Section) -> list[str]:
+    """Return the keys of a storage's location without which Proxmox VE skips it."""
+    if storage.type == b"rbd":  # its pool has a default
+        return []
+    keys = LOCATION.get(storage.type, "").split()
+    return [key for key in keys if key in REQUIRED.split() and not storage.values(key)]
+
+
 def location_of(storage: Section) -> tuple[bytes, ...]:
     """Return a storage's type and the values that identify its pool; nothing if unknown."""
     keys = LOCATION.get(storage.type, "").split()

@@ -150,6 +150,7 @@ class Reason(Enum):
     NEWER_ENTRY = auto()
     NEWER_ENTRIES_UNKNOWN = auto()
     UNPARSABLE_TEXT = auto()
+    ORPHANED_RESOURCE = auto()
     LOCATION_DIFFERS = auto()
     REFERENCE_STAYS = auto()
     SELECTION_STAYS = auto()

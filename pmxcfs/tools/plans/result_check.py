@@ -73,6 +73,11 @@ def unavailable_storages(files: Files) -> dict[int, set[bytes]]:
     return _Tree(files).unavailable_storages()
 
 
+def orphaned_resources(files: Files) -> list[bytes]:
+    """Return the names of the HA resources that have no guest."""
+    return [*_Tree(files).orphaned_resources().values()]
+
+
 _Assets = Callable[[bytes], Mapping[Asset, str]]
 
 

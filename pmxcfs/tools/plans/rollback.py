@@ -20,7 +20,7 @@ from pmxcfs.pve.guest_config import Asset, assets_of, blocks_of, volumes_in
 from pmxcfs.pve.sections import Section
 from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.plans import result_check
-from pmxcfs.tools.plans.decisions import Decision, Kind, Reason, Subject
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past
 from pmxcfs.tools.plans.guest_versions import Identity
@@ -82,6 +82,10 @@ def plan_rollback(
     plan.decisions = [_as_failure_if_node_is_gone(each, scene) for each in plan.decisions]
     plan.decisions += _guests_that_lack_a_storage(scene, plan, result)
     plan.decisions += _guests_without_any_file(scene, plan, result)
+    if restores_ha:
+        for name in result_check.orphaned_resources(result):
+            entry = Entry(HA_RESOURCES, name)
+            plan.decisions.append(Kind.IMPOSSIBLE.of(entry, Reason.ORPHANED_RESOURCE))
     plan.decisions += _things_to_check(scene, plan, result)
     if observed.is_ha_armed:
         plan.decisions += effects_on_ha(plan.changes, present.files, result)
@@ -108,7 +112,14 @@ def _plan_without_harm(scene: Scene) -> Plan:
             return Plan(plan.changes, [*findings, *failures, *plan.decisions])
         if {each.subject for each in harm} <= left_out:  # it cannot be left out on its own
             return Plan([], failures)
-        refusals += harm
+        # If a lost guest was renumbered, both VMIDs would return. The newer one is the right one.
+        new_harm = [each for each in harm if each.subject not in left_out]
+        older = [each for each in new_harm if not _is_newer_guest(scene, each.subject)]
+        refusals += older or new_harm
+
+
+def _is_newer_guest(scene: Scene, subject: Subject) -> bool:
+    return isinstance(subject, int) and not scene.guests.backup_path_of(subject)
 
 
 def _is_refused(finding: Decision, selection: Selection) -> bool:

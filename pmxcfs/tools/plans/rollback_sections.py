@@ -62,6 +62,10 @@ def restore_sections(
     # Without a history, such a part may be all that is left of a newer section.
     unknown = [] if versions[:-1] else [x for x in unparsable if _is_unknown(x, old)]
     decisions = [*_lost_text(path, versions, unparsable, unknown)]
+    last = [*present][-1] if present else b""
+    is_cut = in_backup.endswith(b"\n") and not current.endswith(b"\n")
+    if is_cut and not versions[:-1] and last and last not in old:
+        decisions.append(Kind.IMPOSSIBLE.of(Entry(path, last), Reason.STILL_DAMAGED))
     sections = {}
     for name in _in_order(newest, old, present):
         if Entry(path, name) in around.left_out:
@@ -84,6 +88,8 @@ def _restore_section(
         assert old is not None
         return _returning(path, old, around)
     entry = Entry(path, newest.name)
+    if old is None and path == STORAGES and (lost := storages.missing_keys(newest)):
+        return _Result(newest, [Kind.IMPOSSIBLE.of(entry, Reason.STILL_DAMAGED, lost)])
     if old is None:
         return _Result(newest, [Kind.KEPT.of(entry, Reason.NEWER_ENTRY)])
     guests = references.guests_named(path, newest) | references.guests_named(path, old)
@@ -265,12 +271,23 @@ def _newest_sections(
             if name in newest:
                 if is_cut and section.text.startswith(newest[name].text.rstrip()):
                     newest[name] = section
+                elif later.writer is Writer.HAND and name not in old:
+                    newest[name] = _without_typos(path, newest[name], section, around)
             elif (is_known and not _is_removed(later, guests)) or (is_lost and not is_orphaned):
                 newest[name] = section
         later = version
     if path == STORAGES:
         newest = _without_mistyped_names(newest, old, around)
     return newest
+
+
+def _without_typos(path: bytes, edited: Section, before: Section, around: Surroundings) -> Section:
+    """Repair a section that is newer than the backup from its version before an edit."""
+    edited = _without_mistyped_keys(edited, before)
+    if path != STORAGES or storages.is_same_location(edited, before):
+        return edited
+    is_broken = storages.missing_keys(edited) or around.has_volumes(edited.name) is False
+    return before if is_broken else edited
 
 
 def _is_removed(later: Version, guests: AbstractSet[int]) -> bool:

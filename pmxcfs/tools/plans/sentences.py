@@ -206,6 +206,10 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
         "whether {subjects} had changed since the backup, which is the only known version"
     ),
     Reason.UNPARSABLE_TEXT: "lines that Proxmox VE cannot parse are removed from {subjects}",
+    Reason.ORPHANED_RESOURCE: (
+        "an HA resource has no guest, which stops Proxmox's HA manager from recovering any guest: "
+        "{subjects}. Restore the guest, or remove the resource with ha-manager remove"
+    ),
     Reason.LOCATION_DIFFERS: (
         "a storage has another type or location than in the backup, and only you can know which "
         "one has the current data: {subjects}"

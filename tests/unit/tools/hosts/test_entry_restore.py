@@ -140,6 +140,18 @@ def test_a_broken_entry_that_no_version_has_stays_and_is_a_failure(path, old, ne
     assert (newer in files[path], reasons(plan.failures)) == (True, {"still_damaged"})
 
 
+def test_a_typo_in_a_newer_storage_is_repaired_from_the_history_or_is_a_failure():
+    damaged = STORAGES + NAS.replace("server", "sevrer")
+    history = {b"storage.cfg": past("storage.cfg", STORAGES, STORAGES + NAS, damaged)}
+    assert restored({"storage.cfg": damaged}, {}, files=history)[0]["storage.cfg"] == STORAGES + NAS
+    assert reasons(restored({"storage.cfg": damaged}, {})[1].failures) == {"still_damaged"}
+
+
+def test_a_resource_that_is_cut_off_is_a_failure():
+    _, plan = restored({VM: vm(), HA: "vm: 100\n\nct: 1"}, {VM: vm(), HA: "vm: 100\n"})
+    assert reasons(plan.failures) == {"orphaned_resource", "still_damaged"}
+
+
 def test_a_newer_entry_that_proxmox_has_removed_does_not_return():
     versions = (job(all=1), f"{job(all=1)}\nvzdump: other\n\tall 1\n", job(all=1, enabled=0))
     history = {JOBS.encode(): past(JOBS, *versions, last=Writer.PROXMOX)}

@@ -241,6 +241,14 @@ def test_a_renumbered_guest_does_not_return_beside_itself():
     assert "undo" not in said_by(plan)
 
 
+def test_a_lost_guest_that_was_renumbered_returns_under_its_new_vmid():
+    path, text = VM.replace("100", "1100"), vm().replace("vm-100-", "vm-1100-")
+    files, _ = restored(
+        {}, {VM: vm()}, guests={100: past(VM, vm(), ""), 1100: past(path, text, "")}
+    )
+    assert (VM in files, files[path]) == (False, text)
+
+
 def test_guests_that_shared_a_disk_in_the_backup_may_share_it_again():
     other = {"nodes/pve/qemu-server/101.conf": another_vm(101, scsi1=DISK)}
     assert restored(other, {VM: vm(), **other}, VM)[0][VM] == vm()
