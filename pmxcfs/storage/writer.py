@@ -547,7 +547,10 @@ class _Lane:
 
     def _in_thread(self, call: Callable[[], None]) -> None:
         self.running.note_response()
-        call()
+        try:
+            call()
+        except OSError as error:  # after XFS has shut down, even fstat fails
+            raise StorageError(f"the database's disk has failed: {error}") from error
 
 
 def _delay_s(due_s: float | None) -> float:

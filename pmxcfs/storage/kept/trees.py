@@ -133,9 +133,10 @@ class KeptTrees:
             )
 
     def _keep(self, entries: Sequence[Entry], now_s: int, loss: Loss | None = None) -> Path:
-        path = self._free_path(now_s)
+        path = self._path_at(now_s)
         temporary = self._directory / f"{self._prefix}new"  # fixed name: no leftovers pile up
         try:
+            path = self._free_path(now_s)  # on a dead disk, even a lookup fails
             self._directory.mkdir(0o750, exist_ok=True)  # it may have been removed as well
             remove_tree(temporary)
             write_database(temporary, entries)

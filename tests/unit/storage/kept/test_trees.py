@@ -1,7 +1,8 @@
 """Trees that lose a synchronisation are saved beside the database; the newest ten stay."""
 
 import time
-from errno import EDQUOT, ENOSPC
+from errno import EDQUOT, EIO, ENOSPC
+from unittest.mock import patch
 
 import pytest
 
@@ -102,6 +103,14 @@ def test_failed_rescue_advises_copying_files_from_the_mount(trees, monkeypatch):
 
     monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
     with capture_logs() as lines:
+        trees.rescue(tuple(a_tree().entries()), NOW_S)
+    assert trees.rescued is None
+    assert "copy /etc/pve to another disk" in lines[-1]["event"]
+
+
+def test_rescue_survives_a_disk_on_which_even_lookups_fail(trees):
+    """XFS behaves so after it has shut down. The daemon must go on serving reads."""
+    with patch("pathlib.Path.stat", side_effect=OSError(EIO, "dead")), capture_logs() as lines:
         trees.rescue(tuple(a_tree().entries()), NOW_S)
     assert trees.rescued is None
     assert "copy /etc/pve to another disk" in lines[-1]["event"]
