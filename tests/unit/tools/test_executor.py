@@ -3,8 +3,8 @@
 import fcntl
 import io
 import os
-from errno import EIO
-from unittest.mock import patch
+from errno import EBADF, EBADMSG, EIO
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -147,3 +147,41 @@ def test_without_a_terminal_the_question_is_printed_once(monkeypatch, capsys):
     with pytest.raises(CommandError, match="no terminal") as error:
         require_confirmation("Restore?", assume_yes=False)
     assert f"{capsys.readouterr().err}{error.value}".count("Restore?") == 1
+
+
+@pytest.mark.parametrize("answer", [b"n\n", b"\n", b"yes please\n"])
+def test_any_answer_but_yes_declines(monkeypatch, answer):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(answer)))
+    with pytest.raises(CommandError, match=r"^nothing was changed"):
+        require_confirmation("Restore?", assume_yes=False)
+
+
+def test_an_unreadable_input_is_no_answer(monkeypatch, capsys):
+    """nohup makes standard input unreadable."""
+    stdin = Mock(closed=False, isatty=lambda: False)
+    stdin.buffer.readline.side_effect = OSError(EBADF, "Bad file descriptor")
+    monkeypatch.setattr("sys.stdin", stdin)
+    with pytest.raises(CommandError, match="no terminal"):
+        require_confirmation("Restore?", assume_yes=False)
+    assert "Restore?" in capsys.readouterr().err
+
+
+def test_nothing_is_written_if_the_plan_is_outdated(mount):
+    with pytest.raises(run.OutdatedPlanError):
+        execute(mount, USERS, plan_again=lambda: Plan([USERS, RULES]))
+    assert mount.read(USERS.path) is None
+    assert list(mount.locks.iterdir()) == []
+
+
+def test_a_held_lock_only_fails_its_own_file_if_the_command_goes_on(mount):
+    (mount.locks / "file-user_cfg").mkdir()
+    failures = execute(mount, USERS, RULES, goes_on=lambda *_: True)
+    assert [*failures] == [USERS]
+    assert "holds the lock" in failures[USERS]
+    assert mount.read(RULES.path) == b"new"
+
+
+def test_content_that_the_daemon_refuses_is_reported_with_advice(mount):
+    refusing = patch.object(mount, "write", side_effect=OSError(EBADMSG, "Bad message"))
+    with refusing, pytest.raises(CommandError, match="refuses this content"):
+        execute(mount, USERS)
