@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from pmxcfs_lab.host.locking import locked
 from pmxcfs_lab.host.record import Layout
 from pmxcfs_lab.provider import Service
 
@@ -33,11 +34,13 @@ class Overrides:
 
     def add(self, override: Override) -> None:
         """Apply an override to all later starts."""
-        self._write([*self.active(), override])
+        with locked(self._path):
+            self._write([*self.active(), override])
 
     def remove(self, override: Override) -> None:
         """Undo `add`."""
-        self._write([other for other in self.active() if other != override])
+        with locked(self._path):
+            self._write([other for other in self.active() if other != override])
 
     def clear(self) -> None:
         """Remove all overrides."""

@@ -18,6 +18,7 @@ from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
 from pmxcfs_lab.faults.fault import Fault, Origin, resolved
 from pmxcfs_lab.faults.services import Hang
+from pmxcfs_lab.host.locking import locked
 from pmxcfs_lab.provider import Capability
 
 Entry = dict[str, Any]
@@ -103,8 +104,7 @@ class Active:
             name for name in self._lab.plan.names if name not in fault.touched(self._lab.plan)
         ]
         before = self._lab.quick_statuses(others)
-        self._write([*active, _entry_of(fault)])
-        self._lab.note(f"injected {describe(fault)}")
+        self._record(fault, active)
         fault.inject(self._lab)
         for was, row in zip(before, self._lab.quick_statuses(others), strict=True):
             for service, word in row.services.items():
@@ -163,9 +163,19 @@ class Active:
             return False
         return not (fault.lapse(self._lab) or self._lab.links().lapsed())
 
+    def _record(self, fault: Fault, earlier: list[Entry]) -> None:
+        """Add a fault. Other commands may have changed the file since it had `earlier`."""
+        entry = _entry_of(fault)
+        with locked(self._lab.layout.active_faults):
+            active = self._read()
+            if fault.is_lasting() and active.count(entry) > earlier.count(entry):
+                raise LabError(f"The fault {to_words(fault)} is active already.")
+            self._write([*active, entry])
+            self._lab.note(f"injected {describe(fault)}")
+
     def _forget(self, fault: Fault) -> None:
-        active = self._read()
-        with suppress(ValueError):
+        with locked(self._lab.layout.active_faults), suppress(ValueError):
+            active = self._read()
             active.remove(_entry_of(fault))
             self._write(active)
             self._lab.note(f"healed {describe(fault)}")

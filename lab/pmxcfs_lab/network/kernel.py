@@ -4,16 +4,15 @@
 networks that the lab does not own. It works inside the nodes, and so has to check its rules.
 """
 
-import fcntl
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host.locking import locked
 from pmxcfs_lab.host.processes import Completed, on_all
 from pmxcfs_lab.network.links import Direction, Quality, Rule, table
 from pmxcfs_lab.plan import Plan
@@ -79,7 +78,7 @@ class KernelLinks(ABC):
 
         They replace that fault's earlier rules, so empty `rules` end the fault.
         """
-        with self._locked():
+        with locked(self._record):
             before = self.shapes()
             wanted = {**before, key: tuple(rules)}
             shapes = {name: kept for name, kept in wanted.items() if kept}
@@ -93,7 +92,7 @@ class KernelLinks(ABC):
 
     def refresh(self) -> None:
         """Apply the active rules again, after nodes were created."""
-        with self._locked():
+        with locked(self._record):
             if shapes := self.shapes():
                 self._apply(table(shapes))
 
@@ -110,12 +109,6 @@ class KernelLinks(ABC):
         new.write_bytes(msgspec.json.encode(shapes))
         new.rename(self._record)
         self._apply(table(shapes))
-
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        with self._record.with_suffix(".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # a flapping link has a process of its own
-            yield
 
 
 class BridgeLinks(KernelLinks):
@@ -163,7 +156,7 @@ class NodeLinks(KernelLinks):
 
         if not self.shapes():
             return []
-        with self._locked():
+        with locked(self._record):
             return [node for node, has in on_all(self._running(), has_lapsed).items() if has]
 
     def _try(self, script: str) -> Completed:

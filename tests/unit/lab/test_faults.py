@@ -1,10 +1,12 @@
 """Faults as values: JSON and command-line forms, seeded draws, and their calls to a lab."""
 
+import fcntl
 import json
 import runpy
 import subprocess
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -444,3 +446,47 @@ def test_a_fault_that_has_lapsed_can_be_injected_again(lab):
     lab.up(PLAN)
     Active(lab).inject(Isolate("node2"))
     assert len(lab.groups()) == 2
+
+
+def meanwhile(lab, monkeypatch, other_command):
+    """Run another command while the next injection checks the nodes."""
+
+    def statuses(nodes):
+        monkeypatch.undo()
+        other_command()
+        return lab.quick_statuses(nodes)
+
+    monkeypatch.setattr(lab, "quick_statuses", statuses)
+
+
+def test_an_injection_keeps_what_another_command_has_changed_meanwhile(lab, monkeypatch):
+    def other_command():
+        Active(lab).inject(Hang("node2"))
+        Active(lab).heal(Isolate("node1"))
+
+    Active(lab).inject(Isolate("node1"))
+    meanwhile(lab, monkeypatch, other_command)
+    Active(lab).inject(Hang("node1"))
+    assert Active(lab).faults() == [Hang("node2"), Hang("node1")]
+
+
+def test_of_two_concurrent_injections_of_one_fault_the_second_is_refused(lab, monkeypatch):
+    meanwhile(lab, monkeypatch, lambda: Active(lab).inject(Hang("node1"), waits=False))
+    with pytest.raises(LabError, match="active already"):
+        Active(lab).inject(Hang("node1"), waits=False)
+    assert Active(lab).faults() == [Hang("node1")]
+
+
+def test_other_commands_are_locked_out_while_a_record_of_faults_is_replaced(lab, monkeypatch):
+    rename, replaced = Path.rename, []
+
+    def checked_rename(new, path):
+        with path.with_suffix(".lock").open("w") as lock, pytest.raises(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        replaced.append(path.name)
+        return rename(new, path)
+
+    monkeypatch.setattr(Path, "rename", checked_rename)
+    Active(lab).inject(ClockSkew("node2", 30))
+    Active(lab).heal(ClockSkew("node2", 30))
+    assert sorted(replaced) == 2 * ["faults.json"] + 2 * ["node2.overrides"]
