@@ -410,7 +410,7 @@ class NodeReport(TypedDict):
             "refusing", and "unsaved" for a kept tree that is only in memory. A daemon publishes
             these words after its process id, as the status value ``kv/pmxcfs-disk``.
         invalid_leader: the node whose invalid tree keeps this one from getting in sync.
-        left_out_journals: the logs of a crashed daemon that did not match the database.
+        left_out_journals: a crashed daemon's logs that are damaged or did not match the database.
         found_below_mount: the directories with files that were written while nothing was mounted.
         unshared_since: the version since which no other node has confirmed the changes.
         restart_flag: whether that flag makes clients wait for the IPC service.

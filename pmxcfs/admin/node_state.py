@@ -76,7 +76,7 @@ class DiskSnapshot:
         lost_trees: details of those that hold local changes which were lost when this node
             synchronised with the cluster.
         left_out_journals: the paths of logs that a crashed daemon left behind, and that
-            were not replayed because they did not match the database.
+            were not replayed because they are damaged or did not match the database.
         found_below_mount: the directories to which the daemon has moved files that had been written
             into the mount point while nothing was mounted.
         foreign_address: the address that this node announces, if none of its interfaces has it.

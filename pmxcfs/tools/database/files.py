@@ -295,7 +295,7 @@ class _Classifier:
         )
 
     def _classify_log(self, path: Path) -> _Classification:
-        what = "A log from a crash or a backup, which did not match the database."
+        what = "A log from a crash or a backup, which is damaged or did not match the database."
         if path.parent.resolve() != self._database.parent.resolve():
             what += f" The disk was full, so it is in {path.parent}, and a reboot removes it."
         content = LogContent(path, self._tree)

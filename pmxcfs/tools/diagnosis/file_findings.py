@@ -97,8 +97,8 @@ def left_out_journals(facts: Facts) -> Iterator[Advice]:
     """Report logs whose changes were not replayed into the database."""
     if journals := facts.status.get("left_out_journals"):
         sentence = (
-            "changes from before a crash may be missing from /etc/pve, because their log does "
-            "not match the database: that was replaced, or changed by another program"
+            "changes from before a crash may be missing from /etc/pve, because their log is "
+            "damaged, or the database was replaced or changed by another program"
         )
         hints = (
             "in a cluster the other nodes usually have them: copy back only what is missing",
