@@ -1,18 +1,25 @@
 """What callers and the log learn when a sync fails, or when a VMID is taken."""
 
-from unittest.mock import Mock
+from dataclasses import replace
+from errno import EINTR
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
-from pmxcfs.errors import StorageError, TemporaryStorageError
+from pmxcfs.errors import OperationError, StorageError, TemporaryStorageError
+from pmxcfs.node.assembly import Node
+from pmxcfs.node.driver import Wiring
 from pmxcfs.node.fsync import SharedSync
+from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.node.vmid_conflicts import VmidConflictLog
 from pmxcfs.tree.operations import Create, Mkdir
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
-from tests.support.crashed_state import NOW_S, apply
+from tests.support.crashed_state import NOW_S, apply, options_for
+from tests.support.fake_storage import Disk
 from tests.support.log_capture import capture_logs
+from tests.unit.node.scene import BROKEN, Outbox, clustered, standalone
 
 
 async def test_a_failed_sync_reaches_its_caller():
@@ -46,3 +53,29 @@ def test_a_vmid_conflict_is_logged_once_with_the_place_of_the_guest(monkeypatch)
             conflicts.explain(memdb.guests, Create(path))
     assert len(lines) == 1
     assert "VMID 100 is already used in nodes/a/lxc" in lines[0]["event"]
+
+
+async def test_fsync_fails_after_a_failed_sync_and_so_do_all_changes():
+    driver = clustered(Disk(), Outbox(), sync_disk=AsyncMock(side_effect=[BROKEN, None]))
+    for _ in range(2):  # after an error, the kernel lets the next sync succeed
+        with pytest.raises(OperationError, match="EIO"):
+            await driver.fsyncs.wait()
+    with pytest.raises(OperationError, match="EIO"):
+        await driver.submit(Create(b"a"))
+
+
+async def test_a_change_of_corosync_conf_succeeds_if_its_caller_is_interrupted_afterwards():
+    driver = standalone(Disk())
+    publisher = Mock(in_effect=AsyncMock(side_effect=OperationError(EINTR)))
+    driver.wiring = Wiring(publisher=publisher)
+    assert await driver.submit(Create(b"corosync.conf")) == 0
+    publisher.in_effect.assert_awaited_once()
+
+
+def test_a_start_warns_if_only_the_host_has_a_corosync_conf(tmp_path):
+    options = options_for(tmp_path, corosync_conf=tmp_path / "corosync.conf")
+    options.corosync_conf.write_text("totem {\n}\n")
+    with open_storage(options) as stored, capture_logs() as lines:
+        node = Node(replace(options, is_local=False), stored, lambda: NOW_S, lambda: NOW_S)
+    assert node.driver.replica.is_standalone
+    assert any("but /etc/pve has none" in line["event"] for line in lines)

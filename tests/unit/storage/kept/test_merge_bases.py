@@ -1,7 +1,10 @@
 """Which common tree is stored for which node, and which merge base a kept tree gets."""
 
+from unittest.mock import patch
+
 import pytest
 
+from pmxcfs.errors import FullDiskError
 from pmxcfs.ids import NodeId
 from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
@@ -17,6 +20,7 @@ from pmxcfs.tree.comparison import Fork, undos_of
 from pmxcfs.tree.operations import Create
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
+from tests.support.log_capture import capture_logs
 
 TWO, THREE = NodeId(2), NodeId(3)
 ERA, TIME = b"12345678", 1_700_000_000
@@ -126,3 +130,18 @@ def test_a_disk_that_fails_is_reported_in_the_log(tmp_path, caplog):
     missing = CommonTreeFiles(tmp_path / "missing" / "config.db")
     store(missing, {TWO}, 5)
     assert "cannot store a merge base (a snapshot of" in caplog.text
+
+
+def test_a_kept_tree_stays_unmerged_if_its_merge_base_cannot_be_stored(common, tmp_path):
+    store(common, {TWO}, 5)
+    full = patch("pmxcfs.storage.kept.merge_bases.write_database", side_effect=FullDiskError("no"))
+    with full, capture_logs() as lines:
+        assert bases(common, tmp_path, 5, 5) == []
+    assert read_metadata(tmp_path / KEPT).is_unmerged
+    assert "merged by hand" in lines[-1]["event"]
+
+
+def test_a_common_tree_with_changes_that_the_node_has_lost_is_removed(common, tmp_path):
+    store(common, {TWO}, 9)
+    store(common, {THREE}, 5)
+    assert names(tmp_path) == ["5-3"]

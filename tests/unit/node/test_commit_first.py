@@ -1,0 +1,117 @@
+"""The only member of a cluster, without a reserve, tries its disk before it sends a save."""
+
+from errno import EIO
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from pmxcfs.errors import FullDiskError
+from pmxcfs.node.commit_first import CommitFirst
+from pmxcfs.replication.events import Delivered
+from pmxcfs.tree.operations import Create, Mkdir
+from tests.support.fake_storage import Disk
+from tests.unit.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
+
+
+class TriedDisk(Disk):
+    """A disk on which each trial allocation waits for its outcome from the test."""
+
+    def __init__(self):
+        super().__init__()
+        self.outcomes, self._next = trio.open_memory_channel(1)
+
+    def commit(self, effects, is_spool_checked=False):
+        super().commit(effects)
+
+    async def extend_reserve(self, size_bytes):
+        await trio.lowlevel.checkpoint()
+
+    async def try_to_allocate(self, size_bytes):
+        if error := await self._next.receive():
+            raise error
+
+
+class Scene:
+    def __init__(self):
+        self.disk, self.group, self.results = TriedDisk(), Outbox(), []
+        self.driver = driver = clustered(self.disk, self.group)
+        driver.committer.commit_first = CommitFirst(driver.replica, self.disk, lambda: NOW_S)
+        for path in (b"priv", b"priv/lock"):
+            driver.begin(Mkdir(path), lambda result: None)
+        self.deliver()
+        self.disk.has_reserve = False
+
+    async def begin(self, operation):
+        ticket = self.driver.begin(operation, self.results.append)
+        await wait_all_tasks_blocked()
+        return ticket
+
+    async def end_trial(self, error=None):
+        self.disk.outcomes.send_nowait(error)
+        await wait_all_tasks_blocked()
+
+    def deliver(self):
+        while self.group.sent:
+            self.driver.feed([Delivered(ME, self.group.sent.pop(0))])
+
+    def has(self, path):
+        """Whether the tree has a path, after all that was sent has been delivered."""
+        self.deliver()
+        return self.driver.replica.memdb.tree.find(path) is not None
+
+
+@pytest.fixture
+async def scene(nursery):
+    scene = Scene()
+    nursery.start_soon(scene.driver.run_commit_first)
+    return scene
+
+
+@pytest.mark.parametrize("error", [FullDiskError("full"), BROKEN])
+async def test_a_save_whose_trial_fails_is_refused_and_the_next_has_its_own_trial(scene, error):
+    await scene.begin(Create(b"refused"))
+    await scene.begin(Create(b"next"))
+    await scene.end_trial(error)
+    await scene.end_trial()
+    assert (scene.has(b"refused"), scene.has(b"next"), scene.results) == (False, True, [-EIO])
+
+
+async def test_a_trial_is_repeated_while_the_database_is_locked(scene):
+    await scene.begin(Create(b"a"))
+    await scene.end_trial(LOCKED)
+    assert (scene.has(b"a"), scene.results) == (False, [])
+    await scene.end_trial()
+    assert (scene.has(b"a"), scene.results) == (True, [])
+    scene.disk.catch_up()
+    scene.driver.follow_disk()
+    assert scene.results == [0]
+
+
+async def test_a_trial_is_not_repeated_once_the_node_refuses_changes(scene):
+    await scene.begin(Create(b"a"))
+    scene.disk.progress.note_failure(LOCKED, has_grace=False)
+    await scene.end_trial(LOCKED)
+    assert (scene.has(b"a"), scene.results) == (False, [-EIO])
+
+
+async def test_a_save_is_not_sent_if_its_call_has_failed_during_the_trial(scene):
+    ticket = await scene.begin(Create(b"a"))
+    assert scene.driver.give_up(ticket, Create(b"a")) == -EIO
+    await scene.end_trial()
+    assert not scene.has(b"a")
+
+
+async def test_a_failure_of_the_database_ends_the_waiting_saves(scene):
+    await scene.begin(Create(b"a"))
+    for _ in range(2):  # the writer and an fsync can both notice it
+        scene.driver.on_storage_failed(BROKEN)
+    assert (scene.results, scene.group.left_for_good) == ([-EIO], [True])
+    await scene.end_trial()
+    assert not scene.has(b"a")
+
+
+async def test_a_lock_does_not_wait_for_the_trial_of_a_save(scene):
+    await scene.begin(Create(b"a"))
+    await scene.begin(Mkdir(b"priv/lock/held"))
+    assert (scene.has(b"priv/lock/held"), scene.results) == (True, [0])
