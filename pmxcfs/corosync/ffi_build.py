@@ -180,7 +180,6 @@ extern struct pmxcfs_relay pmxcfs_relay;
 enum pmxcfs_turn pmxcfs_relay_run(int epoll, int timeout_ms);
 enum pmxcfs_turn pmxcfs_relay_answer(void);
 bool pmxcfs_relay_heartbeat(void);
-void pmxcfs_prepare(void *prepared, uint32_t topic, uint64_t version, const char *, uint32_t size);
 int32_t pmxcfs_relay_take(qb_ipcs_connection_t *, void *, size_t);
 """
 

@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-enum { PMXCFS_INTERFACE = 14 };  /* see mount.py */
+enum { PMXCFS_INTERFACE = 15 };  /* see mount.py */
 
 /* Choose the reply to INIT. The defaults differ between versions of libfuse, so none is used.
    A test compares all its bytes, with libfuse 3.14 and 3.17. None of this needs fusectl.
@@ -80,3 +80,6 @@ static bool pmxcfs_request_follows(int descriptor)
     misses++;
     return false;
 }
+
+/* For ipc/shared_page.py. It is in this module because a standalone daemon loads no other. */
+static void pmxcfs_memory_barrier(void) { __atomic_thread_fence(__ATOMIC_SEQ_CST); }

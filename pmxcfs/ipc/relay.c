@@ -127,19 +127,6 @@ static void keep_current(struct exchange **bucket)
 
 /* The prepared response to GET_VERSION. shared_page.py explains the order of the stores. */
 
-/* The daemon's side. It is in C because Python has no memory barriers. */
-static void pmxcfs_prepare(void *place, uint32_t topic, uint64_t version, const char *response,
-                           uint32_t size)
-{
-    struct pmxcfs_prepared *prepared = place;
-    /* The topic's new version must be visible before any byte of the old response changes. */
-    __atomic_thread_fence(__ATOMIC_SEQ_CST);
-    __atomic_store_n(&prepared->topic, topic, __ATOMIC_RELAXED);
-    __atomic_store_n(&prepared->size, size, __ATOMIC_RELAXED);
-    memcpy(prepared->response, response, size);
-    __atomic_store_n(&prepared->version, version, __ATOMIC_RELEASE);
-}
-
 static bool is_get_version(const struct exchange *each)
 {
     static const uint32_t request[] = {GET_VERSION, 0, 16, 0};  /* the id and the size, padded */

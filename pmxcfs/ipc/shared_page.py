@@ -10,14 +10,14 @@ For versions and hits, plain stores are enough, also where the processor reorder
   the request. These orders are transitive, and the proxy loads the version after the request.
 - The hit counters are statistics, and may lag.
 
-The *prepared response* is a sequence lock, with its barriers in ``relay.c``. It is valid while its
-version equals that of its topic. The daemon writes it at most once for each version::
+The *prepared response* is a sequence lock, and ``relay.c`` has the proxy's side. It is valid while
+its version equals that of its topic. The daemon writes it at most once for each version::
 
     daemon                                      proxy
     store the topic's new version               load the response's version (acquire)
     barrier                                     copy the response
     overwrite the response                      barrier
-    store the response's version (release)      load the topic's version, and compare
+    barrier, store the response's version       load the topic's version, and compare
 
 The acquire gives the proxy all bytes of that version. The barriers make it see a newer version of
 the topic if it has copied any newer byte. It then asks the daemon, as it does without the page.
@@ -30,7 +30,7 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
-from pmxcfs._corosync import ffi, lib
+from pmxcfs._libfuse import lib
 from pmxcfs.ipc.channel import HIT_COUNTERS, PREPARED_AT, TOPICS
 from pmxcfs.ipc.protocol import RequestId
 
@@ -39,6 +39,9 @@ NO_TOPIC: Final = 0
 
 PREPARED_BYTES_MAX: Final = 128 * 1024
 """A larger response is not prepared. GET_VERSION normally has a few KiB."""
+
+_RESPONSE_AT: Final = PREPARED_AT + 16
+"""``struct pmxcfs_prepared`` begins with a version of 8 bytes, and a topic and a size of 4."""
 
 
 class SharedPage:
@@ -49,13 +52,12 @@ class SharedPage:
     """
 
     def __init__(self) -> None:
-        self.fd = _new_memory(
-            PREPARED_AT + ffi.sizeof("struct pmxcfs_prepared") + PREPARED_BYTES_MAX
-        )
+        self.fd = _new_memory(_RESPONSE_AT + PREPARED_BYTES_MAX)
         self.versions = [0] * TOPICS
         memory = memoryview(mmap.mmap(self.fd, 0))
         self._numbers = memory.cast("Q")
-        self._prepared = ffi.from_buffer("char[]", memory[PREPARED_AT:])
+        self._topic_and_size = memory[PREPARED_AT + 8 : _RESPONSE_AT].cast("I")
+        self._response = memory[_RESPONSE_AT:]
         self._prepared_version = 0
 
     def advance(self, topic: int) -> None:
@@ -68,7 +70,12 @@ class SharedPage:
         version = self.versions[topic]
         if version != self._prepared_version and len(response) <= PREPARED_BYTES_MAX:
             self._prepared_version = version
-            lib.pmxcfs_prepare(self._prepared, topic, version, response, len(response))
+            lib.pmxcfs_memory_barrier()
+            self._topic_and_size[0] = topic
+            self._topic_and_size[1] = len(response)
+            self._response[: len(response)] = response
+            lib.pmxcfs_memory_barrier()
+            self._numbers[PREPARED_AT // 8] = version
 
     def counts(self) -> Mapping[str, int]:
         """Return the number of cache hits, by request name."""
