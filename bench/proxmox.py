@@ -23,7 +23,7 @@ from bench.turns import Programs, Row, Table, as_markdown, positive, take_turns
 CALLS = Path(__file__).with_name("proxmox_calls.pl")
 NODES, GUESTS = 3, 900
 C_DAEMON = "C daemon"
-CPU = "CPU time of three daemons for all that, s"
+CPU = "total CPU time of the three daemons, s"
 MEMORY = "memory of a node's processes, MiB"
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # build-deb.sh [RELEASE]: build build/deb/pmxcfs-tools_VERSION~debN_ARCH.deb from the last commit, and print its path.
 #
-# pmxcfs-tools-RELEASE.deb links to it. RELEASE is bookworm or trixie, by default the host's. OUT=directory replaces build/deb.
+# pmxcfs-tools-RELEASE.deb is a copy. RELEASE is bookworm or trixie, by default the host's. OUT=directory replaces build/deb.
 # This is safe on a Proxmox VE host. It only unpacks wheels and calls dpkg-deb, so it needs no compiler, no debhelper and no root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -96,7 +96,7 @@ DESTDIR=$TREE PREFIX=/usr UNITDIR=$UNITS ZSH_DIR=vendor-completions MANUAL_PYTHO
 add_documents
 add_control_files
 dpkg-deb --root-owner-group -Zxz -z1 --build "$TREE" "$WORK/$PACKAGE" >/dev/null
-mv "$WORK/$PACKAGE" "$OUT"
-ln -sf "$PACKAGE" "$OUT/pmxcfs-tools-$RELEASE.deb"
+cp "$WORK/$PACKAGE" "$WORK/pmxcfs-tools-$RELEASE.deb"  # not a link, since users copy this file to their hosts
+mv "$WORK/$PACKAGE" "$WORK/pmxcfs-tools-$RELEASE.deb" "$OUT"
 say "built pmxcfs-tools-$RELEASE.deb in $SECONDS s"
 echo "$OUT/$PACKAGE"

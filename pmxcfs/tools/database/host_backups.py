@@ -106,27 +106,47 @@ class Settings:
     def with_paths(self, include: Sequence[Path], exclude: Sequence[Path]) -> "Settings":
         """Add to the included and excluded paths. Each option cancels the other for its path.
 
+        A path whose inclusion is cancelled is also excluded if another path would still save it.
+
         Raises:
             CommandError: a path cannot be included or excluded.
         """
-        added, removed = (
-            ["/" + os.path.abspath(each).lstrip("/") for each in paths]  # noqa: PTH100  # no links
-            for paths in (include, exclude)
-        )
+        added, removed = [*map(_normalised, include)], [*map(_normalised, exclude)]
         for path in (*added, *removed):
             if path == "/":
                 raise CommandError("name a file or directory below /, such as /usr/local/bin")
             if path in added and path in removed:
                 raise CommandError(f"{path} cannot be both included and excluded")
-        for path in added:
-            if problem := host_files.problem_of(ROOT, path[1:]):
+        unusable = {path: host_files.problem_of(ROOT, path[1:]) for path in added}
+        for path, problem in unusable.items():
+            if problem and path not in self.exclude:  # a mistyped exclusion can be cancelled
                 raise CommandError(f"{path} cannot be included: {problem.explanation}")
         for path in removed:
             if host_files.is_always_saved(path[1:]) and path not in self.include:
-                raise CommandError(f"{path} cannot be excluded, because a restore may need it")
-        included = [each for each in (*self.include, *added) if each not in removed]
+                raise CommandError(
+                    f"{path} cannot be excluded: every backup contains {MOUNTPOINT} and the host's "
+                    "identity files"
+                )
+            is_pattern = set(path) & set("*?[") and path not in self.include
+            if is_pattern and host_files.problem_of(ROOT, path[1:]):
+                raise CommandError(
+                    f"{path} cannot be excluded: --exclude takes no patterns. Name each file, or "
+                    "their directory"
+                )
+        included = [
+            each for each in (*self.include, *added) if not (each in removed or unusable.get(each))
+        ]
+        remaining = Selection(included=[each[1:] for each in included])
         excluded = [each for each in self.exclude if each not in added]
-        excluded += [each for each in removed if each not in self.include]
+        excluded += [
+            each
+            for each in removed
+            if each not in self.include
+            or (
+                host_files.is_covered(each[1:], remaining)
+                and not host_files.is_always_saved(each[1:])
+            )
+        ]
         return replace(
             self, include=tuple(dict.fromkeys(included)), exclude=tuple(dict.fromkeys(excluded))
         )
@@ -138,6 +158,10 @@ class Settings:
             included=[each[1:] for each in self.include],
             excluded=[each[1:] for each in self.exclude],
         )
+
+
+def _normalised(path: Path) -> str:
+    return "/" + os.path.abspath(path).lstrip("/")  # noqa: PTH100  # resolve() follows links
 
 
 def _absolute_paths(values: object) -> tuple[str, ...]:
@@ -169,10 +193,15 @@ class Result:
     losses: list[Loss]
     is_on_boot_disk: bool
     skipped: list[Skipped]
+    exclusion_warnings: list[str]
 
 
-def back_up(settings: Settings, state_dir: Path) -> Result:
-    """Write one archive. Older ones are only removed once it has been verified."""
+def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path] = ()) -> Result:
+    """Write one archive. Older ones are only removed once it has been verified.
+
+    Args:
+        named_exclusions: this call's --exclude paths, some of which ``settings`` may not keep.
+    """
     directory = _directory_of(settings)
     database = state_dir / DATABASE_NAME
     if process.has_lost(database):
@@ -230,6 +259,8 @@ def back_up(settings: Settings, state_dir: Path) -> Result:
             notes.print(f"warning: status will not show this backup: {state_dir}: {error.strerror}")
         _remember_mount(settings)
     files = [path for path, file in saved.files.items() if file.type is not FileType.DIRECTORY]
+    named = map(_normalised, named_exclusions)
+    cancelled = [each[1:] for each in named if each not in settings.exclude]
     return Result(
         str(archive),
         len(present.guests),
@@ -238,6 +269,7 @@ def back_up(settings: Settings, state_dir: Path) -> Result:
         losses,
         is_on_boot_disk,
         saved.skipped,
+        host_files.exclusion_warnings(ROOT, saved, cancelled),
     )
 
 

@@ -23,12 +23,14 @@ from typing import Final
 
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
+from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.tools.database.archives import MIB
 
 FILE_BYTES_MAX: Final = 16 * MIB
 TOTAL_BYTES_MAX: Final = 64 * MIB
 PATHS_MAX: Final = 10_000
 _LINK_HOPS_MAX: Final = 40
+_NAMES_SHOWN_MAX: Final = 5
 _DPKG_TIMEOUT_S: Final = 60
 
 PACKAGES: Final = "pmxcfs-packages.txt"
@@ -107,17 +109,23 @@ _EXPLANATIONS: Final = {
     Reason.SPECIAL: "it is a device, a socket or a named pipe",
     Reason.TOO_LARGE: f"it is larger than {FILE_BYTES_MAX // MIB} MiB, the limit for one file",
     Reason.FULL: f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or "
-    f"{PATHS_MAX} paths, so the rest of this path is missing. Use --exclude for large directories",
-    Reason.MOUNT: "it is on another file system. To save it, name it with --include",
-    Reason.LINK: "it is a symbolic link, and only the link was saved. To save its target, name "
-    "{detail} with --include",
+    f"{PATHS_MAX} paths, so the archive lacks {{detail}}. Leave large directories out with "
+    "pmxcfs-ctl backup --exclude",
+    Reason.MOUNT: "it is on another file system. To save it, pass it to pmxcfs-ctl backup "
+    "--include",
+    Reason.LINK: "its target is not included. To save that, pass {detail} to pmxcfs-ctl backup "
+    "--include",
     Reason.DATABASE: f"it belongs to {MOUNTPOINT}, which every backup contains as a database",
+}
+_OUTCOMES: Final = {
+    Reason.FULL: "was not saved completely",
+    Reason.LINK: "was saved only as a symbolic link",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A path that a backup lacks. ``detail`` is the system's error, or a link's target."""
+    """A path that a backup lacks. ``detail`` is an error, a link's target, or the lost paths."""
 
     path: str
     reason: Reason
@@ -132,6 +140,11 @@ class Skipped:
     def explanation(self) -> str:
         """The reason, as a clause for the operator."""
         return _EXPLANATIONS[self.reason].format(detail=self.detail)
+
+    @property
+    def predicate(self) -> str:
+        """What happened and why, as the rest of a sentence that begins with the path."""
+        return f"{_OUTCOMES.get(self.reason, 'was not saved')}: {self.explanation}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +164,18 @@ class Selection:
 
 @dataclass(slots=True)
 class HostFiles:
-    """The files of a host or of an archive, by their relative paths, and what is missing."""
+    """The files of a host or of an archive, by their relative paths, and what is missing.
+
+    Attributes:
+        sources: where each file was read, after links were resolved. Empty for an archive.
+        used_exclusions: the excluded paths that have left something out. Empty for an archive.
+    """
 
     selection: Selection
     files: dict[str, HostFile] = field(default_factory=dict)
     skipped: list[Skipped] = field(default_factory=list)
+    sources: dict[str, Path] = field(default_factory=dict)
+    used_exclusions: set[str] = field(default_factory=set)
 
 
 class _InDatabaseError(Exception):
@@ -200,6 +220,45 @@ def is_always_saved(path: str) -> bool:
     return any(is_below(path, each) or fnmatchcase(path, each) for each in patterns)
 
 
+def is_covered(path: str, selection: Selection) -> bool:
+    """Whether a path is one of the default or included paths, or inside one."""
+    places = (PurePosixPath("/", path), *PurePosixPath("/", path).parents)
+    is_default = any(place.match(f"/{each}") for place in places for each in selection.defaults)
+    return is_default or any(is_below(path, each) for each in selection.included)
+
+
+def exclusion_warnings(root: Path, found: HostFiles, cancelled: Sequence[str]) -> list[str]:
+    """Return a sentence for each exclusion that has not kept its files out of ``found``.
+
+    Args:
+        cancelled: paths that were passed to --exclude, but have only cancelled an --include.
+    """
+    warnings = []
+    for excluded in dict.fromkeys((*found.selection.excluded, *cancelled)):
+        places = [
+            str(_locate_excluded(root, excluded, found.selection, follows_link=follows_link))
+            for follows_link in (False, True)
+        ]
+        saved = [
+            f"/{path}"
+            for path, source in sorted(found.sources.items())
+            if found.files[path].type is not FileType.DIRECTORY
+            if is_below(path, excluded) or any(is_below(str(source), each) for each in places)
+        ]
+        if saved:
+            warnings.append(
+                f"despite --exclude /{excluded}, the archive contains "
+                f"{abbreviate_names(saved, _NAMES_SHOWN_MAX)}. The host's identity files, such as "
+                "its SSH keys, are always saved. Exclude any other file by its own path"
+            )
+        elif excluded not in (*found.used_exclusions, *cancelled):
+            warnings.append(
+                f"--exclude /{excluded} has left nothing out, because the path does not exist or "
+                "is not part of the backup. Check its spelling"
+            )
+    return warnings
+
+
 def is_below(path: str, directory: str) -> bool:
     """Whether a relative path is ``directory``, or inside it."""
     return path == directory or path.startswith(f"{directory}/")
@@ -213,6 +272,10 @@ class _Collector:
         self._root = root
         self._is_ignored = is_ignored
         self._size_bytes = 0
+        self._excluded = {
+            path: str(_locate_excluded(root, path, selection, follows_link=False))
+            for path in selection.excluded
+        }
 
     def add_packages(self) -> None:
         try:
@@ -223,10 +286,28 @@ class _Collector:
 
     def add_default(self, pattern: str) -> None:
         is_identity = pattern in IDENTITY_PATHS
-        excluded = () if is_identity else self.found.selection.excluded
         for path in self._matches(pattern):
-            if not any(is_below(path, each) for each in excluded):
+            if is_identity or not self._excludes_default(path):
                 self._add_tree(path, is_identity=is_identity)
+
+    def _excludes_default(self, path: str) -> bool:
+        """Whether a default path is at or below an excluded one, which then counts as used."""
+        place = self._root / path
+        with suppress(_InDatabaseError, OSError):
+            place = _locate(self._root, path, follows_link=False)
+        used = {
+            name
+            for name, excluded in self._excluded.items()
+            if is_below(path, name) or is_below(str(place), excluded)
+        }
+        self.found.used_exclusions |= used
+        return bool(used)
+
+    def _excludes_entry(self, path: str, place: str) -> bool:
+        """Whether a directory's entry is itself excluded, which then counts as used."""
+        used = {name for name, each in self._excluded.items() if name == path or each == place}
+        self.found.used_exclusions |= used
+        return bool(used)
 
     def add_included(self, path: str) -> None:
         if problem := problem_of(self._root, path):
@@ -264,7 +345,8 @@ class _Collector:
             except _InDatabaseError:  # as below an included /etc; nothing is missing
                 continue
             except _FullError:
-                self._skip(Skipped(top, Reason.FULL))
+                lost = [f"/{each}" for each in (path, *reversed(waiting))]
+                self._skip(Skipped(top, Reason.FULL, abbreviate_names(lost, _NAMES_SHOWN_MAX)))
                 return
             except OSError as error:
                 self._skip(_skipped_for(path, error))
@@ -281,11 +363,11 @@ class _Collector:
             return []
         state = place.lstat()
         if stat.S_ISLNK(state.st_mode):
-            self._store(path, FileType.LINK, bytes(place.readlink()), state)
+            self._store(path, place, FileType.LINK, bytes(place.readlink()), state)
         elif stat.S_ISREG(state.st_mode):
             self._add_file(path, place, state)
         elif stat.S_ISDIR(state.st_mode):
-            self._store(path, FileType.DIRECTORY, b"", state)
+            self._store(path, place, FileType.DIRECTORY, b"", state)
             return self._children(path, place, is_identity=is_identity)
         else:
             self._skip(Skipped(path, Reason.SPECIAL))
@@ -307,7 +389,9 @@ class _Collector:
                 child = f"{path}/{entry.name}"
                 if child in (str(_IN_DATABASE), str(_DAEMON_STATE)):
                     continue
-                if not is_identity and child in (*selection.excluded, *selection.included):
+                if not is_identity and self._excludes_entry(child, entry.path):
+                    continue
+                if not is_identity and child in selection.included:
                     continue  # an included path has its own turn
                 # The mount table tells this without an access, which a dead share would block.
                 if entry.is_dir(follow_symlinks=False) and _is_mount_point(Path(entry)):
@@ -326,15 +410,18 @@ class _Collector:
         if max(state.st_size, len(content)) > FILE_BYTES_MAX:
             self._skip(Skipped(path, Reason.TOO_LARGE))
         else:
-            self._store(path, FileType.FILE, content, state)
+            self._store(path, place, FileType.FILE, content, state)
 
-    def _store(self, path: str, kind: FileType, content: bytes, state: os.stat_result) -> None:
+    def _store(
+        self, path: str, place: Path, kind: FileType, content: bytes, state: os.stat_result
+    ) -> None:
         files = self.found.files
         if path in files:
             return
         if len(files) >= PATHS_MAX or self._size_bytes + len(content) > TOTAL_BYTES_MAX:
             raise _FullError
         self._size_bytes += len(content)
+        self.found.sources[path] = place
         user = group = ""
         with suppress(KeyError):
             user = pwd.getpwuid(state.st_uid).pw_name
@@ -363,13 +450,35 @@ def _skipped_for(path: str, error: OSError) -> Skipped:
     return Skipped(path, Reason.UNREADABLE, error.strerror or str(error))
 
 
-def _locate(root: Path, path: str, *, follows_link: bool) -> Path:
+def _locate_excluded(root: Path, path: str, selection: Selection, *, follows_link: bool) -> Path:
+    """Resolve the links in an excluded path, but only on file systems that the backup reads.
+
+    A share may have been excluded because it hangs.
+    """
+    selected = [root / each for each in (*selection.defaults, *selection.included)]
+    for each in selection.included:
+        with suppress(_InDatabaseError, OSError):
+            selected.append(_locate(root, each, follows_link=False))
+
+    def is_unread_mount(place: Path) -> bool:
+        return not any(each.is_relative_to(place) for each in selected) and _is_mount_point(place)
+
+    try:
+        return _locate(root, path, follows_link=follows_link, stops_at=is_unread_mount)
+    except (_InDatabaseError, OSError):
+        return root / path
+
+
+def _locate(
+    root: Path, path: str, *, follows_link: bool, stops_at: Callable[[Path], bool] = lambda _: False
+) -> Path:
     """Resolve the links in a path as the host with this root directory would.
 
     Unlike ``Path.resolve``, this stops before it touches /etc/pve, by raising _InDatabaseError.
 
     Args:
         follows_link: whether to resolve the last component too.
+        stops_at: whether a place must not be accessed. The rest of the path then stays as it is.
     """
     resolved = PurePosixPath()
     waiting = [*reversed(PurePosixPath(path).parts)]
@@ -382,6 +491,8 @@ def _locate(root: Path, path: str, *, follows_link: bool) -> Path:
             resolved = resolved.parent
         elif resolved / name in (_IN_DATABASE, _DAEMON_STATE):
             raise _InDatabaseError
+        elif stops_at(root / resolved / name):
+            return root.joinpath(resolved, name, *reversed(waiting))
         elif (waiting or follows_link) and (root / resolved / name).is_symlink():
             hops += 1
             if hops > _LINK_HOPS_MAX:

@@ -17,6 +17,7 @@ from pmxcfs.tools.database.host_files import (
     HostFile,
     HostFiles,
     Reason,
+    Skipped,
     collect,
     is_below,
 )
@@ -97,6 +98,11 @@ def diff(
         out.print(f"{_SIGNS[each.manner]} {_shown(each.path)}{explanation}")
         if each.manner == "content" and each.before and each.after and not is_brief:
             _show_content(each.before, each.after, is_named=each.path in scopes)
+    if differences and all(each.manner == "unknown" for each in differences):
+        notes.print(
+            f"no difference was found, but {plural(len(differences), 'path')} could not be "
+            "compared, so the exit status is 1"
+        )
     return bool(differences)
 
 
@@ -116,6 +122,11 @@ def _compare(before: HostFiles, after: HostFiles) -> list[_Difference]:
         if each.reason not in (Reason.MISSING, Reason.LINK, Reason.DATABASE, Reason.SPECIAL)
     }
     differences = [_Difference(path, "unknown", explanation=why) for path, why in unread.items()]
+    special = {
+        each.path: f"on one side, {each.explanation}"
+        for each in (*before.skipped, *after.skipped)
+        if each.reason is Reason.SPECIAL
+    }
     for path in before.files.keys() | after.files.keys():
         old, new = before.files.get(path), after.files.get(path)
         if old and new:
@@ -124,6 +135,8 @@ def _compare(before: HostFiles, after: HostFiles) -> list[_Difference]:
             elif _access(old) != _access(new):
                 change = f"{_access(old)} -> {_access(new)}"
                 differences.append(_Difference(path, "metadata", old, new, change))
+        elif path in special:
+            differences.append(_Difference(path, "content", old, new, special[path]))
         elif (only := old or new) and only.type is not FileType.DIRECTORY:
             is_known = not any(is_below(path, each) for each in unread)
             if is_known:
@@ -159,8 +172,7 @@ def _scopes(typed: Iterable[str], sides: Sequence[HostFiles], archive: Path) -> 
             continue
         for each in (each for side in sides for each in side.skipped):
             if is_below(scope, each.path):
-                why = printable(os.fsencode(each.explanation))
-                raise StorageError(f"{_shown(each.path)} was not saved: {why}")
+                raise StorageError(_sentence(each))
         raise StorageError(
             f"there is no {_shown(scope)} among the host files. To list them, run pmxcfs-db dump "
             f"--host-files {path_argument(archive)}"
@@ -175,8 +187,11 @@ def _is_in(path: str, scopes: Sequence[str]) -> bool:
 def _warn_of_skipped(found: HostFiles, scopes: Sequence[str]) -> None:
     for each in found.skipped:
         if _is_in(each.path, scopes):
-            why = printable(os.fsencode(each.explanation))
-            notes.print(f"warning: {_shown(each.path)} was not saved: {why}")
+            notes.print(f"warning: {_sentence(each)}")
+
+
+def _sentence(skipped: Skipped) -> str:
+    return f"{_shown(skipped.path)} {printable(os.fsencode(skipped.predicate))}"
 
 
 def _shown(path: str) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from pmxcfs.errors import StorageError
+from pmxcfs.options import MOUNTPOINT
 from pmxcfs.tools.output import (
     AsJson,
     notes,
@@ -186,8 +187,9 @@ def diff(
     anything differs.
 
     With --host-files, A or B can be /, which stands for this host's present files. "m" then means
-    that the mode or owner differs, and "?" that the path could not be read on one side. The content
-    of a file that not all users may read is only shown if you name its path.
+    that the mode or owner differs, and "?" that the path could not be read on one side, which
+    also makes the exit status 1. The content of a file that not all users may read is only shown if
+    you name its path.
 
     \b
     Examples:
@@ -262,12 +264,22 @@ def _find(typed: str, trees: list["Tree"], where: str) -> list[bytes]:
     found = []
     for tree in trees:
         found += find_typed(typed, {tree.path_of(entry.inode) for entry in tree.entries()})
+    if not found and _is_host_path(typed):
+        raise StorageError(
+            f"there is no {typed!r} in {where}. For a file outside {MOUNTPOINT} in an archive of "
+            "pmxcfs-ctl backup, add --host-files"
+        )
     if not found:
         raise StorageError(
             f"there is no {typed!r} in {where}. pmxcfs-db dump lists the files of a backup, and "
             "pmxcfs-ctl backup --list shows when one was removed"
         )
     return found
+
+
+def _is_host_path(typed: str) -> bool:
+    is_on_host = typed.startswith(("/etc/", "/root/", "/usr/", "/var/", "/opt/", "/srv/", "/home/"))
+    return is_on_host and not Path(typed).is_relative_to(MOUNTPOINT)
 
 
 def _load_tree(database: Path) -> "Tree":

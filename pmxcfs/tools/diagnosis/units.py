@@ -15,6 +15,9 @@ from pmxcfs.tools.diagnosis.facts import MissingFile
 from pmxcfs.tools.system.logs import LogLine, journal
 
 SYSTEMD = Path("/run/systemd/system")
+UNIT_DIRECTORIES = tuple(
+    Path(each, "systemd/system") for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")
+)
 LAST_WORDS_MAX: Final = 4
 EARLY_S: Final = 3
 """On a busy host, a program's first lines can precede systemd's "Starting" by up to this long."""
@@ -29,6 +32,13 @@ def unit_properties(unit: str, *names: str) -> dict[str, str]:
         return {}
     shown = run_tool("systemctl", "show", unit, f"--property={','.join(names)}") or ""
     return dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
+
+
+def has_unit(unit: str) -> bool:
+    """Whether a unit is installed. If systemd does not run or answer, look for the unit's file."""
+    if state := unit_properties(unit, "LoadState").get("LoadState"):
+        return state != "not-found"
+    return any((directory / unit).exists() for directory in UNIT_DIRECTORIES)
 
 
 def failed_start(unit: str, program: str) -> list[str]:

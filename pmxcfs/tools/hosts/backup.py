@@ -12,7 +12,7 @@ from pmxcfs.options import (
     BACKUP_TIMER,
     STATE_DIR,
 )
-from pmxcfs.tools.diagnosis.units import unit_properties
+from pmxcfs.tools.diagnosis.units import has_unit
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.hosts.command_line import running
 from pmxcfs.tools.output import (
@@ -27,9 +27,16 @@ from pmxcfs.tools.output import (
 from pmxcfs.tools.system import host
 
 if TYPE_CHECKING:
-    from pmxcfs.tools.database.host_backups import Result
+    from pmxcfs.tools.database.host_backups import Result, Settings
 
 _SKIPPED_SHOWN_MAX = 20
+
+
+def _host_path(text: str) -> Path:
+    """Parse a path without accessing it. Typer's parser calls stat(), which a hung mount blocks."""
+    if not text:
+        raise typer.BadParameter("the path is empty. Name a file or directory")
+    return Path(text)
 
 
 def backup(
@@ -50,7 +57,7 @@ def backup(
         typer.Option(
             "--include",
             metavar="PATH",
-            parser=Path,  # Typer's own would call stat(), which blocks on a hung mount
+            parser=_host_path,
             help="Also save this file or directory. Can be repeated.",
         ),
     ] = None,
@@ -59,7 +66,7 @@ def backup(
         typer.Option(
             "--exclude",
             metavar="PATH",
-            parser=Path,
+            parser=_host_path,
             help="Do not save this file or directory, or cancel its --include. Can be repeated.",
         ),
     ] = None,
@@ -87,7 +94,8 @@ def backup(
     DIR and --keep default to those of the last --enable, or else to /var/backups/pmxcfs and 14.
     --enable also remembers --include and --exclude, which add to the paths that it has remembered.
     A host file that cannot be saved causes a warning. The backup only fails for an unreadable file
-    that a restore may need, such as corosync's key.
+    that a restore may need, such as corosync's key. --exclude takes no patterns, and warns if it
+    leaves nothing out, or if files below its path are saved anyway, as the SSH host keys are.
 
     --list shows this host's archives, or those of all hosts in DIR, oldest first. Its exit status
     is 1 if one cannot be read.
@@ -121,7 +129,7 @@ def backup(
                 directory, keep, allows_readable=allows_readable
             )
             settings = settings.with_paths(include or (), exclude or ())
-            result = back_up(settings, state_dir)
+            result = back_up(settings, state_dir, exclude or ())
             _report(result, dialogue)
             if essential := [f"/{each.path}" for each in result.skipped if each.is_essential]:
                 raise CommandError(
@@ -136,6 +144,7 @@ def backup(
                 )
             if enables:
                 settings.save()
+                _report_paths(settings, dialogue)
         if enables or disables:
             host.systemctl("enable" if enables else "disable", "--now", BACKUP_TIMER.name)
             dialogue.say(f"the nightly backup is {'on' if enables else 'off'}")
@@ -144,13 +153,19 @@ def backup(
 
 def _require_timer() -> None:
     """Fail if systemd lacks the timer, as after an installation with pipx."""
-    timer = unit_properties(BACKUP_TIMER.name, "LoadState")
-    if timer.get("LoadState") == "not-found" or not shutil.which("systemctl"):
+    if not has_unit(BACKUP_TIMER.name) or not shutil.which("systemctl"):
         raise CommandError(
             f"the nightly backup needs systemd and {BACKUP_TIMER.name}, which is not installed. "
             "Install the Debian package pmxcfs-tools: run make install-tools in a clone. For a "
             "single backup, leave out --enable"
         )
+
+
+def _report_paths(settings: "Settings", dialogue: Dialogue) -> None:
+    for verb, paths in (("includes", settings.include), ("excludes", settings.exclude)):
+        if paths:
+            names = join_words([printable(os.fsencode(each)) for each in paths])
+            dialogue.say(f"the nightly backup {verb} {names}")
 
 
 def _report(result: "Result", dialogue: Dialogue) -> None:
@@ -171,10 +186,12 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
     for path in result.removed:
         dialogue.say(f"removed {path}")
     for each in result.skipped[:_SKIPPED_SHOWN_MAX]:
-        sentence = f"/{each.path} was not saved: {each.explanation}"
+        sentence = f"/{each.path} {each.predicate}"
         notes.print(f"warning: {printable(os.fsencode(sentence))}")
     if (more := len(result.skipped) - _SKIPPED_SHOWN_MAX) > 0:
         notes.print(f"warning: {plural(more, 'more path')} could not be saved; --json lists all")
+    for sentence in result.exclusion_warnings:
+        notes.print(f"warning: {printable(os.fsencode(sentence))}")
     for loss in result.losses:
         archive = path_argument(loss.archive.path)
         notes.print(

@@ -15,6 +15,7 @@ from pmxcfs.tools import ctl
 from pmxcfs.tools.database import backup_lookup, host_backups
 from pmxcfs.tools.database.backup_lookup import latest, newest_with, present_losses
 from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.diagnosis import units
 from pmxcfs.tree.operations import Delete
 from pmxcfs.tree.paths import is_within
 from pmxcfs.tree.state import Memdb
@@ -256,5 +257,39 @@ def test_destroying_all_guests_is_no_alarm_but_their_last_backup_stays(host):
 
 def test_enabling_the_backup_on_the_boot_disk_warns(host, monkeypatch):
     monkeypatch.setattr(host_backups, "mount_on", lambda place: None)
+    install_timer(host, monkeypatch)
     host_backups.Settings.load().save()
     assert "boot disk" in host.run("--enable").err
+
+
+def install_timer(host, monkeypatch, name="pmxcfs-backup.timer"):
+    """Give the host a systemctl and one unit file, but no running systemd."""
+    monkeypatch.setattr(units, "SYSTEMD", host.root / "run/systemd/system")
+    monkeypatch.setattr(units, "UNIT_DIRECTORIES", [host.root])
+    monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
+    (host.root / name).touch()
+
+
+def test_enabling_without_the_timer_says_what_to_install_and_changes_nothing(host, monkeypatch):
+    install_timer(host, monkeypatch, "another.timer")
+    archive, settings = host.back_up(), host_backups.Settings.load()
+    result = host.run("--enable", "--keep", 1)
+    assert (result.status, "make install-tools" in result.err) == (1, True)
+    assert (host.listed(), host_backups.Settings.load()) == ([archive], settings)
+
+
+@pytest.mark.parametrize("option", ["--include", "--exclude"])
+def test_an_empty_path_is_refused(host, option):
+    result = host.run(option, "")
+    assert (result.status, "the path is empty" in result.err, host.listed()) == (255, True, [])
+
+
+def test_enabling_prints_the_remembered_paths_and_warns_of_a_typo(host, monkeypatch):
+    install_timer(host, monkeypatch)
+    (host.root / "srv").mkdir()
+    host.run("--enable", "--include", "/srv")
+    result = host.run("--enable", "--exclude", "/etc/wiregaurd")
+    assert "includes /srv\nthe nightly backup excludes /etc/wiregaurd\n" in result.out
+    assert "--exclude /etc/wiregaurd has left nothing out" in result.err
+    result = host.run("--enable", "--include", "/etc/wiregaurd")
+    assert (result.status, "wiregaurd" in result.out + result.err) == (0, False)

@@ -129,7 +129,12 @@ def test_each_path_that_cannot_be_saved_has_a_reason(back_up, root, run, monkeyp
         "srv": "full",
     }
     assert "root/scripts/tool" in result.files
-    assert "large was not saved: it is larger" in run("dump", "--host-files", result.archive).err
+    said = run("dump", "--host-files", result.archive).err
+    assert "large was not saved: it is larger" in said
+    assert "/srv was not saved completely" in said
+    assert "the archive lacks /srv/b." in said
+    assert "/root/link was saved only as a symbolic link" in said
+    assert "/etc/unrelated.conf to pmxcfs-ctl backup --include" in said
     assert "? /srv" in run("diff", "--host-files", result.archive, root).out
 
 
@@ -165,6 +170,7 @@ def test_no_link_leads_the_backup_into_the_mount(back_up, root):
         (["/etc/pve/user.cfg"], [], "as a database"),
         (["/"], [], "below /"),
         ([], ["/etc/corosync/authkey"], "cannot be excluded"),
+        ([], ["/etc/postfix/*passwd"], "takes no patterns"),
     ],
 )
 def test_an_unusable_path_is_refused(back_up, include, exclude, said):
@@ -188,6 +194,64 @@ def test_the_timer_remembers_paths_until_they_are_cancelled(root, database):
     Settings.load().with_paths([Path("/srv/..//etc/unrelated.conf")], []).save()
     (root / "etc/unrelated.conf").unlink()
     assert reasons(nightly()) == {"etc/unrelated.conf": "missing"}
+
+
+@pytest.mark.parametrize(
+    ("included", "excluded", "secret", "is_saved"),
+    [
+        (["/etc/postfix"], "/etc/postfix", "etc/postfix/sasl_passwd", False),
+        (["/etc/cron.daily/job"], "/etc/cron.daily/job", "etc/cron.daily/job", False),
+        (["/srv/real", "/srv/real/sub"], "/srv/real/sub", "srv/real/sub/key", False),
+        (["/srv/real"], "/srv/link/sub/key", "srv/real/sub/key", False),
+        (["/srv/link/sub"], "/srv/real/sub/key", "srv/link/sub/key", False),
+        ([], "/srv/etc/postfix", "etc/postfix/sasl_passwd", False),
+        (["/srv"], "/srv/link", "srv/real/sub/key", True),
+        (["/srv/real", "/srv/real/sub/key"], "/srv/real", "srv/real/sub/key", True),
+        (["/etc"], "/etc", "etc/cron.daily/job", True),
+        ([], "/etc/ssh", "etc/ssh/ssh_host_rsa_key", True),
+        ([], "/srv/real", "etc/vzdump.conf", True),
+    ],
+)
+def test_an_excluded_file_is_left_out_or_named_in_a_warning(
+    root, database, included, excluded, secret, is_saved
+):
+    write(root, {"srv/real/sub/key": "", "srv/real/vzdump": "", "etc/ssh/ssh_host_rsa_key": ""})
+    (root / "srv/link").symlink_to("real")
+    (root / "srv/etc").symlink_to("/etc")
+    (root / "etc/vzdump.conf").symlink_to("/srv/real/vzdump")
+    settings = Settings(str(root / "root/backups")).with_paths([*map(Path, included)], [])
+    settings = settings.with_paths([], [Path(excluded)])
+    result = host_backups.back_up(settings, database.parent, [Path(excluded)])
+    assert (secret in result.files) == is_saved
+    assert [f"/{secret}" in each for each in result.exclusion_warnings] == [True] * is_saved
+
+
+def test_an_excluded_share_is_not_accessed(back_up, root, monkeypatch):
+    share = root / "root/scripts/share"
+    share.mkdir()
+    accessed, is_symlink = [], Path.is_symlink
+    monkeypatch.setattr(host_files, "mount_on", lambda place: "nfs" if place == share else None)
+    monkeypatch.setattr(Path, "is_symlink", lambda path: accessed.append(path) or is_symlink(path))
+    result = back_up("/root/scripts", exclude=["/root/scripts/share"])
+    assert (result.skipped, result.exclusion_warnings) == ([], [])
+    assert (share.parent in accessed, share in accessed) == (True, False)
+
+
+def test_the_comparison_explains_unread_paths_and_special_files(back_up, root, run):
+    os.truncate(root / "root/scripts/tool", 17 << 20)
+    archive = back_up("/root/scripts").archive
+    result = run("diff", "--host-files", archive, root)
+    assert (result.status, "1 path could not be compared" in result.err) == (1, True)
+    (root / "etc/fstab").unlink()
+    os.mkfifo(root / "etc/fstab")
+    result = run("diff", "--host-files", archive, root)
+    assert ("M /etc/fstab  (on one side, it is a device" in result.out, result.err) == (True, "")
+
+
+def test_extracting_a_host_file_without_the_option_names_it(back_up, run, tmp_path):
+    archive = back_up().archive
+    assert "add --host-files" in run("extract", archive, tmp_path / "out", "/etc/hosts").err
+    assert "--host-files" not in run("extract", archive, tmp_path / "out", "/etc/pve/no").err
 
 
 @pytest.mark.parametrize("names", [["../outside/a"], ["link", "link/a"], ["link", "link/d/link"]])
