@@ -14,7 +14,8 @@ here before it is applied:
 
 - A standalone node commits it first, and applies it afterwards. Later changes wait behind it.
 - A cluster node cannot, since another node may join before corosync delivers the message. It
-  commits all earlier changes, and sends the save if a trial allocation of its size succeeds.
+  commits all earlier changes, and sends the save if a trial allocation of its size succeeds, or as
+  soon as another member has joined.
   ``committer.py`` then holds the answer until the commit, also if the last member has left
   meanwhile.
 """
@@ -47,6 +48,8 @@ CHANGE_BYTES_MAX = 3500 * 1024
 SMALL_SAVE_BYTES = 160 * 1024
 """The room that the first step of a save has to leave for the others."""
 
+MEMBERS_CHECK_S = 0.1
+
 Perform = Callable[[Callable[[], list[Effect]]], None]
 """Calls a function, and carries out the effects that it returns."""
 
@@ -64,6 +67,7 @@ class CommitFirst:
         self._storage = storage
         self._clock = clock
         self._has_work = trio.Event()
+        self._has_waiters = trio.Event()
         self._is_storing = False
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
@@ -108,9 +112,20 @@ class CommitFirst:
             elif self.waiting:
                 await self._send_first_if_it_fits(perform)
 
+    async def watch_members(self, perform: Perform) -> None:
+        """Send the waiting saves once another member has joined, even if the disk has stalled."""
+        while True:
+            if not self.waiting:
+                self._has_waiters = trio.Event()
+                await self._has_waiters.wait()
+            await trio.sleep(MEMBERS_CHECK_S)
+            while self.waiting and not self._replica.is_alone:
+                perform(self._apply_first)
+
     def _enqueue(self, ticket: Ticket, operation: Operation) -> None:
         self.waiting[ticket] = operation
         self._has_work.set()
+        self._has_waiters.set()
 
     def _may_pass(self, operation: Operation) -> bool:
         if self._replica.is_standalone:

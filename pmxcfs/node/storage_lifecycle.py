@@ -232,6 +232,7 @@ async def run_storage(
             await nursery.start(_watch, stored)
             nursery.start_soon(syncs.run)
             nursery.start_soon(driver.run_commit_first)
+            nursery.start_soon(driver.watch_members)
             nursery.start_soon(storage.progress.watch, on_check)
             nursery.start_soon(_keep_tree_on_failure, stored, driver)
             yield

@@ -63,7 +63,7 @@ def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
     assert shell(lab, "node1", "cat /etc/pve/minority") == "merged\n"
 
 
-@pytest.mark.pmxcfs(nodes=1)
+@pytest.mark.pmxcfs(nodes=2)  # alone, a save would wait for the stalled disk
 def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     Active(lab).inject(DiskStall("node1"))
     shell(lab, "node1", "echo text >/etc/pve/file; timeout 1 sync /etc/pve/file || true")
@@ -71,7 +71,7 @@ def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     wait_for_findings(lab, "node1", "exit-blocked")
 
 
-@pytest.mark.pmxcfs(nodes=1)
+@pytest.mark.pmxcfs(nodes=2)  # alone, a save would wait for the stalled disk
 def test_a_full_run_directory_is_reported_until_it_has_space_again(lab):
     lab.stop("node1", ["pmxcfs"])
     shell(lab, "node1", "mount -t tmpfs -o size=256k,mode=755 small /run/pve-cluster")

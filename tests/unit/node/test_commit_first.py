@@ -8,7 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.errors import FullDiskError
 from pmxcfs.node.commit_first import CommitFirst
-from pmxcfs.replication.events import Delivered
+from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.tree.operations import Create, Mkdir
 from tests.support.fake_storage import Disk
 from tests.unit.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
@@ -115,3 +115,18 @@ async def test_a_lock_does_not_wait_for_the_trial_of_a_save(scene):
     await scene.begin(Create(b"a"))
     await scene.begin(Mkdir(b"priv/lock/held"))
     assert (scene.has(b"priv/lock/held"), scene.results) == (True, [0])
+
+
+async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(
+    scene, nursery, autojump_clock
+):
+    nursery.start_soon(scene.driver.watch_members)
+    await scene.begin(Create(b"saved"))
+    await trio.sleep(5)
+    assert scene.driver.committer.commit_first.waiting
+    other = ME._replace(node_id=ME.node_id + 1)
+    scene.driver.feed([ConfigurationChange((ME, other), joined=(other,))])
+    await trio.sleep(1)
+    assert not scene.driver.committer.commit_first.waiting
+    await scene.end_trial(BROKEN)  # the late outcome of the trial no longer counts
+    assert scene.results == []
