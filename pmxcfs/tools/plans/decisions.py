@@ -153,6 +153,7 @@ class Reason(Enum):
     ORPHANED_RESOURCE = auto()
     LOCATION_DIFFERS = auto()
     REFERENCE_STAYS = auto()
+    JOB_LEFT_OUT = auto()
     SELECTION_STAYS = auto()
     REPLICATION_DISABLED = auto()
     REPLICA_UNKNOWN = auto()

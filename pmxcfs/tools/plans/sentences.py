@@ -218,6 +218,10 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
         "the backup's entries for {subjects} are left out of {path}, since the guest is gone or "
         "its VMID belongs to another guest now"
     ),
+    Reason.JOB_LEFT_OUT: (
+        "a lost job or rule only names VMIDs that belong to other guests now, and is left out: "
+        "{subjects}. Create it again if those guests need it"
+    ),
     Reason.SELECTION_STAYS: (
         "a job keeps its selection of guests, since the backup's would add or drop a newer guest: "
         "{subjects}"

@@ -63,6 +63,11 @@ def test_a_job_only_gains_or_loses_guests_that_the_backup_knows(present, backup,
     assert files[JOBS] == wanted
 
 
+def test_a_lost_job_whose_only_vmid_was_reused_is_a_failure():
+    _, plan = restored({VM: another_vm()}, {VM: vm(), JOBS: job(vmid=100)})
+    assert reasons(plan.failures) == {"job_left_out"}
+
+
 def test_an_unknown_field_of_a_storage_stays():
     backup = f"{STORAGES}\tapi_key revoked\n\tbwlimit 1\n"
     present = f"{STORAGES}\tapi_key renewed\n\tbwlimit 2\n"
