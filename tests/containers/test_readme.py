@@ -60,7 +60,9 @@ ONLY_COMPUTATION = ("sim", "property", "golden", "unit/replication", "unit/tree"
 
 @pytest.fixture
 def root(boot, release):
-    return in_clone(MachineUser(boot(release), login="root"))
+    machine = boot(release)
+    machine.run("git config --system --add safe.directory '*'")  # the origin is another user's
+    return in_clone(MachineUser(machine, login="root"))
 
 
 @pytest.fixture

@@ -198,10 +198,14 @@ def without(change):
     ],
     ids=["root", "corosync", "fuse"],
 )
-def test_missing_prerequisite_is_reported_in_one_line(tmp_path, through, sentence):
+def test_missing_prerequisite_is_reported_with_the_command_that_needs_no_privileges(
+    tmp_path, through, sentence
+):
     said = run_pytest(tmp_path, WAITS, through=through)
-    [line] = re.search(r"ERROR at setup of test_waits _+\n(.*?)\n=", said, re.S)[1].splitlines()
+    error = re.search(r"ERROR at setup of test_waits _+\n(.*?)\n=", said, re.S)[1]
+    line, _, command = error.splitlines()
     assert line.startswith(sentence)
+    assert " nested -- " in command
 
 
 def test_failing_custom_binary_is_reported_with_its_last_log_line(tmp_path):
