@@ -124,6 +124,12 @@ WITH_PERL = (PERL, PERL_DEPENDENCIES)
 BEYOND_CI = {"ARGS": "--pairwise --tier=release"}
 UPGRADES = "test_upgrading or test_in_a_cluster"
 
+ORACLE_SEED = "8001"
+"""The first history of the restore oracle. It is fixed, so that a second run finds the same faults.
+
+Add 1000 after each release, so that the next one is tested with new histories.
+"""
+
 PRIVATE_MOUNTS = "unshare --mount"
 """A lab that starts in another lane would keep alive the mounts that a suite unmounts."""
 
@@ -197,6 +203,14 @@ SUITES = {
         shorter=BEYOND_CI,
         is_resumable=True,
     ),
+    "restore-oracle": Suite(
+        "make restore-oracle", (*WITH_C, *WITH_PERL), {"SEED": ORACLE_SEED, "HISTORIES": "100"}
+    ),
+    "restore-cluster": Suite(
+        "make restore-oracle",
+        (*WITH_C, *WITH_PERL),
+        {"SEED": ORACLE_SEED, "HISTORIES": "6", "NODES": "2"},
+    ),
     "container-test": Suite(
         "make container-test",
         always={"ARGS": "-k 'not test_readme.py'"},
@@ -230,6 +244,7 @@ STAGES = (
         ["lint-workflows", "dist"],
         ["test-kernels", "test-lowlevel", "test-versions", "sim", "operator-model"],
     ],
+    [["restore-oracle", "restore-cluster"]],  # the first uses two cores
     [
         ["e2e", "container-test", "readme-test"],
         ["deb-test"],

@@ -155,7 +155,8 @@ def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
 
 def test_perl_modules_that_do_not_load_count_as_missing(checkout):
     assert not checkout.check(target="perl")
-    assert checkout.output.splitlines()[1].endswith("cannot load: for ci, test-pve, bench-check")
+    suites = "ci, test-pve, restore-oracle, restore-cluster, bench-check"
+    assert checkout.output.splitlines()[1].endswith(f"cannot load: for {suites}")
 
 
 def test_a_replaced_part_repeats_the_suites_that_need_it(checkout):
