@@ -13,6 +13,7 @@ TEXT
     exit 2
 fi
 
+dependencies/apt-install.sh qemu-system-x86_64 qemu-system-x86 || exit
 exec .venv/bin/pytest --mixed --require=root,fuse,corosync,reference \
     tests/e2e/c_daemon/test_{mixed,mixed_databases,mixed_logs,strict,versions,stock_diagnosis}.py \
     tests/e2e/tools/test_{contract,accidents,named_restore,way_back}.py \

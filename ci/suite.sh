@@ -3,6 +3,7 @@
 #
 # `make help-all` describes each target with its variables, which come from the environment.
 # tests/tiers.py says which tests have which tier.
+# The setup installs the programs of all tests that `make test ARGS=...` can select. Other targets add theirs here.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 readonly TARGET=${1:-} BIN=$PWD/.venv/bin LIMIT_S=${TEST_LIMIT_S:-2400}
@@ -67,7 +68,6 @@ suite_test-slow() {
 
 # The daemon is compiled, as it is in the packages. The tests of a file share their labs.
 suite_e2e-compiled() {
-    dependencies/apt-install.sh ping iputils-ping
     PYTHONSAFEPATH=1 may_choose_none in_parallel 2 loadfile build/compiled/bin/python -m pytest -o pythonpath= \
         --tier=ci -m 'not machines' tests/e2e
 }
@@ -124,9 +124,8 @@ suite_e2e() {
     if [ "${PROVIDER:-}" = docker ]; then
         pytest_with_engine root,fuse,corosync tests/e2e
     else
+        want_machines
         dependencies/apt-install.sh qemu-system-x86_64 qemu-system-x86
-        dependencies/apt-install.sh iptables iptables
-        dependencies/apt-install.sh ping iputils-ping
         pytest root,fuse,corosync tests/e2e
     fi
 }

@@ -52,6 +52,9 @@ def test_that_fails(pmxcfs_nodes):
     assert pmxcfs_nodes["node1"].file("/etc/pve/absent").exists
 """
 
+TEST_OF_THE_TIER_CI = "make test ARGS=\"-k 'test_pasted_recipes and network.md'\""
+"""Arguments can select tests that need further programs. These need ping."""
+
 READ_MANY_FILES = "find /usr -type f -print0 | head -zn 1500 | xargs -0 head -c 1 >/dev/null"
 
 ONLY_COMPUTATION = ("sim", "property", "golden", "unit/replication", "unit/tree")
@@ -154,13 +157,15 @@ def assert_tests_run_in_the_nested_kernel(user, pytest_program):
 def test_root(root):
     assert "so the lab runs in" not in type_demo(root)
     assert_passes_with_mounts(root.run(MAKE_TEST))
+    assert_passes_with_mounts(root.run(TEST_OF_THE_TIER_CI))
     install_plugin(root, FROM_CHECKOUT, sudo="")
     assert_example_passes(root)
 
 
 @on_each_release
 def test_root_at_the_path_of_the_github_workflow(root):
-    root.run(f"mv {root.folder} {WORKFLOW_PATH}")
+    """The checkout belongs to the runner's user, so this also covers `sudo make test`."""
+    root.run(f"mv {root.folder} {WORKFLOW_PATH} && chown -R user: {WORKFLOW_PATH}")
     root.folder = WORKFLOW_PATH
     type_demo(root)
     assert_passes_with_mounts(root.run(MAKE_TEST))
