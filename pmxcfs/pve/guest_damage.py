@@ -59,9 +59,7 @@ def is_incomplete(text: bytes, older: bytes) -> bool:
     keys = {line.key for line in main.lines}
     if _IDENTITY & (old_blocks[0].settings.keys() - keys):
         return True
-    if older.startswith(text) and old_blocks[0].value("vmgenid") and "vmgenid" not in keys:
-        return True
-    if lost_parents(text) - lost_parents(older):
+    if lost_parents(text) - lost_parents(older) or _lacks_its_end(blocks, old_blocks):
         return True
     return any(_is_cut_snapshot(blocks[-1], old) for old in old_blocks)
 
@@ -120,6 +118,21 @@ def _lacks_last_newline(text: bytes, older: bytes) -> bool:
     """Proxmox VE ends each file with a newline, but a file that was written by hand may lack it."""
     is_of_proxmox = older.endswith(b"\n") or _EARLY_IDENTITY & blocks_of(text)[0].settings.keys()
     return bool(is_of_proxmox) and not text.endswith(b"\n")
+
+
+def _lacks_its_end(blocks: list[Block], old_blocks: list[Block]) -> bool:
+    """Whether the last section lacks a key that Proxmox VE would have written near its end."""
+    main, last = blocks[0], blocks[-1]
+    if any(last.settings == old.settings for old in old_blocks if old.name == last.name):
+        return False
+    if last.is_snapshot:  # a copy of the main section
+        expected = {"snaptime", *(main.settings.keys() & {"unprivileged", "vmgenid"})}
+    elif last is main:
+        expected = old_blocks[0].settings.keys() & {"vmgenid"}
+        expected |= {"vmstate"} if main.value("lock") == "suspended" else set()
+    else:
+        return not last.settings
+    return any(key > max(last.settings, default="") for key in expected)
 
 
 def _is_cut_snapshot(block: Block, old: Block) -> bool:

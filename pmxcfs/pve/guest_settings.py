@@ -39,6 +39,8 @@ OTHER_KNOWN: Final = (
     "amd-sev arch cdrom cipassword delete env intel-tdx meta smbios1 snapstate sshkeys unprivileged"
 )
 
+_CHANGING_IN_SNAPSHOT: Final = "description parent snapstate"
+
 DISK_OPTIONS: Final = (
     "acl aio backup cache detect_zeroes discard efitype file format idmap iothread keepattrs media "
     "model mountoptions mp ms-cert pre-enrolled-keys product queues quota replicate rerror ro "
@@ -97,9 +99,10 @@ def with_settings(newest: bytes, old: bytes, goes_back: Callable[[str], bool]) -
 
 
 def with_sections_unedited(text: bytes, older: bytes, *, includes_pending: bool) -> bytes:
-    """Revert the plain settings in the snapshots that an older version has too.
+    """Revert plain settings and lost lines in the snapshots that an older version has too.
 
-    Proxmox VE never changes them, so an edit of the whole file has hit them by accident.
+    Proxmox VE never changes them, so an edit of the whole file has hit them by accident. A line
+    with a volume is not among them, since it may have been removed together with that volume.
     """
     old_blocks = {(x.name, x.value("snaptime")): x for x in blocks_of(older)}
     blocks = blocks_of(text)
@@ -109,9 +112,11 @@ def with_sections_unedited(text: bytes, older: bytes, *, includes_pending: bool)
         if old is None or not (is_same_snapshot or (block.is_pending and includes_pending)):
             continue
         values, old_values = _values(block), _values(old)
+        present = {line.name for line in block.lines}
         for key in sorted(values.keys() | old_values.keys()):
-            is_edited = values.get(key) != old_values.get(key)
-            if is_edited and is_plain(key) and key != "description":
+            is_edited = values.get(key) != old_values.get(key) and is_plain(key)
+            is_lost = key not in present and not any(x.volumes for x in old.settings[key])
+            if (is_edited or is_lost) and not is_listed(key, _CHANGING_IN_SNAPSHOT):
                 blocks[at] = blocks[at].with_setting(key, old.settings.get(key, []))
     return text_of(blocks)
 

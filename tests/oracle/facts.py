@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 
 GUEST_PATH = re.compile(r"nodes/([^/]+)/(qemu-server|lxc)/(\d+)\.conf")
-VOLUME_KEY = re.compile(r"(scsi|mp|unused|tpmstate)\d+|rootfs|vmstate")
+VOLUME_KEY = re.compile(r"(scsi|ide|mp|unused|tpmstate)\d+|rootfs|vmstate")
 PENDING = ("PENDING", "pve:pending")
 SECTION_FILES = ("storage.cfg", "jobs.cfg", "ha/resources.cfg", "ha/rules.cfg")
 
@@ -49,12 +49,12 @@ class Guest:
         return f"{'vm' if self.is_vm else 'ct'}:{self.vmid}"
 
     def volumes(self):
-        """Return the volumes that any section names."""
+        """Return the volumes that any section names. A bind mount has a path instead."""
         parts = [self.main, self.pending, *self.snapshots.values()]
         lines = [
             value for part in parts for key, value in part.items() if VOLUME_KEY.fullmatch(key)
         ]
-        return {line.split(",")[0] for line in lines}
+        return {line.split(",")[0] for line in lines if not line.startswith("/")}
 
 
 def guests(tree):
@@ -132,7 +132,7 @@ def facts(tree):
             found |= {(path, key): value for key, _, value in lines}
         elif firewall := re.fullmatch(r"firewall/(\d+)\.fw", path):
             found[firewall[1], "reference: firewall"] = text
-        elif not GUEST_PATH.fullmatch(path):
+        elif not GUEST_PATH.fullmatch(path) and text not in ("", "{}"):  # the same as no file
             found[path, "content"] = text
     return found
 
@@ -189,8 +189,11 @@ def _user_facts(text):
             case ["pool", name, comment, members, storages, ""]:
                 found["user.cfg", f"pool {name}"] = f"{comment}:{storages}"
                 found |= {(vmid, f"reference: pool {name}"): "1" for vmid in _items(members)}
-            case ["user", name, *_, ""]:
-                found["user.cfg", f"user {name}"] = line
+            case ["group", name, members, comment, ""]:
+                found["user.cfg", f"group {name}"] = comment
+                found |= {("user.cfg", f"{user} in group {name}"): "1" for user in _items(members)}
+            case ["user" | "token" as kind, name, *_, ""]:
+                found["user.cfg", f"{kind} {name}"] = line
             case _:
                 found["user.cfg", f"{UNREADABLE} {line}"] = line
     return found

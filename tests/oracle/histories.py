@@ -20,7 +20,8 @@ THEMES = {
         "add_disk": 4, "delete_disk": 4, "detach_disk": 1, "move_disk": 4, "resize_disk": 1,
         "add_tpm": 2, "change_disk_option": 3, "start": 2, "stop": 2, "change_setting": 2,
         "rename_storage": 0.4, "add_storage": 1, "change_storage": 1, "make_template": 1,
-        "clone": 1, "replace_disk": 3, "lose_power": 3,
+        "clone": 1, "replace_disk": 3, "lose_power": 3, "reassign_disk": 2, "reattach_disk": 2,
+        "add_cloud_init": 1, "add_bind_mount": 1,
     },
     "snapshots": {
         "snapshot": 5, "delete_snapshot": 3, "roll_back": 2, "start": 4, "stop": 1, "hibernate": 4,
@@ -30,7 +31,7 @@ THEMES = {
         "create": 2, "destroy": 4, "reuse_vmid": 3, "renumber": 0.5, "change_pool": 3,
         "change_acl": 3, "change_job": 3, "change_ha": 3, "change_ha_rule": 1,
         "change_firewall": 1, "change_user": 1, "change_setting": 2, "change_datacenter": 1,
-        "migrate": 2,
+        "migrate": 2, "change_group": 1, "add_token": 1, "delete_job": 0.5,
     },
 }  # fmt: skip
 """The weights of the steps. Half of the histories keep to one theme, so rare combinations occur."""
@@ -304,13 +305,16 @@ class History:
     # Disks
 
     def _disk(self, guest, is_extra=False):
-        slots = [key for key in guest.main if re.fullmatch(r"(scsi|mp)\d|rootfs", key)]
+        slots = [key for key in guest.main if re.fullmatch(r"(scsi|mp)[012]|rootfs", key)]
         return self.pick(slot for slot in slots if not (is_extra and slot in ("scsi0", "rootfs")))
+
+    def _free_slot(self, guest):
+        names = ["scsi1", "scsi2"] if guest.is_vm else ["mp0", "mp1"]
+        return self.pick(name for name in names if name not in guest.main | guest.pending)
 
     def add_disk(self):
         guest = self.guest(lambda guest: "template" not in guest.main)
-        names = ["scsi1", "scsi2"] if guest.is_vm else ["mp0", "mp1"]
-        slot = self.pick(name for name in names if name not in guest.main | guest.pending)
+        slot = self._free_slot(guest)
         option = "format=qcow2" if guest.is_vm else f"mp=/mnt/{slot}"
         disk = f"{self.storage()}:{DISK_GIB},{option}"
         self.call_for(guest, "update_vm", "::Config", **{slot: disk})
@@ -337,6 +341,31 @@ class History:
             self.call_for(guest, "update_vm", tpmstate0=f"{storage}:1,version=v2.0,format=qcow2")
         elif not guest.is_vm and "mp2" not in guest.main:
             self.call_for(guest, "update_vm", "::Config", mp2=f"{storage}:{DISK_GIB},mp=/srv")
+
+    def reattach_disk(self):
+        """Detach a disk, and attach it in another slot."""
+        guest = self.detach_disk()
+        volume = self.pick(text for key, text in guest.main.items() if key.startswith("unused"))
+        slot = self._free_slot(guest)
+        disk = volume if guest.is_vm else f"{volume},mp=/mnt/{slot}"
+        self.call_for(guest, "update_vm", "::Config", **{slot: disk})
+
+    def reassign_disk(self):
+        """Give a disk to another guest. Proxmox renames the volume."""
+        source = self.guest(lambda guest: self.is_stopped(guest) and not guest.snapshots)
+        target = self.guest(lambda guest: guest.is_vm == source.is_vm and guest != source)
+        slot, new_slot = self._disk(source, is_extra=True), self._free_slot(target)
+        method, key = ("move_vm_disk", "disk") if source.is_vm else ("move_volume", "volume")
+        parameters = {key: slot, "target-vmid": target.vmid, f"target-{key}": new_slot}
+        self.call_for(source, method, **parameters)
+
+    def add_cloud_init(self):
+        guest = self.guest(lambda guest: guest.is_vm and "ide2" not in guest.main | guest.pending)
+        self.call_for(guest, "update_vm", ide2=f"{self.storage()}:cloudinit")
+
+    def add_bind_mount(self):
+        guest = self.guest(lambda guest: not guest.is_vm and "mp3" not in guest.main)
+        self.call_for(guest, "update_vm", "::Config", mp3="/usr/share,mp=/media")
 
     def move_disk(self):
         guest = self.guest(self.is_stopped)
@@ -420,9 +449,11 @@ class History:
         action = {"delete": 1} if vmid in pools.get(name, ()) else {"allow-move": 1}
         self.call("Pool", "update_pool", {"poolid": name, "vms": vmid, **action})
 
+    def user(self):
+        return self.pick(user for user in USERS if f"user:{user}:" in self.tree["user.cfg"])
+
     def _grant(self, path, delete=0):
-        users = [user for user in USERS if f"user:{user}:" in self.tree["user.cfg"]]
-        parameters = {"path": path, "users": self.pick(users), "delete": delete}
+        parameters = {"path": path, "users": self.user(), "delete": delete}
         self.call("ACL", "update_acl", parameters | {"roles": "PVEVMUser"})
 
     def change_acl(self):
@@ -436,6 +467,21 @@ class History:
         user = self.pick(USERS)
         method = "update_user" if f"user:{user}:" in self.tree["user.cfg"] else "create_user"
         self.call("User", method, {"userid": user, "comment": f"note {len(self.steps)}"})
+
+    def change_group(self):
+        if "group:admins:" not in self.tree["user.cfg"]:
+            self.call("Group", "create_group", {"groupid": "admins"})
+            self.call("ACL", "update_acl", {"path": "/", "groups": "admins", "roles": "PVEAdmin"})
+        groups = self.pick(["admins", "admins", ""])
+        self.call("User", "update_user", {"userid": self.user(), "groups": groups})
+
+    def add_token(self):
+        name = f"robot{len(self.steps)}"
+        self.call("User", "generate_token", {"userid": self.user(), "tokenid": name})
+
+    def delete_job(self):
+        name = self.pick(facts.sections(self.tree.get("jobs.cfg", "")))
+        self.call("Backup", "delete_job", {"id": name})
 
     def change_job(self):
         name = self.pick(["nightly", "nightly", "weekly"])

@@ -18,6 +18,7 @@ use POSIX ();
 use PVE::API2::ACL;
 use PVE::API2::Backup;
 use PVE::API2::Firewall::VM;
+use PVE::API2::Group;
 use PVE::API2::HA::Resources;
 use PVE::API2::HA::Rules;
 use PVE::API2::LXC;
@@ -93,6 +94,7 @@ sub replace_hypervisor {
     replace('PVE::Storage::volume_snapshot_delete', sub { $_[0]->(@_[1 .. 3]) });
     skip(qw(
         PVE::Systemd::enter_systemd_scope PVE::Systemd::wait_for_unit_removed
+        PVE::QemuServer::Cloudinit::commit_cloudinit_disk
         PVE::QemuServer::start_swtpm PVE::QemuServer::Network::add_nets_bridge_fdb
         PVE::Network::tap_unplug PVE::Network::SDN::Zones::tap_plug PVE::QemuServer::CGroup::change_cpu_quota
         PVE::QemuServer::DBusVMState::qemu_del_dbus_vmstate PVE::QemuMigrate::Helpers::set_migration_caps

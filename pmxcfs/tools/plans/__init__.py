@@ -7,7 +7,7 @@ either. A plan consists of changes and of ``decisions``, which ``wording`` turns
 - ``rollback`` restores a backup's settings to a running /etc/pve. ``rollback_guests``,
   ``rollback_files``, ``rollback_sections`` and ``rollback_users`` have its cases, and ``selection``
   is its filter. ``evidence``, ``inventory``, ``guest_versions`` and ``restored_guests`` have its
-  facts.
+  facts, and ``guest_leftovers`` reports what it has not repaired.
 - ``restoring`` replaces a host's database. ``replacing`` decides what stays of the old one.
 - ``moving`` is for a renamed or dead node, and ``reverting`` for a restore point.
 - ``undo`` plans from the history, and ``merging`` from a kept tree.

@@ -127,6 +127,8 @@ class Reason(Enum):
     VOLUME_RESIZED = auto()
     VOLUME_MISSING = auto()
     DISK_LINE_LOST = auto()
+    HOST_PATH_LOST = auto()
+    SNAPSHOT_LOST = auto()
     STILL_DAMAGED = auto()
     RUNS_ELSEWHERE = auto()
     UNDER_HA_WITHOUT_NODE = auto()

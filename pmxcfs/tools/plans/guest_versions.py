@@ -11,6 +11,7 @@ from enum import Enum, auto
 from pmxcfs.pve import guest_damage
 from pmxcfs.pve.guest_config import (
     Asset,
+    Block,
     Line,
     assets_of,
     blocks_of,
@@ -88,17 +89,26 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
     ``in_backup`` is empty unless the backup has the same guest.
     """
     newest = Newest(in_backup, is_certain=False)
+    last_text = None
     for version in versions:
         previous = newest
-        newest = _after(previous, version, place)
+        # Proxmox VE keeps the damage that it has read, but adds none.
+        is_sound = version.writer is Writer.PROXMOX and version.text and previous.text == last_text
+        newest = _intact(version.text) if is_sound else _after(previous, version, place)
+        last_text = version.text
     newest = replace(newest, has_history=len(versions) > 1)
     writers = {each.writer for each in versions[1:]}
     if writers != {Writer.PROXMOX}:  # Proxmox VE only removes a disk's line on purpose
         older = [*(each.text for each in reversed(versions[:-1])), in_backup]
         newest = _with_lost_disks(newest, older, versions[-1].writer, place)
+        newest = _with_lost_disks_of_sections(newest, older, versions[-1].writer, place)
     if versions[-1].writer is Writer.HAND and previous.text:
         newest = replace(newest, edited_keys=changed_keys(previous.text, newest.text))
     return newest
+
+
+def _intact(text: bytes) -> Newest:
+    return Newest(text, is_certain=True, trusted=frozenset(assets_of(text)))
 
 
 def _after(good: Newest, version: Version, place: Place) -> Newest:
@@ -113,7 +123,7 @@ def _after(good: Newest, version: Version, place: Place) -> Newest:
     if not guest_damage.is_damaged(text, good.text):
         if version.writer is Writer.HAND and _has_mistyped_volume(text, good.text, place):
             return good
-        return Newest(text, is_certain=True, trusted=frozenset(assets_of(text)))
+        return _intact(text)
     repaired = guest_damage.repaired(text, good.text)
     if guest_damage.damaged_lines(repaired, good.text):  # a disk that no version knows
         volumes = place.inventory.on_node(place.node).get(place.vmid, [])
@@ -164,6 +174,43 @@ def _with_lost_disks(
         elif not line.key.startswith("unused"):
             doubtful.append(line.key)
     return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
+
+
+def _with_lost_disks_of_sections(
+    newest: Newest, older: Sequence[bytes], writer: Writer, place: Place
+) -> Newest:
+    """Bring back a snapshot's lost volumes, and pending disks that an editor has removed."""
+    main, *others = blocks_of(newest.text)
+    returning = [*newest.returning_disks]
+    doubtful = [*newest.doubtful_disks]
+    for at, block in enumerate(others):
+        if block.is_snapshot and not block.value("snapstate"):
+            old = _same_section(block, older)
+        else:
+            old = _same_section(block, older[:1]) if writer is Writer.HAND else None
+        if old is None:
+            # A newer snapshot has the disks that its guest had both before it and after it.
+            lacking = {*newest.returning_disks} - block.settings.keys()
+            if block.is_snapshot and any(not key.startswith("unused") for key in lacking):
+                doubtful.append(f"[{block.name}]")
+            continue
+        present = {line.name for line in block.lines}
+        for line in (each for each in old.lines if each.volumes and each.key not in present):
+            exists = place.inventory.has(place.node, line.volumes[0])
+            if exists or volume_name(line.volumes[0]) in volumes_in([main]):
+                others[at] = others[at].with_setting(line.key, [line])
+                returning.append(f"{line.key} in [{block.name}]")
+            elif exists is None:
+                doubtful.append(f"{line.key} in [{block.name}]")
+    text = text_of([main, *others])
+    return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
+
+
+def _same_section(block: Block, texts: Iterable[bytes]) -> Block | None:
+    """Return the first version of a section. A snapshot's time tells it from a namesake."""
+    identity = (block.name, block.value("snaptime"))
+    sections = (each for text in texts for each in blocks_of(text))
+    return next((x for x in sections if (x.name, x.value("snaptime")) == identity), None)
 
 
 def _with_volume_replaced(text: bytes, disk: Line, volume: str) -> bytes:

@@ -137,7 +137,8 @@ class _Move:
         if others := sorted(self._nodes_with_replica(vmid) - {self._new}):
             facts = {"nodes": join_words(others, "or"), "old": self._old, "node": others[0]}
             return Kind.KEPT.of(vmid, Reason.REPLICA_ELSEWHERE, **facts)
-        if len(local) == len(storage_of(text).attached):
+        volumes = [each for each in storage_of(text).attached if not each.startswith("/")]
+        if len(local) == len(volumes):
             return Kind.KEPT.of(vmid, Reason.ONLY_LOCAL_DISKS, old=self._old)
         return None
 

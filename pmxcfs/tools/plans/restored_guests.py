@@ -9,7 +9,7 @@ from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION
 from pmxcfs.pve.guest_config import assets_of, blocks_of, volumes_in
 from pmxcfs.pve.guests import has_identity, identities_of, mac_addresses_of, without_backup_lock
-from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Version
+from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Version, Writer
 from pmxcfs.tools.plans.guest_versions import Identity, Newest, Place, identity_of, newest_version
 from pmxcfs.tools.plans.inventory import Inventory
 from pmxcfs.tools.plans.plan import Files, node_of, on_node, places_of
@@ -26,6 +26,7 @@ class Guest:
         target: the path at which its file is, or to which it would return.
         is_node_known: false if only the backup shows on which node it is.
         tasks: the types of its tasks since the backup.
+        has_all_tasks: whether the task log is complete.
         is_under_ha: whether an armed HA would act on it as soon as it has a file.
     """
 
@@ -41,6 +42,7 @@ class Guest:
     is_running: bool
     is_destroyed: bool
     tasks: Sequence[str]
+    has_all_tasks: bool
     is_under_ha: bool
 
     @property
@@ -130,7 +132,7 @@ class Guests:
         else:  # a clone's task is logged under its source, so this can miss a later guest
             is_destroyed = bool(DESTROYING_TASKS & {*tasks[-1:]})
         own_backup = without_backup_lock(in_backup) if identity is Identity.SAME else b""
-        if current == in_backup:
+        if current == in_backup and self._past(vmid).last_writer is not Writer.HAND:
             newest = Newest(in_backup, is_certain=True, trusted=frozenset(assets_of(in_backup)))
         elif current is None and is_destroyed:
             newest = Newest(own_backup, is_certain=False)
@@ -149,6 +151,7 @@ class Guests:
             is_running=vmid in self._observed.running or vmid in self._observed.running_here,
             is_destroyed=current is None and is_destroyed,
             tasks=tasks,
+            has_all_tasks=self._observed.has_all_tasks,
             is_under_ha=self._observed.is_ha_armed and vmid in self._managed,
         )
 

@@ -10,11 +10,12 @@ from dataclasses import replace
 from typing import Final
 
 from pmxcfs.pve import guest_damage, guest_settings
-from pmxcfs.pve.guest_config import Line, blocks_of, line_of, lines_in, volumes_in
+from pmxcfs.pve.guest_config import Line, blocks_of, volumes_in
 from pmxcfs.pve.guests import identity_marks, size_bytes, size_of, with_uid_of, without_backup_lock
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.evidence import STORAGE_TASKS
+from pmxcfs.tools.plans.guest_leftovers import differences, remaining_damage
 from pmxcfs.tools.plans.guest_versions import Identity
 from pmxcfs.tools.plans.plan import Outcome, node_of, on_node
 from pmxcfs.tools.plans.restored_guests import Guest
@@ -35,7 +36,7 @@ def restore_guest(guest: Guest, *, is_named: bool) -> Outcome:
     if newest != guest.current:
         newest = without_backup_lock(newest)
     content, decisions = _with_settings(guest, newest, is_named=is_named)
-    decisions += _remaining_damage(guest, content, is_named=is_named)
+    decisions += remaining_damage(guest, content, is_named=is_named)
     if content == guest.current:
         return Outcome(None, decisions)
     return Outcome(content, [*_origin(guest), *_caveats(guest, content), *decisions])
@@ -62,7 +63,11 @@ def restore_guest_exactly(guest: Guest, *, is_named: bool) -> Outcome:
 def _was_lost(guest: Guest) -> bool:
     """Whether a guest that was created after the backup has lost its file by accident."""
     is_placeholder = _lock_of(guest.newest.text) in ("clone", "create", "destroyed")
-    return bool(guest.newest.text) and not guest.is_destroyed and not is_placeholder
+    if not guest.newest.text or guest.is_destroyed or is_placeholder:
+        return False
+    volumes = volumes_in(blocks_of(guest.newest.text))
+    # Whoever has also deleted all of its volumes has removed it on purpose.
+    return {guest.place.inventory.has(guest.node, each) for each in volumes} != {False}
 
 
 def _with_present_sizes(guest: Guest) -> Guest:
@@ -178,81 +183,14 @@ def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[byte
     lock = _lock_of(newest)
     old_lock = _lock_of(guest.in_backup)
     if restored == newest:
-        return newest, [*_differences(guest, newest)]
+        return newest, [*differences(guest, newest)]
     if lock == "suspended":
         return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.HIBERNATED)]
     if lock:
         return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])]
     if old_lock in ("clone", "create", "destroyed"):
         return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [old_lock])]
-    return restored, [*_differences(guest, restored)]
-
-
-def _differences(guest: Guest, content: bytes) -> Iterator[Decision]:
-    """List what stays. Ordinary work on the storage explains some of it, but not the rest."""
-    main, *others = blocks_of(content)
-    old_main = blocks_of(guest.in_backup)[0]
-    # A mistaken "qm set" on a running guest only shows in its pending changes.
-    pending = {f"[{each.name}]" for each in others if each.is_pending}
-    sections = guest_settings.changed_sections(content, guest.in_backup)
-    explained = [each for each in sections if each not in pending]
-    unexplained = [each for each in sections if each in pending]
-    for key in guest_settings.changed_keys(content, guest.in_backup):
-        if _is_explained(key, main.value(key), old_main.value(key)):
-            explained.append(key)
-        elif key != "meta":  # it has got a uid
-            unexplained.append(key)
-    # Proxmox VE never removes a container's raw keys.
-    lost_raw = [x for x in unexplained if x.startswith("lxc.") and x not in main.settings]
-    mistyped = [x.key for x in main.lines if x.is_disk and guest_settings.has_unknown_option(x)]
-    by_hand = {*guest.newest.edited_keys, *lost_raw, *mistyped}
-    if edited := [each for each in unexplained if each in by_hand]:
-        unexplained = [each for each in unexplained if each not in edited]
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.EDITED_BY_HAND, edited)
-    if overridden := guest_settings.overridden_keys(content, guest.in_backup):
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.OVERRIDDEN_BY_PENDING, overridden)
-    if explained:
-        yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, explained)
-    if unexplained:
-        yield Kind.KEPT.of(guest.vmid, Reason.NOT_PLAIN, unexplained)
-
-
-def _is_explained(key: str, value: str, old_value: str) -> bool:
-    """Whether a key differs because of a snapshot, or because a disk was added or enlarged."""
-    if guest_settings.is_listed(key, f"{guest_settings.MANAGED} unusedN"):
-        return True
-    is_disk = line_of(f"{key}: {value or old_value}".encode()).is_disk
-    return is_disk and (not old_value or _options(value) == _options(old_value))
-
-
-def _options(disk: str) -> set[str]:
-    return {each for each in disk.split(",") if not each.startswith("size=")}
-
-
-def _remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterator[Decision]:
-    """Yield the damage that is left. The storages are only asked if there is a sign of any."""
-    vmid = guest.vmid
-    newest = guest.newest
-    inventory = guest.place.inventory
-    if content == guest.in_backup and content == guest.current and not is_named:
-        return
-    unparsable = [each.name for each in guest_damage.damaged_lines(content, guest.in_backup)]
-    lost = guest_damage.lost_parents(content) - guest_damage.lost_parents(guest.in_backup)
-    if damage := [*dict.fromkeys(unparsable), *(f"snapshot {each}" for each in sorted(lost))]:
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, damage)
-    if newest.doubtful_disks:
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.DISK_LINE_LOST, newest.doubtful_disks)
-    had_lost_disks = bool(newest.returning_disks) or not volumes_in(blocks_of(content))
-    if not had_lost_disks and not (is_named and content == guest.current):
-        return
-    kind = Kind.IMPOSSIBLE if had_lost_disks else Kind.KEPT
-    if unnamed := inventory.unnamed(guest.node, vmid, content):
-        yield kind.of(vmid, Reason.VOLUME_UNNAMED, unnamed)
-    disks = (x for x in lines_in(blocks_of(content)) if x.volumes and "cloudinit" not in x.source)
-    volumes = dict.fromkeys(volume for line in disks for volume in line.volumes)
-    is_answering = any(inventory.has(guest.node, each) is not None for each in volumes)
-    if is_answering and (missing := [x for x in volumes if inventory.lacks(guest.node, x)]):
-        yield kind.of(vmid, Reason.VOLUME_MISSING, missing)
+    return restored, [*differences(guest, restored)]
 
 
 def _origin(guest: Guest) -> Iterator[Decision]:

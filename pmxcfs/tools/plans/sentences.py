@@ -157,6 +157,14 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
         "a disk is missing, and it is unknown whether the volume was deleted or only its line: "
         "{subjects}. Check with pvesm list STORAGE --vmid VMID"
     ),
+    Reason.HOST_PATH_LOST: (
+        "a bind mount or a passthrough disk of the backup is missing, and nothing shows whether it "
+        "was removed on purpose: {subjects}"
+    ),
+    Reason.SNAPSHOT_LOST: (
+        "the section of a snapshot is missing, although no task has deleted that snapshot: "
+        "{subjects}"
+    ),
     Reason.STILL_DAMAGED: "damage that no known version can repair: {subjects}",
     Reason.RUNS_ELSEWHERE: (
         "running on another node, and could be started twice after a return to the wrong one: "

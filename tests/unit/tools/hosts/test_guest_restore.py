@@ -1,5 +1,7 @@
 """A guest gets its newest good version, with only the plain settings of the backup."""
 
+import re
+
 import pytest
 
 from pmxcfs.tools.plans import wording
@@ -72,6 +74,8 @@ ACCIDENTS = {
     "value mistyped": lambda text: text.replace("memory: 512", "memory: 512MB"),
     "setting changed everywhere": lambda text: text.replace("vmbr0", "vmbr9"),
     "disk line deleted": lambda text: text.replace("scsi0:", "#", 1),
+    "disk deleted everywhere": lambda text: re.sub(r"scsi0: .*\n", "", text),
+    "identity deleted everywhere": lambda text: re.sub(r"smbios1: .*\n", "", text),
 }
 EACH_ACCIDENT = pytest.mark.parametrize("accident", ACCIDENTS.values(), ids=ACCIDENTS)
 
@@ -185,6 +189,63 @@ def test_an_edit_that_a_restore_does_not_revert_is_a_failure(lost, has_history):
     history = {100: past(CT, CONTAINER, present)} if has_history else {}
     files, plan = restored({CT: present}, {CT: CONTAINER}, guests=history)
     assert ("512" in files[CT], reasons(plan.failures)) == (True, {"edited_by_hand"})
+
+
+@pytest.mark.parametrize(
+    ("lost", "reason"),
+    [("mp0: /media,mp=/media\n", "host_path_lost"), ("unprivileged: 1\n", "edited_by_hand")],
+)
+def test_without_a_history_a_lost_line_that_no_storage_shows_is_a_failure(lost, reason):
+    good = CONTAINER.replace(RAW, "unprivileged: 1\n")
+    _, plan = restored({CT: good.replace(lost, "")}, {CT: good}, volumes=ONE_DISK)
+    assert (plan.changes, reasons(plan.failures)) == ([], {reason})
+
+
+HIBERNATED = vm(lock="suspended", vmgenid=1, vmstate=STATE)
+WITH_SNAPSHOT = vm(vmgenid=1, **snapshot_named("clean", 1, vmgenid=1))
+
+
+@pytest.mark.parametrize(
+    ("present", "task"),
+    [
+        (HIBERNATED.partition("vmstate")[0], "qmsuspend"),
+        (HIBERNATED.partition("vmgenid")[0], "qmsuspend"),
+        (WITH_SNAPSHOT.rpartition("vmgenid")[0], "qmsnapshot"),
+        (WITH_SNAPSHOT.rpartition("scsi0")[0], "qmsnapshot"),
+        (WITH_SNAPSHOT.replace("parent: clean\n", "").partition("\n[")[0], "qmsnapshot"),
+        (re.sub(r"scsi0: .*\n", "", WITH_SNAPSHOT), "qmsnapshot"),
+    ],
+)
+def test_whole_lines_that_are_lost_from_a_newer_part_are_a_failure(present, task):
+    facts = {"volumes": ONE_DISK, "tasks": {100: [task]}, "has_all_tasks": True}
+    assert restored({VM: present}, {VM: vm(vmgenid=1)}, **facts)[1].failures
+
+
+def test_a_snapshot_does_not_get_a_disk_back_that_was_removed_with_its_volume():
+    disk = {"scsi1": f"{SECOND},size=1G"}
+    old, present = (
+        vm(**disk, **snapshot_named("clean", 1, **disk)),
+        vm(**snapshot_named("clean", 1)),
+    )
+    history = {100: past(VM, old, present)}
+    assert restored({VM: present}, {VM: old}, guests=history, volumes=ONE_DISK)[0][VM] == present
+
+
+def test_a_newer_disk_returns_if_an_edit_has_left_the_backups_file():
+    good = vm(scsi1=f"{SECOND},size=1G")
+    history = {100: past(VM, vm(), good, vm())}
+    assert restored({VM: vm()}, {VM: vm()}, guests=history, volumes=TWO_DISKS)[0][VM] == good
+
+
+def test_what_proxmox_has_removed_from_an_intact_file_is_no_damage():
+    history = {100: past(VM, vm(vmgenid=1), vm(), last=Writer.PROXMOX)}
+    assert restored({VM: vm()}, {VM: vm(vmgenid=1)}, guests=history)[0][VM] == vm()
+
+
+def test_a_newer_guest_whose_volumes_were_deleted_too_does_not_return():
+    history = {101: past("nodes/pve/qemu-server/101.conf", another_vm(101), "")}
+    _, plan = restored({VM: vm()}, {VM: vm()}, guests=history, volumes=ONE_DISK)
+    assert (plan.changes, plan.failures) == ([], [])
 
 
 def test_a_mistyped_option_of_a_disk_is_a_failure():
