@@ -21,7 +21,9 @@ merged only if it is certain, and everything else is reported as a conflict:
 
 Modules:
 
-- ``plan.py``: the steps and the conflicts
+- ``plan.py``: the steps, and the conflicts within a file
+- ``dependencies.py``: the conflicts between steps
+- ``results.py``: merged files, conflicts and their reasons
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
 - ``parts.py``: parts, and files with sections
 - ``settings.py``: which settings of one section or user are independent

@@ -5,27 +5,27 @@ arises in one of three passes:
 
 1. within a file: ``_plan_part`` for a section or an entry, ``_plan_whole_file`` for all else;
 2. because a guest is in use: ``_protect_guest``;
-3. between changes that depend on each other: ``_mark_conflicts``.
+3. between changes that depend on each other: ``dependencies.mark_conflicts``.
 
 ``pmxcfs.tools.plans.merging`` checks the result as a whole, and turns it into a plan.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from itertools import zip_longest
-from typing import Final, NamedTuple
+from typing import Final
 
+from pmxcfs.merge.dependencies import NO_PART, Difference, mark_conflicts
 from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.guests import is_locked, is_node_independent, is_recreated, is_same_guest
 from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.parts import SECTIONS, Format, Part, is_covered_by
-from pmxcfs.merge.references import GUEST, ObjectRef, held_by, names_and_claims, spellings
+from pmxcfs.merge.references import GUEST, held_by, names_and_claims
+from pmxcfs.merge.results import Conflict, MergedFile, Reason, Removals, Skipped, Veto
 from pmxcfs.merge.settings import firewall_options_conflict
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.user_cfg import USERS
-from pmxcfs.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of, pair_of
+from pmxcfs.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of
 from pmxcfs.pve.kept_on_rollback import united_ids
 from pmxcfs.tree.entry import split
 from pmxcfs.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
@@ -40,182 +40,9 @@ _FORMATS: Final = {
     Syntax.KNOWN_HOSTS: KNOWN_HOSTS,
 }
 _MERGED_BY_LINE: Final = (Syntax.TEXT, Syntax.FIREWALL, Syntax.CRON)
-_NO_PART: Final = Part(b"", b"", ())
 
 _OWN_FILES: Final = (CLUSTER_ID, MERGED_TREES)
 """The files that pmxcfs writes itself. A plan does not mention them."""
-
-
-class Removals(Enum):
-    """How a merge treats files that the losing side has removed and the cluster still has.
-
-    Attributes:
-        LEAVE: keep these files, and merge the other changes.
-        TOO: delete these files, and merge the other changes as well.
-        ONLY: delete these files, and merge only changes that had to wait for their deletion. An
-            example is removing a storage that a deleted guest used.
-    """
-
-    LEAVE = auto()
-    TOO = auto()
-    ONLY = auto()
-
-
-class Reason(Enum):
-    """The reasons why a change is not merged."""
-
-    BOTH = auto()
-    OVERLAP = auto()
-    """Both sides changed the same lines."""
-    REMOVED_IN_CLUSTER = auto()
-    REMOVED_HERE = auto()
-    FIREWALL = auto()
-    """The combined firewall options could lock somebody out."""
-    NUMBER = auto()
-    """Each side created a guest with this VMID."""
-    OTHER_GUEST = auto()
-    LOCKED = auto()
-    IN_USE = auto()
-    NO_PLACE = auto()
-    """The cluster removed the parent directory, or has something else at this path."""
-    PAIR = auto()
-    """Both sides renewed a key or its certificate."""
-    UNKNOWN_BASE = auto()
-    UNKNOWN_SECRET = auto()
-    NEVER = auto()
-    NAMES = auto()
-    """The change refers to an object that differs between the two sides."""
-    NAMED = auto()
-    """The change removes or replaces an object that the cluster still refers to."""
-    CLAIMED = auto()
-    """Both sides made a change that takes the same resource."""
-    UNSAFE_RESULT = auto()
-    """The caller has found that the merged tree would be harmful."""
-    REMOVAL = auto()
-    WITH_REMOVAL = auto()
-    AWAITS_REMOVALS = auto()
-    """The merged tree would be harmful without the removals."""
-    EARLIER = auto()
-    """An earlier run has merged the change, which may have been reverted since."""
-
-
-class Skipped(Enum):
-    """The reasons why a changed file is neither merged nor a conflict."""
-
-    TEMPORARY = auto()
-    """It is a temporary file, or HA's state."""
-    TICKET_KEY = auto()
-    """Both sides have rotated the key that signs login tickets."""
-
-
-class Veto(NamedTuple):
-    """A change that the caller keeps out of the merge, along with whatever depends on it.
-
-    Attributes:
-        path: the file's ``Versions.path``.
-        entry: the name of one section; None for the whole file.
-        needs_removals: whether the change is safe once the kept tree's removals are applied too.
-    """
-
-    path: bytes
-    entry: bytes | None
-    needs_removals: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Conflict:
-    """A change that cannot be merged automatically, and that the operator has to resolve.
-
-    Attributes:
-        versions: the file in the merge base, on the losing side of the split brain, and as the
-            cluster will have it after the merge.
-        label: the name of the conflicting section or entry; empty if the whole file conflicts.
-        texts: its old text, and the text that the losing side gave it. The old text comes from the
-            merge base, or from the cluster if the base is unknown.
-        thing: the object that ``reason`` mentions, such as a user or a storage.
-        objection: for ``Reason.IN_USE``, how the guest is in use.
-    """
-
-    reason: Reason
-    versions: Versions
-    label: bytes
-    texts: tuple[bytes, bytes]
-    thing: ObjectRef | None
-    objection: str | None = None
-
-    @property
-    def is_removal(self) -> bool:
-        """Whether this change is left unmerged only because ``--removals`` was not given."""
-        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL, Reason.AWAITS_REMOVALS)
-
-
-class MergedFile(NamedTuple):
-    """The outcome of the merge for one file.
-
-    Attributes:
-        result: the file as it will be; None if it will not exist.
-        merged_parts: the sections or entries that are added or changed, if it is merged by parts.
-        removed_parts: those that are removed.
-    """
-
-    versions: Versions
-    result: File | None
-    merged_parts: tuple[bytes, ...]
-    removed_parts: tuple[bytes, ...]
-    conflicts: tuple[Conflict, ...]
-
-    @property
-    def is_changed(self) -> bool:
-        """Whether the merge creates, changes, moves or removes the cluster's file."""
-        return self.result != self.versions.current
-
-
-@dataclass(slots=True, eq=False)
-class _Difference:
-    """A section, entry or whole file that differs between the two sides of a split brain.
-
-    ``base`` is its version in the merge base, ``kept`` in the kept tree, and ``current``
-    in the cluster.
-
-    Attributes:
-        is_step: whether there is something to merge: a change by the losing side that the cluster
-            lacks.
-        reason: why that change cannot be merged; None if it can.
-        combined: a version with the changes of both sides, if they are independent.
-    """
-
-    versions: Versions
-    base: Part | None
-    kept: Part | None
-    current: Part | None
-    is_step: bool
-    reason: Reason | None = None
-    thing: ObjectRef | None = None
-    combined: Part | None = None
-    objection: str | None = None
-
-    @property
-    def is_taken(self) -> bool:
-        return self.is_step and self.reason is None
-
-    @property
-    def label(self) -> bytes:
-        return next(part.label for part in (self.kept, self.current, self.base) if part)
-
-    def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
-        """Return the resources that one side's change claims, such as a VLAN tag or an added disk.
-
-        If both sides of the merge claim the same resource, their changes conflict. ``side`` is the
-        section or entry as one side has it; None if that side removed it.
-        """
-        before = self.base or _NO_PART
-        after = side or _NO_PART
-        return after.claims | (before.holds ^ after.holds)
-
-    def hold_back(self, reason: Reason, thing: ObjectRef | None = None) -> None:
-        """Keep this change out of the merge. ``thing`` is the object that ``reason`` mentions."""
-        self.reason = reason
-        self.thing = thing
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +57,7 @@ class _FilePlan:
     """
 
     versions: Versions
-    differences: list[_Difference]
+    differences: list[Difference]
     whole: File | None
     format: Format | None = None
     current_parts: dict[bytes, Part] | None = None
@@ -268,7 +95,7 @@ class _FilePlan:
             if each.reason is None or each.reason is Reason.EARLIER:
                 continue
             old = each.base if versions.is_base_known else each.current
-            texts = ((old or _NO_PART).text, (each.kept or _NO_PART).text)
+            texts = ((old or NO_PART).text, (each.kept or NO_PART).text)
             yield Conflict(each.reason, versions, each.label, texts, each.thing, each.objection)
 
 
@@ -289,7 +116,7 @@ def merge_files(
     ]
     for plan in plans:
         _protect_guest(plan, objection)
-    _mark_conflicts([each for plan in plans for each in plan.differences], removals, vetoes)
+    mark_conflicts([each for plan in plans for each in plan.differences], removals, vetoes)
     return [plan.outcome() for plan in plans]
 
 
@@ -385,9 +212,9 @@ def _is_only_changed_in_kept_tree(versions: Versions) -> bool:
 
 def _plan_part(
     versions: Versions, form: Format, base: Part | None, kept: Part | None, current: Part | None
-) -> _Difference:
+) -> Difference:
     """Decide about one section or entry in which the two sides differ."""
-    step = _Difference(versions, base, kept, current, is_step=True)
+    step = Difference(versions, base, kept, current, is_step=True)
     if is_covered_by(kept, base):  # only the cluster has changed it
         return replace(step, is_step=False)
     if is_covered_by(current, base):  # only the kept tree has changed it
@@ -411,7 +238,7 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     side of the split brain, and the cluster.
     """
     outcome = _merge_whole_file(versions, trees)
-    difference = _Difference(
+    difference = Difference(
         versions,
         base=_as_part(versions.base, versions.base),
         kept=_as_part(versions.kept, versions.base),
@@ -598,165 +425,3 @@ def directories_to_remove(
 def _parents(path: bytes) -> Iterator[bytes]:
     while path := split(path)[0]:
         yield path
-
-
-# Dependencies between changes.
-
-
-def _mark_conflicts(
-    differences: Sequence[_Difference], removals: Removals, vetoes: Collection[Veto]
-) -> None:
-    """Set ``reason`` on each change that must not be merged.
-
-    A change is held back if it conflicts with another change, or if the mode ``removals`` excludes
-    it. ``LEAVE`` excludes file deletions. ``ONLY`` allows just deletions and the changes that
-    depend on them.
-    """
-    _hold_back_renewed_keys(differences)
-    _hold_back_contested_claims(differences)
-    _hold_back_vetoed(differences, [each for each in vetoes if not each.needs_removals])
-    _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
-    if removals is Removals.LEAVE:
-        _hold_back_removals(differences, vetoes)
-    elif removals is Removals.ONLY:
-        _hold_back_all_but_removals(differences, vetoes)
-
-
-def _taken(differences: Sequence[_Difference]) -> list[_Difference]:
-    return [each for each in differences if each.is_taken]
-
-
-def _hold_back_renewed_keys(differences: Sequence[_Difference]) -> None:
-    """Keep a key and its certificate from coming from different sides."""
-    renewed = {
-        pair_of(each.versions.path)
-        for each in differences
-        if each.reason is not None or each.versions.current != each.versions.base
-    }
-    for step in _taken(differences):
-        pair = pair_of(step.versions.path)
-        if pair is not None and pair in renewed:
-            step.hold_back(Reason.PAIR)
-
-
-def _hold_back_contested_claims(differences: Sequence[_Difference]) -> None:
-    """Hold a change back if one side claims a resource that the other claims or refers to."""
-    in_cluster = [each for each in differences if not is_covered_by(each.current, each.base)]
-    named_in_cluster = {name for each in in_cluster if each.current for name in each.current.names}
-    claimants: defaultdict[ObjectRef, set[_Difference]] = defaultdict(set)
-    for each in in_cluster:
-        for claim in each.claims_of(each.current):
-            claimants[claim].add(each)
-    for step in _taken(differences):
-        claims = step.claims_of(step.kept)
-        contested = set(claims & named_in_cluster)
-        for thing in claims | (step.kept or _NO_PART).names:
-            rivals = claimants[thing]
-            if step.combined:  # a part with the changes of both sides is not its own rival
-                rivals = rivals - {step}
-            if rivals:
-                contested.add(thing)
-        if contested:
-            step.hold_back(Reason.CLAIMED, min(contested))
-
-
-def _hold_back_vetoed(differences: Sequence[_Difference], vetoes: Collection[Veto]) -> None:
-    by_subject = {(veto.path, veto.entry): veto for veto in vetoes}
-    for step in _taken(differences):
-        parts = (part for part in (step.kept, step.current) if part)
-        entries = [None, *(part.defines[1] for part in parts if part.defines)]
-        for entry in entries:
-            if veto := by_subject.get((step.versions.path, entry)):
-                reason = Reason.AWAITS_REMOVALS if veto.needs_removals else Reason.UNSAFE_RESULT
-                step.hold_back(reason)
-
-
-def _hold_back_removals(differences: Sequence[_Difference], vetoes: Collection[Veto]) -> None:
-    """Hold back the removals of files, and the changes that depend on them."""
-    for step in _taken(differences):
-        if step.versions.kept is None:
-            step.hold_back(Reason.REMOVAL)
-    _hold_back_vetoed(differences, [each for each in vetoes if each.needs_removals])
-    _propagate_conflicts(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
-
-
-def _hold_back_all_but_removals(
-    differences: Sequence[_Difference], vetoes: Collection[Veto]
-) -> None:
-    """Take exactly the changes that an earlier merge without removals has left."""
-    steps = _taken(differences)
-    _hold_back_removals(differences, vetoes)
-    for step in steps:
-        if step.is_taken:
-            step.hold_back(Reason.EARLIER)
-        else:
-            step.reason = None
-    _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
-
-
-def _propagate_conflicts(
-    differences: Sequence[_Difference], naming: Reason, removing: Reason
-) -> None:
-    """Block the changes that depend on an unmerged change; repeat until no more are found.
-
-    Args:
-        differences: the sections, entries and whole files that differ. A blocked one gets its
-            ``reason`` set.
-        naming: the reason to set if a change names an object that is in conflict. For example, a
-            new permission names a user whom the cluster has removed.
-        removing: the reason to set if a change removes or replaces an object that would still be in
-            use, such as the storage of a guest whose removal is not merged.
-    """
-    while True:
-        steps = _taken(differences)
-        unmerged = [each for each in differences if not each.is_taken]
-        disputed = _disputed_objects(unmerged)
-        in_use = {name for each in unmerged if each.current for name in each.current.names}
-        for step in steps:
-            names = {name for part in (step.kept, step.current) if part for name in part.names}
-            names |= step.claims_of(step.kept)
-            if doubtful := [name for name in names if name in disputed]:
-                step.hold_back(naming, disputed[min(doubtful)])
-            elif step.current and spellings(step.current.defines) & in_use and _is_replaced(step):
-                step.hold_back(removing, step.current.defines)
-        if all(step.is_taken for step in steps):
-            return
-
-
-def _disputed_objects(unmerged: Sequence[_Difference]) -> dict[ObjectRef, ObjectRef | None]:
-    """Return the objects that no merged change may refer to, by each spelling of a reference."""
-    disputed: dict[ObjectRef, ObjectRef | None] = {}
-    for each in unmerged:
-        if _is_disputed(each):
-            for part in filter(None, (each.kept, each.current)):
-                disputed |= dict.fromkeys(spellings(part.defines), part.defines)
-        if each.reason is not None:
-            disputed |= {claim: claim for claim in each.claims_of(each.kept)}
-    return disputed
-
-
-def _is_disputed(each: _Difference) -> bool:
-    """Whether it is unsafe to merge references to an object on which the two sides disagree.
-
-    ``each`` is an unmerged difference in the definition of that object, such as a user's line in
-    ``user.cfg``. If the cluster has removed the user, a new permission for it must not be merged.
-    """
-    # A reference is unsafe if the object may be missing on one side, or if its name may mean
-    # another object there. For a guest, any unmerged change to its configuration is enough.
-    if any(file and file.guest for file in (each.versions.kept, each.versions.current)):
-        return each.is_step or _is_replaced(each)
-    if each.is_step:  # either side has added or removed the object
-        return None in (each.base, each.kept, each.current)
-    return each.current is None
-
-
-def _is_replaced(each: _Difference) -> bool:
-    """Whether an object was added, removed or replaced on one side of the merge, not just edited.
-
-    The object is a guest, or a section or entry of a file. A guest was replaced if the two sides
-    use its VMID for different guests.
-    """
-    current = each.versions.current
-    if current is not None and current.guest is not None:
-        return not is_same_guest(each.versions.kept, current)
-    return each.kept is None or each.current is None

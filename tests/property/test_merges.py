@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from pmxcfs.merge.files import File
-from pmxcfs.merge.plan import Removals
+from pmxcfs.merge.results import Removals
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

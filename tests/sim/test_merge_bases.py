@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 from pmxcfs.ids import NodeId
-from pmxcfs.merge.plan import Removals
+from pmxcfs.merge.results import Removals
 from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.jobs import do_job

@@ -10,7 +10,7 @@ from typing import Final
 
 from pmxcfs.merge.files import Versions
 from pmxcfs.merge.guests import is_locked, is_same_guest
-from pmxcfs.merge.plan import Conflict, Reason
+from pmxcfs.merge.results import Conflict, Reason
 from pmxcfs.pve.files import pair_of
 from pmxcfs.tools.merge.records import SIDES
 from pmxcfs.tools.output import shell_quote

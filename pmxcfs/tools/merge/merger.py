@@ -10,7 +10,7 @@ from pathlib import Path
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.history.author_lookup import MERGE_NAME
 from pmxcfs.merge.files import ThreeTrees, Versions
-from pmxcfs.merge.plan import Conflict, Reason, Removals
+from pmxcfs.merge.results import Conflict, Reason, Removals
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import write_atomically
 from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata

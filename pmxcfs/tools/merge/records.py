@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from pmxcfs.history.author_lookup import MERGE_NAME
-from pmxcfs.merge.plan import Conflict
+from pmxcfs.merge.results import Conflict
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system.mount import Mount

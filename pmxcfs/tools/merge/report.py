@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.merge.plan import Conflict
+from pmxcfs.merge.results import Conflict
 from pmxcfs.merge.text import LINES_MAX, changed_lines, is_text, section_headings
 from pmxcfs.pve.files import Syntax, kind_of
 from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base

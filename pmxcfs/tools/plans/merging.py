@@ -10,16 +10,12 @@ from enum import Enum, auto
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.merge.files import File, ThreeTrees, Versions
 from pmxcfs.merge.plan import (
-    Conflict,
-    MergedFile,
-    Reason,
-    Removals,
-    Veto,
     directories_to_create,
     directories_to_remove,
     merge_files,
     skipped_files,
 )
+from pmxcfs.merge.results import Conflict, MergedFile, Reason, Removals, Veto
 from pmxcfs.pve.files import HA_RESOURCES
 from pmxcfs.pve.guest_config import Asset, assets_of
 from pmxcfs.tools.output import printable

@@ -6,8 +6,8 @@ A conflict's file or entry is printed before its reason, which refers to it as "
 from enum import Enum
 from typing import Final
 
-from pmxcfs.merge.plan import Reason as Conflict
-from pmxcfs.merge.plan import Skipped
+from pmxcfs.merge.results import Reason as Conflict
+from pmxcfs.merge.results import Skipped
 from pmxcfs.tools.plans.merging import MergeNote
 
 OF_MERGE: Final[dict[Enum, str]] = {

@@ -7,7 +7,7 @@ can refer to that path as "it".
 from enum import Enum
 from typing import Final
 
-from pmxcfs.tools.plans.undo.reasons import Ambiguity, UndoReason
+from pmxcfs.tools.plans.undo.reasons import Advice, Ambiguity, UndoReason
 
 OF_UNDO: Final[dict[Enum, str]] = {
     UndoReason.ONLY_ADVANCES: "it is {what}",
@@ -91,4 +91,38 @@ OF_UNDO: Final[dict[Enum, str]] = {
     ),
     Ambiguity.NO_EFFECT: "the last action had no net effect on the content of the given paths",
     Ambiguity.CREATED_AND_CHANGED: "the last action created a file and then changed or removed it",
+}
+
+_STOP_GUEST: Final = "Stop the guest and remove it from HA, then try again."
+
+ADVICE: Final[dict[Advice, str]] = {
+    Advice.STOP_GUEST: "{objection}. " + _STOP_GUEST,
+    Advice.STOP_GUEST_OR_FORCE: (
+        _STOP_GUEST + " If you know that it is stopped, name {paths}, and add {options}."
+    ),
+    Advice.KEEP_BOTH_GUESTS: (
+        "The other guest was created shortly before this one was removed, as in a renumbering. If "
+        "you need both, give this file's path and add --force."
+    ),
+    Advice.RESTORE_GUESTS_FIRST: "Only these entries are left out. Restore their guests first.",
+    Advice.REMOVE_RESOURCE: "Remove the resource with 'ha-manager remove', then try again.",
+    Advice.GAP_IN_HISTORY: "The file changed at some point in the period {period}.",
+    Advice.GAP_ON_THIS_NODE: (
+        "The file changed at some point in the period {period}; the history on {node} may have "
+        "recorded that change."
+    ),
+    Advice.ASK_FOR_ONE_PATH: "for advice on one of these paths",
+    Advice.FORCE: "to undo {it} anyway",
+    Advice.REMOVE: "to remove {it}",
+    Advice.INCLUDE: "to include {it}",
+    Advice.RESTORE_NEAREST: "to restore the nearest known state (which may be only partly written)",
+    Advice.RESTORE_ON_PRESENT_NODE: "to restore the guest's configuration on its current node",
+    Advice.PRINT_FOR_FREE_VMID: (
+        "to print the old configuration, which you can save under a free VMID"
+    ),
+    Advice.PRINT_INSTEAD: "to print the old configuration instead",
+    Advice.FIND_REVISION: "to find another revision",
+    Advice.FIND_REVISION_ANYWHERE: "to find another revision, on this node or another",
+    Advice.MIGRATE_BACK: "to move the guest back, run on {node}",
+    Advice.MOVE_BACK: "to move the guest back, if it is not running",
 }

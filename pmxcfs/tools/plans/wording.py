@@ -20,6 +20,8 @@ from pmxcfs.tools.output import guest_counts, join_words, plural, printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.plans.sentences import KEPT_PARTS, SENTENCES
+from pmxcfs.tools.plans.sentences_undo import ADVICE
+from pmxcfs.tools.plans.undo.reasons import Advice
 from pmxcfs.tree.paths import is_secret
 
 ITEMS_MAX: Final = 20
@@ -84,6 +86,11 @@ def notes_of(decisions: Iterable[Decision]) -> list[str]:
 def sentence_of(decision: Decision) -> str:
     """Return the sentence for a single decision."""
     return _sentence([decision])
+
+
+def advice_for_undo(advice: Advice, **facts: str) -> str:
+    """Return the text of an undo's advice."""
+    return ADVICE[advice].format(**facts)
 
 
 def as_json(decision: Decision) -> dict[str, object]:

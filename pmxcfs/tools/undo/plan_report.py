@@ -4,13 +4,14 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from enum import Enum
 from typing import Final
 
 from typer import echo
 
 from pmxcfs.pve.guests import lock_of
 from pmxcfs.tools.diff import print_diff
-from pmxcfs.tools.output import format_time, plural, printable, shell_quote
+from pmxcfs.tools.output import format_time, join_words, plural, printable, shell_quote
 from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
@@ -19,7 +20,7 @@ from pmxcfs.tools.plans.undo.cases import related_path
 from pmxcfs.tools.plans.undo.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.plans.undo.findings import DUPLICATES
 from pmxcfs.tools.plans.undo.plan import override_for, path_of, plan_undo, refusals_in
-from pmxcfs.tools.plans.undo.reasons import UndoReason
+from pmxcfs.tools.plans.undo.reasons import Advice, UndoReason
 from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
@@ -31,7 +32,12 @@ SEPARATE_MAX: Final = 3
 
 DIFF_BYTES_MAX: Final = 2**19
 
-_STOP_GUEST: Final = "Stop the guest and remove it from HA, then try again"
+_PURPOSE_OF_OVERRIDE: Final[dict[Enum, Advice]] = {
+    UndoReason.IS_NEW: Advice.REMOVE,
+    UndoReason.SWAP_FILE: Advice.INCLUDE,
+    UndoReason.STATE_UNKNOWN: Advice.RESTORE_NEAREST,
+    UndoReason.GUEST_LEFT: Advice.RESTORE_ON_PRESENT_NODE,
+}
 
 
 class PlanReport:
@@ -119,18 +125,17 @@ class PlanReport:
         difference = self._differences[path_of(refusals[0])]
         gap = difference.goal.gap
         if gap is not None and len(group) == 1:
-            hint = f"; the history on {other_node(gap)} may have recorded that change"
-            echo(
-                f"{INDENT}The file changed at some point in the period {gap_period(gap)}"
-                f"{hint if self._facts.has_other_nodes else ''}."
+            advice = (
+                Advice.GAP_ON_THIS_NODE if self._facts.has_other_nodes else Advice.GAP_IN_HISTORY
             )
+            _advise(advice, period=gap_period(gap), node=other_node(gap))
         if override := override_for(refusals, self._facts, self._request):
             self._offer_override(override, refusals)
         elif len(group) == 1 or refusals[0].reason is Reason.HA_WITHOUT_GUEST:
             self._offer_alternative(difference, refusals[0])
         else:
             one = replace(self._request, paths=[difference.path], is_forced=False)
-            offer("for advice on one of these paths", self._commands.undo(one))
+            _offer(Advice.ASK_FOR_ONE_PATH, self._commands.undo(one))
 
     def _offer_override(self, override: Request, refusals: Sequence[Decision]) -> None:
         """Print the command that undoes refused paths, after any harm that is not yet shown."""
@@ -140,32 +145,19 @@ class PlanReport:
         reasons = {each.reason for each in warnings}
         # A line that can let two guests write to one disk is never offered for pasting.
         if UndoReason.GUEST_IN_USE in reasons:
-            echo(f"{INDENT}{_STOP_GUEST}. If you know that it is stopped, --force overrides this.")
+            paths = join_words([self._commands.full_path(each) for each in override.paths])
+            options = "--exact --force" if override.is_exact else "--force"
+            _advise(Advice.STOP_GUEST_OR_FORCE, paths=paths, options=options)
             return
         if not reasons.isdisjoint(DUPLICATES):
-            echo(
-                f"{INDENT}The other guest was created shortly before this one was removed, as in "
-                "a renumbering. If you need both, give this file's path and add --force."
-            )
+            _advise(Advice.KEEP_BOTH_GUESTS)
             return
         refused = {path_of(each) for each in refusals}
         side_effects = effects_of(each for each in plan.changes if each.path not in refused)
         for line in _lines([*side_effects, *(each for each in warnings if each not in shown)]):
             echo(f"warning: if you run the next command: {line}")
-        match refusals[0].reason:
-            case UndoReason.IS_NEW:
-                purpose = "to remove it"
-            case UndoReason.SWAP_FILE:
-                purpose = "to include it"
-            case UndoReason.STATE_UNKNOWN:
-                purpose = "to restore the nearest known state (which may be only partly written)"
-            case UndoReason.GUEST_LEFT:
-                purpose = "to restore the guest's configuration on its current node"
-            case _:
-                purpose = "to undo it anyway"
-        if len(refused) > 1:
-            purpose = purpose.replace(" it", " them")
-        offer(purpose, self._commands.undo(override))
+        purpose = _PURPOSE_OF_OVERRIDE.get(refusals[0].reason, Advice.FORCE)
+        _offer(purpose, self._commands.undo(override), it="them" if len(refused) > 1 else "it")
 
     def _offer_alternative(self, difference: Difference, refusal: Decision) -> None:
         """Print what the operator can do about a path that no undo can change."""
@@ -178,21 +170,21 @@ class PlanReport:
                 self._offer_guest_move(old=other, new=path)
             case UndoReason.VMID_TAKEN:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
-                offer("to print the old configuration, which you can save under a free VMID", show)
+                _offer(Advice.PRINT_FOR_FREE_VMID, show)
             case Reason.DUPLICATE_IDENTITY | Reason.DUPLICATE_VOLUME:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
-                offer("to print the old configuration instead", show)
+                _offer(Advice.PRINT_INSTEAD, show)
             case Reason.HA_WITHOUT_GUEST if isinstance(refusal.subject, Entry):
-                echo(f"{INDENT}Only these entries are left out. Restore their guests first.")
+                _advise(Advice.RESTORE_GUESTS_FIRST)
             case Reason.HA_WITHOUT_GUEST:
-                echo(f"{INDENT}Remove the resource with 'ha-manager remove', then try again.")
+                _advise(Advice.REMOVE_RESOURCE)
             case UndoReason.CONTENT_NOT_KEPT if self._facts.has_other_nodes:
                 history = self._commands.history([path])
-                offer("to find another revision, on this node or another", history)
+                _offer(Advice.FIND_REVISION_ANYWHERE, history)
             case UndoReason.ONLY_ADVANCES | UndoReason.PART_OF_MOVE | UndoReason.REPLICA_OUTDATED:
                 pass
             case _:
-                offer("to find another revision", self._commands.history([path]))
+                _offer(Advice.FIND_REVISION, self._commands.history([path]))
 
     def _offer_guest_move(self, old: bytes, new: bytes) -> None:
         """Print the command that moves a migrated guest back, which an undo never does."""
@@ -200,16 +192,16 @@ class PlanReport:
         if self._facts.timeline.paths[old][-1].revision.author.is_proxmox:
             tool = "qm" if kind == b"qemu-server" else "pct"
             vmid = name.partition(b".")[0].decode()
-            purpose = f"to move the guest back, run on {printable(node_of(new).encode())}"
-            offer(purpose, f"{tool} migrate {vmid} {shell_quote(node)}")
+            migrate = f"{tool} migrate {vmid} {shell_quote(node)}"
+            _offer(Advice.MIGRATE_BACK, migrate, node=printable(node_of(new).encode()))
         elif objection := self._facts.objection(new):
-            echo(f"{INDENT}{objection}. {_STOP_GUEST}.")
+            _advise(Advice.STOP_GUEST, objection=objection)
         else:
             directory, source, target = map(
                 self._commands.full_path, (old.rpartition(b"/")[0], new, old)
             )
             move = f"mkdir -p {directory} && mv {source} {target}"
-            offer("to move the guest back, if it is not running", move)
+            _offer(Advice.MOVE_BACK, move)
 
     def _list_short_lived_files(self) -> None:
         """List the files that were created and removed again within the period being undone."""
@@ -228,6 +220,14 @@ class PlanReport:
             offer("to restore it", restore)
         if len(goals) > SHOWN_MAX:
             echo(f"skip     {len(goals) - SHOWN_MAX} more files that were {when}")
+
+
+def _advise(advice: Advice, **facts: str) -> None:
+    echo(INDENT + wording.advice_for_undo(advice, **facts))
+
+
+def _offer(purpose: Advice, command: str, **facts: str) -> None:
+    offer(wording.advice_for_undo(purpose, **facts), command)
 
 
 def _with_same_reasons(refusals: Iterable[Sequence[Decision]]) -> list[list[Sequence[Decision]]]:

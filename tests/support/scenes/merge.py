@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from pmxcfs.merge.files import ThreeTrees
-from pmxcfs.merge.plan import Removals
+from pmxcfs.merge.results import Removals
 from pmxcfs.tools.plans.decisions import Kind
 from pmxcfs.tools.plans.merging import plan_merge
 from pmxcfs.tools.plans.plan import DIRECTORY

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.merge.plan import Reason, Removals
+from pmxcfs.merge.results import Reason, Removals
 from pmxcfs.tools.plans.plan import Change
 from tests.support.scenes.merge import (
     GUESTS,

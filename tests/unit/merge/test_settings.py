@@ -4,7 +4,7 @@ from base64 import b64encode
 
 import pytest
 
-from pmxcfs.merge.plan import Reason, Removals
+from pmxcfs.merge.results import Reason, Removals
 from tests.support.scenes.merge import (
     changes,
     is_empty,

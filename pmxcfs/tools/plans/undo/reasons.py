@@ -58,3 +58,29 @@ class Ambiguity(Enum):
     RESUMED = auto()
     NO_EFFECT = auto()
     CREATED_AND_CHANGED = auto()
+
+
+class Advice(Enum):
+    """What the operator can do about a path that an undo leaves out."""
+
+    STOP_GUEST = auto()
+    STOP_GUEST_OR_FORCE = auto()
+    KEEP_BOTH_GUESTS = auto()
+    RESTORE_GUESTS_FIRST = auto()
+    REMOVE_RESOURCE = auto()
+    GAP_IN_HISTORY = auto()
+    GAP_ON_THIS_NODE = auto()
+
+    # The purposes of suggested commands
+    ASK_FOR_ONE_PATH = auto()
+    FORCE = auto()
+    REMOVE = auto()
+    INCLUDE = auto()
+    RESTORE_NEAREST = auto()
+    RESTORE_ON_PRESENT_NODE = auto()
+    PRINT_FOR_FREE_VMID = auto()
+    PRINT_INSTEAD = auto()
+    FIND_REVISION = auto()
+    FIND_REVISION_ANYWHERE = auto()
+    MIGRATE_BACK = auto()
+    MOVE_BACK = auto()

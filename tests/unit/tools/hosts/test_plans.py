@@ -203,7 +203,7 @@ def test_the_revert_of_a_host_keeps_the_keys_of_its_storages():
     assert applied(kept, plan.changes)[0] == keys
 
 
-@pytest.mark.parametrize("disk", [DISK, "rootfs: old:1\n"])
+@pytest.mark.parametrize("disk", [DISK, "rootfs: old:1\n", f"{DISK}scsi9: /dev/sdb\n"])
 @pytest.mark.parametrize("takes_all", [False, True])
 def test_a_guest_with_only_local_disks_moves_on_request(disk, takes_all):
     present = snapshot({GUEST: disk, "storage.cfg": "esxi: old\n"})

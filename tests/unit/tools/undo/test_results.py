@@ -1,8 +1,11 @@
 """An undo leaves out what would harm a guest, and everyday accidents still take one command."""
 
+import re
+
 import pytest
 
 from pmxcfs.history.author_lookup import Author
+from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tree.operations import Delete, Rename, Write
 from tests.support.scenes.history import ANN, printed_commands
 
@@ -118,6 +121,17 @@ def test_a_renamed_guest_file_goes_back_with_the_printed_command(node):
     node.pause()
     node.do(Rename(VM, RENUMBERED))
     assert node.run(printed_commands(refused(node, VM.decode()))[0])[0] == 0
+    assert node.files() == before
+
+
+def test_the_advice_for_a_renamed_guest_that_may_be_running_names_both_files(node, monkeypatch):
+    monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
+    node.save(VM, guest())
+    before = node.files()
+    node.pause()
+    node.do(Rename(VM, RENUMBERED))
+    advice = re.search(r"name (\S+) and (\S+), and add (.*)\.", refused(node, VM.decode()))
+    assert node.run(f"undo --yes {' '.join(advice.groups())}")[0] == 0
     assert node.files() == before
 
 
