@@ -218,10 +218,12 @@ def settle(database: Path) -> int:
             with suppress(TemporaryStorageError):  # no reader needs the mark 0
                 opened.commit((), mark=0)
         if kept := sorted({*logs.left_out_logs(database)} - {*kept_before}):
+            cause = "was replaced or changed by another program after a crash"
+            if any(log.is_damaged for log in recovery.left_out):
+                cause = "has a damaged log from a crash"
             raise StorageError(
-                f"{database} was replaced or changed by another program after a crash, so it lacks "
-                "the last changes from before. It is otherwise complete now. To get those files, "
-                f"run: {' && '.join(map(extract_command, kept))}"
+                f"{database} {cause}, so it lacks the last changes from before. It is otherwise "
+                "complete now. To get those files, run: " + " && ".join(map(extract_command, kept))
             )
     return recovery.count
 

@@ -149,6 +149,7 @@ def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
         query_corosync() if status["mode"] == "cluster" else CorosyncState("unknown"),
         file_system=file_system,
         has_key=has_key(),
+        damaged_logs=host_probes.damaged_logs(status.get("left_out_journals", ())),
         read_only_conf=read_only_conf(),
         has_graphs_9=os.access(RRD_DIR / "pve-node-9.0", os.F_OK),
     )

@@ -225,6 +225,8 @@ class Facts:
         read_only_conf: /etc/corosync or its corosync.conf, if even root cannot write to it.
         restart_problems: what would keep the running daemon from starting again.
         failed_stop: the report of a stop that could not store its last changes.
+        damaged_logs: the logs that a start has left out because they are damaged, each with the
+            number of its readable changes; None if the logs could not be read.
         unjoined: the absent members of a Proxmox cluster that show no trace of a finished join.
         was_restored: whether this host was restored, and has made no backup since.
     """
@@ -243,6 +245,7 @@ class Facts:
     losses: Sequence[Loss] = ()
     restart_problems: Sequence[Advice] = ()
     failed_stop: Sequence[Advice] = ()
+    damaged_logs: Mapping[str, int] | None = None
     unjoined: Sequence[str] = ()
     was_restored: bool = False
     are_backups_unreadable: bool = False

@@ -95,20 +95,29 @@ def unmerged(facts: Facts) -> Iterator[Advice]:
 
 def left_out_journals(facts: Facts) -> Iterator[Advice]:
     """Report logs whose changes were not replayed into the database."""
-    if journals := facts.status.get("left_out_journals"):
-        sentence = (
-            "changes from before a crash may be missing from /etc/pve, because their log is "
-            "damaged, or the database was replaced or changed by another program"
-        )
-        hints = (
-            "in a cluster the other nodes usually have them: copy back only what is missing",
-            "this is reported until you remove the files with pmxcfs-db files --remove NAME",
-        )
-        fix = " && ".join(
-            shlex.join(["pmxcfs-db", "extract", path, f"/root/{Path(path).name}"])
-            for path in reversed(journals)
-        )
-        yield Advice("left-out-journal", sentence, (*journals, *hints), ("pmxcfs-db files",), fix)
+    journals = facts.status.get("left_out_journals")
+    if not journals:
+        return
+    damaged = facts.damaged_logs
+    if damaged is not None and not damaged:
+        cause = "the database was replaced or changed by another program"
+    elif damaged is not None and len(damaged) == len(journals):
+        cause = "their log is damaged or truncated"
+    else:
+        cause = "their log is damaged, or the database was replaced or changed by another program"
+    sentence = f"changes from before a crash may be missing from /etc/pve, because {cause}"
+    unreadable = [path for path, count in (damaged or {}).items() if not count]
+    hints = (
+        *(f"no change is readable in {path}: check your last changes" for path in unreadable),
+        "in a cluster the other nodes usually have them: copy back only what is missing",
+        "this is reported until you remove the files with pmxcfs-db files --remove NAME",
+    )
+    fix = " && ".join(
+        shlex.join(["pmxcfs-db", "extract", path, f"/root/{Path(path).name}"])
+        for path in reversed(journals)
+        if path not in unreadable
+    )
+    yield Advice("left-out-journal", sentence, (*journals, *hints), ("pmxcfs-db files",), fix)
 
 
 def set_aside(facts: Facts) -> Iterator[Advice]:

@@ -6,7 +6,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -252,6 +252,24 @@ def _is_dead(path: bytes) -> bool:
     thread.start()
     thread.join(PROBE_S_MAX)
     return errors == [errno.ENOTCONN]
+
+
+def damaged_logs(paths: Sequence[str]) -> dict[str, int] | None:
+    """Return the damaged ones of the logs that were left out, as ``Facts`` describes them."""
+    return unless_stalled(_read_damaged_logs, paths) if paths else None
+
+
+def _read_damaged_logs(paths: Sequence[str]) -> dict[str, int]:
+    from pmxcfs.storage.logs import parse_log  # late, as it loads the storage
+
+    damaged = {}
+    for path in map(Path, paths):
+        if path.stem.endswith("-wal"):  # SQLite's log is only kept if it fits another database
+            continue
+        log = parse_log(path, path.read_bytes())
+        if log.is_damaged or not (log.replays or log.changes):
+            damaged[str(path)] = len(log.changes)
+    return damaged
 
 
 def last_reset(run_dir: Path) -> Reset | None:

@@ -116,6 +116,21 @@ def test_a_loss_shows_in_the_log_the_exit_status_and_explain(new_daemon):
     assert not (daemon.state_dir / ".pmxcfs.unstored").exists()
 
 
+def test_explain_names_a_truncated_spool_as_the_cause_of_a_loss(new_daemon):
+    daemon = new_daemon()
+    daemon.start("-l")
+    with unstored_save(daemon):
+        [spool] = daemon.run_dir.glob("config.db-spool-*")
+        os.truncate(spool, 0)
+        (daemon.mountpoint / "later").write_text("later")
+        daemon.stop(signal.SIGKILL)
+    daemon.start("-l")
+    explained = explain(daemon)
+    assert "because their log is damaged or truncated" in explained
+    assert "replaced" not in explained
+    assert "pmxcfs-db extract" not in explained, "it would find nothing"
+
+
 def test_a_start_before_the_reboot_recovers_the_saves_and_reports_no_loss(new_daemon):
     daemon = new_daemon()
     daemon.start("-l", through=IMPATIENT)
