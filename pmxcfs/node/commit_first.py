@@ -6,8 +6,11 @@
 - the database's *reserve*, which is really allocated, has room for it,
 - its commit has succeeded.
 
-No prediction of free space counts. Locks and HA's status are not saves: a reboot may lose them, and
-a renewal must not wait for a disk. The release of a lock passes even on a full disk.
+No prediction of free space counts. Nor does a reserve on a file system that has failed: unless a
+commit is recent or pending, a save first waits briefly for a *probe*, a small real write.
+
+Locks and HA's status are not saves: a reboot may lose them, and a renewal must not wait for a disk.
+The release of a lock passes even on a full disk.
 
 A save that is refused should also have changed nothing. So without a member or a reserve, it waits
 here before it is applied:
@@ -17,18 +20,21 @@ here before it is applied:
   commits all earlier changes, and sends the save if a trial allocation of its size succeeds, or as
   soon as another member has joined.
   ``committer.py`` then holds the answer until the commit, also if the last member has left
-  meanwhile.
+  meanwhile, or until a new member has received the tree.
+
+Without a reserve every save takes this path, so it is a direct job (``loop/direct.py``).
 """
 
 from collections.abc import Awaitable, Callable
 from errno import EIO
 from functools import partial
 
-import trio
-
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID
 from pmxcfs.log import get_logger
+from pmxcfs.loop.coroutines import Future
+from pmxcfs.loop.direct import run_directly
+from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
 from pmxcfs.replication.gate import CALLERS_MAX, is_lock_release
 from pmxcfs.replication.replica import Replica
@@ -48,7 +54,8 @@ CHANGE_BYTES_MAX = 3500 * 1024
 SMALL_SAVE_BYTES = 160 * 1024
 """The room that the first step of a save has to leave for the others."""
 
-MEMBERS_CHECK_S = 0.1
+RECHECK_S = 0.1
+"""How often the waiting changes are checked for whether they still need the disk."""
 
 Perform = Callable[[Callable[[], list[Effect]]], None]
 """Calls a function, and carries out the effects that it returns."""
@@ -66,9 +73,9 @@ class CommitFirst:
         self._replica = replica
         self._storage = storage
         self._clock = clock
-        self._has_work = trio.Event()
-        self._has_waiters = trio.Event()
-        self._is_storing = False
+        self._has_work: Future[None] = Future()
+        self._is_storing = self._is_timer_set = False
+        self._running: tuple[CallbackScheduler, Perform] | None = None
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         """Apply, refuse or queue a standalone node's change. The storage has the effects."""
@@ -100,32 +107,59 @@ class CommitFirst:
 
     async def run(self, perform: Perform) -> None:
         """Work through the waiting changes, until cancelled."""
-        while True:
+        self._running = callback_scheduler(), perform
+        self._set_timer()
+        await run_directly(partial(self._work, perform), self._end)
+
+    async def _work(self, perform: Perform) -> None:
+        while self._running is not None:
             if not self.waiting:
-                self._has_work = trio.Event()
-                await self._has_work.wait()
-            await self._storage.extend_reserve(CHANGE_BYTES_MAX)
-            while self.waiting and self._may_pass(next(iter(self.waiting.values()))):
-                perform(self._apply_first)
+                self._has_work = Future()
+                await self._has_work
+                continue
+            if self._storage.needs_probe:
+                await self._storage.probe_reserve()
+                self._pass_waiting(perform)
+            if self.waiting:
+                await self._storage.extend_reserve(CHANGE_BYTES_MAX)
+                self._pass_waiting(perform)
             if self.waiting and self._replica.is_standalone:
                 await self._store_first(perform)
             elif self.waiting:
                 await self._send_first_if_it_fits(perform)
 
-    async def watch_members(self, perform: Perform) -> None:
-        """Send the waiting saves once another member has joined, even if the disk has stalled."""
-        while True:
-            if not self.waiting:
-                self._has_waiters = trio.Event()
-                await self._has_waiters.wait()
-            await trio.sleep(MEMBERS_CHECK_S)
-            while self.waiting and not self._replica.is_alone:
-                perform(self._apply_first)
+    def _end(self) -> None:
+        self._running = None
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._has_work.is_done:
+            self._has_work.set(None)
 
     def _enqueue(self, ticket: Ticket, operation: Operation) -> None:
         self.waiting[ticket] = operation
-        self._has_work.set()
-        self._has_waiters.set()
+        self._wake()
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        if self.waiting and self._running is not None and not self._is_timer_set:
+            self._is_timer_set = True
+            self._running[0].call_later(RECHECK_S, self._on_timer)
+
+    def _on_timer(self) -> None:
+        """While the disk stalls the job, a member may join, or the probe may become overdue."""
+        self._is_timer_set = False
+        if self._running is not None and not self._is_storing:
+            self._pass_waiting(self._running[1])
+        self._set_timer()
+
+    def _pass_waiting(self, perform: Perform) -> None:
+        while self.waiting and self._may_pass(next(iter(self.waiting.values()))):
+            perform(self._apply_first)
+
+    @property
+    def _has_reserve(self) -> bool:
+        return self._storage.has_reserved(CHANGE_BYTES_MAX) and not self._storage.needs_probe
 
     def _may_pass(self, operation: Operation) -> bool:
         if self._replica.is_standalone:
@@ -135,20 +169,18 @@ class CommitFirst:
     def _may_apply(self, operation: Operation) -> bool:
         """Whether a standalone node may apply and acknowledge a change before its commit."""
         storage = self._storage
+        if not self._has_reserve and _is_save(operation):
+            return False
         storage.pending.check_spool()
         is_spooled = storage.pending.spool.try_to_reserve(_message_bytes(operation))
-        if is_spooled and storage.has_reserved(CHANGE_BYTES_MAX):
-            return True
-        if is_spooled and storage.can_write_behind and not _is_save(operation):
-            return True
-        return is_lock_release(operation)
+        return (is_spooled and storage.can_write_behind) or is_lock_release(operation)
 
     def _may_send(self, operation: Operation) -> bool:
         """Whether a cluster node's change can go to the gate without a trial of the disk."""
         replica = self._replica
         return (
             not replica.is_alone
-            or self._storage.has_reserved(CHANGE_BYTES_MAX)
+            or self._has_reserve
             or not _is_save(operation)
             or replica.refusal is not None
         )

@@ -49,6 +49,7 @@ class Committer:
         self.accepting.set()
         self._is_alone = False
         self._only_copies: dict[Ticket, int] = {}
+        self._replaced_batch = 0
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
         """Queue the changes among ``effects`` for the disk."""
@@ -60,6 +61,8 @@ class Committer:
         was_alone, self._is_alone = self._is_alone, self._replica.is_alone
         if (was_alone or self._is_alone) and not storage.has_reserved(0):
             self._note_only_copies(effects)
+        if self.held or self._only_copies:
+            effects = effects + self._release_shared(effects)
         if storage.awaited <= storage.progress.stored and not self._only_copies:
             return effects
         due: list[Effect] = []
@@ -71,6 +74,19 @@ class Committer:
                     continue
             due.append(effect)
         return due
+
+    def _release_shared(self, effects: list[Effect]) -> list[Effect]:
+        """Return the held answers once a member that has joined has received their changes."""
+        storage = self._storage
+        if any(isinstance(effect, Commit) and effect.is_copy for effect in effects):
+            # The other tree has won, so these changes are only in the tree that has to be kept.
+            self._replaced_batch = storage.request_commit()
+        needed_batch = max(storage.awaited, self._replaced_batch)
+        if not self._replica.shares_tree or needed_batch > storage.progress.stored:
+            return []
+        self._only_copies.clear()
+        held, self.held = self.held, deque()
+        return [answer for _, answer in held]
 
     def _note_only_copies(self, effects: list[Effect]) -> None:
         """Make the answers to local saves wait for their commit. A claim's answer comes later."""

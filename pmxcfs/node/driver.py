@@ -359,11 +359,6 @@ class Driver:
         if self.committer.commit_first is not None:
             await self.committer.commit_first.run(self._pump)
 
-    async def watch_members(self) -> None:
-        """In a cluster, let the saves that wait for the disk go once another member has joined."""
-        if self.committer.commit_first is not None and not self.replica.is_standalone:
-            await self.committer.commit_first.watch_members(self._pump)
-
     def publish_corosync_conf(self) -> None:
         """Queue /etc/pve/corosync.conf for copying to /etc/corosync, when a cluster node starts."""
         self._perform(self.replica.publication())

@@ -170,11 +170,12 @@ def _recover(database: Database, found: list[logs.Log], options: Options) -> Ope
     recovery = recover(found, database.mark, memdb, now_s())
     keep_left_out(path, recovery.left_out, now_s())
     backlog.add(recovery.effects)
-    if recovery.count:
+    if recovery.count and recovery.source is not None:
         log.warning(
             "recovered changes from a log, because the daemon was not stopped cleanly",
             changes=memdb.tree.root.version - backlog.root.version,
             version=memdb.tree.root.version,
+            log=str(recovery.source.path),
         )
     has_cluster = has_corosync_conf(memdb.tree)
     if database.was_new or not has_cluster:
@@ -232,7 +233,6 @@ async def run_storage(
             await nursery.start(_watch, stored)
             nursery.start_soon(syncs.run)
             nursery.start_soon(driver.run_commit_first)
-            nursery.start_soon(driver.watch_members)
             nursery.start_soon(storage.progress.watch, on_check)
             nursery.start_soon(_keep_tree_on_failure, stored, driver)
             yield
@@ -296,18 +296,24 @@ async def store_last_saves(stored: OpenStorage, extend_timeout: Callable[[float]
             copy=str(stored.spool_copy.path),
         )
     elif storage.lacks_saves:
-        log.warning("the database has not taken the last changes: a reboot now would lose them")
+        log.warning(
+            "the database has not taken the last changes: a reboot now would lose them",
+            database=str(stored.path),
+        )
 
 
 async def confirm_stop(stored: OpenStorage) -> None:
-    """After ``run_storage``, raise StorageError unless all saves would survive a reboot."""
+    """After ``run_storage``, raise StorageError unless all saves would survive a reboot.
+
+    ``explain`` looks for these messages in the journal (``stop_findings.py``).
+    """
     error = stored.storage.stop_error
     if error is None or stored.kept_trees.rescued is not None:  # the log names a rescued tree
         await in_thread(stored.spool_copy.remove, limiter=stored.copy_limiter)
     elif not await _update_spool_copy(stored):
         raise StorageError(
             f"cannot write the last changes to the disk ({error}): repair it, and start pmxcfs "
-            "before the next reboot, or this node loses them"
+            f"before the next reboot, or they never reach {stored.path}"
         )
     elif not isinstance(error, TemporaryStorageError):
         raise StorageError(

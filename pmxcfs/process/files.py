@@ -13,7 +13,8 @@ from pmxcfs.ids import value
 _libc = ctypes.CDLL(None, use_errno=True)
 _EVENT = struct.Struct("iIII")
 _DIRECTORY_EVENTS = 0x400 | 0x800  # IN_DELETE_SELF, IN_MOVE_SELF
-_WATCHED_EVENTS = 0x8 | 0x40 | 0x80 | 0x200 | _DIRECTORY_EVENTS
+_NAMED_FILES_ONLY = 0x4000000  # IN_EXCL_UNLINK: a trial allocation must not wake the watcher
+_WATCHED_EVENTS = 0x8 | 0x40 | 0x80 | 0x200 | _DIRECTORY_EVENTS | _NAMED_FILES_ONLY
 """The inotify(7) mask: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_DELETE, and the two above."""
 
 OUR_MOUNTS = Path("/proc/self/mountinfo")

@@ -164,6 +164,12 @@ class Replica:
         return len(self._core.members.all) == 1
 
     @property
+    def shares_tree(self) -> bool:
+        """Whether this node is in sync, and another member has received its tree."""
+        members = self._core.members
+        return self.mode is Mode.SYNCED and len(members.synced) > 1
+
+    @property
     def awaiting(self) -> frozenset[Member]:
         """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()

@@ -83,6 +83,11 @@ class Checkpoints:
             self.reserve()
             self._files.note_write()  # or the next check would parse the log for others' writes
 
+    def probe_reserve(self) -> None:
+        """Stop counting on the reserve until the next commit, unless its file can be written."""
+        if not self._files.probe_log():
+            self._reserved_bytes = 0
+
     def limit_extension(self, size_bytes: int) -> None:
         """After a checkpoint, keep only the extension that pending changes still need."""
         self._extension_bytes = min(self._extension_bytes, size_bytes)
@@ -98,16 +103,24 @@ class Checkpoints:
         used_bytes = self._connection.log_bytes * 33 // 32  # each page has a header
         return max(0, (self._reserved_bytes or 0) - used_bytes)
 
-    def make_room(self, size_bytes: int) -> None:
-        """Checkpoint if the log should not grow by this much. Raise what ``run`` does."""
+    def make_room(self, size_bytes: int) -> bool:
+        """Checkpoint if the log should not grow by this much. Raise what ``run`` does.
+
+        Returns:
+            Whether ``Connection.prepare_write`` has just succeeded for at least this size.
+        """
         log_bytes = self._connection.log_bytes
         if not log_bytes or size_bytes <= self.room_bytes:
-            return
-        if not self._is_free(log_bytes + 2 * size_bytes):  # the commit, and a copy of the log
-            self.run()
+            return False
+        if self._is_free(log_bytes + 2 * size_bytes):  # the commit, and a copy of the log
+            return True
+        self.run()
+        return False
 
     def require_room(self, size_bytes: int) -> None:
         """Raise FullDiskError if the log can neither grow by this much, nor be emptied."""
+        if not size_bytes:  # the commit makes its own room
+            return
         try:
             self.make_room(size_bytes)
         except TemporaryStorageError:  # the main file cannot grow, or has a reader

@@ -137,13 +137,16 @@ class Database(Table):
         size_bytes = log_bytes_for(pending)
         statements = list(schema.statements_for(pending))
 
-        def attempt() -> None:
-            self._store(chain(statements, self._marking(mark)), size_bytes, optional)
+        def attempt(*, is_prepared: bool = False) -> None:
+            if not is_prepared:  # on btrfs, this costs as much as the transaction
+                self.connection.prepare_write(size_bytes)
+            self._store(chain(statements, self._marking(mark)), optional)
 
+        is_prepared = False
         with suppress(TemporaryStorageError):  # the commit may fit nevertheless
-            self.checkpoints.make_room(size_bytes)
+            is_prepared = self.checkpoints.make_room(size_bytes)
         try:
-            attempt()
+            attempt(is_prepared=is_prepared)
         except FullDiskError:
             if not (self._files.give_back_reserve() or self._try_to_free_log()):
                 raise
@@ -160,7 +163,8 @@ class Database(Table):
     def mark_as_closed(self) -> None:
         """Commit the mark 0. The last mark stays beside it, so that the log fits no other file."""
         self.check()
-        self._store(_header_statements(0, self.mark), PAGE_BYTES)
+        self.connection.prepare_write(PAGE_BYTES)
+        self._store(_header_statements(0, self.mark))
         self.mark = 0
 
     def _marking(self, mark: int | None) -> Iterator[tuple[str, Row]]:
@@ -172,11 +176,9 @@ class Database(Table):
             in_file = wal.mark_in_open(self._files.main) if mark else 0
         yield from _header_statements(mark, in_file)
 
-    def _store(
-        self, statements: Iterable[tuple[str, Row]], size_bytes: int, optional: Iterable[int] = ()
-    ) -> None:
+    def _store(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()) -> None:
+        """Run a transaction, right after ``Connection.prepare_write``."""
         connection = self.connection
-        connection.prepare_write(size_bytes)
         # An empty log has no old frames that a torn header could bring back.
         needs_no_sync = self._is_of_daemon and self._files.is_log_empty
         try:

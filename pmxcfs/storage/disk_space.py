@@ -42,7 +42,7 @@ def check_free_space(directory: Path, size_bytes: int = FREE_BYTES_MIN) -> None:
     about quotas, inodes, or the space for its own metadata.
     """
     try:
-        with tempfile.TemporaryFile(dir=directory) as file:
+        with tempfile.TemporaryFile(buffering=0, dir=directory) as file:
             os.posix_fallocate(file.fileno(), 0, size_bytes)
     except OSError as error:
         # Any other error is reported by the next real access to the disk.

@@ -91,6 +91,19 @@ class OpenFiles:
         """Try to allocate disk space for the beginning of the log; return how much it has."""
         return 0 if self._reserve is None else self._reserve.grow(size_bytes_max)
 
+    def probe_log(self) -> bool:
+        """Write the log's inode; return false if the file system no longer takes writes.
+
+        Setting the same mode is a real write that needs no space, and keeps the file's mtime.
+        """
+        if self._log is None:
+            return False
+        try:
+            os.fchmod(self._log.fileno(), stat.S_IMODE(os.fstat(self._log.fileno()).st_mode))
+        except OSError as error:
+            return storage_error_class(error) is FullDiskError  # that is what the reserve is for
+        return True
+
     def give_back_reserve(self) -> bool:
         """Free a part of that space, if a commit may need it elsewhere; return whether any."""
         return self._reserve is not None and self._reserve.give_back()

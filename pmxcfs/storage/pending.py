@@ -31,6 +31,7 @@ class Pending:
         self._memdb = memdb
         self._last_mark = last_mark
         self._queue = [recovered]
+        self._awaits_spool = False
         self._rewrite_spool()
 
     @property
@@ -58,6 +59,8 @@ class Pending:
 
     def add(self, effects: Sequence[Effect]) -> None:
         """Add effects to the last transaction, and to the spool."""
+        if self._awaits_spool:
+            self._rewrite_spool()
         self.spool.append(effects)
         self._queue[-1].add(effects)
 
@@ -96,11 +99,16 @@ class Pending:
         """Record that the result of ``chain_ahead`` is committed."""
         assert not self.size_bytes, "no change may be made while another is stored ahead"
         self._queue = [successor]
-        self.note_committed(0)
+        if self.spool.error is not None:  # the run directory may have room again
+            self.note_committed(0)
+        elif not self._awaits_spool:
+            # Most likely the next change is stored ahead too, so a new spool is made on demand.
+            self.spool.close(is_needed=False)
+            self._awaits_spool = True
 
     def check_spool(self) -> None:
         """Rewrite the spool if it has grown too much, or was removed."""
-        if self.spool.needs_rewrite():
+        if self._awaits_spool or self.spool.needs_rewrite():
             self._rewrite_spool()
 
     def _successor_of(self, backlog: Backlog) -> Backlog:
@@ -119,3 +127,4 @@ class Pending:
         for backlog in self._queue:
             effects += [Mark(backlog.mark, backlog.root, backlog.fingerprint), *backlog.coalesced()]
         self.spool.rewrite(effects)
+        self._awaits_spool = False

@@ -3,7 +3,8 @@
 ``commit`` never waits for the disk. One loop commits what is pending, when ``schedule.py`` says so.
 A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge
 bases. All code here runs in the event loop, except for the calls that are passed to a thread.
-The first loop is no trio task, so it can only wait for what ``loop/direct.py`` lists.
+The first loop is no trio task, so it can only wait for what ``loop/direct.py`` lists. The same
+holds for the methods that ``node/commit_first.py`` awaits.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,6 +16,7 @@ import trio
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.log import get_logger
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.loop.direct import Alarm, FairLock, run_directly
 from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.process.counters import Durations
@@ -43,6 +45,12 @@ START_WAIT_S = 0.5
 """How long a start waits for the first update of the database, which syncs the disk four times.
 On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 """
+
+IDLE_S = 0.05
+"""After this long without a write, the disk is probed before a save relies on the reserve."""
+
+PROBE_WAIT_S = 1.0
+"""How long a save waits for that probe. A disk that is only stalled still has its reserve."""
 
 
 class Writer:
@@ -90,9 +98,11 @@ class Writer:
         self._needs_spool = True
         self._database_lane = _Lane(progress)
         self._sync_lane = _Lane(progress)
-        self._changed = trio.Event()
+        self._waiters: list[Future[None]] = []
         self._has_tried = trio.Event()
-        self._is_running = False
+        self._is_running = self._has_ended = False
+        self._last_write_s = -inf
+        self._probe_deadline_s = inf
         self._update_alarm = Alarm(self._update_due_s, monotonic)
         self._maintenance_alarm = Alarm(self._maintenance_due_s, monotonic)
         self._on_progress: Callable[[], None] = lambda: None
@@ -141,6 +151,24 @@ class Writer:
             and not self._schedule.is_stopping
             and self.can_write_behind
         )
+
+    @property
+    def needs_probe(self) -> bool:
+        """Whether the file system could have failed unnoticed: no commit is recent or pending."""
+        return (
+            self.progress.stored == self.progress.added
+            and self._last_write_s + IDLE_S < monotonic() < self._probe_deadline_s
+            and self.database.checkpoints.has_reserve
+        )
+
+    async def probe_reserve(self) -> None:
+        """Check that the reserve can still be written. Otherwise it no longer counts."""
+        self._probe_deadline_s = monotonic() + PROBE_WAIT_S
+        try:
+            await self._database_lane.call_with_lock(self.database.checkpoints.probe_reserve)
+        finally:
+            self._probe_deadline_s = inf
+            self._last_write_s = monotonic()
 
     async def extend_reserve(self, size_bytes: int) -> None:
         """Try to allocate what ``has_reserved`` needs, until the pending changes are stored."""
@@ -226,7 +254,14 @@ class Writer:
         error = self._failure or self.progress.refusal
         if error is not None:
             raise type(error)(str(error))
-        await self._changed.wait()
+        if self._has_ended:
+            raise StorageError("the daemon is stopping")
+        await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        waiter: Future[None] = Future()
+        self._waiters.append(waiter)
+        await waiter
 
     async def store_ahead(self, changes: tuple[Change, ...], room_bytes: int = 0) -> None:
         """Commit changes that the tree does not have yet. Make no other change meanwhile.
@@ -256,7 +291,7 @@ class Writer:
                 raise
             self._schedule.note_sealed()
             self.pending.continue_at(chain[0])
-            self.progress.note_stored(self.progress.take())
+            self._note_stored(self.progress.take())
             self._wake()
 
     def _write_with_room(self, chain: list[Backlog], room_bytes: int) -> None:
@@ -269,8 +304,9 @@ class Writer:
         self._wake()
 
     def _wake(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            waiter.set(None)
         self._set_alarms()
 
     def _set_alarms(self) -> None:
@@ -294,6 +330,7 @@ class Writer:
             StorageError: the disk has failed permanently before that.
         """
         self._is_running = True
+        self._has_ended = False
         self._on_progress = on_progress
         self._on_failure = on_failure
         async with trio.open_nursery() as loops:
@@ -369,6 +406,7 @@ class Writer:
 
     def _end_loops(self) -> None:
         self._is_running = False
+        self._has_ended = True
         self._wake()
 
     async def _repeat(self, step: Callable[[], Awaitable[None]], alarm: Alarm) -> None:
@@ -444,7 +482,11 @@ class Writer:
             await self._database_lane.call(partial(self._write, chain))
         finally:
             pending.note_committed(pending.sealed + 1 - len(chain))
-        self.progress.note_stored(self.progress.taken)
+        self._note_stored(self.progress.taken)
+
+    def _note_stored(self, batch: int) -> None:
+        self.progress.note_stored(batch)
+        self._last_write_s = monotonic()
 
     def _write(self, chain: list[Backlog]) -> None:
         """Commit each backlog but the last, their successor, and remove it from the list."""
@@ -489,7 +531,7 @@ class Writer:
             while self.progress.stored < batch and not self._is_checkpoint_urgent:
                 if self._failure is not None or self.progress.trouble is not None:
                     return
-                await self._changed.wait()
+                await self._wait_for_change()
         try:
             await self._checkpoint()
         except TemporaryStorageError as error:  # the WAL has the changes

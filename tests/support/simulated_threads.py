@@ -1,7 +1,7 @@
 """Replaces worker threads with trio tasks, so that the storage can run on a simulated clock.
 
-The commit job still runs in a ``CoroutineRunner``, as it does in the daemon. So it fails here too
-if it awaits anything of trio.
+Direct jobs still run in a ``CoroutineRunner``, as they do in the daemon. So they fail here too if
+they await anything of trio.
 """
 
 from contextvars import ContextVar
@@ -12,6 +12,7 @@ import trio
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.loop.coroutines import Future, is_in_runner
 from pmxcfs.loop.direct import run_directly
+from pmxcfs.node import commit_first
 from pmxcfs.storage import writer
 
 _threads = ContextVar("the nursery for the commit job's calls")
@@ -30,6 +31,7 @@ def simulate_threads(replace, in_thread):
 
     replace(writer, "in_thread", call)
     replace(writer, "run_directly", _run_beside_threads)
+    replace(commit_first, "run_directly", _run_beside_threads)
 
 
 async def _run_beside_threads(job, ask_to_end):

@@ -22,8 +22,8 @@ SLOW_SYNC_S = 15.0
 FAULTS = ("stalled", "slow", "full", "locked")
 
 _CALLS = {
-    os: "open stat statvfs read write pwrite ftruncate posix_fallocate fsync fdatasync rename "
-    "replace unlink mkdir listdir scandir",
+    os: "open stat statvfs read write pwrite ftruncate posix_fallocate fchmod fsync fdatasync "
+    "rename replace unlink mkdir listdir scandir",
     io: "open",
     Table: "commit",
     Database: "commit",

@@ -108,10 +108,14 @@ DIRECT_WAITS = {"in_thread", "alarm.wait", "step", "self._database_lane.lock", "
 
 
 def waits_of_the_commit_job(source):
-    """Return all that any branch of the job awaits or enters, outside of its own module."""
+    return waits_of(source, ["_repeat", "_update"])
+
+
+def waits_of(source, names):
+    """Return all that any branch of these methods awaits or enters, outside of their module."""
     functions = [each for each in ast.walk(ast.parse(source)) if type(each) is ast.AsyncFunctionDef]
     own = {function.name: function for function in functions}
-    reached, waits = ["_repeat", "_update"], set()
+    reached, waits = [*names], set()
     for name in reached:
         for awaited in _awaited_in(own[name]):
             target = ast.unparse(awaited.func if isinstance(awaited, ast.Call) else awaited)
@@ -135,6 +139,18 @@ def _awaited_in(function):
 
 def test_no_branch_of_the_commit_job_awaits_trio():
     assert waits_of_the_commit_job(WRITER.read_text()) == DIRECT_WAITS
+
+
+def test_no_branch_of_the_job_that_commits_first_awaits_trio():
+    source = WRITER.parents[1].joinpath("node/commit_first.py").read_text()
+    waits = waits_of(source, ["_work"])
+    assert waits - {"self._has_work", "use_disk"} == {
+        "self._storage.probe_reserve",
+        "self._storage.extend_reserve",
+    }
+    used = ["probe_reserve", "extend_reserve", "store_ahead", "try_to_allocate"]
+    locks = {"self.lock", "self._database_lane.lock"}
+    assert waits_of(WRITER.read_text(), used) - {"self.call"} == {"in_thread", "waiter", *locks}
 
 
 @pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.merge_jobs.finish_first()"])

@@ -7,6 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.errors import FullDiskError
+from pmxcfs.loop.coroutines import Future
 from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.tree.operations import Create, Mkdir
@@ -17,18 +18,21 @@ from tests.unit.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
 class TriedDisk(Disk):
     """A disk on which each trial allocation waits for its outcome from the test."""
 
+    needs_probe = False
+
     def __init__(self):
         super().__init__()
-        self.outcomes, self._next = trio.open_memory_channel(1)
+        self.trial = Future()
 
     def commit(self, effects, is_spool_checked=False):
         super().commit(effects)
 
     async def extend_reserve(self, size_bytes):
-        await trio.lowlevel.checkpoint()
+        pass
 
     async def try_to_allocate(self, size_bytes):
-        if error := await self._next.receive():
+        self.trial = Future()
+        if error := await self.trial:
             raise error
 
 
@@ -48,7 +52,7 @@ class Scene:
         return ticket
 
     async def end_trial(self, error=None):
-        self.disk.outcomes.send_nowait(error)
+        self.disk.trial.set(error)
         await wait_all_tasks_blocked()
 
     def deliver(self):
@@ -65,7 +69,10 @@ class Scene:
 async def scene(nursery):
     scene = Scene()
     nursery.start_soon(scene.driver.run_commit_first)
-    return scene
+    yield scene
+    scene.driver.committer.commit_first.waiting.clear()
+    if not scene.disk.trial.is_done:
+        await scene.end_trial(BROKEN)
 
 
 @pytest.mark.parametrize("error", [FullDiskError("full"), BROKEN])
@@ -117,10 +124,7 @@ async def test_a_lock_does_not_wait_for_the_trial_of_a_save(scene):
     assert (scene.has(b"priv/lock/held"), scene.results) == (True, [0])
 
 
-async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(
-    scene, nursery, autojump_clock
-):
-    nursery.start_soon(scene.driver.watch_members)
+async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(scene, autojump_clock):
     await scene.begin(Create(b"saved"))
     await trio.sleep(5)
     assert scene.driver.committer.commit_first.waiting

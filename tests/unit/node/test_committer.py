@@ -7,10 +7,10 @@ import pytest
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.errors import FullDiskError, OperationError
-from pmxcfs.replication.events import Delivered
+from pmxcfs.replication.events import ConfigurationChange, Delivered
 from pmxcfs.tree.operations import Create, Delete, Mkdir
 from tests.support.fake_storage import Disk
-from tests.unit.node.scene import BROKEN, LOCKED, ME, Outbox, clustered
+from tests.unit.node.scene import BROKEN, LOCKED, ME, OTHER, Outbox, clustered
 
 
 class Scene:
@@ -71,6 +71,30 @@ def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_f
         scene.disk.catch_up()
     scene.driver.follow_disk()
     assert scene.results == [result]
+
+
+@pytest.mark.parametrize(("other_changes", "results"), [(0, [0]), (5, [])], ids=["wins", "loses"])
+def test_a_held_answer_is_released_once_a_new_member_has_the_save(scene, other_changes, results):
+    outbox = Outbox()
+    other = clustered(Disk(), outbox, me=OTHER)
+    for number in range(other_changes):
+        other.begin(Create(b"other%d" % number), lambda result: None)
+        other.feed([Delivered(OTHER, outbox.sent.pop(0))])
+    scene.disk.has_reserve = False
+    scene.create(b"a")
+    drivers = (scene.driver, other)
+    for driver, joined in zip(drivers, (OTHER, ME), strict=True):
+        driver.feed([ConfigurationChange((ME, OTHER), joined=(joined,))])
+    while scene.group.sent or outbox.sent:
+        sender, sent = (ME, scene.group.sent) if scene.group.sent else (OTHER, outbox.sent)
+        message = Delivered(sender, sent.pop(0))
+        for driver in drivers:
+            driver.feed([message])
+        assert not scene.results or other.replica.memdb.tree.find(b"a")
+    assert scene.driver.replica.shares_tree
+    assert scene.results == results
+    scene.recover()
+    assert scene.results == [0]
 
 
 def test_changes_fail_until_the_disk_works_again(scene):
