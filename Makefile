@@ -140,7 +140,7 @@ manual: setup ## build manual pages and completions of all commands in build/man
 	@PYTHONPATH=packaging $(BIN)/python -m manual build/manual pmxcfs pmxcfs-db pmxcfs-ctl pmxcfs-lab
 	@ls build/manual/man
 
-site: ## build the manual as a site with search, in build/site. A dead link fails it
+site: ## build the manual as a site with search, in build/site. A broken link fails the build
 	@packaging/site/build.sh build/site --strict && echo 'Open $(CURDIR)/build/site/index.html'
 
 reference: setup ## generate the pages of docs/reference, the schema of lab files and lab/arguments.txt from the code
@@ -178,10 +178,10 @@ e2e-machines: setup ## run the part of make test-machines that tests the lab
 deb-test-quick: setup ## run the part of make test-machines that tests the package
 	@$(SUITE)
 
-bare-test-quick: setup ## run CI's part of make bare-test: make lab-up and make deb on Debian 12. The package stays in build/deb
+bare-test-quick: setup ## run the part of make bare-test that CI runs: make lab-up and make deb on Debian 12. The package stays in build/deb
 	@$(SUITE)
 
-e2e-containers: setup ## run CI's part of make e2e PROVIDER=docker, and of make container-test
+e2e-containers: setup ## run the parts of make e2e PROVIDER=docker and make container-test that CI runs
 	@$(SUITE)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
@@ -210,7 +210,7 @@ mixed: setup ## run all scenarios in mixed clusters with the C daemon: PMXCFS_RE
 test-pve: setup ## run Proxmox's own programs on clusters of this daemon, of the C daemon (PMXCFS_REFERENCE) and of both: PVE_PERL_LIB=path. API clients: PVE_IMAGE=image PVE_COLLECTION=path
 	@$(SUITE)
 
-restore-oracle: setup ## repair accidents in histories that Proxmox's API has made, and judge the results: OUTSIDE=folder SEED=1 HISTORIES=100 DAEMON=python, c or both, NODES=2 for a cluster, CHECKOUT=folder to test another
+restore-oracle: setup ## test restore and undo against an oracle, on random histories created with Proxmox's API: OUTSIDE=folder SEED=1 HISTORIES=100 DAEMON=python, c or both, NODES=2 for a cluster, CHECKOUT=folder to test another
 	@$(BIN)/python -m tests.oracle $(SEED:%=--seed %) $(HISTORIES:%=--histories %) $(DAEMON:%=--daemon %) $(NODES:%=--nodes %) $(CHECKOUT:%=--checkout %) $(ARGS)
 
 deb-test: setup ## build the packages, and test them on new machines with systemd (RELEASE=bookworm)
@@ -222,10 +222,10 @@ bare-test: setup ## run the manual's commands on fresh minimal Debian systems, a
 container-test: setup ## test the lab in a container: its image, the launcher, jobs for CI, Testcontainers and Podman
 	@$(SUITE)
 
-readme-test: setup ## type the README as each kind of user: root, with sudo, in the group docker, in a dev container: RELEASE=trixie ARGS='-k dev_container'
+readme-test: setup ## run the README's commands as each kind of user: root, with sudo, in the group docker, in a dev container: RELEASE=trixie ARGS='-k dev_container'
 	@$(SUITE)
 
-test-nested: setup ## run in a nested kernel what the last make test has skipped for lack of privileges
+test-nested: setup ## use a nested kernel to run the tests that the last make test skipped for lack of privileges
 	@$(SUITE)
 
 test-guest: test-nested ## the same as test-nested
@@ -273,7 +273,7 @@ soak-mount: setup ## run random operations on a mount, and compare it with an in
 operator-model: setup ## crash real daemons of several releases, restore, delete and downgrade at random, and check that nothing is lost: SEED=1 ROUNDS=200
 	@$(BIN)/python -m tests.fuse.storage.operator_model $(SEED:%=--seed %) --rounds $(or $(ROUNDS),200) $(ARGS)
 
-space-sweep: setup ## small changes with 0 to 16 MiB free on ext4, XFS and btrfs, beside the C daemon (PMXCFS_REFERENCE): ARGS='--free-kib 512'
+space-sweep: setup ## test small changes with 0 to 16 MiB free on ext4, XFS and btrfs, compared with the C daemon (PMXCFS_REFERENCE): ARGS='--free-kib 512'
 	@$(BIN)/python -m tests.fuse.storage.space_sweep $(ARGS)
 
 undo-model: setup ## make random edits with real tools on three nodes, then check undo --since: ARGS='--seed 1 --rounds 250'
@@ -284,12 +284,12 @@ undo-model: setup ## make random edits with real tools on three nodes, then chec
 lint-workflows: ## check the GitHub workflows with actionlint (micromamba fetches it if it is missing)
 	@ci/workflows.sh
 
-sim-selftest: setup ## plant bugs in the simulator, and show which check finds each
+sim-selftest: setup ## inject deliberate bugs into the simulator, and show which check detects each
 	@$(BIN)/python -m tests.sim.selftest
 	@$(BIN)/python -m tests.sim.planted.disk
 	@$(BIN)/pytest -v tests/sim/test_live.py -k planted
 
-run-selftest: setup ## plant a bug for each invariant of the lab's runs, and check that it is detected, in eight minutes
+run-selftest: setup ## inject a deliberate bug for each invariant of the lab's runs, and check that it is detected, in eight minutes
 	@$(SUITE)
 
 coverage: setup ## measure branch coverage, also in daemons and commands, and write an HTML report to build/coverage: ARGS='tests/fuse' (default: the tier quick)
@@ -300,16 +300,16 @@ mutants: setup ## run mutation tests: each small change of the code must fail a 
 
 ### Benchmarks
 
-figures: compile ## measure beside the C daemon (PMXCFS_REFERENCE, PVE_PERL_LIB), and update docs/performance.md and the README: ARGS=--headline
+figures: compile ## benchmark both daemons (PMXCFS_REFERENCE, PVE_PERL_LIB), and update docs/performance.md and the README: ARGS=--headline
 	@$(COMPILED)/python -m bench.figures $(ARGS)
 
 bench: compile ## the time of operations on the mount, compared with the C daemon (PMXCFS_REFERENCE)
 	@$(COMPILED)/python -m bench.fs $(ARGS)
 
-bench-ping-pong: compile ## changes per second, compared with messages of corosync alone, and with the C daemon (PMXCFS_REFERENCE)
+bench-ping-pong: compile ## changes per second, compared with corosync's raw message rate, and with the C daemon (PMXCFS_REFERENCE)
 	@$(COMPILED)/python -m bench.ping_pong $(ARGS)
 
-bench-writers: compile ## judge drawn writers in mixed clusters, each beside an all-C cluster (PMXCFS_REFERENCE, PVE_PERL_LIB), in half an hour: ARGS='sed 1 2'
+bench-writers: compile ## run randomly chosen write workloads in mixed clusters, and compare each with a cluster of C daemons (PMXCFS_REFERENCE, PVE_PERL_LIB), in half an hour: ARGS='sed 1 2'
 	@$(COMPILED)/python -m bench.writers $(ARGS)
 
 bench-life: compile ## startup time, join time, memory and idle load, compared with the C daemon (PMXCFS_REFERENCE): ARGS='--turns 1'
@@ -338,8 +338,8 @@ bench-growth: compile ## latencies with 100 to 100 000 files and with 3 to 9 nod
 bench-history: compile ## overhead of the history during a burst of writes: ARGS='--turns 5 --writes 2000 --nodes 3'
 	@$(COMPILED)/python -m bench.history $(ARGS)
 
-bench-check: compile ## fail if the mount or Proxmox's calls (PVE_PERL_LIB) cost a quarter more than in the last release
+bench-check: compile ## fail if the mount or Proxmox's calls (PVE_PERL_LIB) are 25 % slower than in the last release
 	@$(COMPILED)/python -m bench.check $(ARGS)
 
-long-run: compile ## the ageing run, which detects resource leaks: MINUTES=60 SPEED=20, or ARGS='--nodes 1 --changes 2000000'
+long-run: compile ## run a long accelerated workload to detect resource leaks: MINUTES=60 SPEED=20, or ARGS='--nodes 1 --changes 2000000'
 	@$(COMPILED)/python -m bench.long_run $(MINUTES:%=--minutes %) $(SPEED:%=--speed %) $(ARGS)

@@ -96,7 +96,7 @@ refuse_bad_arguments() {
     [ -z "$mistake" ] || fail "$mistake" "$mistake_hint" "$mistake_status"
     [ -n "$image_wanted" ] || return 0
     case $1 in container | nested-kernel)
-        fail "The lab would run in a $(echo "$1" | tr - ' '), which only has light nodes." \
-            'For machines from an image, run the lab natively, as root on Debian. On a relative such as Ubuntu, also set PMXCFS_LAB_PLACE=host.' ;;
+        fail "The lab would run in a $(echo "$1" | tr - ' '), which only supports light nodes (nodes without systemd)." \
+            'For machines from an image, run the lab natively, as root on Debian. On a derivative such as Ubuntu, also set PMXCFS_LAB_PLACE=host.' ;;
     esac
 }

@@ -45,8 +45,11 @@ def restore(lab: Lab) -> None:
 def _secret(lab: Lab, node: str) -> str:
     """Return the token's secret, which never changes. Proxmox's pveum creates a missing token."""
     if not lab.exec(node, "sh", "-c", "command -v pveum"):
-        advice = "The lab does not imitate the API. docs/proxmox.md says how to get an image."
-        raise LabError(f"The image has no Proxmox VE: {node} lacks pveum.", advice)
+        advice = (
+            "The lab does not emulate the API. To get an image with Proxmox VE, see "
+            "docs/proxmox.md."
+        )
+        raise LabError(f"The image has no Proxmox VE: pveum is not installed on {node}.", advice)
     path = lab.layout.secrets / "token"
     known = path.read_text() if path.exists() else None
     if known and f"{TOKEN} {known}".encode() in lab.exec(node, "cat", SECRETS).stdout:

@@ -79,7 +79,7 @@ stop_daemon() {
     systemctl reset-failed "$UNIT" 2>/dev/null || true
     systemctl --job-mode=ignore-requirements stop "$UNIT" 2>/dev/null || true
     if [ "${pid:-0}" != 0 ] && [ -e "/proc/$pid" ]; then
-        say "waiting for the disk of $DATA, on which the stopped daemon hangs."
+        say "waiting for the disk of $DATA: the stopped daemon is blocked on it."
         while [ -e "/proc/$pid" ]; do sleep 0.2; done
     fi
     stat -f /etc/pve >/dev/null 2>&1 || umount --lazy /etc/pve 2>/dev/null || true # the mount of a crashed daemon
@@ -122,7 +122,7 @@ keep_ours() {
 refuse() {
     say "THE $1 WAS STOPPED, because changes could be lost: ${obstacle:?}" \
         "No change is lost, and this daemon stays in use. For details, run: pmxcfs-ctl explain" \
-        "Try again when the cause is removed. See \"If a removal or downgrade stops\" in upgrade.md."
+        "Remove the cause, and try again. See \"If a removal or downgrade stops\" in upgrade.md."
     exit 1
 }
 
@@ -143,7 +143,7 @@ hand_back_for_removal() {
     elif systemctl --quiet is-failed "$UNIT"; then
         hand_back files-only "$2"
     else
-        say "ending this daemon although policy-rc.d forbids restarts: it cannot run without its files."
+        say "stopping this daemon although policy-rc.d forbids restarts: it cannot run without its files."
         hand_back restart "$2"
     fi
 }

@@ -51,7 +51,7 @@ may_stop() {
     needed_mib=$((4 + 2 * spooled_mib)) # SQLite writes each change twice
     probe_disk "$needed_mib" || {
         case $? in
-        124) obstacle="the disk of $DATA has not responded for $DISK_S_MAX s. Repair it, and do not restart pmxcfs meanwhile." ;;
+        124) obstacle="the disk of $DATA has not responded for $DISK_S_MAX s. Repair it, and do not restart pmxcfs until then." ;;
         *) obstacle="the disk of $DATA is full or cannot be written. Free at least $needed_mib MiB there." ;;
         esac
         return 1

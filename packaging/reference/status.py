@@ -39,7 +39,7 @@ def page() -> Blocks:
     yield "## Explain"
     yield "`pmxcfs-ctl explain --json` prints `writable`, and three lists of findings:"
     yield terms((f"`{name}`", field.about) for name, field in fields(Findings).items())
-    yield "Beside the C daemon, `unchecked` lists what could not be seen."
+    yield "With the C daemon, `unchecked` lists what could not be checked."
     yield "At most one finding has a next step. Each has these keys:"
     yield terms((f"`{key}`", FINDING_KEYS[key]) for key in Advice("", "").as_json())
     yield (

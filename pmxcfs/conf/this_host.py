@@ -148,7 +148,7 @@ def _find_missing(
         key = path_of(configuration.value("system.state_dir") or str(CREATED_BY_SYSTEMD[1]))
         key = key / path_of(keyfile) if keyfile else directory / "authkey"
         if _size_of(key) < KEY_BYTES_MIN and not (has_key and key == directory / "authkey"):
-            remedy = "put the cluster's key there. All nodes need the same one"
+            remedy = "copy the cluster's key to that path. All nodes need the same key"
             yield ConfProblem(None, f"this host has no key in {excerpt(str(key))}", remedy)
 
 

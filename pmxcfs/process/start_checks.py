@@ -197,7 +197,7 @@ def _check_raft(directory: Path) -> Iterator[Advice]:
             (
                 "a fork of Proxmox VE uses this file. Keep that fork's daemon, which would also "
                 "discard all changes made here at its next start",
-                "only if this host has left that cluster for good, move the file away",
+                "move the file away only if this host has permanently left that cluster",
             ),
             (f"cat {shlex.quote(str(path))}",),
         )

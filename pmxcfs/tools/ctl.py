@@ -51,13 +51,13 @@ memory, even without quorum, with a full disk, or when corosync or the mount han
 queried too, for three seconds at most. If pmxcfs is not running, explain runs the startup checks
 and reports what prevents pmxcfs from starting.
 
-Beside Proxmox's C daemon, the commands without an asterisk work too, for root. They observe it from
-outside, and do not hang if its mount does.
+The commands without an asterisk also work with Proxmox's C daemon, if you run them as root. They
+inspect that daemon from outside, and do not hang if its mount does.
 
 Root may query everything. Members of the group www-data do not see the names of locks and private
 paths.
 
-\b
+
 Exit status:
     0  success
     1  something needs attention (see pmxcfs-ctl explain), or the request failed
@@ -66,7 +66,7 @@ Exit status:
   141  the output pipe was closed, for example by head
   255  usage error
 
-\b
+
 Examples:
   pmxcfs-ctl status
   pmxcfs-ctl explain
@@ -78,10 +78,10 @@ Examples:
 
 
 TASKS = {
-    "Find out what is wrong": ("status", "explain", "members", "log"),
-    "Back up, and get files or guests back": ("backup", "restore", "undo", "merge"),
-    "See who has changed what": ("history", "show", "diff", "watch"),
-    "Change hosts and the cluster": ("move-node", "cluster", "preflight"),
+    "Diagnose problems": ("status", "explain", "members", "log"),
+    "Back up and restore": ("backup", "restore", "undo", "merge"),
+    "Inspect and undo changes": ("history", "show", "diff", "watch"),
+    "Manage hosts and the cluster": ("move-node", "cluster", "preflight"),
     "Monitor and debug the daemon": ("metrics", "list-values", "debug"),
 }
 
@@ -139,9 +139,10 @@ def explain(
 ) -> None:
     """Explain why pmxcfs is read-only or does not start.
 
-    The output is the cause, the evidence, and one next step: a harmless command, or a recipe of the
-    manual. If the cause is unknown, it has checks instead, which change nothing. After an
-    unexpected reset of the host, the events that preceded it are listed too.
+    The output shows the cause, the evidence, and one next step, which is either a safe command or
+    a recipe in the manual. If the cause is unknown, it lists read-only commands for further
+    diagnosis instead. After an unexpected reset of the host, the events that preceded the reset are
+    listed too.
 
     If pmxcfs is not running, its startup checks are run without starting it. Pass the daemon's
     --state-dir and --mountpoint if they differ from the defaults.

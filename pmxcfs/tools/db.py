@@ -22,13 +22,13 @@ commands read a private copy below $TMPDIR; not even SQLite's -wal and -shm file
 
 DB can also be a backup: a database or an SQL dump, a copy of the files of /etc/pve, or a directory,
 tar or zip archive that contains one of these. It may be compressed (gzip, xz, zstd, bzip2, lz4,
-lzop), and - reads standard input. If there are several in an archive, continue the path into it, as
-in host.tar.gz/etc/pve. A database, log, dump or pipe can have up to 512 MiB.
+lzop), and - reads standard input. If an archive contains several backups, append the path inside
+the archive, as in host.tar.gz/etc/pve. The size limit for a database, log, dump or pipe is 512 MiB.
 
 The commands dump, diff and extract also read damaged databases: they use the files that a repair
 would recover.
 
-\b
+
 Exit status:
     0  success; the database is sound (undamaged); no difference
     1  check found a problem; diff found a difference; snapshot copied a damaged
@@ -37,7 +37,7 @@ Exit status:
   255  usage error
   128 + N  terminated by signal N
 
-\b
+
 Examples:
   pmxcfs-db check /var/lib/pve-cluster/config.db
   pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/backup/

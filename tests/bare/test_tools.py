@@ -101,7 +101,7 @@ def test_pipx_and_uv_install_the_tools_from_git_and_from_the_wheel(host, user):
         host.run(as_user(user, reads_a_database()), cwd="/")
         commit = host.run("git -C /srv/pmxcfs rev-parse --short=7 HEAD", cwd="/")
         assert f"revision {commit}" in host.run(as_user(user, "pmxcfs-ctl --version"), cwd="/")
-        for missing, advice in (("backup --enable", "install-tools"), ("undo", "package pmxcfs")):
+        for missing, advice in (("backup --enable", "install-tools"), ("undo", "Python pmxcfs")):
             status, output = host.attempt(as_user(user, f"pmxcfs-ctl {missing}"), cwd="/")
             assert (status, advice in output or "only root" in output) == (1, True), output
         host.run(as_user(user, f"{command.partition(' install')[0]} uninstall pmxcfs-tools"), "/")

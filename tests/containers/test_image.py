@@ -64,7 +64,7 @@ def test_a_restarted_container_keeps_its_files_and_names_the_faults_that_it_lack
     docker("restart", name).check_returncode()
     assert lab("exec", "2", "--", "cat", "/etc/pve/note") == "kept\n"
     reasons = [kind["reason"] or "" for kind in json.loads(lab("faults", "--json"))["kinds"]]
-    assert any("only has light nodes" in reason for reason in reasons)
+    assert any("only supports light nodes" in reason for reason in reasons)
     assert not any("--image" in reason or "install" in reason for reason in reasons)
 
 

@@ -157,7 +157,7 @@ def test_repair_lists_every_entry_that_it_does_not_keep(path, damage):
     reported = [json.loads(line) for line in lines]
     numbers = {line["inode"] for line in reported if "inode" in line}
     numbers |= {entry.inode for entry in examination.tree.entries()}
-    numbers |= {int(each.split()[1]) for each in examination.corrections if " is joined " in each}
+    numbers |= {int(each.split()[1]) for each in examination.corrections if " is merged " in each}
     stored = {row.inode % 2**64 for row in examination.rows if isinstance(row.inode, int)}
     assert stored <= numbers
     for line in reported:

@@ -80,7 +80,7 @@ def test_a_forking_type_and_a_host_name_that_prevents_a_rollback_are_refused(c_n
     assert "sets Type=forking" in output
     assert "could not start again for a rollback" in output
     assert c_node.unit("MainPID") == running
-    c_node.run("grep -q stand-in /usr/bin/pmxcfs || pmxcfs-ctl status | grep 'beside the C daemon'")
+    c_node.run("grep -q stand-in /usr/bin/pmxcfs || pmxcfs-ctl status | grep 'with the C daemon'")
 
     drop_in.write_text("[Service]\nExecStart=\nExecStart=/usr/bin/pmxcfs -f\n")
     c_node.run("cp /root/hosts /etc && systemctl daemon-reload && systemctl stop pve-cluster")

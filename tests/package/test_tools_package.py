@@ -56,7 +56,7 @@ def test_the_tools_leave_the_host_alone_and_share_the_backup_with_the_daemon(mac
     during = {*machine.run(HOST).splitlines()}
     assert before - during == set()
     assert [line for line in during - before if not line.startswith("/usr/")] == []
-    assert "needs the daemon" in machine.try_to("pmxcfs-ctl undo").stderr
+    assert "requires Python pmxcfs" in machine.try_to("pmxcfs-ctl undo").stderr
     machine.run("dpkg -r pmxcfs-tools")
     assert {*machine.run(HOST).splitlines()} == before
 
@@ -137,7 +137,7 @@ def test_a_cluster_of_c_daemons_gets_a_dead_host_back_and_renames_it(stock_image
         third.run("pmxcfs-ctl backup /root && mv /root/*.tar.gz /root/backup.tar.gz")
         second.run("kill -STOP $(cat /run/pve-cluster.pid)")
         third.run(f"systemctl stop corosync; rm -r /etc/corosync/*; {anew}")
-        first.until("pmxcfs-ctl explain | grep 'One node whose pmxcfs or disk hangs'")
+        first.until("pmxcfs-ctl explain | grep 'A single node with a hanging pmxcfs'")
         second.run(explained(second)["error"]["fix"])
         rejoin = recipe_named("backup.md", "Bring a node back into its cluster")
         type_recipe(with_any_plan(rejoin), [third])

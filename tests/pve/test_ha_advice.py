@@ -50,7 +50,7 @@ def test_a_reset_is_announced_before_and_explained_afterwards(cluster):
     cluster.lab.heal()
     cluster.lab.wait(busy=True)
     reset = finding(cluster, "node3", "reset")
-    for event in ("a link went down", "quorum was lost", "the watchdog ran out"):
+    for event in ("a link went down", "quorum was lost", "the watchdog expired"):
         assert event in reset["sentence"]
     assert any("seen by node1" in line and "does not reach" in line for line in reset["details"])
     assert (cluster.fenced(), cluster.run_twice) == (["node3"], set())

@@ -146,8 +146,8 @@ def heal(
     lines = [*(f"{describe(each)}: healed" for each in healed), view.partition_text(groups)]
     lines += [f"still active: {describe(each)}" for each in active.faults()]
     lines += [
-        f"{node} is still without {' and '.join(services)}: "
-        f"run `{f'start {node}' if node in lab.running() else 'up'}`."
+        f"{node} is still not running {' and '.join(services)}: run "
+        f"`{f'start {node}' if node in lab.running() else 'up'}`."
         for node, services in stopped.items()
     ]
     result = {

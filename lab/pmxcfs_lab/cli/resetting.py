@@ -40,7 +40,7 @@ def reset(lab: Lab, say: ProgressCallback, within_s: float) -> bool:
     """Repair a lab and restore its files, or else create it anew. Return whether it is new."""
     record = require_record(lab.layout)
     if not (lab.folder / BASELINE).exists():
-        advice = "`pmxcfs-lab up` records the present one."
+        advice = "`pmxcfs-lab up` records the current state."
         raise LabError(f'Lab "{lab.name}" has no recorded state to return to.', advice)
     baseline = msgspec.msgpack.decode((lab.folder / BASELINE).read_bytes(), type=Baseline)
     try:

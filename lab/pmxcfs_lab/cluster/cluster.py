@@ -57,7 +57,10 @@ Word = str | int | os.PathLike[str]
 NOT_RUN = (126, 127)
 """The exit statuses for a program that cannot be run."""
 
-ONE_WORD_EACH = 'Pass each word on its own, as in "ls", "-l". For a shell line: "sh", "-c", LINE.'
+ONE_WORD_EACH = (
+    'Pass each argument separately, as in "ls", "-l". For a shell command line, pass "sh", "-c", '
+    "LINE."
+)
 
 WRITE_BEHIND_S = 0.5
 """The time that pmxcfs gets to move its last changes from /run to a healthy disk."""

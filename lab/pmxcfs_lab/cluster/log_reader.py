@@ -35,7 +35,10 @@ class LogReader:
         """Return a line with this text that is newer than the mark, and than the last such wait."""
         pattern = re.compile(re.escape(text)) if isinstance(text, str) else text
         if not isinstance(pattern, re.Pattern) or pattern.search(""):
-            advice = "Pass a part of the line, or a pattern from re.compile that needs some text."
+            advice = (
+                "Pass a part of the line, or a pattern from re.compile that does not match the "
+                "empty string."
+            )
             raise LabError(f"{text!r} does not select any lines of a log.", advice)
         key = f"{node} {pattern.flags} {pattern.pattern}"
         old = self._load(key) or self._load(node)

@@ -69,7 +69,7 @@ class Active:
     def lapses(self) -> list[str]:
         """Return a line for each partition, fault or strict node that is no longer in force."""
         lines = [
-            f"network faults: {node} has lost its rules, as by a firewall reload"
+            f"network faults: {node} has lost its rules, for example after a firewall reload"
             for node in self._lab.links().lapsed()
         ]
         for fault in self.faults():
@@ -244,7 +244,9 @@ def inject(
     fault = resolved(_fault_from(kind, settings), lab.plan)
     if fault.needs_disk and not lab.plan.options.disk:
         if Capability.DISKS not in lab.provider.capabilities:
-            raise LabError(f"The provider {lab.provider} has no disks for the fault {fault.name}.")
+            raise LabError(
+                f"The provider {lab.provider} has no simulated disks for the fault {fault.name}."
+            )
         for node in lab.plan.select(fault.touched(lab.plan) or None):
             add_simulated_disk(lab.provider, node)
     settle(lab)

@@ -229,7 +229,7 @@ def kind_named(name: str) -> type[Fault]:
     if kind is None:
         names = [*dict.fromkeys([*CATALOGUE, *(each.name for each in OWN_KINDS)])]
         guess = did_you_mean(name, names)
-        advice = f"Known: {', '.join(names)}. One of your own is FILE.py:NAME."
+        advice = f"Known: {', '.join(names)}. Specify a custom fault as FILE.py:NAME."
         raise LabError(f'There is no fault "{name}".{guess}', advice)
     return kind
 

@@ -76,7 +76,7 @@ class PortFault(NodeFault):
 
     def lapse(self, lab: Cluster) -> str | None:
         is_set = repr(self) in ports.faults(lab.layout, lab.plan.resolve(self.node))
-        return None if is_set else "the ports work again, as after `up`"
+        return None if is_set else "the ports work again, for example because `up` was run"
 
     def heal(self, lab: Cluster) -> None:
         self._set(lab, None)

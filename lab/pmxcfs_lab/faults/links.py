@@ -19,7 +19,7 @@ from pmxcfs_lab.plan import Plan
 Probability = Annotated[float, Meta(ge=0, le=1)]
 Delay = Annotated[float, Meta(ge=0, le=60_000)]
 
-RECONNECTED = "the network no longer has its rules, as after `up`"
+RECONNECTED = "the network no longer has its rules, for example because `up` was run"
 
 
 class LinkFault(Fault):

@@ -17,7 +17,9 @@ IN_IMAGE = bool(os.environ.get("PMXCFS_LAB_IN_IMAGE"))
 IS_NATIVE = not (IN_IMAGE or IN_NESTED_KERNEL)
 
 PLACE = "nested kernel" if IN_NESTED_KERNEL else "container"
-ONLY_LIGHT_NODES = f"The lab runs in a {PLACE}, which only has light nodes."
+ONLY_LIGHT_NODES = (
+    f"The lab runs in a {PLACE}, which only supports light nodes (nodes without systemd)."
+)
 
 KEEPER_SOCKET = Path("/run/lab-keeper.sock")
 
@@ -34,8 +36,8 @@ def require_native(what: str) -> None:
     if not IS_NATIVE:
         raise LabError(
             ONLY_LIGHT_NODES,
-            f"For {what}, run the lab natively, as root on Debian. "
-            "On a relative such as Ubuntu, also set PMXCFS_LAB_PLACE=host.",
+            f"For {what}, run the lab natively, as root on Debian. On a derivative such as "
+            "Ubuntu, also set PMXCFS_LAB_PLACE=host.",
         )
 
 

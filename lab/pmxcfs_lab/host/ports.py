@@ -153,7 +153,7 @@ def _fixed_socket(node: str, port: int) -> socket.socket:
     try:
         return bound_socket(port)
     except OSError as error:
-        message = f"{node} cannot have the host port {port}: {error.strerror}."
+        message = f"{node} cannot use the host port {port}: {error.strerror}."
         raise LabError(message, "Choose another port, or 0 for any free one.") from None
 
 

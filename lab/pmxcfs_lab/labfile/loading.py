@@ -69,7 +69,8 @@ class LabFile:
             with document.at("mounts", at):
                 if ":" in folder or not shareable([folder]):
                     raise LabError(
-                        f"{folder} cannot be shared: it is a system folder, or has a colon."
+                        f"{folder} cannot be shared: it is a system folder, or its path contains "
+                        "a colon."
                     )
         file = cls(spec, document)
         plan = file.plan("lab")
@@ -142,7 +143,9 @@ class LabFile:
                 if plan.options.bare:
                     raise LabError("A bare lab has no /etc/pve to put files in.")
                 if len(content or b"") > FILE_BYTES_MAX or size_bytes > TREE_BYTES_MAX:
-                    raise LabError(f"{path} exceeds the limit of 1 MiB a file, or 128 MiB in all.")
+                    raise LabError(
+                        f"{path} exceeds the limit of 1 MiB per file, or 128 MiB in total."
+                    )
                 if guest := GUEST_PATH.fullmatch(path):
                     if guest[1] in vmids:
                         raise LabError(f"The VMID {guest[1]} is taken by {vmids[guest[1]]}.")
@@ -161,17 +164,17 @@ class LabFile:
             with self.document.at("services", name):
                 if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}", name):
                     advice = "Use up to 63 letters, digits, dashes and underscores."
-                    raise LabError(f'"{name}" is not a name for a service.', advice)
+                    raise LabError(f'"{name}" is not a valid service name.', advice)
                 if not spec.command.strip():
                     raise LabError(f'The service "{name}" needs a command.')
             for variable in spec.environment:
                 with self.document.at("services", name, "environment", variable):
                     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", variable):
-                        raise LabError(f'"{variable}" is not a name for a variable.')
+                        raise LabError(f'"{variable}" is not a valid variable name.')
             with self.document.at("services", name, "directory"):
                 folder = spec.directory or self.document.host_path(".")
                 if ":" in folder or not Path(folder).is_dir():
-                    raise LabError(f"{folder} is not a folder, or has a colon.")
+                    raise LabError(f"{folder} is not a folder, or its path contains a colon.")
             with self.document.at("services", name, "on"):
                 nodes = plan.select(spec.on)
             found.append(
@@ -196,7 +199,7 @@ class LabFile:
         if run.chaos:
             with self.document.at("run", "chaos"):
                 if timetable:
-                    raise LabError('A run has either "faults" or "chaos".')
+                    raise LabError('A run has either "faults" or "chaos", but not both.')
                 faults = Chaos(**structs.asdict(run.chaos))
                 kinds = [*map(catalogue.kind_named, run.chaos.kinds)] or [*catalogue.KINDS]
         ends_s = [during.at_s + during.for_s + CALM_END_S for during in timetable]
@@ -224,7 +227,9 @@ class LabFile:
 
         def require_disk(kind: type[Fault]) -> None:
             if kind.needs_disk and Capability.DISKS not in provider.capabilities:
-                raise LabError(f"The provider {provider} has no disks for the fault {kind.name}.")
+                raise LabError(
+                    f"The provider {provider} has no simulated disks for the fault {kind.name}."
+                )
 
         faults = self.scenario(plan).faults
         if isinstance(faults, Chaos):
@@ -317,7 +322,9 @@ class LabFile:
         with self.document.at("run", "faults", at, "at_s"):
             if run.seconds is not None and timed.at_s + timed.for_s > run.seconds:
                 end_s = timed.at_s + timed.for_s
-                raise LabError(f"This fault ends at {end_s:g} s, but the run at {run.seconds:g} s.")
+                raise LabError(
+                    f"This fault ends at {end_s:g} s, but the run ends at {run.seconds:g} s."
+                )
         with self.document.at("run", "faults", at, "for_s"):
             if timed.for_s < FAULT_S_MIN:
                 raise LabError(f"A fault must last at least {FAULT_S_MIN} s.")

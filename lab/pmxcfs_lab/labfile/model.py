@@ -96,22 +96,34 @@ class NodeSpec(Section, frozen=True):
     name: Annotated[
         HostName | None,
         Meta(
-            description="Its host name: letters, digits and dashes. Default: node and its number."
+            description=(
+                'The node\'s host name: letters, digits and dashes. Default: "node" followed by '
+                "its number."
+            )
         ),
     ] = None
     id: Annotated[
         NodeNumber | None,
-        Meta(description="Its number and corosync node id. Default: its place in the list."),
+        Meta(
+            description="The node's number and corosync node ID. Default: its position in the list."
+        ),
     ] = None
     binary: Annotated[HostPath | None, Meta(description="Another pmxcfs executable.")] = None
     daemon: Annotated[
-        Arguments, Meta(description="Options for this node's daemon, also for another binary.")
+        Arguments,
+        Meta(
+            description="Options for this node's daemon. They are also passed to a custom binary."
+        ),
     ] = ()
     database: Annotated[HostPath | None, Meta(description="A config.db to start from.")] = None
     votes: Annotated[int, Meta(description="Its votes.", ge=0, le=100)] = 1
     ports: Annotated[
         dict[str, HostPort],
-        Meta(description="The port on the host's 127.0.0.1 (0: any) for ssh, api or a number."),
+        Meta(
+            description=(
+                "The host port on 127.0.0.1 for ssh, api or a port number. 0 chooses a free port."
+            )
+        ),
     ] = {}
 
 
@@ -157,7 +169,10 @@ class GuestsSpec(Section, frozen=True):
 
     count: GuestCount = 1
     type: Literal["qemu", "lxc"] = "qemu"
-    on: Annotated[SomeNodes, Meta(description="Their nodes, in turns. Default: all.")] = ()
+    on: Annotated[
+        SomeNodes,
+        Meta(description="The nodes that own the guests, assigned round-robin. Default: all."),
+    ] = ()
     first_vmid: Annotated[Vmid | None, Meta(description="Default: the next one.")] = None
     config: Annotated[str | None, Meta(description="Their text, with {vmid} and {node}.")] = None
 
@@ -169,14 +184,18 @@ class ServiceSpec(Section, frozen=True):
     on: Annotated[SomeNodes, Meta(description="Its nodes. Default: all.")] = ()
     directory: Annotated[
         HostPath | None,
-        Meta(description="The host's folder in which it runs. Default: that of this file."),
+        Meta(
+            description=(
+                "The host folder in which the command runs. Default: the folder of this file."
+            )
+        ),
     ] = None
     environment: Annotated[dict[str, str], Meta(description="Its variables.")] = {}
     ready: Annotated[
         str | None, Meta(description="A shell command that succeeds once the service is ready.")
     ] = None
     ready_within_s: Annotated[
-        float, Meta(description="How long to wait for that.", ge=1, le=3600)
+        float, Meta(description="How long to wait until the service is ready.", ge=1, le=3600)
     ] = 30.0
 
 
@@ -188,7 +207,9 @@ class TimedFault(Section, frozen=True):
     fault: Annotated[
         str,
         Meta(
-            description="As in: isolate node=3. Inside {}, quote a line that has a comma.",
+            description=(
+                "A fault, such as: isolate node=3. Inside {}, quote a value that contains a comma."
+            ),
             extra_json_schema=FAULT_LINE,
         ),
     ]
@@ -198,10 +219,16 @@ class ChaosSpec(Section, frozen=True):
     """Random faults, chosen by the seed."""
 
     kinds: tuple[FaultKind, ...] = ()
-    lasts_s: Annotated[Span, Meta(description="The least and most duration.")] = (3.0, 12.0)
-    pause_s: Annotated[Span, Meta(description="The least and most pause.")] = (5.0, 15.0)
+    lasts_s: Annotated[Span, Meta(description="The minimum and maximum duration of a fault.")] = (
+        3.0,
+        12.0,
+    )
+    pause_s: Annotated[Span, Meta(description="The minimum and maximum pause between faults.")] = (
+        5.0,
+        15.0,
+    )
     restarts: Annotated[
-        int, Meta(description="Restarts of daemons in each fault.", ge=0, le=20)
+        int, Meta(description="The number of daemon restarts during each fault.", ge=0, le=20)
     ] = 0
 
 
@@ -212,7 +239,11 @@ class RunSpec(Section, frozen=True):
     about: Annotated[str, Meta(description="What happens, in a sentence.")] = ""
     seconds: Annotated[
         Seconds | None,
-        Meta(description="How long the traffic lasts. Default: 10 after the last fault, or 60."),
+        Meta(
+            description=(
+                "How long the traffic lasts. Default: until 10 s after the last fault, or 60 s."
+            )
+        ),
     ] = None
     seed: Annotated[
         int | None, Meta(description="Determines the traffic and random faults. Default: random.")
@@ -221,7 +252,10 @@ class RunSpec(Section, frozen=True):
     faults: tuple[TimedFault, ...] = ()
     chaos: Annotated[
         ChaosSpec | None,
-        Meta(description="Without a value, it has the defaults.", extra={"if_empty": ChaosSpec()}),
+        Meta(
+            description="Random faults. Without a value, the default settings are used.",
+            extra={"if_empty": ChaosSpec()},
+        ),
     ] = None
     invariants: Annotated[
         tuple[Invariant, ...], Meta(description="Default: all.", min_length=1)
@@ -232,7 +266,8 @@ class LabSpec(Section, frozen=True):
     """A lab of pmxcfs-lab: a test cluster of corosync and pmxcfs."""
 
     provider: Annotated[
-        ProviderName | None, Meta(description="What creates the nodes. Default: namespaces.")
+        ProviderName | None,
+        Meta(description="The provider that creates the nodes. Default: namespaces."),
     ] = None
     image: Annotated[str | None, Meta(description="Boot machines from this image or folder.")] = (
         None
@@ -240,12 +275,16 @@ class LabSpec(Section, frozen=True):
     nodes: Annotated[
         NodeNumber
         | Annotated[tuple[HostName | NodeSpec, ...], Meta(min_length=1, max_length=NODES_MAX)],
-        Meta(description="Their number, or a list of names or nodes."),
+        Meta(description="The number of nodes, or a list of names or node definitions."),
     ] = 3
-    daemon: Annotated[Arguments, Meta(description="Options for nodes without a binary.")] = ()
+    daemon: Annotated[
+        Arguments, Meta(description="Daemon options for nodes without a custom binary.")
+    ] = ()
     corosync: CorosyncSpec = CorosyncSpec()
     strict: Annotated[bool, Meta(description="Refuse the calls that the C daemon refuses.")] = False
-    folders: Annotated[bool, Meta(description="Create the folders of Proxmox VE.")] = False
+    folders: Annotated[bool, Meta(description="Create the standard directories of Proxmox VE.")] = (
+        False
+    )
     local: Annotated[bool, Meta(description="Run each node standalone.")] = False
     sample: Annotated[bool, Meta(description="Start with Debian's sample corosync.conf.")] = False
     bare: Annotated[bool, Meta(description="Only boot the machines.")] = False
@@ -253,9 +292,12 @@ class LabSpec(Section, frozen=True):
     root_disk: Annotated[bool, Meta(description="Root disks for machines.")] = False
     switch: Annotated[bool, Meta(description="Use the lab's own Ethernet switch.")] = False
     mounts: Annotated[
-        tuple[HostPath, ...], Meta(description="Host folders that all nodes see at the same path.")
+        tuple[HostPath, ...],
+        Meta(description="Host folders that are shared with all nodes, at the same path."),
     ] = ()
-    files: Annotated[dict[str, str | Copy], Meta(description="By path in /etc/pve.")] = {}
+    files: Annotated[
+        dict[str, str | Copy], Meta(description="Files to create, by their path in /etc/pve.")
+    ] = {}
     guests: Annotated[
         GuestCount | GuestsSpec | tuple[GuestsSpec, ...],
         Meta(description="Guest configurations to generate."),
@@ -263,7 +305,12 @@ class LabSpec(Section, frozen=True):
     run: RunSpec | None = None
     services: Annotated[
         dict[str, str | ServiceSpec],
-        Meta(description="Your own programs on the nodes, by name: a command, or a service."),
+        Meta(
+            description=(
+                "Your own programs to run on the nodes, by name. Each is a command or a service "
+                "definition."
+            )
+        ),
     ] = {}
 
 

@@ -105,7 +105,7 @@ class Document:
         except OSError as error:
             raise LabError(f"The lab file {self.path} cannot be read: {error.strerror}.") from None
         if len(content) > SIZE_BYTES_MAX:
-            advice = "Keep large contents in files of their own, and name them with `from`."
+            advice = "Keep large contents in separate files, and refer to them with `from`."
             raise LabError(f"{self.path} is larger than {SIZE_BYTES_MAX // 1024} KiB.", advice)
         is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
         try:

@@ -136,7 +136,7 @@ def describe(lab: Lab, folder: Path) -> dict[str, Any]:
         settings = msgspec.convert(corosync, CorosyncSpec, strict=False)
     except msgspec.ValidationError as error:
         raise LabError(
-            f"A lab file cannot have this lab's settings of corosync: {error}."
+            f"This lab's corosync settings cannot be expressed in a lab file: {error}."
         ) from None
     spec = structs.replace(
         origin.spec,

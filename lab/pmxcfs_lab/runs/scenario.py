@@ -51,7 +51,9 @@ def _require_seconds(owner: str, **values: object) -> None:
 def _require_tuple(owner: str, name: str, value: object, kind: type) -> None:
     if not isinstance(value, tuple | list):
         what = f"a tuple of {kind.__name__}, not one {type(value).__name__}"
-        raise LabError(f"{owner}: {name} must be {what}. A tuple of one needs a comma: (x,).")
+        raise LabError(
+            f"{owner}: {name} must be {what}. A tuple with one element needs a comma: (x,)."
+        )
     for item in value:
         if not isinstance(item, kind):
             raise LabError(f"{owner}: {item!r} in {name} is not a {kind.__name__} object.")
@@ -104,7 +106,10 @@ class Chaos:
         for kind in map(catalogue.kind_named, self.kinds):
             reason = kind.lacks(plan)
             if reason or kind.draw(Random(0), plan) is None:
-                reason = reason or "It is never chosen at random in such a lab: give it a time."
+                reason = (
+                    reason
+                    or "It is never chosen at random in such a lab: schedule it at a fixed time."
+                )
                 raise LabError(f"The run cannot have {kind.name}: {reason}")
 
     def require_time(self, seconds: float) -> None:
@@ -176,7 +181,7 @@ class Scenario:
         if not isinstance(self.faults, Chaos):
             _require_tuple("Scenario", "faults", self.faults, During)
         if not isinstance(self.nodes, int):
-            raise LabError(f"Scenario: nodes must be their number, not {self.nodes!r}.")
+            raise LabError(f"Scenario: nodes must be the number of nodes, not {self.nodes!r}.")
         for kind in self.traffic:
             _require_seconds(type(kind).__name__, every_s=kind.every_s)
 

@@ -100,7 +100,7 @@ def remove(name: str, *, assume_yes: bool) -> None:
         "pmxcfs-ctl cluster leave"
     )
     if was_forced and _is_forced():
-        out.print("Quorum is still forced, since other hosts are missing: keep them switched off.")
+        out.print("Quorum is still forced, since other hosts are missing: keep them powered off.")
     if (MOUNTPOINT / "nodes" / name).exists():
         out.print(
             f"The removed host's files stay in {MOUNTPOINT}/nodes/{name} until you remove them."
@@ -127,8 +127,8 @@ def _force_quorum(*, assume_yes: bool) -> None:
     absent = join_words([each.name for each in hosts if each.name not in present and each.votes])
     question = (
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes, so "
-        f"quorum has to be forced. A host that is still running then causes a split brain, and one "
-        f"side's changes will be lost. Have you switched off {absent}?"
+        "quorum has to be forced. A host that is still running then causes a split brain, and "
+        f"one side's changes will be lost. Have you powered off {absent}?"
     )
     if not (assume_yes or ask_yes_no(question)):
         raise CommandError(f"nothing was changed. {question} If so, pass --yes")

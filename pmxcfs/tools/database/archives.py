@@ -212,7 +212,7 @@ def refuse_oversized(size_bytes: int) -> None:
     """Raise LimitError if a database, a log or a dump cannot have this size."""
     if size_bytes > FILE_BYTES_MAX:
         raise LimitError(
-            f"has more than {FILE_BYTES_MAX // MIB} MiB, which is the limit for a database, its "
+            f"is larger than {FILE_BYTES_MAX // MIB} MiB, which is the limit for a database, its "
             "log, an SQL dump or a pipe"
         )
 
@@ -338,7 +338,7 @@ class Walk:
             yield Member(path, Kind.FILE, stream)
             return
         if layers == LAYERS_MAX:
-            raise LimitError(f"is packed in more than {LAYERS_MAX} layers")
+            raise LimitError(f"has more than {LAYERS_MAX} nested layers of archives or compression")
         self.spend(_LAYER_COST_BYTES)
         head = stream.peek(tarfile.BLOCKSIZE)
         try:
@@ -378,7 +378,7 @@ class Walk:
         # verified when it is read to its end.
         padding = stream.read(_TAR_PADDING_BYTES_MAX)
         if file.last_read != bytes(tarfile.BLOCKSIZE) or padding.strip(b"\0"):
-            self.note_damage(path, "the tar archive is cut off, or has an invalid header")
+            self.note_damage(path, "the tar archive is truncated, or has an invalid header")
 
     def _zip(self, stream: Stream, path: bytes, layers: int) -> Iterator[Member]:
         with ExitStack() as stack:
@@ -388,7 +388,9 @@ class Walk:
                 stream.save(file)
             reader = stack.enter_context(_ZipInput(file.fileno(), closefd=False))
             if not zipfile.is_zipfile(reader):
-                raise zipfile.BadZipFile("the zip archive is cut off; zip -FF may recover a part")
+                raise zipfile.BadZipFile(
+                    "the zip archive is truncated; zip -FF may recover part of it"
+                )
             archive = stack.enter_context(zipfile.ZipFile(reader))
             self._count_members(len(archive.infolist()))
             for header in archive.infolist():

@@ -52,15 +52,15 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
     if not archives:
         places = join_words([*map(str, known_directories(state_dir))], "or")
         raise CommandError(
-            f"there is no backup of {host_name()} in {places}. Name an archive: "
-            "pmxcfs-ctl backup --list DIR shows those in another directory"
+            f"there is no backup of {host_name()} in {places}. Specify an archive. To list the "
+            "archives in another directory, run pmxcfs-ctl backup --list DIR"
             + other_nodes_hint(state_dir)
         )
     newest = archives[-1]
     if not newest.is_own:
         raise CommandError(
-            f"this installation has made no backup. If another {host_name()} is meant, name its "
-            f"archive, such as {path_argument(newest.path)}"
+            "this installation has not made any backup. To use the backup of another host that "
+            f"was called {host_name()}, specify its archive, such as {path_argument(newest.path)}"
         )
     return newest
 
@@ -87,12 +87,15 @@ def problem_of_last(archives: Iterable[Archive], state_dir: Path) -> str | None:
     for each in archives:
         if each.is_own and (each.name == last.archive.name or each.number > last.number):
             return None
-    state = "is missing: mount its disk, or name another archive"
+    state = "is missing: mount its disk, or specify another archive"
     if last.archive.exists():
-        state = "is damaged, or from before this host was renamed or reinstalled: name an archive"
+        state = (
+            "is damaged, or was made before this host was renamed or reinstalled: specify an "
+            "archive"
+        )
     return (
-        f"the last backup, {last.archive}, {state}. To list them, run pmxcfs-ctl backup --list "
-        + path_argument(last.archive.parent)
+        f"the last backup, {last.archive}, {state}. To list the archives, run pmxcfs-ctl backup "
+        "--list " + path_argument(last.archive.parent)
     )
 
 

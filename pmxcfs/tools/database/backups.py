@@ -47,19 +47,21 @@ from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX, build
 from pmxcfs.tools.output import notes, path_argument, plural, printable
 
 FORMS = "a config.db, an SQL dump or the files of /etc/pve"
-_UNKNOWN_FORM = "If it is encrypted, a disk image, or an archive such as 7z, open it first"
+_UNKNOWN_FORM = (
+    "If it is encrypted, a disk image, or an archive such as 7z, decrypt, mount or unpack it first"
+)
 _EMPTY_MOUNT = (
-    "Its etc/pve is empty: that is a mount, which --one-file-system skips, and which is empty on a "
-    "host's disk. The files are in var/lib/pve-cluster/config.db"
+    "Its etc/pve is empty, because /etc/pve is a mount point: --one-file-system skips it, and it "
+    "is empty on a host's disk. The files are stored in var/lib/pve-cluster/config.db"
 )
 _EMPTY_TREE = (
     "the backup contains no files, because /etc/pve was empty when it was made. To find an earlier "
     "backup, run pmxcfs-ctl backup --list"
 )
 _WITHOUT_LOG = (
-    "the database is that of a running or crashed daemon, without its -wal file. Unless sqlite3's "
-    ".backup made this copy, it can lack the last minute of changes, such as a new guest. Copy "
-    "config.db-wal too, or use pmxcfs-db snapshot on the original"
+    "the database was copied from a running or crashed daemon, without its -wal file. Unless "
+    "sqlite3's .backup made this copy, it can lack the last minute of changes, such as a new "
+    "guest. Copy config.db-wal too, or use pmxcfs-db snapshot on the original"
 )
 
 _COMPARED_MAX = 4
@@ -143,7 +145,7 @@ class Backup:
         examination.unused_paths = self.found.unused_paths
         kinds = {problem.kind for problem in examination.problems}
         if ProblemKind.NOT_A_DATABASE in kinds and not examination.is_readable:
-            sentence = f"it is no backup in a known form either. {_UNKNOWN_FORM}"
+            sentence = f"it is not a backup in any known format either. {_UNKNOWN_FORM}"
             examination.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
         if self.hint and not examination.is_sound:
             examination.add_problem(ProblemKind.BACKUP, self.hint, Severity.WARNING)
@@ -187,9 +189,9 @@ def refuse_backup(path: Path) -> None:
             stream = Stream(Walk(), b"", file.read1, file)
             if is_packed(stream) or sql_dump.is_dump(stream.peek(_HEAD_BYTES)):
                 raise StorageError(
-                    f"{path} is a backup, and this command is for the database of a daemon. To get "
-                    "a database with all changes of the backup's logs, run pmxcfs-db snapshot "
-                    f"{path_argument(path)} unpacked.db"
+                    f"{path} is a backup, but this command only works on a daemon's own database. "
+                    "To create a database that includes all changes in the backup's logs, run "
+                    f"pmxcfs-db snapshot {path_argument(path)} unpacked.db"
                 )
 
 
@@ -549,7 +551,8 @@ def _logs_of(
         if not (has_owner or other == name or _SET_ASIDE_LOG.search(other)) and is_wal(other):
             sentence = (
                 f"the write-ahead log '{printable(other)}' beside the database is not used. If it "
-                f"belongs to it, changes are missing: rename it to '{printable(name)}-wal'"
+                "belongs to this database, changes are missing: rename it to "
+                f"'{printable(name)}-wal'"
             )
             backup.found.add_problem(ProblemKind.STRAY_LOG, sentence, Severity.WARNING)
     return logs
@@ -656,7 +659,7 @@ def _read_files(
     for path in sorted(copy.repositories):
         notes.print(f"left out, because it belongs to version control: {printable(path)}")
     if copy.attribute_files:
-        notes.print(f"left out: {plural(copy.attribute_files, 'file')} with attributes of macOS")
+        notes.print(f"left out: {plural(copy.attribute_files, 'file')} with macOS metadata")
     found = backup.found
     copy.build_tree(found, now_s=int(time.time()))
     found.unused_paths += [path for path in survey.guest_files if not is_within(path, root)]

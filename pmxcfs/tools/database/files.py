@@ -173,10 +173,13 @@ class _Classifier:
                 re.escape(LOCK_NAME),
                 "The lock file that prevents a second daemon from starting.",
             ),
-            "last-backup": (BACKUP_STAMP_NAME, "Tells status when the last backup was made."),
+            "last-backup": (
+                BACKUP_STAMP_NAME,
+                "The time of the last backup, which pmxcfs-ctl status shows.",
+            ),
             "spool-pointer": (
                 re.escape(POINTER_NAME),
-                "Tells pmxcfs-db in which run directory the latest changes are.",
+                "The location of the run directory, where pmxcfs-db finds the latest changes.",
             ),
             "history": (
                 history,
@@ -220,7 +223,7 @@ class _Classifier:
             ),
             "way-back": (
                 f"{WAY_BACK_PREFIX}.+",
-                "The state before a restore or a move, for pmxcfs-ctl restore --revert.",
+                "A restore point created by restore or move-node, for pmxcfs-ctl restore --revert.",
             ),
             "lost-and-found": (
                 f".+{re.escape(LOST_AND_FOUND_SUFFIX)}",
@@ -306,7 +309,7 @@ class _Classifier:
             return Retention.SPARE, f"{what} All its changes are also in the current database."
         return (
             Retention.REVIEW,
-            f"{what} It has {plural(content.count, 'change')} to "
+            f"{what} It contains {plural(content.count, 'change')} to "
             f"{_abbreviate_paths(lacking or [*content.files])}, which the current database may "
             f"lack. To extract these files, run: {extract_command(path)}",
         )

@@ -58,7 +58,7 @@ def left_out(found: Examination) -> Iterator[str]:
                 yield f"{what} {vmid}: inode {entry.inode} is set aside"
     for path in found.unused_paths:
         if (vmid := vmid_in(path)) and not guests.get(vmid):
-            yield f"guest {vmid}: '{printable(path)}' of the backup is not used"
+            yield f"guest {vmid}: '{printable(path)}' in the backup is not used"
     for entry in tree.entries():
         if not entry.is_directory and (vmid := vmid_in(entry.name)) and not guests.get(vmid):
             yield (
@@ -83,7 +83,7 @@ def check_links(found: Examination) -> None:
             f"the mount shows a link at '{name.decode()}', which hides {plural(len(files), 'file')}"
         )
         if vmids:
-            sentence += f", with the guests {', '.join(map(str, vmids))}"
+            sentence += f", including the guests {', '.join(map(str, vmids))}"
         found.add_problem(
             ProblemKind.HIDDEN, sentence, Severity.WRONG if vmids else Severity.WARNING
         )
@@ -118,8 +118,8 @@ def reveal(found: Examination, node: bytes | None) -> bool:
                 moved += 1
         except OSError as error:
             reason = (
-                f"at '{printable(path)}' is hidden by a link of the mount, and cannot become "
-                f"'{printable(target)}': {error.strerror}"
+                f"at '{printable(path)}' is hidden by a symbolic link of the mount, and cannot be "
+                f"moved to '{printable(target)}': {error.strerror}"
             )
             found.rejected_entries.append(RejectedEntry(entry, reason))
     if moved:
@@ -134,9 +134,9 @@ def unknown_node_error(found: Examination) -> StorageError:
     """Return the error for hidden files that ``reveal`` cannot place."""
     names = [name.decode() for name in VIRTUAL_LINKS if found.tree.child(ROOT_INODE, name)]
     return StorageError(
-        f"the mount would hide the files in {', '.join(names)}, since it has links to nodes/NODE "
-        f"there. The backup does not say which node they belong to: "
-        "repeat the command with --node NAME"
+        f"the mount would hide the files in {', '.join(names)}, because these paths are symbolic "
+        "links into nodes/NODE. The backup does not say which node they belong to: repeat the "
+        "command with --node NAME"
     )
 
 

@@ -114,7 +114,7 @@ class Settings:
         added, removed = [*map(_normalised, include)], [*map(_normalised, exclude)]
         for path in (*added, *removed):
             if path == "/":
-                raise CommandError("name a file or directory below /, such as /usr/local/bin")
+                raise CommandError("specify a file or directory below /, such as /usr/local/bin")
             if path in added and path in removed:
                 raise CommandError(f"{path} cannot be both included and excluded")
         unusable = {path: host_files.problem_of(ROOT, path[1:]) for path in added}
@@ -130,8 +130,8 @@ class Settings:
             is_pattern = set(path) & set("*?[") and path not in self.include
             if is_pattern and host_files.problem_of(ROOT, path[1:]):
                 raise CommandError(
-                    f"{path} cannot be excluded: --exclude takes no patterns. Name each file, or "
-                    "their directory"
+                    f"{path} cannot be excluded: --exclude does not support wildcards. Specify "
+                    "each file, or their directory"
                 )
         included = [
             each for each in (*self.include, *added) if not (each in removed or unusable.get(each))
@@ -283,7 +283,10 @@ def _next_number(earlier: Sequence[Archive], last: LastBackup | None) -> int:
 def _directory_of(settings: Settings) -> Path:
     directory = Path(settings.directory)
     if directory.is_relative_to(MOUNTPOINT) or directory.resolve().is_relative_to(MOUNTPOINT):
-        raise CommandError(f"a backup of {MOUNTPOINT} cannot be kept in it: name another directory")
+        raise CommandError(
+            f"a backup of {MOUNTPOINT} cannot be stored inside that file system: specify another "
+            "directory"
+        )
     if settings.directory == DIRECTORY:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     exists = directory.is_dir()  # first, since an access can trigger an automount
@@ -333,7 +336,9 @@ def _locked() -> Iterator[None]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CommandError("another backup of this host is running: wait for it") from None
+            raise CommandError(
+                "another backup of this host is running: wait for it to finish"
+            ) from None
         yield
     finally:
         os.close(descriptor)
@@ -360,15 +365,18 @@ def _write(archive: Path, members: Mapping[str, HostFile], settings: Settings) -
             if os.fstat(descriptor).st_mode & 0o077 and not settings.allows_readable:
                 raise CommandError(
                     f"other users could read the keys in a backup in {archive.parent}: mount it "
-                    "with file_mode=0600 (CIFS) or umask=077 (FAT). If you trust all who can read "
-                    "there, add --allow-readable"
+                    "with file_mode=0600 (CIFS) or umask=077 (FAT). If you trust everyone who "
+                    "can read that directory, add --allow-readable"
                 )
             host_archive.write_tar(file, members)
             file.flush()
             os.fsync(descriptor)
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # verify what the disk has
         if _members_of(partial) != members:
-            raise CommandError(f"the archive differs when it is read back: check {archive.parent}")
+            raise CommandError(
+                "verification failed, because the archive differs when it is read back: check "
+                f"{archive.parent}"
+            )
         publish(partial, archive)
     except OSError as error:
         raise CommandError(f"cannot write {archive}: {error.strerror}") from error

@@ -108,13 +108,17 @@ _EXPLANATIONS: Final = {
     Reason.UNREADABLE: "it cannot be read: {detail}",
     Reason.SPECIAL: "it is a device, a socket or a named pipe",
     Reason.TOO_LARGE: f"it is larger than {FILE_BYTES_MAX // MIB} MiB, the limit for one file",
-    Reason.FULL: f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or "
-    f"{PATHS_MAX} paths, so the archive lacks {{detail}}. Leave large directories out with "
-    "pmxcfs-ctl backup --exclude",
+    Reason.FULL: (
+        f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or {PATHS_MAX} "
+        f"paths, so the archive lacks {{detail}}. Exclude large directories with pmxcfs-ctl "
+        "backup --exclude"
+    ),
     Reason.MOUNT: "it is on another file system. To save it, pass it to pmxcfs-ctl backup "
     "--include",
-    Reason.LINK: "its target is not included. To save that, pass {detail} to pmxcfs-ctl backup "
-    "--include",
+    Reason.LINK: (
+        "its target is not included. To save the target, pass {detail} to pmxcfs-ctl backup "
+        "--include"
+    ),
     Reason.DATABASE: f"it belongs to {MOUNTPOINT}, which every backup contains as a database",
 }
 _OUTCOMES: Final = {
@@ -253,8 +257,8 @@ def exclusion_warnings(root: Path, found: HostFiles, cancelled: Sequence[str]) -
             )
         elif excluded not in (*found.used_exclusions, *cancelled):
             warnings.append(
-                f"--exclude /{excluded} has left nothing out, because the path does not exist or "
-                "is not part of the backup. Check its spelling"
+                f"--exclude /{excluded} had no effect, because the path does not exist or is not "
+                "part of the backup. Check its spelling"
             )
     return warnings
 

@@ -69,19 +69,20 @@ class FileCopy:
             elif b".." in names or b"\0" in path or names[0] in VIRTUAL_FILES:
                 self._faults[path] = "is not a valid path"
             elif len(names) > DEPTH_MAX:
-                self._faults[path] = f"is below more than {DEPTH_MAX} directories"
+                self._faults[path] = f"is nested more than {DEPTH_MAX} directories deep"
             elif member.kind is Kind.HARD_LINK:
                 if path not in self._contents:
-                    self._faults[path] = "is a hard link to a file that the backup lacks"
+                    self._faults[path] = "is a hard link to a file that is not in the backup"
             elif member.kind is Kind.SYMBOLIC_LINK:
                 self._faults[path] = (
                     f"is a link to '{printable(member.target)}', which is not a file inside this "
-                    "backup. If that is beside it, pass the archive or directory that has both"
+                    "backup. If the target is stored next to the backup, pass the archive or "
+                    "directory that contains both"
                 )
             elif content is None and member.kind is not Kind.DIRECTORY:
                 self._faults[path] = "is neither a regular file nor a directory"
             elif len(content or b"") > FILE_SIZE_BYTES_MAX:
-                self._faults[path] = f"has more than {FILE_SIZE_BYTES_MAX} bytes"
+                self._faults[path] = f"is larger than {FILE_SIZE_BYTES_MAX} bytes"
             elif not (member.content and member.content.is_cut_off):
                 self._size_bytes += len(content or b"") - len(self._contents.get(path) or b"")
                 self._contents[path] = content

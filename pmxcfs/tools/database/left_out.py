@@ -210,5 +210,5 @@ def mention_left_out(database: Path) -> None:
     """Print the command for each log that is left out of a database."""
     for path in left_out_logs(database):
         notes.print(
-            f"changes from before a crash are left out. To get them: {extract_command(path)}"
+            f"changes from before a crash are left out. To extract them: {extract_command(path)}"
         )

@@ -100,11 +100,14 @@ class Inventory:
         """Yield the signs that a copy of files is not all of /etc/pve."""
         yield from self.incremental(root)
         if root in self._with_links and tree.find(b"nodes") is None:
-            yield "the copy has the links of /etc/pve, but not the directory nodes, with all guests"
+            yield (
+                "the copy contains the symbolic links of /etc/pve, but not the directory nodes, "
+                "which holds all guests"
+            )
         with suppress(ValueError, LookupError, TypeError, RecursionError, OverflowError):
             listed = {*map(int, json.loads(self._contents[join(root, b".vmlist")])["ids"])}
             if missing := listed - guests_in(tree).keys():
-                yield f"the copy lacks {_named(missing)} of its own .vmlist"
+                yield f"the copy lacks {_named(missing)}, although its own .vmlist lists them"
 
 
 def guests_in(tree: Tree) -> Guests:
@@ -122,11 +125,14 @@ def difference(used: Guests, other: Guests, name: Path) -> Iterator[str]:
     changed = [vmid for vmid in other if used.get(vmid, other[vmid]) != other[vmid]]
     parts = []
     if missing:
-        parts.append(f"{_named(missing)} that the used part lacks")
+        parts.append(f"{_named(missing)} that the selected backup lacks")
     if changed:
-        parts.append(f"another configuration or node for {_named(changed)}")
+        parts.append(f"a different configuration or node for {_named(changed)}")
     if parts:
-        yield f"{path_argument(name)} has {', and '.join(parts)}. To get them, pass that path"
+        yield (
+            f"{path_argument(name)} has {', and '.join(parts)}. To use that backup instead, pass "
+            "that path"
+        )
 
 
 def split_hint(source: Path) -> str:
@@ -134,7 +140,10 @@ def split_hint(source: Path) -> str:
     if not (part := _FIRST_PART.search(source.name)):
         return ""
     prefix = path_argument(source.parent / source.name[: part.start(2)])
-    return f"It is named like the first part of a split file. Join all parts: cat {prefix}* >joined"
+    return (
+        "Its name suggests that it is the first part of a split file. Join all parts: cat "
+        f"{prefix}* >joined"
+    )
 
 
 def _named(vmids: Iterable[int]) -> str:

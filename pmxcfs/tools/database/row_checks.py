@@ -181,7 +181,7 @@ class _TreeBuilder:
                     self._set_aside(ProblemKind.DUPLICATE_NAME, entry, reason)
                 else:
                     self._add_problem(ProblemKind.DUPLICATE_NAME, entry, reason)
-                    self._add_correction(entry, f"is joined with {entry_label(twin)}")
+                    self._add_correction(entry, f"is merged with {entry_label(twin)}")
                     self._joined[inode] = twin.inode
                     del self._entries[inode]
                     children[twin.inode] += children.pop(inode, ())

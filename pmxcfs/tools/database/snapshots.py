@@ -222,8 +222,9 @@ def settle(database: Path) -> int:
             if any(log.is_damaged for log in recovery.left_out):
                 cause = "has a damaged log from a crash"
             raise StorageError(
-                f"{database} {cause}, so it lacks the last changes from before. It is otherwise "
-                "complete now. To get those files, run: " + " && ".join(map(extract_command, kept))
+                f"{database} {cause}, so it lacks the last changes from before the crash. It now "
+                "contains all other changes. To extract the affected files, run: "
+                + " && ".join(map(extract_command, kept))
             )
     return recovery.count
 
@@ -305,7 +306,7 @@ def exclude_daemon(database: Path) -> Iterator[None]:
         with claim_database(database):
             yield
     except StartError as error:
-        raise StorageError(f"{error}. Under HA, begin with {Recipe.STOP_HA}") from error
+        raise StorageError(f"{error}. If you use HA, first follow {Recipe.STOP_HA}") from error
 
 
 def is_sqlite_file(path: Path) -> bool:

@@ -123,7 +123,7 @@ class _Dump:
         if self._has_errors:
             faults.append("the SQL dump was made from a damaged database, and may lack rows")
         elif self._is_cut_off or self._is_in_transaction:
-            faults.append(f"the SQL dump is cut off in line {self.line}")
+            faults.append(f"the SQL dump is truncated in line {self.line}")
         if self._foreign_rows:
             rows = plural(self._foreign_rows, "row")
             faults.append(
@@ -177,7 +177,7 @@ class _Dump:
     def _spend(self, tokens: int) -> None:
         self._tokens += tokens
         if self._rows > ROWS_MAX or self._tokens > _TOKENS_MAX:
-            raise LimitError(f"has more than {ROWS_MAX} rows, or more SQL than these need")
+            raise LimitError(f"has more than {ROWS_MAX} rows, or more SQL than that many rows need")
 
     def _other(self, statement: bytes) -> None:
         verb = statement[:9].upper()
@@ -189,7 +189,9 @@ class _Dump:
             self._has_errors = True
         elif _CREATES_TREE.match(statement):
             if self._rows > self._foreign_rows:
-                raise StorageError(f"has a second dump from line {self.line} on; split the file")
+                raise StorageError(
+                    f"contains a second dump, which begins in line {self.line}; split the file"
+                )
             words = re.findall(rb"\w+", statement[:4096].lower())
             if list(dict.fromkeys(word for word in words if word in _COLUMNS)) != _COLUMNS:
                 raise ValueError

@@ -81,7 +81,7 @@ def diff(
     """Compare an archive with another, or with a host's root directory; return if they differ."""
     archives = {side: host_archive.read_host_files(side) for side in sides if not side.is_dir()}
     if not archives:
-        raise StorageError("name at least one archive: pmxcfs-db diff --host-files ARCHIVE /")
+        raise StorageError("specify at least one archive: pmxcfs-db diff --host-files ARCHIVE /")
     archive, stored = next(iter(archives.items()))
     before, after = (archives.get(side) or _read_host(side, stored) for side in sides)
     scopes = _scopes(typed, [before, after], archive)
@@ -149,9 +149,9 @@ def _show_content(before: HostFile, after: HostFile, *, is_named: bool) -> None:
     if any(side.type is not FileType.FILE for side in sides):
         out.print(f"  {_summary(before)} -> {_summary(after)}")
     elif any(b"\0" in side.content or len(side.content) > _DIFF_BYTES_MAX for side in sides):
-        out.print(f"  not text, or large: {len(before.content)} -> {len(after.content)} bytes")
+        out.print(f"  binary or large file: {len(before.content)} -> {len(after.content)} bytes")
     elif not is_named and not all(side.mode & stat.S_IROTH for side in sides):
-        out.print("  this file may contain secrets: name its path to see the difference")
+        out.print("  this file may contain secrets: specify its path to see the difference")
     else:
         print_diff(unified_diff(before.content, after.content))
 
@@ -167,7 +167,7 @@ def _scopes(typed: Iterable[str], sides: Sequence[HostFiles], archive: Path) -> 
         return []
     for scope in scopes:
         if is_below(scope, str(MOUNTPOINT.relative_to("/"))):
-            raise StorageError(f"for the files of {MOUNTPOINT}, leave out --host-files")
+            raise StorageError(f"for the files of {MOUNTPOINT}, omit --host-files")
         if any(is_below(path, scope) for side in sides for path in side.files):
             continue
         for each in (each for side in sides for each in side.skipped):

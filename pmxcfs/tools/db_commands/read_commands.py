@@ -32,7 +32,7 @@ HostFilesOption = Annotated[
     bool,
     typer.Option(
         "--host-files",
-        help="Use the files from outside /etc/pve in an archive of pmxcfs-ctl backup.",
+        help="Read the host files (those outside /etc/pve) in an archive of pmxcfs-ctl backup.",
     ),
 ]
 
@@ -124,7 +124,7 @@ def extract(
 
     PATH is a file, or a directory whose contents are written to DIR. By default, all files are
     extracted. The usual paths of /etc/pve work, such as /etc/pve/lxc/201.conf, and so does a VMID.
-    A guest is found on whichever node it was.
+    A guest is found on any node.
 
     You own the extracted files (mode 0600) and directories (mode 0700). Modification times are
     preserved. DIR must be empty unless PATH is a single file; existing files are never replaced.
@@ -155,7 +155,9 @@ def extract(
     tree = tree_of_log(database) or _load_tree(database)
     found = _find(path, [tree], str(database))
     if len(found) > 1:
-        raise StorageError(f"{path!r} matches {len(found)} paths. Name one, or their directory")
+        raise StorageError(
+            f"{path!r} matches {len(found)} paths. Specify one of them, or their directory"
+        )
     count = sum(1 for _ in extract_entries(tree, found[0], directory))
     out.print(f"{plural(count, 'file')} in {directory}")
 

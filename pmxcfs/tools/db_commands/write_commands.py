@@ -40,8 +40,10 @@ NodeOption = Annotated[
     typer.Option(
         "--node",
         metavar="NAME",
-        help="The node that owns the files in local, qemu-server, lxc and openvz, if these are "
-        "directories instead of links. Only needed if the input does not show it.",
+        help=(
+            "The node that owns the files in local, qemu-server, lxc and openvz, if these are "
+            "directories instead of links. Only needed if it cannot be determined from the input."
+        ),
     ),
 ]
 
@@ -118,9 +120,9 @@ def restore(
             old, new, target = map(path_argument, (source, repaired, database))
             if backup.lacks_node and backup.found.is_sound:
                 raise StorageError(
-                    f"{source} does not say which node its guests belong to, and was not restored. "
-                    f"Name it: pmxcfs-db import --node NAME {old} {new} && pmxcfs-db restore {new} "
-                    f"{target}"
+                    f"{source} does not say which node its guests belong to, and was not "
+                    f"restored. Specify the node: pmxcfs-db import --node NAME {old} {new} && "
+                    f"pmxcfs-db restore {new} {target}"
                 )
             way = f"pmxcfs-db repair {old} {new} && pmxcfs-db restore {new} {target}"
             raise StorageError(
@@ -131,7 +133,9 @@ def restore(
         for problem in examination.problems:
             notes.print(f"warning: {problem.sentence}")
         if KEY in backup.host_files:
-            notes.print("The backup also has corosync's key, which only pmxcfs-ctl restore uses.")
+            notes.print(
+                "The backup also contains corosync's key, which only pmxcfs-ctl restore uses."
+            )
         kept = restore_snapshot(backup.database, database)
     out.print(f"{database} is now a copy of {source}")
     report.show_guests(examination)
@@ -268,8 +272,8 @@ def import_directory(
     if not examination.is_sound:
         faults = "".join(f"\n  {problem.sentence}" for problem in examination.problems)
         raise StorageError(
-            f"cannot import {backup.name}:{faults}\nTo get a database with all the rest, use "
-            "pmxcfs-db repair instead"
+            f"cannot import {backup.name}:{faults}\n"
+            "To create a database without these entries, use pmxcfs-db repair instead"
         )
     warn_of_problems(backup)
     _reveal(examination, node)

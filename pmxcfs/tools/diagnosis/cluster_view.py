@@ -82,11 +82,14 @@ def problem_of(member: MemberReport, status: NodeReport) -> str:
         )
     if member["awaited"]:
         return (
-            "its pmxcfs has not sent its state for the synchronisation: it is hanging, or its "
-            "host is overloaded"
+            "its pmxcfs has not sent its state for the synchronisation: the daemon is hanging, "
+            "or its host is overloaded"
         )
     if member["answers"] is False:
-        return "its pmxcfs does not answer: it hangs, or its host or the network is overloaded"
+        return (
+            "its pmxcfs does not answer: the daemon is hanging, or its host or the network is "
+            "overloaded"
+        )
     if not member["in_status_group"]:
         return "its metrics, IP address and cluster log entries are missing on this node"
     return ""

@@ -37,13 +37,14 @@ def read_only(facts: Facts) -> Iterator[Advice]:
         tree, host, _ = facts.conf_versions
         yield Advice(
             "corosync-conf-read-only",
-            f"{path} is read-only, so this host's corosync gets no change of corosync.conf",
+            f"{path} is read-only, so changes to corosync.conf do not reach this host's corosync",
             (
                 f"config_version is {tree} in /etc/pve, and {host} in /etc/corosync",
-                "its file system is mounted read-only, as after a disk error, or it is immutable",
-                "once it is writable, pmxcfs copies the file within seconds"
+                "its file system is mounted read-only, which can happen after a disk error, or "
+                "the path has the immutable attribute",
+                "once the path is writable, pmxcfs copies corosync.conf there within seconds"
                 if facts.repairs_itself
-                else f"once it is writable, see {Recipe.INSTALL_CONF}",
+                else f"once the path is writable, see {Recipe.INSTALL_CONF}",
             ),
             (f"findmnt -T {path}", f"lsattr -d {path}", "dmesg | tail -n 30"),
         )
@@ -113,7 +114,8 @@ def newer_elsewhere(facts: Facts) -> Iterator[Advice]:
             f"corosync on {join_words([*newer])} runs with a newer corosync.conf than the "
             f"cluster's: version {max(newer.values())}, not {own}",
             (
-                "do not restart corosync or reboot on the other nodes: it would exit at its start",
+                "do not restart corosync or reboot on the other nodes: their corosync would exit "
+                "immediately after starting",
                 f"on the node with the newest file, see {Recipe.RESTORE_CONF}",
             ),
             facts.on(newer, f"diff {TREE_CONF} {HOST_CONF}"),
@@ -152,13 +154,17 @@ def _not_reloaded(facts: Facts) -> Advice:
 
 def _same_version(facts: Facts) -> Iterator[Advice]:
     if differences := facts.conf.get("differences"):
-        effect = "at its next start pmxcfs overwrites the edited file"
+        effect = "pmxcfs will overwrite the edited file at its next start"
         if facts.has_history:
-            effect += ", and keeps a backup beside it"
+            effect += ", and keep a backup next to it"
         yield Advice(
             "corosync-conf-edited",
             f"{HOST_CONF} was edited on this host, and differs from the cluster's",
-            (*differences, f"{effect}. A change for all nodes belongs into the cluster's file"),
+            (
+                *differences,
+                f"{effect}. To change the configuration of all nodes, edit the cluster's file "
+                "instead",
+            ),
             fix=EDIT,
         )
     elif pending := facts.corosync.awaits_restart:
@@ -201,7 +207,10 @@ def remarks(facts: Facts) -> Iterator[Advice]:
         sentence = "corosync.conf has risky timeouts"
         yield Advice("corosync-conf-timeouts", sentence, tuple(conf["timeouts"]), fix=EDIT)
     for member in filter(is_only_invited, facts.status["members"]):
-        hint = "it has no vote until it joins. To revoke the invitation, remove it like a dead host"
+        hint = (
+            "the host has no vote until it joins. To revoke the invitation, remove the host from "
+            "the cluster"
+        )
         yield Advice("invited", f"{member['name']} was invited, but has not joined yet", (hint,))
     if replaced := conf.get("replaced"):
         kept = replaced[-1]

@@ -20,16 +20,18 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
     """Report that this node accepts changes that the other nodes do not get."""
     status, conf = facts.status, facts.conf
     details: tuple[str, ...] = (
-        "when it rejoins, the side with more changes wins, and the other can be merged",
+        "when this node rejoins, the side with more changes replaces the other side's files. The "
+        "replaced changes can then be merged",
     )
     if facts.uses_ha:
         details = (
-            "HA may have started the other nodes' guests here, and taken their locks: if this "
-            "node's /etc/pve replaces theirs, they are fenced",
+            "HA may have taken the other nodes' locks and started their guests here. If this "
+            "node's /etc/pve replaces theirs, HA fences those nodes",
         )
     if not facts.has_history:
         loss = (
-            "when it rejoins, the side with fewer changes loses them for good: back up both first"
+            "when this node rejoins, the side with fewer changes loses them permanently: back up "
+            "both sides first"
         )
         details = (*details, loss) if facts.uses_ha else (loss,)
     if facts.is_clustered:
@@ -43,7 +45,7 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
             choices = [Recipe.MAJORITY_DEAD, Recipe.END_FORCED_QUORUM]
             if facts.unjoined:
                 details += (
-                    f"{facts.unjoined[0]} has no files in /etc/pve, as after an aborted join",
+                    f"{facts.unjoined[0]} has no files in /etc/pve, which suggests an aborted join",
                 )
                 choices.insert(0, Recipe.ABORTED_JOIN)
             yield Advice(
@@ -52,14 +54,18 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
                 f"has {total}",
                 (
                     *details,
-                    "if the other nodes are off, this ends when they return or are removed. If "
-                    "they run, change nothing here, and do not repair the network yet",
+                    "if the other nodes are powered off, forced quorum ends when they return or "
+                    "are removed. If they are running, change nothing on this node, and do not "
+                    "repair the network yet",
                 ),
                 choices=tuple(choices),
             )
         return
     if facts.uses_ha:  # outside of the cluster it has another id, and cannot renew its lock
-        details += (f"if HA was active here, it resets this node {HA_RESET_S} s after it left",)
+        details += (
+            f"if HA was active here, it resets this node {HA_RESET_S} s after the node left the "
+            "cluster",
+        )
     is_member = status["host_has_corosync_conf"] and not conf.get("is_sample")
     if status["forced_local"]:
         if peers := conf.get("peers"):
@@ -69,7 +75,10 @@ def split_brain(facts: Facts) -> Iterator[Advice]:
             )
     elif is_member and facts.conf_versions[0] is None:
         sentence = "this node runs standalone, although its host has a corosync.conf"
-        details = ("/etc/pve has none, so other nodes do not get this node's changes", *details)
+        details = (
+            "/etc/pve has no corosync.conf, so other nodes do not receive this node's changes",
+            *details,
+        )
         yield Advice("corosync-conf-missing", sentence, details).leading_to(
             Recipe.END_LOCAL_MODE, seen=facts.seen
         )
@@ -85,13 +94,14 @@ def former_nodes(facts: Facts) -> Iterator[Advice]:
     if senders := facts.network.unlisted_senders:
         yield Advice(
             "former-nodes",
-            f"corosync runs at {join_words(senders)} with this node in its list, but this "
-            "cluster has no such node",
+            f"corosync on {join_words(senders)} lists this node as a member, but this cluster has "
+            "no such node",
             (
-                "if this host was restored with --last-node, old nodes have started. They can "
-                "form a second cluster, which runs the same guests on the same disks",
-                "decide which side stays, and switch the other off. Its hosts can join after a "
-                "new installation",
+                "if this host was restored with --last-node, nodes of the old cluster have "
+                "started. They can form a second cluster, and run the same guests on the same "
+                "disks",
+                "decide which side to keep, and power the other side off. Its hosts can join "
+                "after you have reinstalled them",
             ),
         )
 
@@ -102,13 +112,13 @@ def foreign_senders(facts: Facts) -> Iterator[Advice]:
     if senders := [x for x in network.foreign_senders if x not in network.unlisted_senders]:
         yield Advice(
             "foreign-packets",
-            f"corosync keeps getting packets from {join_words(senders)}, but this cluster has no "
-            "node with such an address",
+            f"corosync keeps receiving packets from {join_words(senders)}, but this cluster has "
+            "no node with such an address",
             (
                 "a removed host, or another cluster, still has this node's address in its "
                 "corosync.conf. corosync discards the packets, but may log an error for each",
-                "on a removed host, stop and disable corosync. In another cluster, remove the node "
-                "that had this address. Change nothing here",
+                "on a removed host, stop and disable corosync. In another cluster, remove the "
+                "node that had this address. Do not change anything on this node",
                 "if the sender is a node of this cluster, correct its address or its routes",
             ),
         )
@@ -162,7 +172,10 @@ def _not_running(facts: Facts) -> Advice:
         )
     if line := re.search("Received config version.*Exiting", log):
         sentence += ": it has exited, because another node has a newer corosync.conf"
-        hint = "copy from a node that has this version: with any other file it exits again"
+        hint = (
+            "copy the file from a node that has this version. With any other version, corosync "
+            "exits again"
+        )
         checks = facts.on(facts.peer_names, f"grep config_version: {HOST_CONF}")
         advice = Advice(code, sentence, (line[0], hint), checks)
         return advice.leading_to(Recipe.COPY_COROSYNC_FILES, seen={Condition.PEER_IS_RIGHT: True})
@@ -174,7 +187,7 @@ def _not_running(facts: Facts) -> Advice:
         advice = Advice(code, f"{sentence}: {HOST_CONF} is missing", (), checks)
         return advice.leading_to(*_GET_FILES, seen=facts.seen)
     if _is_cause_gone(facts, log):
-        hint = "what its last start has lacked is there now"
+        hint = "the library or host name that was missing at its last start is available now"
         fix = "systemctl reset-failed corosync && systemctl start corosync"
         return Advice(code, sentence, (hint,), (COROSYNC_LOGS,), fix)
     # Which values corosync accepts depends on its build, so our own check can miss a line.
@@ -194,13 +207,16 @@ def _not_running(facts: Facts) -> Advice:
         return dropped_at_boot(Advice(code, sentence), "corosync", facts.corosync.cycle)
     last_words = log.strip().splitlines()[-LAST_LINES:]
     if facts.corosync.has_failed or "exiting with status" in "".join(last_words[-1:]):
-        hint = "it fails in the same way until the cause is removed. Then start it again"
+        hint = (
+            "corosync will fail in the same way until you remove the cause. Start it again "
+            "afterwards"
+        )
         sentence += ": it has exited with an error"
         return Advice(code, sentence, (*last_words, hint), (COROSYNC_LOGS, "df -h /var/lib /run"))
     return Advice(
         code,
         f"{sentence}, so the node is cut off from its cluster",
-        ("pmxcfs rejoins by itself within seconds once corosync works",),
+        ("pmxcfs rejoins automatically within seconds once corosync works",),
         (COROSYNC_LOGS,),
         fix="systemctl start corosync",
     )
@@ -218,9 +234,11 @@ def _other_cluster(facts: Facts) -> Advice:
     """Explain a corosync that was started with another file, such as Debian's sample."""
     conf = facts.conf
     owner = f'the cluster "{name}"' if (name := conf.get("tree_cluster")) else "another cluster"
-    details = ["the node stays read-only, because the other nodes would not get its changes"]
+    details = ["the node stays read-only, because the other nodes would not receive its changes"]
     if facts.is_writable:
-        details = ["change nothing here: the other nodes do not get this node's changes"]
+        details = [
+            "do not change any files on this node: the other nodes do not receive its changes"
+        ]
     if not (is_listed := conf.get("lists_this_host", True)):
         details.append(f"{TREE_CONF} does not list this host, either by name or by address")
     if lack := conf.get("lack"):
@@ -240,7 +258,7 @@ def _missing_address(facts: Facts) -> Advice:
         f"corosync.conf lists {join_words(facts.conf['absent_addresses'])} for this node, but no "
         "interface here has that address",
         (
-            "corosync cannot use that link. Restore the address in /etc/network/interfaces: new "
+            "corosync cannot use that link. Restore the address in /etc/network/interfaces. New "
             "hardware or a new kernel may have renamed its interface",
         ),
         ("ip -brief address",),
@@ -256,8 +274,12 @@ def _removed(facts: Facts) -> Advice:
         return Advice("not-in-the-cluster", sentence, choices=(Recipe.COPY_COROSYNC_FILES,))
     return Advice(
         "not-in-the-cluster",
-        f"this host was removed in version {tree} of corosync.conf, the last that it has received",
-        ("it cannot see whether it has been added again since: another node's file shows that",),
+        f"this host was removed in version {tree} of corosync.conf, the latest version that it "
+        "has received",
+        (
+            "this host cannot tell whether it has been added again since then: check another "
+            "node's corosync.conf",
+        ),
         _node_lists(facts),
         choices=(Recipe.REMOVED_HOST,),
     )

@@ -58,12 +58,16 @@ def database_refuses(facts: Facts) -> Iterator[Advice]:
             "disk-silent",
             f"the disk has not responded for {format_duration(database['silent_s'])}: writes fail "
             "with EIO until it does",
-            ("it is stalled, or its file system is frozen; no restart needed",),
+            (
+                "the disk is stalled, or its file system is frozen. You do not need to restart "
+                "pmxcfs",
+            ),
             DISK_CHECKS,
         )
     elif database["state"] == "waiting" and not facts.has_timeouts:
         hints = [
-            "it is stalled or very slow, or its file system is frozen. A restart does not help"
+            "the disk is stalled or very slow, or its file system is frozen. Restarting pmxcfs "
+            "does not help"
         ]
         if facts.is_clustered:
             hints.append("this can block the other nodes too")
@@ -78,15 +82,18 @@ def database_refuses(facts: Facts) -> Iterator[Advice]:
         yield Advice("database-waits", sentence, (*details, _remedy(facts)), _space_checks(facts))
     elif not facts.repairs_itself:
         sentence = f"pmxcfs cannot write to its database: {database['reason']}"
-        hint = "writes fail until the cause is removed, and pmxcfs is then restarted"
+        hint = "writes fail until you have removed the cause and restarted pmxcfs"
         if _is_full(facts):
-            hint = f"{_how_to_free(facts)}. Writes fail until pmxcfs is then restarted"
+            hint = f"{_how_to_free(facts)}. Then restart pmxcfs: writes fail until you do"
         checks = (*_space_checks(facts), DISK_CHECKS[0])
         yield Advice(
             "database-refuses", sentence, (*details[1:], hint), checks, safe_restart(facts)
         )
     else:
-        sentence = f"the database has not been writable {began}: writes fail with EIO meanwhile"
+        sentence = (
+            f"the database has not been writable {began}: writes fail with EIO until it is "
+            "writable again"
+        )
         yield Advice("database-refuses", sentence, (*details, _remedy(facts)), _space_checks(facts))
 
 
@@ -101,16 +108,22 @@ def lost_at_restart(facts: Facts) -> Iterator[Advice]:
         sentence = f"{removed[0]} was deleted, moved or replaced: a restart would lose /etc/pve"
         yield _with_replacement(facts, Advice("database-detached", sentence))
     elif damage:
-        sentence = "the database is damaged: pmxcfs works from memory, and would not start again"
+        sentence = (
+            "the database is damaged: pmxcfs is serving the files from memory, but would fail to "
+            "restart"
+        )
         advice = Advice("database-damaged", sentence, damage[0].details, damage[0].checks)
         yield _with_replacement(facts, advice)
     elif detached:
         yield Advice(
             "log-detached",
-            f"{detached[0]} was deleted under pmxcfs: a crash would lose the latest changes",
+            f"{detached[0]} was deleted while pmxcfs was using it: a crash would lose the latest "
+            "changes",
             (
-                "sqlite3 does that when it opens the database. Use pmxcfs-db snapshot instead",
-                "make a backup, which still gets these changes. A clean restart then stores them",
+                "sqlite3 deletes this file if you open the database with it. Use pmxcfs-db "
+                "snapshot instead",
+                "make a backup now: it will include these changes. Then restart pmxcfs cleanly, "
+                "which writes them to the database",
             ),
             (f"ls -l /proc/{facts.status['pid']}/fd",),
         )
@@ -124,11 +137,11 @@ def _with_replacement(facts: Facts, advice: Advice) -> Advice:
     fix = ""
     recipes = [Recipe.TAKE_OTHERS_COPY, restore]
     if facts.seen[Condition.OTHERS_HAVE_TREE]:
-        hint = "the other nodes have all files"
+        hint = "the other nodes have a copy of all files"
         if absent := [each["name"] for each in facts.peers if not each["in_ring"]]:
             hint = f"start {join_words(absent)} first: it may have changes that the others lack"
     elif rescued := status["database"].get("rescued"):
-        hint = f"the copy to restore is {rescued}, saved from memory"
+        hint = f"restore the copy {rescued}, which pmxcfs saved from memory"
     else:
         hint = (
             "the contents of /etc/pve are in memory only: copy them before you stop pmxcfs. "
@@ -149,28 +162,28 @@ def falling_behind(facts: Facts) -> Iterator[Advice]:
         limit = "after a minute" if error else f"once the disk has not responded for {timeout}"
         yield Advice(
             "disk-behind",
-            f"the disk is {format_duration(database['behind_s'])} behind: this node has newer "
-            "changes only in memory",
+            f"the disk is {format_duration(database['behind_s'])} behind: this node's newer "
+            "changes exist only in memory",
             (
                 error or "the disk is stalled or very slow, or its file system is frozen",
-                f"this node refuses writes {limit}, and HA then fences it: repair the disk, or "
-                "migrate the guests",
-                "do not restart pmxcfs meanwhile: it needs the disk to start",
+                f"this node will refuse writes {limit}, and HA will then fence it. Repair the "
+                "disk, or migrate the guests",
+                "do not restart pmxcfs until then: it cannot start without the disk",
             ),
             _space_checks(facts) if error else DISK_CHECKS,
         )
     if database.get("unsaved_trees"):
         yield Advice(
             "unsaved-tree",
-            "this node has changes that the cluster does not have, and they are only in memory",
-            ("do not reboot. Once the disk has stored them, they can be merged",),
+            "this node has changes that the cluster does not have, and they exist only in memory",
+            ("do not reboot. You can merge the changes once they have been written to disk",),
             DISK_CHECKS,
         )
     if spool_error := database.get("spool_error"):
         yield Advice(
             "spool",
-            "the run directory cannot be written: each change of this node waits for the disk",
-            (spool_error, "free some space there; pmxcfs needs no restart"),
+            "the run directory cannot be written, so every change on this node waits for the disk",
+            (spool_error, "free some space in that directory. You do not need to restart pmxcfs"),
             ("df -h /run/pve-cluster", "du -ax /run | sort -n | tail"),
         )
 
@@ -192,7 +205,7 @@ def short_of_space(facts: Facts) -> Iterator[Advice]:
         sentence = "the disk is slow: it did not report the size of the database within 1 s"
         yield Advice("disk-slow", sentence, (), DISK_CHECKS)
     else:
-        hint = "free some space. Once a write has failed, all fail until pmxcfs is restarted"
+        hint = "free some space. Once a write has failed, all writes fail until pmxcfs is restarted"
         for advice in check_free_space(database["path"], database["free_bytes"]):
             yield advice if facts.repairs_itself else replace(advice, details=(hint,))
 
@@ -211,8 +224,11 @@ def trouble_elsewhere(facts: Facts) -> Iterator[Advice]:
         if "unsaved" in troubles:
             yield Advice(
                 "unsaved-elsewhere",
-                f"{name} has changes that the cluster does not have, and they are only in memory",
-                ("do not reboot it. Once its disk has stored them, they can be merged there",),
+                f"{name} has changes that the cluster does not have, and they exist only in memory",
+                (
+                    "do not reboot that node. You can merge the changes there once they have "
+                    "been written to its disk",
+                ),
                 checks,
             )
 
@@ -221,15 +237,18 @@ def check_free_space(path: str, free_bytes: int | None) -> Iterator[Advice]:
     """Report that the database's disk is nearly full."""
     if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
         sentence = f"the database's disk is nearly full: {format_bytes(free_bytes)} left"
-        details = ("overwriting or deleting a file fails first, while other changes still work",)
+        details = (
+            "overwriting or deleting a file will be the first operations to fail, while other "
+            "changes still work",
+        )
         yield Advice("disk-nearly-full", sentence, details, (f"df -h {shlex.quote(path)}",))
 
 
 def _check_inodes(facts: Facts) -> Iterator[Advice]:
     if facts.status.get("lacks_inodes"):
-        hint = "remove those that you do not need, such as mail or caches"
+        hint = "remove files that you do not need, such as old mail or caches"
         if facts.repairs_itself:
-            hint += "; pmxcfs needs no restart"
+            hint += ". You do not need to restart pmxcfs"
         yield Advice(
             "disk-inodes",
             "the database's file system has run out of inodes: it has too many files",
@@ -253,15 +272,15 @@ def _is_full(facts: Facts) -> bool:
 
 def _how_to_free(facts: Facts) -> str:
     needed = format_bytes(facts.status["database"]["free_bytes_needed"])
-    zfs = " (ZFS snapshots hold on to deleted files)" if facts.file_system == "zfs" else ""
-    return f"free {needed}, but keep all of config.db*{zfs}"
+    zfs = " (ZFS snapshots keep deleted files allocated)" if facts.file_system == "zfs" else ""
+    return f"free {needed}, but do not delete any config.db* file{zfs}"
 
 
 def _remedy(facts: Facts) -> str:
     remedy = "if a program is locking the database, stop it"
     if _is_full(facts):
         remedy = _how_to_free(facts)
-    return f"{remedy}. pmxcfs retries every second; no restart needed"
+    return f"{remedy}. pmxcfs retries every second, so you do not need to restart it"
 
 
 def _space_checks(facts: Facts) -> tuple[str, ...]:

@@ -22,9 +22,9 @@ def fullness(status: NodeReport) -> str:
         return ""
     room_bytes = max(0, tree["bytes_max"] - tree["bytes"])
     if tree["entries"] >= tree["entries_max"] or not room_bytes:
-        return "saves fail until files are removed"
+        return "writes fail until you remove some files"
     is_tight = room_bytes < FILE_SIZE_BYTES_MAX
-    return f"saves of more than {format_bytes(room_bytes)} fail" if is_tight else ""
+    return f"writes of more than {format_bytes(room_bytes)} fail" if is_tight else ""
 
 
 def near_limit(facts: Facts) -> Iterator[Advice]:
@@ -47,8 +47,8 @@ def large_files(facts: Facts) -> Iterator[Advice]:
         others = f", and {len(large) - 1} more are close to it" if len(large) > 1 else ""
         yield Advice(
             "large-file",
-            f"{name} has reached {large[name]} % of the size limit of a file{others}",
-            ('beyond 1 MiB, a save fails with "File too large"',),
+            f"{name} has reached {large[name]} % of the maximum file size{others}",
+            ('a write beyond 1 MiB fails with "File too large"',),
             ("find /etc/pve -size +900k -ls",),
         )
 
@@ -78,9 +78,9 @@ def unmerged(facts: Facts) -> Iterator[Advice]:
             f"{status['node']} has changes that the cluster does not have (made {when}): run "
             "pmxcfs-ctl merge",
             (
-                "another node's /etc/pve replaced this node's. That follows a split brain, or a "
-                "restore or direct edit of that node's database",
-                "merge shows the differences, and asks before it changes anything",
+                "another node's /etc/pve replaced this node's. This happens after a split brain, "
+                "or after a restore or direct edit of that node's database",
+                "merge shows the differences, and asks for confirmation before it changes anything",
             ),
             fix="pmxcfs-ctl merge",
         )
@@ -88,7 +88,10 @@ def unmerged(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "unmerged-elsewhere",
             f"{name} has changes that the cluster does not have: run pmxcfs-ctl merge there",
-            ("a synchronisation replaced that node's files, and it has kept the previous ones",),
+            (
+                "a synchronisation replaced that node's files, and the node has kept a copy of "
+                "the previous ones",
+            ),
             facts.on([name], "pmxcfs-ctl explain"),
         )
 
@@ -109,7 +112,7 @@ def left_out_journals(facts: Facts) -> Iterator[Advice]:
     unreadable = [path for path, count in (damaged or {}).items() if not count]
     hints = (
         *(f"no change is readable in {path}: check your last changes" for path in unreadable),
-        "in a cluster the other nodes usually have them: copy back only what is missing",
+        "in a cluster, the other nodes usually have these changes: copy back only what is missing",
         "this is reported until you remove the files with pmxcfs-db files --remove NAME",
     )
     fix = " && ".join(
@@ -144,7 +147,7 @@ def set_aside(facts: Facts) -> Iterator[Advice]:
             "no other node has confirmed the changes to /etc/pve since version "
             f"{status['unshared_since']}"
         )
-        hint = "that is normal for those of the last seconds before a node loses contact"
+        hint = "this is normal for changes made in the last seconds before a node loses contact"
         yield Advice("unshared", sentence, (hint,))
 
 
@@ -164,8 +167,9 @@ def stray_guests(facts: Facts) -> Iterator[Advice]:
                 f"/etc/pve has {plural(count, 'guest')} assigned to {name}, which is not a node "
                 "of this cluster",
                 (
-                    "if that host still runs, leave them alone. If it was this host's name, "
-                    f"see {Recipe.RENAME_HOST}. If it is off for good, see {Recipe.MOVE_GUESTS}",
+                    "if that host is still running, do not move its guests. If that was this "
+                    f"host's previous name, see {Recipe.RENAME_HOST}. If that host is permanently "
+                    f"powered off, see {Recipe.MOVE_GUESTS}",
                 ),
                 (f"ls {shlex.quote(f'/etc/pve/nodes/{name}')}/*/*.conf",),
             )

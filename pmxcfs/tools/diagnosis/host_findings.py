@@ -25,9 +25,12 @@ _SERVICE: Final = re.compile(r"/system\.slice/(?:[^/\n]+\.slice/)*([^/\n]+\.serv
 def not_mounted(facts: Facts) -> Iterator[Advice]:
     """Report that /etc/pve is not mounted, or not visible to other programs."""
     place = facts.status["mountpoint"]
-    strays = "files that are written there meanwhile are moved aside at the next start of pmxcfs"
+    strays = (
+        "files that are written there while it is unmounted are moved aside at the next start of "
+        "pmxcfs"
+    )
     if not facts.repairs_itself:
-        strays = "files that are written there meanwhile keep pmxcfs from starting"
+        strays = "files that are written there while it is unmounted prevent pmxcfs from starting"
     if facts.status.get("mount_is_hidden"):
         yield Advice(
             "mount-hidden",
@@ -61,7 +64,7 @@ def wrong_name(facts: Facts) -> Iterator[Advice]:
 
 def unresolved_name(facts: Facts) -> Iterator[Advice]:
     """Report that the daemon would find no address at its next start."""
-    hint = "do not restart pmxcfs or reboot before that: it would not start"
+    hint = "do not restart pmxcfs or reboot until this is corrected: pmxcfs would not start"
     for advice in facts.restart_problems:
         if advice.code == "no-address":
             yield replace(advice, details=(hint,))
@@ -112,7 +115,10 @@ def backup_overdue(facts: Facts) -> Iterator[Advice]:
             checks = ("journalctl -u pmxcfs-backup -n 20", "systemctl status pmxcfs-backup.timer")
             yield Advice("backup-overdue", sentence, (), checks)
         elif facts.status.get("backup_has_failed"):
-            sentence = "the last run of the nightly backup has failed, or a step that follows it"
+            sentence = (
+                "the last run of the nightly backup has failed, or a step that runs after it has "
+                "failed"
+            )
             hint = "this is reported until the service pmxcfs-backup succeeds"
             yield Advice("backup-failed", sentence, (hint,), ("journalctl -u pmxcfs-backup -n 20",))
 
@@ -122,7 +128,8 @@ def backup_off(facts: Facts) -> Iterator[Advice]:
     if facts.was_restored:
         sentence = "this host was restored from a backup, and its nightly backup is off"
         hint = (
-            "turn it on, with a directory on another disk. This is reported until the next backup"
+            "turn it on, with a directory on another disk. This is reported until the next "
+            "backup is made"
         )
         yield Advice("backup-off", sentence, (hint,), recipe=Recipe.BACK_UP)
 

@@ -109,7 +109,7 @@ def with_last_backup(advice: Advice, state_dir: Path) -> Advice:
     else:
         found = ["no backup of this host was found"]
     if last and last.last_good:
-        found.append(f"that backup lacks guests, which {last.last_good} still has")
+        found.append(f"that backup lacks some guests that {last.last_good} still contains")
     return replace(advice, details=(*advice.details, *found))
 
 

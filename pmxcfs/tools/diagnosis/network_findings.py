@@ -72,7 +72,7 @@ def resolved_names(facts: Facts) -> list[str]:
 
 def _gateways(facts: Facts) -> list[str]:
     return [
-        f"packets to {peer} take the gateway {route.gateway} on {route.interface}"
+        f"packets to {peer} are routed through the gateway {route.gateway} on {route.interface}"
         for peer, route in facts.network.routes.items()
         if route.gateway
     ][:PEERS_MAX]
@@ -124,7 +124,7 @@ def unusable_names(facts: Facts) -> Iterator[Advice]:
         elif len(network.hosts) > 1 and all(ip_address(each).is_loopback for each in addresses):
             problems.append(f"{name} resolves to {addresses[0]}, which no other node can reach")
     if problems:
-        sentence = f"corosync.conf has names as addresses, and on this host {problems[0]}"
+        sentence = f"corosync.conf uses host names as addresses, and on this host {problems[0]}"
         advice = Advice("ring-name", sentence, tuple(problems[1:]), ("cat /etc/hosts",))
         yield advice.leading_to(Recipe.CORRECT_NAME, seen={Condition.NAME_IS_WRONG: True})
 
@@ -140,7 +140,12 @@ def interface_down(facts: Facts) -> Iterator[Advice]:
             yield Advice("interface-down", sentence, (hint,), ("ip -brief link",))
         else:
             fix = f"ip link set dev {shlex.quote(own.name)} up"
-            yield Advice("interface-down", sentence, ("it is switched off on this host",), fix=fix)
+            yield Advice(
+                "interface-down",
+                sentence,
+                ("the interface is administratively down on this host",),
+                fix=fix,
+            )
 
 
 def wrong_key(facts: Facts) -> Iterator[Advice]:
@@ -198,7 +203,11 @@ def misrouted(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "misrouted",
             f"this host misroutes corosync's {_describe(facts, [*reasons])}: {first}",
-            (*others, "correct /etc/network/interfaces, or the program that has set this"),
+            (
+                *others,
+                "correct /etc/network/interfaces, or the program that configured this route or "
+                "address",
+            ),
             ("ip -brief address", "ip route"),
         )
 
@@ -236,9 +245,10 @@ def one_way(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "one-way",
             f"{_describe(facts, links)} works in one direction only: heartbeats arrive here, but "
-            "this node's get no answer",
+            "this node's heartbeats get no answer",
             (
-                f"corosync runs there, but packets to its UDP port {_ports(facts, links)} are lost",
+                "corosync is running on the peer, but packets to its UDP port "
+                f"{_ports(facts, links)} are lost",
                 *_gateways(facts),
             ),
             facts.on(_peers(facts, links), "pmxcfs-ctl explain"),
@@ -248,7 +258,7 @@ def one_way(facts: Facts) -> Iterator[Advice]:
 def congested(facts: Facts) -> Iterator[Advice]:
     """Report that the send queue of a link's interface overflows."""
     for name, kind in facts.network.full_queues.items():
-        cause = f"a rate limit (tc {kind}) chokes" if kind in _SHAPERS else "traffic saturates"
+        cause = f"a rate limit (tc {kind}) throttles" if kind in _SHAPERS else "traffic saturates"
         yield Advice(
             "congested",
             f"this host drops corosync's packets before it sends them: {cause} {name}",
@@ -266,16 +276,17 @@ def lost_messages(facts: Facts) -> Iterator[Advice]:
     is_stuck = bool(times) and times[0] + STUCK_S <= times[-1] >= network.now_s - STUCK_S
     if network.full_queues or facts.corosync.state == "dead":
         return
-    urgency = "this can block all nodes, so that HA resets them all: act at once"
+    urgency = "this can block all nodes, and HA would then reset all of them: act immediately"
     if outside := _left_out(facts):
         is_majority = facts.is_majority({host.node_id for host in network.hosts} - outside)
         names = join_words([*map(facts.name_of, sorted(outside))])
-        who = f"without {names}" if is_majority else "a minority: suspect this node first"
+        who = f"without {names}" if is_majority else "which is a minority: suspect this node first"
         yield Advice(
             "partial-connectivity",
             f"corosync keeps forming the same membership, {who}",
             (
-                "it does so if a node reaches only some of the others, or loses many packets",
+                "this happens if a node reaches only some of the other nodes, or loses many "
+                "packets",
                 urgency,
             ),
         ).leading_to(Recipe.NO_STABLE_RING, seen={Condition.ONE_IS_LEFT_OUT: is_majority})
@@ -283,7 +294,7 @@ def lost_messages(facts: Facts) -> Iterator[Advice]:
         every = network.links or links
         yield Advice(
             "packet-loss",
-            "the cluster network loses packets, so that corosync keeps no stable membership",
+            "the cluster network loses packets, so corosync cannot keep a stable membership",
             (f"within {STRUGGLE_S} s, {join_words(losses)}", *link_evidence(facts), urgency),
             (*_pings(facts, every), *_large_pings(facts, every)),
             choices=(Recipe.NO_STABLE_RING,),
@@ -291,8 +302,8 @@ def lost_messages(facts: Facts) -> Iterator[Advice]:
     elif is_stuck and network.statistics and network.statistics.token_age_s <= 1:
         yield Advice(
             "mtu",
-            "corosync's small packets pass, but it resends a message in vain: compare the MTU of "
-            "all nodes and switches",
+            "corosync's small packets arrive, but it keeps retransmitting one message without "
+            "success: compare the MTU of all nodes and switches",
             (*link_evidence(facts), "restarting corosync or pmxcfs does not help"),
             (*link_checks(facts, links), *facts.on(_peers(facts, links), "ip link")),
         )
@@ -308,7 +319,7 @@ def _signs_of_loss(facts: Facts) -> list[str]:
     returns = Counter(int(match[1]) for _, match in logged(r"host: (\d+) link: \d+ is up"))
     signs = []
     if len(messages) >= FAILURES_MIN:
-        signs.append(f"{len(messages)} messages were resent")
+        signs.append(f"{len(messages)} messages were retransmitted")
     signs += [f"a link to {facts.name_of(n)} failed {c} times" for n, c in returns.items() if c > 1]
     is_ongoing = late[-1][0] >= facts.network.now_s - STRUGGLE_S / 2
     return [f"the token was late {len(late)} times", *signs] if signs and is_ongoing else []
@@ -340,7 +351,7 @@ def mtu_differs(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "mtu",
             f"{_describe(facts, links)} drops large frames: the MTU differs along the path",
-            (*link_evidence(facts), "give the interfaces, bridges and switch ports one MTU"),
+            (*link_evidence(facts), "set the same MTU on all interfaces, bridges and switch ports"),
             (*link_checks(facts, links), *facts.on(_peers(facts, links), "ip link")),
         )
 
@@ -378,11 +389,11 @@ def unstable(facts: Facts) -> Iterator[Advice]:
     stalls = [time_s for time_s, _ in facts.network.logged("was not scheduled")]
     if when := _repeated(facts.network, stalls, UNSTABLE_S):
         subject = "this host stalls"
-        hint = f"corosync was not scheduled {when}: check load and swap"
+        hint = f"corosync was not scheduled {when}: check the CPU load and swap usage"
     yield Advice(
         "unstable",
         f"{subject}: {events[0]}",
-        (*events[1:], hint, "if all nodes name the same one, look there"),
+        (*events[1:], hint, "if all nodes report the same peer, check that peer"),
         ("ip -s link", *_pings(facts, facts.network.links), COROSYNC_LOGS),
     )
 
@@ -435,7 +446,7 @@ def _resent(network: Network, seconds_min: int) -> str:
         return ""
     count = plural(len(seconds), "second")
     until = format_time(max(seconds))
-    return f"corosync resent messages in {count} of the last 5 minutes, until {until}"
+    return f"corosync retransmitted messages in {count} of the last 5 minutes, until {until}"
 
 
 def earlier_trouble(facts: Facts) -> Iterator[Advice]:

@@ -46,7 +46,7 @@ _EXIT_STATUSES = {
 }
 _TELLING_STATUSES = (f"{ExitStatus.USAGE:d}", f"{ExitStatus.DAMAGED_DATABASE:d}")
 _SYSTEMD_RESULTS = {
-    "oom-kill": "the kernel killed pmxcfs because memory ran out",
+    "oom-kill": "the kernel killed pmxcfs because the host ran out of memory",
     "watchdog": "systemd killed pmxcfs because it stopped responding",
     "timeout": "systemd killed pmxcfs because it took too long to start or stop",
     "start-limit-hit": "pmxcfs failed so often that systemd has stopped restarting it",
@@ -129,10 +129,11 @@ def silence_advice(facts: Silence) -> Advice:
     if state == "Z" and facts.threads > 1:
         return Advice(
             "exit-blocked",
-            "pmxcfs has ended, but one of its threads is still waiting for the disk",
+            "pmxcfs has exited, but one of its threads is still waiting for the disk",
             (
                 "the disk is stalled, or its file system is frozen. Repair that first: pmxcfs "
-                "cannot start without it. If HA is active, it fences this node meanwhile",
+                "cannot start without it. If HA is active, it will fence this node in the "
+                "meantime",
             ),
             ("dmesg | tail -n 30", f"cat /proc/{pid}/task/*/stack"),
         )
@@ -142,11 +143,14 @@ def silence_advice(facts: Silence) -> Advice:
     if state and facts.is_c_daemon:
         return Advice("hangs", sentence, details, ("pmxcfs-ctl explain", "dmesg | tail", LOGS))
     if state == "Z" or (state and facts.has_socket):
-        hint = "the cause is unknown. systemd restarts a daemon that hangs for good"
+        hint = "the cause is unknown. systemd restarts the daemon if it stays unresponsive"
         return Advice("hangs", sentence, (*details, hint), (f"cat /proc/{pid}/stack", LOGS))
     if state:
         sentence = f"pmxcfs (process {pid}) is running, but its control socket is missing"
-        hint = "it is starting or stopping, or the socket was removed and needs a restart"
+        hint = (
+            "pmxcfs is starting or stopping, or the socket was removed. In that case, restart "
+            "pmxcfs"
+        )
         return Advice("no-socket", sentence, (*details, hint), (LOGS,))
     return _not_running(facts, _last_exit(facts))
 
@@ -156,7 +160,7 @@ def _repeated_as_root(advice: Advice) -> Advice:
     line = f"sudo {command_with()}"
     if is_check(line):
         return replace(advice, checks=(line,))
-    return replace(advice, details=(f"repeat it as root: {line}",))
+    return replace(advice, details=(f"run the command as root: {line}",))
 
 
 def _not_running(facts: Silence, *how_it_ended: str) -> Advice:
@@ -194,7 +198,10 @@ def start_advice(facts: Silence, obstacles: Sequence[Advice]) -> Advice:
     if facts.cycle:
         return dropped_at_boot(advice, "pve-cluster", facts.cycle)
     if _would_fail_again(facts):
-        hint = "it fails in the same way until that cause is removed. Then start pve-cluster"
+        hint = (
+            "pmxcfs will fail in the same way until you remove that cause. Start pve-cluster "
+            "afterwards"
+        )
         checks = (LOGS, "systemctl cat pve-cluster")
         return replace(advice, details=(*advice.details, hint), checks=checks)
     fix = "systemctl start pve-cluster"
@@ -228,7 +235,7 @@ def _would_fail_again(facts: Silence) -> bool:
 
 def _last_exit(facts: Silence) -> str:
     if facts.last_words and facts.unit.get("ExecMainStatus") not in _TELLING_STATUSES:
-        return "its last start has failed, with these lines:"
+        return "its last start has failed, with these log lines:"
     ended, status = facts.unit.get("ExecMainExitTimestamp"), facts.unit.get("ExecMainStatus", "")
     # Beside a clean exit, a PID file is that of a later daemon, which was started by hand.
     if ended and not (status == "0" and facts.pid):
@@ -292,7 +299,10 @@ def c_host_problems(options: Options) -> Iterator[Advice]:
     free_bytes = max(disk.f_bavail * disk.f_frsize, disk.f_bfree * disk.f_frsize - (16 << 20))
     if free_bytes < C_START_BYTES or (disk.f_files and disk.f_ffree < 2):
         sentence = f"the file system containing {options.database} is full"
-        hint = "pmxcfs needs space and inodes to open it. Free some, but keep all of config.db*"
+        hint = (
+            "pmxcfs needs free space and inodes to open the database. Free some, but do not "
+            "delete any config.db* file"
+        )
         yield Advice("disk-full", sentence, (hint,), (f"df -h {path}", f"df -i {path}"))
     elif is_read_only(options.database) and not disk.f_flag & os.ST_RDONLY:
         yield Advice("database", f"{options.database} is immutable", (), (f"lsattr {path}",))

@@ -19,7 +19,10 @@ METRICS_WARNING_PERCENT = 80
 WATCHDOG_DEVICE_S = 10
 """The time from when watchdog-mux gives up until the reset."""
 
-_RESTORE_ASKS = "restore shows its plan and asks, and changes only what is named"
+_RESTORE_ASKS = (
+    "restore shows its plan, asks for confirmation, and changes only the files and guests that "
+    "you name"
+)
 
 
 def guests_without_conf(facts: Facts) -> Iterator[Advice]:
@@ -30,8 +33,8 @@ def guests_without_conf(facts: Facts) -> Iterator[Advice]:
             f"guest {vmid} runs on this node, but its configuration is on {owner}, where it can be "
             "started a second time",
             (
-                "if it runs on both nodes, stop one of them at once: they write to the same disks. "
-                "Otherwise move its configuration to this node",
+                "if it runs on both nodes, stop one of them immediately: they write to the same "
+                "disks. Otherwise move its configuration to this node",
             ),
             facts.on([owner], f"{'qm' if kind == 'qemu' else 'pct'} status {vmid}"),
             choices=(Recipe.FETCH_GUEST,),
@@ -42,7 +45,10 @@ def guests_without_conf(facts: Facts) -> Iterator[Advice]:
             "guest-without-conf",
             f"the configuration of guest {join_words([*map(str, missing)])} is missing, although "
             "it runs here or HA manages it",
-            ("undo shows who removed it and what else, and asks before it restores anything",),
+            (
+                "undo shows who removed it and what else was removed, and asks for confirmation "
+                "before it restores anything",
+            ),
             fix=shlex.join(["pmxcfs-ctl", "undo", *patterns]),
         )
         yield advice if facts.has_history else _from_backup(advice, facts)
@@ -50,7 +56,10 @@ def guests_without_conf(facts: Facts) -> Iterator[Advice]:
 
 def _from_backup(advice: Advice, facts: Facts) -> Advice:
     if not facts.guests.backups:
-        hint = f"do not stop the guest. To get its file from a backup, see {Recipe.GET_BACK}"
+        hint = (
+            "do not stop the guest. To restore its configuration from a backup, see "
+            f"{Recipe.GET_BACK}"
+        )
         return replace(advice, details=(hint,), fix="")
     fix = " && ".join(_restore(*each) for each in facts.guests.backups.items())
     return replace(advice, details=("do not stop the guest", _RESTORE_ASKS), fix=fix)
@@ -69,7 +78,7 @@ def lost_guests(facts: Facts) -> Iterator[Advice]:
                 f"/etc/pve has lost {_guests(loss)}: the last good backup is {loss.backup}",
                 (
                     f"it was made on {format_time(loss.time_s)}. {_RESTORE_ASKS}",
-                    "if other files are gone too, add their paths to the command",
+                    "if other files are missing too, add their paths to the command",
                     "if the loss was intended, rename or remove that archive",
                 ),
                 (shlex.join(["pmxcfs-db", "diff", loss.backup, facts.status["database"]["path"]]),),
@@ -91,8 +100,9 @@ def _undo_advice(loss: Loss, facts: Facts) -> Advice:
         f"the configuration of {_guests(loss)} was removed {_age(loss, facts)} ago: "
         "pmxcfs-ctl undo can restore it",
         (
-            "undo shows who removed it and what else, and asks before it restores anything",
-            "if that was intended, ignore this: it is reported for a week",
+            "undo shows who removed it and what else was removed, and asks for confirmation "
+            "before it restores anything",
+            "if the removal was intended, ignore this notice, which is shown for a week",
         ),
         fix=shlex.join(["pmxcfs-ctl", "undo", *paths]),
     )
@@ -117,18 +127,20 @@ def guests_left_behind(facts: Facts) -> Iterator[Advice]:
 
 def _join_advice(loss: Loss, facts: Facts) -> Advice:
     details = [
-        f"a join replaces /etc/pve. pvecm has kept the earlier one in {loss.copy}",
-        "extract it with pmxcfs-db, and copy back the guests and the storages they need",
+        "joining a cluster replaces /etc/pve. pvecm has saved the previous contents in "
+        f"{loss.copy}",
+        "extract that file with pmxcfs-db, and copy back the guests and the storages that they "
+        "need",
     ]
     if loss.taken:
         details.append(
-            f"another node has {_some(loss.taken)} now. Unless that is the same guest, the old "
-            "one needs a free VMID"
+            f"another node now uses {_some(loss.taken)}. Unless that is the same guest, this "
+            "host's guest needs a free VMID"
         )
     return Advice(
         "guests-before-join",
-        f"this host had {_guests(loss)} before it joined the cluster {_age(loss, facts)} ago, "
-        "and lacks them now",
+        f"this host had {_guests(loss)} before it joined the cluster {_age(loss, facts)} ago, but "
+        "they are missing now",
         tuple(details),
         fix=shlex.join(["pmxcfs-db", "extract", loss.copy, f"/root/before-join-{loss.time_s}"]),
     )
@@ -159,7 +171,7 @@ def ha_lock_late(facts: Facts) -> Iterator[Advice]:
             "ha-lock-late",
             f"{node} has not renewed its HA lock for {age_s} s: {outlook}",
             (
-                "a renewal needs a writable /etc/pve, and so does stopping HA",
+                "HA needs a writable /etc/pve to renew the lock, and also to stop",
                 "do not remove the lock or force quorum: a guest could then run on two nodes",
             ),
             facts.on([node], "systemctl status pve-ha-lrm pve-ha-crm"),
@@ -202,8 +214,11 @@ def newer_proxmox(facts: Facts) -> Iterator[Advice]:
     if facts.status["sync"]["mode"] == "unverified":
         yield Advice(
             "unverified",
-            "a change may have had another result on other nodes, so a file may differ here",
-            ("this node compares its files with theirs within seconds of the last such change",),
+            "a change may have had a different result on other nodes, so a file may differ here",
+            (
+                "this node compares its files with the other nodes' files a few seconds after "
+                "the last such change",
+            ),
             (LOGS,),
         )
 
@@ -211,7 +226,9 @@ def newer_proxmox(facts: Facts) -> Iterator[Advice]:
 def remarks(facts: Facts) -> Iterator[Advice]:
     """Report the differences that need not be faults."""
     if facts.are_backups_unreadable:
-        sentence = "the guests could not be compared with the backups, whose disk may hang"
+        sentence = (
+            "the guests could not be compared with the backups: the backup disk may be hanging"
+        )
         yield Advice("guests-unchecked", sentence)
     if error := facts.guests.read_error:
         sentence = "the guests in use could not be compared with their configurations"
@@ -225,7 +242,8 @@ def remarks(facts: Facts) -> Iterator[Advice]:
             "metrics-size",
             f"the cluster's metrics take {used} % of the 1 MiB that Proxmox VE can receive",
             (
-                "beyond that, its request for the state of all guests fails, as with the C daemon",
+                "above that limit, Proxmox VE's request for the state of all guests fails. The C "
+                "daemon has the same limit",
                 "upgrade Proxmox VE, or remove unused guests and storages",
             ),
             (f"wc {shlex.quote(facts.status['mountpoint'])}/.rrd",),
@@ -236,8 +254,8 @@ def remarks(facts: Facts) -> Iterator[Advice]:
             f"this node could not apply a change from {join_words([*reasons])}",
             (
                 *(f"{node}: {reason}" for node, reason in reasons.items()),
-                "it then synchronises to get the result. If the sender runs a newer Proxmox VE, "
-                "upgrade pmxcfs or roll back",
+                "this node then synchronises with the others to receive the change. If the "
+                "sender runs a newer Proxmox VE, upgrade pmxcfs or roll back",
             ),
             (LOGS, proxmox.NEWER_RELEASE),
         )
@@ -246,6 +264,6 @@ def remarks(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "unused-graphs",
             "an earlier pmxcfs has written graph data in the format of Proxmox VE 9: move it aside",
-            ("pve8to9 takes its folders for a finished migration",),
+            ("otherwise pve8to9 assumes that the graph data has already been migrated",),
             fix=f"mkdir -p {aside} && mv --backup=numbered -t {aside} {RRD_DIR}/pve-*-9.0",
         )

@@ -37,7 +37,8 @@ def no_quorum(facts: Facts) -> Iterator[Advice]:
             "corosync-hangs",
             f"corosync does not answer: writes block{then_fail(facts)}",
             (
-                "it answers nothing while it forms a membership, so check the network first",
+                "corosync does not answer while it is forming a membership, so check the network "
+                "first",
                 *link_evidence(facts),
             ),
             (COROSYNC_LOGS, *link_checks(facts, facts.suspect_links)),
@@ -76,14 +77,20 @@ def _newcomer(facts: Facts) -> Advice:
     newcomer = facts.status.get("newcomer")
     if not (names := newcomer["waits_for"] if newcomer else ()):
         return Advice("newcomer", "this node is about to receive the cluster's files")
-    sentence = f"this node is new in its cluster, and waits for the files of {join_words(names)}"
+    sentence = (
+        "this node is new in its cluster, and is waiting to receive the files from "
+        f"{join_words(names)}"
+    )
     listed = {member["name"] for member in facts.status["members"]}
     if not listed.issuperset([*names, facts.status["node"]]):
-        running = f"corosync runs with another node list, of only {join_words(sorted(listed))}"
+        running = (
+            "corosync is running with a different node list, which contains only "
+            f"{join_words(sorted(listed))}"
+        )
         return Advice("newcomer", sentence, (running,), choices=(Recipe.COPY_COROSYNC_FILES,))
     hint = (
-        "it becomes writable as soon as it reaches a node that has them. If none has them any "
-        "more, see the option --anew in the help of cluster create"
+        "this node becomes writable as soon as it reaches a node that has the files. If no node "
+        "has them any more, see the option --anew in pmxcfs-ctl cluster create --help"
     )
     return Advice("newcomer", sentence, (hint,), facts.on(names, "pmxcfs-ctl explain"))
 
@@ -127,14 +134,16 @@ def _with_absent_nodes(advice: Advice, facts: Facts) -> Advice:
     if resolved_names(facts):
         choices.append(Recipe.CORRECT_NAME)
     if facts.unjoined and len(facts.peers) == 1:
-        details.append(f"{facts.unjoined[0]} has no files in /etc/pve, as after an aborted join")
+        details.append(
+            f"{facts.unjoined[0]} has no files in /etc/pve, which suggests an aborted join"
+        )
         choices.append(Recipe.ABORTED_JOIN)
     choices.append(Recipe.MAJORITY_DEAD)
     present, needed, total = vote_counts(facts.status, facts.corosync)
     lacking = needed - present if present < needed else total - present
     details.append(
         f"the node becomes writable once it gets {plural(lacking, 'more vote')} from "
-        f"{join_words(names, 'or')}: start what is off, or repair the network"
+        f"{join_words(names, 'or')}: start whatever is powered off, or repair the network"
     )
     if total - present >= needed or _lacks_device_vote(facts):
         details.append("the other nodes may be working without this node")
@@ -152,7 +161,7 @@ def aborted_join(facts: Facts) -> Iterator[Advice]:
         yield Advice(
             "aborted-join",
             f"corosync.conf lists {join_words(facts.unjoined)}, but the join seems unfinished",
-            ("that host is offline and has no files in /etc/pve, yet its vote is expected",),
+            ("that host is offline and has no files in /etc/pve, but corosync expects its vote",),
             choices=(Recipe.ABORTED_JOIN,),
         )
 

@@ -55,7 +55,7 @@ def startup_wait(facts: Facts) -> Advice | None:
         "looking-around",
         "this node has just started pmxcfs or regained quorum, and is waiting for pmxcfs on "
         f"{join_words(wait['waits_for'])}",
-        (_describe(wait), "it becomes writable as soon as it is in sync, or after 10 s"),
+        (_describe(wait), "this node becomes writable as soon as it is in sync, or after 10 s"),
         _checks_for(wait, facts),
     )
 
@@ -83,8 +83,8 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
             "backlog",
             f"{wait['what']}: it has had unread messages for {format_duration(wait['waited_s'])}",
             (
-                "its files are outdated, and after a membership change all nodes wait for it. Give "
-                "it more CPU time, or stop the program that writes so much",
+                "its files are outdated, and all nodes have to wait for it after a membership "
+                "change. Give it more CPU time, or stop the program that causes the write load",
             ),
             ("pmxcfs-ctl status", LOGS),
         )
@@ -94,8 +94,8 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
             f"corosync has delivered nothing for {format_duration(query['waited_s'])}: writes "
             "block",
             (
-                "that is normal for some seconds after a node has failed. If it lasts, check "
-                "whether small and large packets pass",
+                "this is normal for a few seconds after a node has failed. If it persists, check "
+                "that both small and large packets reach the other nodes",
                 *link_evidence(facts),
             ),
             (COROSYNC_LOGS, *link_checks(facts, facts.network.links)),
@@ -112,14 +112,14 @@ def not_in_sync(facts: Facts) -> Iterator[Advice]:
             checks = link_checks(facts, facts.network.links)
         elif wait is None and status["sync"]["stuck"]:
             since = format_since(status["sync"]["since_s"], status)
-            waited = (f"that has lasted {since}", *_suspects(facts))
+            waited = (f"the synchronisation has been running {since}", *_suspects(facts))
             checks = _peer_checks(facts)
         yield Advice("not-synced", sentence, waited, checks or (LOGS,))
     elif mode == "start" and has_ring:
         sentence = "pmxcfs has not joined corosync's process group yet: writes block until it has"
         yield Advice("joining", sentence, waited, ("corosync-cpgtool", LOGS))
     elif mode == "leave" and database == "writable":
-        sentence = "pmxcfs is leaving corosync's process group, and will rejoin by itself"
+        sentence = "pmxcfs is leaving corosync's process group, and will rejoin automatically"
         yield Advice("leaving", sentence, waited, (LOGS,))
     elif mode == "version-error":
         sentence = "another node uses a newer protocol version: upgrade pmxcfs here to rejoin"
@@ -146,8 +146,9 @@ def _suspects(facts: Facts) -> tuple[str, ...]:
     if not facts.peers:
         return ()
     return (
-        "the cause cannot be seen from here. One node whose pmxcfs or disk hangs blocks all "
-        "others, and so does a network that drops large packets: run explain on each node",
+        "this node cannot determine the cause. A single node with a hanging pmxcfs or disk "
+        "blocks all others, and so does a network that drops large packets. Run pmxcfs-ctl "
+        "explain on each node",
         *link_evidence(facts),
     )
 
@@ -183,7 +184,8 @@ def members_missing(facts: Facts) -> Iterator[Advice]:
     if "2Node" in facts.corosync.flags and facts.absent_peers:
         details.append(
             "two_node is set: if that node is only cut off, it is writable too, and one side's "
-            "/etc/pve will replace the other's. Change nothing until you know that it is off"
+            "/etc/pve will replace the other's. Change nothing until you know that the node is "
+            "powered off"
         )
     present, needed, _ = vote_counts(status, facts.corosync)
     if 1 < present <= needed:

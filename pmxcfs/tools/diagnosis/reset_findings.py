@@ -18,7 +18,7 @@ RELEVANT_S: Final = 90
 
 _EVIDENCE: Final = {
     "a link went down": r"(host: \d+ link: \d+|NIC Link) is [dD]own",
-    "corosync resent messages": r"Retransmit List",
+    "corosync retransmitted messages": r"Retransmit List",
     "corosync got no CPU time": r"was not scheduled",
     "corosync formed the same membership again": r"was formed\. Members\s*$",
     "corosync hung, or delivered nothing": r"corosync (is not responding|has not delivered)",
@@ -29,13 +29,13 @@ _EVIDENCE: Final = {
     "a disk hung or failed": r"blocked for more than|I/O error",
     "changes were only in memory": r"a reboot or reset loses them",
     "a disk was full": r"No space left on device|disk is full",
-    "memory ran out": r"Out of memory: Kill",
+    "the host ran out of memory": r"Out of memory: Kill",
     "/etc/pve was unmounted": r"another program unmounted",
     "pmxcfs stopped": r"pve-cluster\.service: (Deactivated|Failed with|Watchdog timeout)",
     "corosync stopped": r"Stopping corosync\.service|corosync\.service: (Deactivated|Failed with)",
     "an HA service failed": r"pve-ha-.rm\.service: Failed with|did not stop watchdog",
     "the HA lock was not renewed": r"\b{node} has not renewed its HA lock|lost lock 'ha_agent_",
-    "the watchdog ran out": r"watchdog (expired|is about to expire)",
+    "the watchdog expired": r"watchdog (expired|is about to expire)",
 }
 _RECOVERIES: Final = {
     "a link went down": r"\1 is [uU]p|Started corosync.service",
@@ -71,13 +71,17 @@ def reset_advice(reset: Reset, node: str, elsewhere: Sequence[str] = ()) -> Advi
         f"{format_time(line.time_s)} {line.source}: {line.text}"
         for line in sorted({*events.values(), *witnesses[-2:]})
     ]
-    details.append(f"its log ends at {format_time(lines[-1].time_s)}; later lines may be lost")
+    details.append(
+        f"the journal of the previous boot ends at {format_time(lines[-1].time_s)}; later lines "
+        "may be lost"
+    )
     if not events:
         details.append(
-            "a power failure or a kernel crash leaves no trace, and a disk may leave none"
+            "a power failure or a kernel crash leaves nothing in the log, and a disk failure may "
+            "not be logged either"
         )
     if not witnesses:
-        details.append("the cluster log has no report of another node about it")
+        details.append("no other node has reported anything about this host in the cluster log")
     story = f"before that, {', then '.join(events)}" if events else "its own log shows no cause"
     sentence = f"this host restarted at {format_time(booted_s)} without a shutdown: {story}"
     return Advice("reset", sentence, tuple(details), ("journalctl -b -1 -n 100", *elsewhere))

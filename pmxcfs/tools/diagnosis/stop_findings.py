@@ -34,10 +34,11 @@ def failed_stop(database: Path) -> list[Advice]:
     when = format_time(stopped_s)
     sentence = f"pmxcfs could not store its last changes when it stopped at {when}"
     details = (
-        "they stay in /run until a reboot: free space or repair the disk, and start pmxcfs first",
-        "after a reboot, this node has lost them, unless pmxcfs-db settle has stored them. A "
-        "cluster node copies them from any node that has them. Otherwise check the last changes "
-        "before that time, and repeat them",
+        "the changes stay in /run until the next reboot: before you reboot, free some space or "
+        "repair the disk, and start pmxcfs",
+        "if the host has rebooted since then, the changes are lost on this node, unless pmxcfs-db "
+        "settle has stored them. In a cluster, the node copies them from any node that has them. "
+        "Otherwise, check the last changes before that time, and repeat them",
         "this is reported until the next clean stop",
     )
     check = f"journalctl -u pve-cluster --until @{int(stopped_s) + 5} -n 50"

@@ -93,7 +93,7 @@ def _ailments(facts: Takeover) -> Iterator[Advice]:
             "this node has no quorum: restore it first",
             (
                 "the new daemon would be read-only, so you could not tell whether it works",
-                "if pmxcfs was started by hand in local mode (-l), end it and start the service",
+                "if pmxcfs was started by hand in local mode (-l), stop it and start the service",
             ),
             ("corosync-quorumtool -s", "ps -C pmxcfs -o pid,args"),
         )
@@ -101,11 +101,12 @@ def _ailments(facts: Takeover) -> Iterator[Advice]:
 
 def _ha(facts: Takeover) -> Iterator[Advice]:
     if not facts.is_running:
-        yield Advice("not-running", "no daemon runs, so quorum and HA were not checked")
+        yield Advice("not-running", "no daemon is running, so quorum and HA were not checked")
     elif re.search(r"^\w+:", facts.ha_resources, re.MULTILINE):
         yield Advice(
             "ha-active",
-            "HA manages guests in this cluster, and resets a node that has no /etc/pve for 60 s",
+            "HA manages guests in this cluster, and resets a node whose /etc/pve is unavailable "
+            "for 60 s",
             (
                 "replacing the daemon takes a few seconds, like an upgrade of pve-cluster",
                 "for a first trial, move the HA guests off this node",

@@ -156,10 +156,16 @@ def missing_file_advice(program: str, missing: MissingFile) -> Advice:
     """Say how to get back a file without which a program cannot start."""
     sentence = f"{program} cannot start, because {missing.name} is missing or unusable"
     if not missing.package:
-        hint = "install its package again. An upgrade may have been interrupted, or have removed it"
+        hint = (
+            "reinstall its package. An upgrade may have been interrupted, or may have removed "
+            "the file"
+        )
         checks = ("dpkg --audit", "tail -n 30 /var/log/dpkg.log")
         return Advice("missing-file", sentence, (hint,), checks)
-    hint = f"it belongs to the package {missing.package}. Afterwards run explain again"
+    hint = (
+        f"the file belongs to the package {missing.package}. Run pmxcfs-ctl explain again after "
+        "you have reinstalled it"
+    )
     fix = f"apt-get install --reinstall --no-remove {shlex.quote(missing.package)}"
     return Advice("missing-file", sentence, (hint,), fix=fix)
 

@@ -25,13 +25,13 @@ def backup_named(path: Path, dialogue: Dialogue) -> Path:
     is_in_mount = MOUNTPOINT in path.absolute().parents  # a look at that could hang
     if path == LATEST and (is_in_mount or not path.exists()):
         archive = backup_lookup.latest(STATE_DIR)
-        dialogue.say(f"the latest backup is {archive.path}, of {format_time(archive.time_s)}")
+        dialogue.say(f"the latest backup is {archive.path}, made on {format_time(archive.time_s)}")
         return archive.path
     is_like_what = path.name.isdecimal() or path.suffix in WHAT_SUFFIXES
     if is_like_what and (is_in_mount or not path.exists()):
         raise CommandError(
-            f"{path} is no backup. Name the backup first: pmxcfs-ctl restore latest "
-            f"{path_argument(path)}"
+            f"{path} is not a backup. The first argument must be the backup: pmxcfs-ctl restore "
+            f"latest {path_argument(path)}"
         )
     return path
 
@@ -53,8 +53,8 @@ def _where_else(name: str, source: Source) -> str:
     word = shlex.quote(name)
     if name.startswith("/etc/") and not Path(name).is_relative_to(MOUNTPOINT):
         return (
-            f"{word} is not in {MOUNTPOINT}, so it is not restored. If the archive has it, this "
-            f"extracts it: pmxcfs-db extract --host-files {source.argument} DIR {word}"
+            f"{word} is not in {MOUNTPOINT}, so it is not restored. If the archive contains it, "
+            f"you can extract it: pmxcfs-db extract --host-files {source.argument} DIR {word}"
         )
     lack = f"the backup has no guest {name}" if name.isdecimal() else f"the backup has no {word}"
     try:
@@ -62,10 +62,13 @@ def _where_else(name: str, source: Source) -> str:
     except (CommandError, StorageError, OSError) as error:
         return f"{lack}, and this host's other backups cannot be read: {error}"
     if archive is None:
-        return f"{lack}, nor has any that pmxcfs-ctl backup --list shows{_guess(name, source)}"
+        return (
+            f"{lack}, and neither does any other backup that pmxcfs-ctl backup --list "
+            f"shows{_guess(name, source)}"
+        )
     return (
-        f"{lack}. The newest one that has it is of {format_time(archive.time_s)}: pmxcfs-ctl "
-        f"restore {path_argument(archive.path)} {word}"
+        f"{lack}. The newest backup that contains it was made on {format_time(archive.time_s)}: "
+        f"pmxcfs-ctl restore {path_argument(archive.path)} {word}"
     )
 
 

@@ -35,7 +35,7 @@ _SKIPPED_SHOWN_MAX = 20
 def _host_path(text: str) -> Path:
     """Parse a path without accessing it. Typer's parser calls stat(), which a hung mount blocks."""
     if not text:
-        raise typer.BadParameter("the path is empty. Name a file or directory")
+        raise typer.BadParameter("the path is empty. Specify a file or directory")
     return Path(text)
 
 
@@ -49,7 +49,10 @@ def backup(
     keep: Annotated[
         int | None,
         typer.Option(
-            "--keep", metavar="N", min=1, help="How many archives to keep, with the new one."
+            "--keep",
+            metavar="N",
+            min=1,
+            help="The number of archives to keep, including the new one.",
         ),
     ] = None,
     include: Annotated[
@@ -71,14 +74,17 @@ def backup(
         ),
     ] = None,
     enables: Annotated[
-        bool, typer.Option("--enable", help="Also repeat this backup every night.")
+        bool, typer.Option("--enable", help="Also run this backup every night.")
     ] = False,
     disables: Annotated[
-        bool, typer.Option("--disable", help="Only turn the nightly backup off.")
+        bool, typer.Option("--disable", help="Turn the nightly backup off, and make no backup.")
     ] = False,
     allows_readable: Annotated[
         bool,
-        typer.Option("--allow-readable", help="Accept a share on which others can read the keys."),
+        typer.Option(
+            "--allow-readable",
+            help="Accept a directory in which other users could read the archive's keys.",
+        ),
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = STATE_DIR,
@@ -87,18 +93,22 @@ def backup(
 
     The tar archive contains /etc/pve as a database, and the host files: the configuration of
     corosync, the network, boot, storage, mail, cron, ssh and apt, and a list of the installed
-    packages. pmxcfs-db dump --host-files lists them. It contains no disks of guests. Only root can
-    read it. Once it is verified, this host's oldest archives in DIR are removed. If guests have
-    vanished by accident, the last archive that has them stays. pmxcfs may be running or not.
+    packages. To list the host files, run pmxcfs-db dump --host-files. The archive does not contain
+    guest disks, and only root can read it. The command works whether or not pmxcfs is running.
 
-    DIR and --keep default to those of the last --enable, or else to /var/backups/pmxcfs and 14.
-    --enable also remembers --include and --exclude, which add to the paths that it has remembered.
-    A host file that cannot be saved causes a warning. The backup only fails for an unreadable file
-    that a restore may need, such as corosync's key. --exclude takes no patterns, and warns if it
-    leaves nothing out, or if files below its path are saved anyway, as the SSH host keys are.
+    After the new archive has been verified, this host's oldest archives in DIR are removed. If
+    guests have been deleted by accident, the last archive that contains them is kept.
+
+    DIR and --keep default to the values of the last --enable, or else to /var/backups/pmxcfs and
+    14. --enable also saves the paths of --include and --exclude, in addition to those that it has
+    saved before. --exclude does not support wildcards. It warns if it has no effect, or if files
+    below its path are saved anyway, as the SSH host keys always are.
+
+    A host file that cannot be saved causes a warning. The backup only fails if a restore may need
+    that file, for example corosync's key.
 
     --list shows this host's archives, or those of all hosts in DIR, oldest first. Its exit status
-    is 1 if one cannot be read.
+    is 1 if an archive cannot be read.
 
     \b
     Examples:
@@ -138,9 +148,9 @@ def backup(
                 )
             if result.is_on_boot_disk and (enables or settings.directory != DIRECTORY):
                 notes.print(
-                    f"warning: {settings.directory} is on the root file system, and is lost with "
-                    "this host's boot disk. Name a directory on a share or another disk, or copy "
-                    "the archives there"
+                    f"warning: {settings.directory} is on the root file system, so the archives "
+                    "are lost if this host's boot disk fails. Specify a directory on a share or "
+                    "another disk, or copy the archives there"
                 )
             if enables:
                 settings.save()
@@ -157,7 +167,7 @@ def _require_timer() -> None:
         raise CommandError(
             f"the nightly backup needs systemd and {BACKUP_TIMER.name}, which is not installed. "
             "Install the Debian package pmxcfs-tools: run make install-tools in a clone. For a "
-            "single backup, leave out --enable"
+            "single backup, omit --enable"
         )
 
 
@@ -182,7 +192,7 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
             {"archive": str(each.archive.path), "guests": each.vmids} for each in result.losses
         ],
     }
-    dialogue.say(f"{result.archive} is verified, and has {plural(result.guests, 'guest')}")
+    dialogue.say(f"{result.archive} was verified, and contains {plural(result.guests, 'guest')}")
     for path in result.removed:
         dialogue.say(f"removed {path}")
     for each in result.skipped[:_SKIPPED_SHOWN_MAX]:
@@ -196,6 +206,7 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
         archive = path_argument(loss.archive.path)
         notes.print(
             f"warning: /etc/pve has lost {plural(len(loss.vmids), 'guest')}. The last good backup "
-            f"is {archive}, which stays. If that was intended, rename or remove that archive. "
-            f"Otherwise, run\n    pmxcfs-ctl restore {archive} {' '.join(map(str, loss.vmids))}"
+            f"is {archive}, which is kept. If the loss was intended, rename or remove that "
+            "archive. Otherwise, run\n"
+            f"    pmxcfs-ctl restore {archive} {' '.join(map(str, loss.vmids))}"
         )

@@ -40,7 +40,9 @@ def list_archives(directory: Path | None, state_dir: Path, dialogue: Dialogue) -
         directories = [directory.absolute()]
         archives = backup_lookup.all_archives(directories, state_dir)
     else:
-        raise CommandError(f"{directory} is no directory. Name the one that has the archives")
+        raise CommandError(
+            f"{directory} is not a directory. Specify the directory that contains the archives"
+        )
 
     width = max((len(str(each.path)) for each in archives), default=0)
     if not archives:

@@ -19,7 +19,7 @@ from pmxcfs.tools.system import host
 from pmxcfs.tree.guests import parse_guest_path
 
 AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan, and change nothing.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
 
 _KEYS_OF_FAILURE = ("decisions", "kept", "undo")
 

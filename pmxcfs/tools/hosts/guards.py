@@ -87,7 +87,9 @@ def require_writable(status: NodeReport) -> None:
         status["host_has_corosync_conf"] and not conf.get("is_sample")
     )
     if status["mode"] != "cluster" and is_member:
-        raise CommandError("this node runs apart from its cluster: see pmxcfs-ctl explain")
+        raise CommandError(
+            "this node is running standalone, outside its cluster: see pmxcfs-ctl explain"
+        )
     if refuses_writes(status):
         raise CommandError("/etc/pve is read-only on this node: see pmxcfs-ctl explain")
 
@@ -112,13 +114,15 @@ def check_move(status: NodeReport, old: str, new: str, *, is_rename: bool) -> No
     me = status["node"]
     online = [each["name"] for each in status["members"] if each["in_ring"]] or [me]
     if old in (me, *online):
-        raise CommandError(f"{old} is online, and may run its guests: migrate them instead")
+        raise CommandError(f"{old} is online, and may be running its guests: migrate them instead")
     if new not in online:
         raise CommandError(f"{new} is not an online node: use {join_words(online, 'or')}")
     if is_rename:
         refuse_active_ha(status)
     elif "ha" in status and old in status["ha"]["lock_ages_s"]:
-        raise CommandError(f"{old} still holds its HA lock, so it may run: wait for two minutes")
+        raise CommandError(
+            f"{old} still holds its HA lock, so it may still be running: wait for two minutes"
+        )
 
 
 def _require_renamed(status: NodeReport, old: str, new: str) -> None:
@@ -143,8 +147,8 @@ def refuse_outdated_members(status: NodeReport, conf: bytes, name: str) -> None:
     listed = settings_of(conf).host(name) if status["mode"] == "cluster" else None
     if listed and all(each["name"] != name for each in status["members"]):
         raise CommandError(
-            f"corosync.conf lists {name}, but corosync runs with another node list here, so "
-            f"{name} may be online: see pmxcfs-ctl explain"
+            f"corosync.conf lists {name}, but corosync is running with a different node list on "
+            f"this host, so {name} may be online: see pmxcfs-ctl explain"
         )
 
 
@@ -160,8 +164,8 @@ def check_silent(status: NodeReport, conf: bytes, name: str) -> list[Decision]:
                 addresses.append(member["ip"])
     if address := peers.answering({name: addresses}).get(name):
         raise CommandError(
-            f"{name} answers at {address}, so it may run its guests: switch it off. If that is "
-            f"another machine, first remove {name} from the cluster and from {peers.HOSTS}"
+            f"{name} answers at {address}, so it may be running its guests: power it off. If that "
+            f"is another machine, first remove {name} from the cluster and from {peers.HOSTS}"
         )
     return _unreachable({name: addresses})
 
@@ -245,7 +249,7 @@ def check_host(plan: Plan) -> None:
 def refuse_changed_files(planned_with: Snapshot, present: Snapshot) -> None:
     """Fail if a file has changed while the operator read the plan."""
     if any(is_restorable(path) for path, _ in planned_with.files.items() ^ present.files.items()):
-        raise CommandError("the files have changed since the plan: run the command again")
+        raise CommandError("the files have changed since the plan was made: run the command again")
 
 
 def refuse_cluster(here: ThisHost, source: Source) -> None:
@@ -261,10 +265,11 @@ def refuse_cluster(here: ThisHost, source: Source) -> None:
             raise CommandError(
                 f"{side} belongs to a cluster of {names}, whose files a restored database could "
                 "replace. Add the option that applies:\n"
-                "  --rejoin         the other nodes run, and this host replaces a dead one\n"
-                "  --rollback       all nodes are to get the backup's files\n"
-                "  --last-node      all other nodes are gone for good\n"
-                f"To get only a file or a guest, run pmxcfs-ctl restore {source.argument} WHAT"
+                "  --rejoin         the other nodes are running, and this host replaces a dead "
+                "one\n"
+                "  --rollback       restore the backup's files on all nodes\n"
+                "  --last-node      all other nodes are permanently gone\n"
+                f"To restore only a file or a guest, run pmxcfs-ctl restore {source.argument} WHAT"
             )
 
 
@@ -283,13 +288,14 @@ def check_alone(
         if sign := _sign_of_membership(source, name, answering[name]):
             raise CommandError(
                 f"there is an answer from {place}, and {sign}. A second cluster would start the "
-                f"same guests. {join}. If it has survived, use --rejoin. Otherwise switch it off"
+                f"same guests. {join}. If the old cluster is still running, use --rejoin. "
+                "Otherwise, power that host off"
             )
     if doubtful := [place for name, place in places.items() if name not in reinstalled]:
         raise CommandError(
-            f"there is an answer from {join_words(doubtful)}. Does /etc/pve have the backup's "
-            f"guests there? Then a second restore would start them twice. {join}. Otherwise "
-            "switch it off, or for an empty new installation see pmxcfs-ctl restore --help"
+            f"there is an answer from {join_words(doubtful)}. If /etc/pve on that host contains "
+            f"the backup's guests, a second restore would start them twice. {join}. Otherwise, "
+            "power it off. If it is an empty new installation, see pmxcfs-ctl restore --help"
         )
     unchecked = [
         Kind.UNCHECKED.of(name, Reason.IS_NEW_INSTALLATION, address=address)
@@ -303,7 +309,7 @@ def check_alone(
 
 def _refuse_connected() -> None:
     if len(running.versions_of_nodes()) > 1 or len(host.present_members()) > 1:
-        raise CommandError("corosync reaches other nodes, so this is not the last one")
+        raise CommandError("corosync reaches other nodes, so this is not the last node")
 
 
 def _known_addresses(here: ThisHost, source: Source, origin: str) -> dict[str, list[str]]:
@@ -327,7 +333,7 @@ def _sign_of_membership(source: Source, name: str, address: str) -> str | None:
     """Return what shows that the machine at a node's address belongs to the backup's cluster."""
     authority = source.snapshot.files.get(ROOT_CERTIFICATE)
     if authority and peers.has_certificate_from(authority, address):
-        return "it has a certificate of the backup's installation"
+        return "its certificate belongs to the installation in the backup"
     cluster = settings_of(source.conf)
     member = cluster.host(name)
     if member and peers.may_be_member(cluster, member):
@@ -338,7 +344,7 @@ def _sign_of_membership(source: Source, name: str, address: str) -> str | None:
 def require_place_in(cluster: Configuration, me: str) -> Host:
     """Return the node of a cluster whose name and addresses this host has, or fail."""
     if len(cluster.hosts) < 2:
-        raise CommandError("the backup is not of a cluster with other nodes: omit --rejoin")
+        raise CommandError("the backup was not made in a cluster with other nodes: omit --rejoin")
     own = cluster.host(me)
     if own is None or not all(map(this_host.has_address, own.addresses)):
         nodes = [f"{each.name} ({' '.join(each.addresses)})" for each in cluster.hosts]
@@ -357,7 +363,7 @@ def require_awaited(cluster: Configuration, own: Host) -> None:
     if not senders:
         raise CommandError(
             "no packet of the other nodes' corosync reaches this host. Check that they run and "
-            f"still list this node, and that no firewall is in the way. {otherwise}"
+            f"still list this node, and that no firewall blocks the packets. {otherwise}"
         )
     if senders - listed:  # each attempt of corosync to join would stall the cluster
         raise CommandError(
@@ -371,8 +377,9 @@ def check_revert(here: ThisHost, kept: Source) -> None:
         common_guests = places_of(here.snapshot.files).keys() & places_of(kept.snapshot.files)
         if kept.conf or common_guests:
             raise CommandError(
-                "this host is in a cluster now, which its earlier files could overwrite, or whose "
-                "guests it could start again. To get files, use pmxcfs-db extract"
+                "this host is in a cluster now. Its earlier files could overwrite the cluster's "
+                "files, or start the cluster's guests a second time. To recover individual "
+                "files, use pmxcfs-db extract"
             )
         require_spare_vote(status_of(RUN_DIR))
         return

@@ -31,37 +31,47 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 
 def move_node(
     old: Annotated[
-        str, typer.Argument(metavar="OLD", parser=node_name, help="The node that is gone.")
+        str,
+        typer.Argument(
+            metavar="OLD", parser=node_name, help="The node that is dead, or this host's old name."
+        ),
     ],
     new: Annotated[
-        str, typer.Argument(metavar="NEW", parser=node_name, help="The node that takes over.")
+        str,
+        typer.Argument(
+            metavar="NEW", parser=node_name, help="The node that takes over the guests."
+        ),
     ],
     is_rename: Annotated[
-        bool, typer.Option("--rename", help="OLD was the name of this host, which is NEW now.")
+        bool, typer.Option("--rename", help="This host was renamed from OLD to NEW.")
     ] = False,
     is_dead: Annotated[
-        bool, typer.Option("--dead", help="OLD is switched off, and stays off.")
+        bool, typer.Option("--dead", help="OLD is powered off, and will stay off.")
     ] = False,
     takes_all: Annotated[
-        bool, typer.Option("--all", help="With --dead, also move guests whose disks NEW lacks.")
+        bool,
+        typer.Option(
+            "--all", help="With --dead, also move guests whose disks are not available on NEW."
+        ),
     ] = False,
     is_dry_run: DryRun = False,
     assume_yes: AssumeYes = False,
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,
 ) -> None:
-    """Move the guests of a renamed or dead node to another.
+    """Move the guests of a renamed or dead node to another node.
 
-    With --rename, the node's own files follow, and so do the references in storage, replication,
-    backup jobs, HA and device mappings. With --dead, only the shared storages and replication jobs
-    of the moved guests change, and guests that HA recovers are left to HA. A guest stays if NEW has
-    neither its disks nor a replica. The plan says where each guest can run, and what else stays.
+    With --rename, the node's own files are moved too, and references to it in storages,
+    replication, backup jobs, HA and device mappings are updated. With --dead, only the shared
+    storages and replication jobs of the moved guests are updated, and guests that HA recovers are
+    left to HA. A guest is not moved if NEW has neither its disks nor a replica. The plan shows
+    where each guest can run, and everything that is not moved.
 
-    The command refuses while OLD shows any sign of life. But a host that is cut off looks dead, and
-    still runs its guests: check that it is off.
+    The command refuses to run if OLD shows any sign of life. However, a host that is cut off from
+    the network looks dead, and still runs its guests: check that it is powered off.
 
-    After an interruption, run it again. It prints the command that reverts it, unless it moves a
-    replicated guest, which can only go back by a migration.
+    If the command is interrupted, run it again. It prints a command that reverts the move, unless
+    it has moved a replicated guest. Such a guest can only be moved back by migrating it.
 
     \b
     Examples:
@@ -132,4 +142,6 @@ def _move(
     home = mount.root / "nodes" / old
     is_member = any(each["name"] == old for each in status["members"])
     if not (plan.changes or is_member or mount.call(home.exists)):
-        raise CommandError(f"there is no {home}: it has been moved, or the name is mistyped")
+        raise CommandError(
+            f"there is no {home}: it has already been moved, or the name is misspelt"
+        )

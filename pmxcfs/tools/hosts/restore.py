@@ -20,18 +20,23 @@ def restore(
     path: Annotated[
         Path,
         typer.Argument(
-            metavar="BACKUP", help="An archive, any backup that pmxcfs-db reads, or latest."
+            metavar="BACKUP",
+            help='An archive, any other backup that pmxcfs-db can read, or "latest".',
         ),
     ],
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[WHAT]...", help="Only these files, directories or VMIDs."),
+        typer.Argument(metavar="[WHAT]...", help="Restore only these files, directories or VMIDs."),
     ] = None,
     rejoins: Annotated[
         bool, typer.Option("--rejoin", help="Replace a dead node of a running cluster.")
     ] = False,
     is_last_node: Annotated[
-        bool, typer.Option("--last-node", help="All other nodes are gone for good.")
+        bool,
+        typer.Option(
+            "--last-node",
+            help="Restore the last node of a cluster: all other nodes are permanently gone.",
+        ),
     ] = False,
     rolls_back: Annotated[
         bool,
@@ -45,7 +50,7 @@ def restore(
         bool,
         typer.Option(
             "--exact",
-            help="Restore all of WHAT, including its disks, snapshots and credentials.",
+            help="Restore WHAT completely, including disk references, snapshots and credentials.",
         ),
     ] = False,
     reverts: Annotated[
@@ -58,7 +63,7 @@ def restore(
             "--node",
             metavar="NAME",
             parser=node_name,
-            help="The node that this host replaces, if the backup does not show it.",
+            help="The node that this host replaces, if the backup does not identify it.",
         ),
     ] = None,
     address: Annotated[
@@ -70,8 +75,10 @@ def restore(
         typer.Option(
             "--reinstalled",
             metavar="NAME",
-            help="What answers at this node's address is a new installation, which has not been "
-            "restored. Can be repeated.",
+            help=(
+                "The host that answers at this node's address is a new installation, and has not "
+                "been restored. Can be repeated."
+            ),
         ),
     ] = None,
     is_dry_run: DryRun = False,
@@ -80,22 +87,26 @@ def restore(
 ) -> None:
     """Restore files, guests or this host from a backup.
 
-    With WHAT, only those files, directories or guests are restored. Nothing restarts, and HA may
-    stay on. A guest is found on whichever node it was. Its disks are not in the backup. "latest" is
-    this host's last backup; pmxcfs-ctl backup --list shows the others.
+    With WHAT, only those files, directories or guests are restored. No service restarts, and HA can
+    stay enabled. A guest is found by its VMID, whichever node it was on. The backup does not
+    contain guest disks. "latest" is this host's most recent backup. To list the others, run
+    pmxcfs-ctl backup --list.
 
-    With --rollback, all files are restored in the same way. Newer guests and files stay.
+    With --rollback, all files are restored in the same way. Guests and files that were created
+    after the backup are kept.
 
-    Both start from the newest good version of each file, and only take plain settings from the
-    backup, such as memory, names and networks. Disks, snapshots, pending changes, credentials and
-    unknown keys stay as they are, and the plan lists them. --exact restores the whole old file.
+    In both cases, the restore starts from the newest good version of each file, and takes only
+    plain settings from the backup, such as memory, names and networks. Disks, snapshots, pending
+    changes, credentials and unknown keys keep their current values, and the plan lists them. To
+    restore the whole old file instead, use --exact.
 
-    With neither, /etc/pve and corosync's key and configuration are replaced, as after a dead disk,
-    and both services restart. The host keeps its name and its network configuration. If the name
-    differs from the backup's, the guests move to it. In a cluster, add --rejoin or --last-node.
+    Without WHAT and --rollback, the whole host is restored, for example after a disk failure:
+    /etc/pve and corosync's key and configuration are replaced, and both services restart. The host
+    keeps its name and its network configuration. If its name differs from the one in the backup,
+    the guests are moved to the new name. In a cluster, add --rejoin or --last-node.
 
-    The plan is shown for confirmation, and whatever is replaced is kept. After an interruption, run
-    the command again. Without WHAT, it refuses while HA is armed.
+    The plan is shown for confirmation, and everything that is replaced is saved as a restore point.
+    If the command is interrupted, run it again. Without WHAT, it refuses to run while HA is armed.
 
     \b
     Examples:

@@ -84,7 +84,7 @@ def show_status(facts: Facts, found: Findings) -> None:
 def _show_unchecked(status: NodeReport) -> None:
     if unchecked := status.get("unchecked"):
         out.print()
-        print_sentence(f"Not checked beside the C daemon: {'; '.join(unchecked)}.", QUIET)
+        print_sentence(f"Not checked with the C daemon: {'; '.join(unchecked)}.", QUIET)
 
 
 def show_members(status: NodeReport) -> None:
@@ -116,7 +116,9 @@ def _member_status(member: MemberReport, problem: str, status: NodeReport) -> Te
         return Text("ok", GOOD)
     # A missing answer is only significant if corosync has delivered the status query.
     ignores_queries = _was_query_delivered(status)
-    return Text("no fault seen; cannot be queried" if ignores_queries else "no fault seen", QUIET)
+    return Text(
+        "no fault detected; cannot be queried" if ignores_queries else "no fault detected", QUIET
+    )
 
 
 def _was_query_delivered(status: NodeReport) -> bool:
@@ -168,7 +170,12 @@ def show_advice(advice: Advice, style: str) -> None:
     if advice.recipe:
         print_sentence(f"Next step: follow {advice.recipe}", "bold", indent="  ")
     elif advice.choices:
-        print_sentence("This node cannot see what applies. Find out first:", "bold", indent="  ")
+        print_sentence(
+            "This node cannot tell which case applies. Check the condition before you follow a "
+            "recipe:",
+            "bold",
+            indent="  ",
+        )
         for line in advice.directions:
             print_sentence(f"- {line}", indent="  ")
 
@@ -382,12 +389,14 @@ def _backup(backup: BackupReport, status: NodeReport) -> Iterator[Text]:
     else:
         age = format_duration(status["now_s"] - backup["last_good_s"])
         if last_good := status.get("backup_before_loss"):
-            yield Text(f"last one {age} ago lacks lost guests; the timer is {timer}", WARNING)
+            yield Text(
+                f"last one {age} ago, but guests are missing from it; the timer is {timer}", WARNING
+            )
             yield Text(f"the last good one is {_escaped(str(last_good))}")
         else:
             yield Text(f"last good one {age} ago; the timer is {timer}")
     if status.get("backup_is_on_boot_disk"):
-        yield Text("it is on the root file system, and is lost with the boot disk")
+        yield Text("the backup is on the root file system, so it is lost if the boot disk fails")
     if not backup["enabled_s"]:
         yield Text("to turn the timer on: pmxcfs-ctl backup --enable DIR")
 

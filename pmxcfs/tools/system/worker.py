@@ -50,7 +50,7 @@ class Worker:
                 result, error = pickle.load(answers)
         except (EOFError, ConnectionError, pickle.UnpicklingError):
             self.close()
-            raise OSError(errno.EIO, f"the process that reads {self._subject} has ended") from None
+            raise OSError(errno.EIO, f"the process that reads {self._subject} has exited") from None
         except BaseException:
             self.close()
             raise

@@ -134,4 +134,4 @@ def test_status_shows_responsive_members_and_those_it_cannot_query(lab, nodes):
         "node3": True,
     }
     shown = nodes["node1"].run(f"{PYTHON} -m pmxcfs.tools.ctl status")
-    assert (shown.rc, "no fault seen; cannot be queried" in shown.stdout) == (0, True)
+    assert (shown.rc, "no fault detected; cannot be queried" in shown.stdout) == (0, True)

@@ -144,7 +144,7 @@ EMERGENCIES = {
     "wrong-netmask": Emergency(
         ["ip address flush dev eth1; ip address add 10.98.0.3/32 dev eth1"],
         {"node3": "link 1 to node1 and node2"},
-        detail="packets to 10.98.0.1 take the gateway",
+        detail="packets to 10.98.0.1 are routed through the gateway",
         repair="ip route add 10.98.0.0/24 dev eth1",
         links=2,
     ),
@@ -165,7 +165,7 @@ EMERGENCIES = {
             "tc qdisc add dev eth0 root tbf rate 64kbit burst 4k latency 800ms",
             f"true; {KEEP_WRITING}",
         ],
-        {"node3": "a rate limit (tc tbf) chokes eth0"},
+        {"node3": "a rate limit (tc tbf) throttles eth0"},
         repair="tc qdisc del dev eth0 root",
         is_remembered=True,
     ),
@@ -288,7 +288,7 @@ EMERGENCIES = {
     ),
     "heavy-packet-loss": Emergency(
         [drop("ip protocol udp numgen random mod 5 0"), f"ssh 10.97.0.1 '{KEEP_WRITING}'"],
-        {"node1": "loses packets, so that corosync keeps no stable membership"},
+        {"node1": "loses packets, so corosync cannot keep a stable membership"},
         repair=f"{MEND}; systemctl start corosync",
         is_remembered=True,
     ),

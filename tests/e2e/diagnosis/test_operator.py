@@ -147,7 +147,7 @@ def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
     def is_named(asked):
         status, text = ctl(nodes[asked], "status")
         assert status == 1
-        assert re.search(r"node3 .* its pmxcfs does not answer: it hangs", text)
+        assert re.search(r"node3 .* its pmxcfs does not answer: the daemon is hanging", text)
 
     assert explained(nodes["node1"]) == {}
     with stopped(lab, "node3"):
@@ -217,7 +217,7 @@ def test_full_disk_is_reported_until_space_is_freed(lab, nodes):
         [cause] = wait_for_causes(victim, "database-refuses", within_s=120).values()
         assert "full" in cause["details"][0]
         assert f"df -h {STATE}/config.db" in cause["commands"]
-        assert "no restart needed" in cause["details"][-1]
+        assert "do not need to restart" in cause["details"][-1]
         run(victim, f"rm {STATE}/filler")
         wait_for_causes(victim)
         lab.wait()

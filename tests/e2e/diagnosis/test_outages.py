@@ -213,7 +213,7 @@ def test_a_ring_name_that_resolves_wrongly_is_named(start):
         admin.obey("node2", words, knowing=Condition.NAME_IS_WRONG)
     admin.run("node2", "grep -v ring1 /root/hosts >/etc/hosts; ! systemctl restart corosync")
     admin.run("node2", "cp /root/hosts /etc/hosts")
-    admin.obey("node2", "is there now")
+    admin.obey("node2", "is available now")
     admin.until("node2", WRITE)
 
 

@@ -72,8 +72,8 @@ def test_node_with_new_database_is_read_only_and_names_the_awaited_node(make_lab
 
     def check():
         text = cook.shell("node2", "pmxcfs-ctl explain").stdout.decode()
-        assert "new in its cluster, and waits for the files of node1" in text, text
-        assert "corosync runs with another node list" in text
+        assert "new in its cluster, and is waiting to receive the files from node1" in text, text
+        assert "corosync is running with a different node list" in text
 
     eventually(check, within_s=WITHIN_S)
     assert cook.shell("node2", "touch /etc/pve/too-early").exit_status != 0

@@ -92,7 +92,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     on_terminal = "script -qec 'pmxcfs-ctl cluster remove node2' /dev/null"
     refused = cook.shell("node1", on_terminal, b"no\n")
     assert refused.exit_status == 1
-    for words in (b"split brain", b"Have you switched off node2?", b"nothing was changed"):
+    for words in (b"split brain", b"Have you powered off node2?", b"nothing was changed"):
         assert words in refused.stdout, refused.stdout
     removed = cook.shell("node1", on_terminal, b"yes\n")
     assert removed.exit_status == 0, removed.stdout

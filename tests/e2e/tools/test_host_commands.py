@@ -173,7 +173,7 @@ def test_a_last_node_notices_an_old_node_and_is_not_restored_a_second_time(make_
     cook.run("node2", "systemctl stop pve-cluster corosync")
     cook.run("node1", f"{WIPE}; {RESTORE} --last-node --reinstalled node2")
     cook.run("node2", "systemctl start corosync")
-    cook.until("node1", "! pmxcfs-ctl explain >said && grep 'corosync runs at 10.97.0.2' said")
+    cook.until("node1", "! pmxcfs-ctl explain >said && grep 'corosync on 10.97.0.2 lists' said")
     said = refusal(cook, "node2", f"{WIPE}; {RESTORE} --last-node")
     assert ("join it" in said, "--reinstalled" in said) == (True, False)
     lab.down()

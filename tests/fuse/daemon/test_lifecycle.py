@@ -252,7 +252,7 @@ def test_tools_work_from_a_dead_working_directory_after_restart(
         assert daemon.stop() == 0
         shell.stdin.write("\n")
         ended = next(line for line in iter(shell.stdout.readline, "") if line.startswith("="))
-        assert ended == "=2\n", "no daemon runs"
+        assert ended == "=2\n", "no daemon is running"
         daemon.start("-l")
         shell.stdin.write("\n")
         assert "writable" in shell.stdout.read()

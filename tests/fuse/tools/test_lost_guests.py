@@ -67,7 +67,7 @@ def test_the_guests_in_the_dump_of_a_join_are_named_even_if_their_vmid_is_taken(
     shell("mkdir -p nodes/other/lxc; : >nodes/other/lxc/100.conf", running.mountpoint)
     [loss] = losses(running)
     assert "2 guests (100, 101)" in loss["sentence"]
-    assert "another node has 100" in loss["details"][-1]
+    assert "another node now uses 100" in loss["details"][-1]
     tool("db", *shlex.split(loss["fix"])[1:-1], tmp_path / "old")
     assert (tmp_path / "old/nodes/testnode/lxc/101.conf").read_text() == "101\n"
 

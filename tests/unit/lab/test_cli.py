@@ -181,8 +181,12 @@ def timed(*faults):
 @pytest.mark.parametrize(
     ("settings", "faults", "words"),
     [
-        ("provider: vagrant", timed("disk_full node=1"), "vagrant has no disks"),
-        ("provider: vagrant", "chaos: {kinds: [kill, disk_stall]}", "vagrant has no disks"),
+        ("provider: vagrant", timed("disk_full node=1"), "vagrant has no simulated disks"),
+        (
+            "provider: vagrant",
+            "chaos: {kinds: [kill, disk_stall]}",
+            "vagrant has no simulated disks",
+        ),
         ("nodes: 3", timed("root_freeze node=1"), "needs machines"),
         ("nodes: 1", timed("isolate node=1"), "at least 2 nodes"),
         ("nodes: 2", timed("partition groups=1,2"), "affect no link"),

@@ -148,7 +148,7 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
         (lambda lab: lab.kill("1", "2"), 'several nodes as "1,2"'),
         (lambda lab: lab.signal(1, "pmxcfs", "STOP"), "not the name of a signal"),
         (lambda lab: lab.run("1,2", "ls"), "only one is possible"),
-        (lambda lab: lab.run(1, ["ls", "-l"]), "each word on its own"),
+        (lambda lab: lab.run(1, ["ls", "-l"]), "each argument separately"),
         (lambda lab: lab.run(1), "not a command"),
         (lambda lab: lab.write(1, "/etc/pve/a", 5), "text or bytes"),
         (lambda lab: lab.wait(within_s="5s"), "within_s must be a number"),
@@ -160,7 +160,7 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
         (lambda lab: lab.fault("isolate", nodes="1,2"), 'no field "nodes"'),
         (lambda lab: lab.fault("isolate", node=3), "no node3"),
         (lambda lab: lab.fault("partition", groups="1,2"), "affect no link"),
-        (lambda lab: lab.fault("disk_full", node=1), "has no disks"),
+        (lambda lab: lab.fault("disk_full", node=1), "has no simulated disks"),
         (lambda lab: lab.fault(print), "is not a fault"),
         (lambda lab: lab.recover(1, 2), "2 is not a file's path"),
         (lambda lab: lab.recover("1,2"), "has an intact tree"),
@@ -219,7 +219,7 @@ def test_a_failed_command_is_false_and_a_shell_line_is_not_taken_for_one(lab, mo
     monkeypatch.setattr(lab.provider, "exec", lambda *_, **__: Completed(127, b"", b""))
     assert not lab.exec(1, "missing")
     assert not connect_all(lab)[1].run("missing")
-    with pytest.raises(LabError, match="Pass each word on its own"):
+    with pytest.raises(LabError, match="Pass each argument separately"):
         lab.exec(1, "ls -l")
 
 

@@ -81,7 +81,7 @@ def test_the_arguments_of_other_programs_and_help_are_not_refused(checkout, word
 @pytest.mark.parametrize("place", ["guest", "container"])
 def test_an_image_is_refused_where_no_machine_can_boot(checkout, place):
     done = run(checkout, "make lab-up IMAGE=debian", PMXCFS_LAB_PLACE=place)
-    assert "only has light nodes" in done.stderr
+    assert "only supports light nodes" in done.stderr
     assert "INSTALLING" not in done.stderr
 
 

@@ -50,7 +50,7 @@ def test_a_port_is_only_bound_on_the_loopback_interface(layout):
 def test_a_port_that_does_not_listen_is_still_taken(tmp_path):
     with ExitStack() as stack:
         port = bind(tmp_path / "first", stack)
-        with pytest.raises(LabError, match=f"cannot have the host port {port}"):
+        with pytest.raises(LabError, match=f"cannot use the host port {port}"):
             bind(tmp_path / "second", stack, port)
         with pytest.raises(OSError, match="in use"):
             socket.create_server((ports.HOST, port)).close()

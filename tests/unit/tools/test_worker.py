@@ -15,7 +15,7 @@ def test_results_and_errors_come_back(tmp_path):
         assert worker.call(bytes, 1 << 20) == bytes(1 << 20)
         with pytest.raises(FileNotFoundError):
             worker.call((tmp_path / "missing").read_bytes)
-        with pytest.raises(OSError, match="has ended"):
+        with pytest.raises(OSError, match="has exited"):
             worker.call(os._exit, 1)
 
 

@@ -10,15 +10,15 @@ from pmxcfs.options import DATABASE_NAME, RUN_DIR, STATE_DIR
 from pmxcfs.tools.system.c_daemon import process
 
 _COMPARE: Final = (
-    f"compare a backup with the present: pmxcfs-db diff BACKUP {STATE_DIR / DATABASE_NAME}"
+    f"compare a backup with the current files: pmxcfs-db diff BACKUP {STATE_DIR / DATABASE_NAME}"
 )
 _GIT: Final = f'"Keep a history in git" in {MANUAL_DIR}/backup.md'
 
 INSTEAD: Final = {
-    "history": f"{_COMPARE}. For the future, see {_GIT}",
+    "history": f"{_COMPARE}. To record future changes, see {_GIT}",
     "diff": _COMPARE,
-    "show": "take the file from a backup: pmxcfs-db extract BACKUP DIR PATH",
-    "undo": "take it from the last backup: pmxcfs-ctl restore latest PATH",
+    "show": "extract the file from a backup: pmxcfs-db extract BACKUP DIR PATH",
+    "undo": "restore the file from the latest backup: pmxcfs-ctl restore latest PATH",
     "merge": f"on the node that has lost changes, {_COMPARE}",
     "watch": f"poll /etc/pve/.version, or see {_GIT}",
     "metrics": "monitor the exit status or the output of pmxcfs-ctl status --json",
@@ -29,7 +29,7 @@ INSTEAD: Final = {
     "cluster leave": "use pvecm delnode, on another node",
 }
 
-FOOTNOTE: Final = "Needs the daemon of the package pmxcfs, not Proxmox's C daemon."
+FOOTNOTE: Final = "Requires Python pmxcfs. Not available with Proxmox's C daemon."
 
 NO_DAEMON: Final = (
     "no pmxcfs daemon is installed on this machine. Run this command on the Proxmox VE host, or "
@@ -48,7 +48,7 @@ class NeedsOurDaemonError(Exception):
         situation = f"this node has Proxmox's C daemon. Instead, {instead}"
         if process.has_no_daemon():
             situation = NO_DAEMON
-        super().__init__(f"{verb} needs the daemon of the package pmxcfs, and {situation}")
+        super().__init__(f"{verb} requires Python pmxcfs, but {situation}")
 
 
 def require_our_daemon(

@@ -49,4 +49,4 @@ def test_seed_of_earlier_run_chooses_the_same_faults_at_the_same_frames():
 
 def test_an_invariant_that_examined_nothing_is_named():
     words = ["judge", str(FOLDER), "--validator", "bounds", "--validator", "renewals"]
-    assert "nothing to examine: renewals\n" in CliRunner().invoke(app, words).output
+    assert "no data for them: renewals\n" in CliRunner().invoke(app, words).output

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -162,7 +163,7 @@ def test_guests_that_only_the_files_have_are_named(run, shell, command):
     shell(f"touch {GUESTS}/101.conf; echo 'cores: 2' >>{GUESTS}/100.conf; tar czf b host")
     result = run(*command.split())
     assert "b/host/etc/pve has 1 guest (101) that" in result.out + result.err
-    assert "another configuration or node for 1 guest (100)" in result.out + result.err
+    assert "a different configuration or node for 1 guest (100)" in result.out + result.err
 
 
 def test_a_second_state_directory_on_a_disk_is_compared(run, shell):
@@ -183,7 +184,7 @@ def test_a_second_state_directory_on_a_disk_is_compared(run, shell):
         ("mv host/{var/lib,etc/pve} .; ln -s $PWD/lib host/var", "host", 2, "is not followed"),
         ("tar cf b --no-recursion host/etc/pve", "b", 2, "--one-file-system"),
         ("tar c config.db | split -b 4000 - b.", "b.aa", 2, "cat b.* >joined"),
-        ("zip -q - config.db | head -c -30 >b", "b", 2, "is cut off"),
+        ("zip -q - config.db | head -c -30 >b", "b", 2, "is truncated"),
         ("printf 070701%0104d 0 >b", "b", 2, "is a cpio archive"),
     ],
 )
@@ -322,7 +323,7 @@ def test_links_between_the_members_of_an_archive_are_followed(run, shell, tmp_pa
     assert (tmp_path / "out/corosync.conf").read_text() == "totem {}\n"
     assert (tmp_path / "out/storage.cfg").read_text().startswith("dir: local")
     assert (tmp_path / "out/nodes/n1/qemu-server/102.conf").read_text() == "memory: 512\n"
-    assert "2 guests (101, 102) that the used part lacks" in run("check", "b").out
+    assert "2 guests (101, 102) that the selected backup lacks" in run("check", "b").out
     assert read_source(tmp_path / "b", None).key == b"a key\n"
 
 
@@ -351,11 +352,15 @@ def test_no_name_or_link_in_an_archive_leads_outside(run, shell, tmp_path):
     ("script", "command", "said"),
     [
         ("truncate -s 20G b", "check b", "does not contain"),
-        ("cp config.db b; truncate -s 20G b", "check b", "more than 512 MiB"),
+        ("cp config.db b; truncate -s 20G b", "check b", "larger than 512 MiB"),
         ("truncate -s 100G x; tar c x | head -c 1M | zstd >b", "check b", "unpacks to more"),
         ("mkdir b; truncate -s 1M $(seq -f b/%g 1200)", "import b n", "limit of 134217728"),
         ("ln -s /dev/zero b", "check b", "does not contain"),
-        ("cp config.db b; for n in $(seq 9); do gzip b; mv b.gz b; done", "check b", "8 layers"),
+        (
+            "cp config.db b; for n in $(seq 9); do gzip b; mv b.gz b; done",
+            "check b",
+            "8 nested layers",
+        ),
     ],
 )
 def test_huge_input_is_refused_within_little_memory(shell, script, command, said):
@@ -383,7 +388,7 @@ def test_the_limit_on_members_grows_with_the_size_of_an_archive(run, shell, monk
 def test_limits_apply_to_the_unpacked_content(run, shell, monkeypatch, module, limit, form):
     shell(FORMS[form])
     monkeypatch.setattr(module, limit, 5)
-    assert "has more than" in run("check", "b").err
+    assert re.search("(has more|is larger) than", run("check", "b").err)
 
 
 def test_the_attribute_files_of_macos_are_left_out_but_others_of_that_name_stay(run, shell):
@@ -391,7 +396,7 @@ def test_the_attribute_files_of_macos_are_left_out_but_others_of_that_name_stay(
         r"cd host/etc/pve; for f in ._. ._nodes nodes/n1/qemu-server/._100.conf; do "
         r"printf '\0\5\26\7\0\2\0\0Mac OS X' >$f; done; echo mine >._notes; tar cf ../../../b ."
     )
-    assert "3 files with attributes of macOS" in run("restore", "b", "restored.db").err
+    assert "3 files with macOS metadata" in run("restore", "b", "restored.db").err
     assert run("extract", "restored.db", "tree").status == 0
     assert shell("find tree -name '._*'").stdout == "tree/._notes\n"
 
@@ -401,7 +406,7 @@ def test_a_copy_that_only_lacks_its_nodes_name_is_not_called_damaged(run, shell,
     with pytest.raises(StorageError, match="--node NAME"):
         read_source(tmp_path / "b", None)
     assert read_source(tmp_path / "b", "n1").tree.find(b"nodes/n1/qemu-server")
-    advice = run("restore", "b", "restored.db").err.partition("Name it: ")[2]
+    advice = run("restore", "b", "restored.db").err.partition("Specify the node: ")[2]
     done = shell(advice.replace("NAME", "n1").replace("pmxcfs-db", TOOL))
     assert "restored.db is now a copy" in done.stdout
     assert "1 guest (1 on n1)" in done.stdout

@@ -213,7 +213,7 @@ def test_a_node_that_is_listed_again_is_not_called_removed(host_version, words):
 def test_missing_authkey_yields_advice_to_copy_it(tmp_path):
     [lack] = map(str, missing_on_host(b"totem {\n  secauth: on\n}\n", tmp_path))
     [cause] = found(DEAD, absent=(1, 2, 3), lack=lack).causes
-    assert "put the cluster's key there" in cause.details[0]
+    assert "copy the cluster's key to that path" in cause.details[0]
     assert "keygen" not in cause.details[0]
 
 

@@ -327,7 +327,7 @@ def test_unresponsive_member_is_reported_while_all_are_in_sync():
     assert found.causes == ()
     [concern] = found.concerns
     assert concern.sentence == "some nodes do not take part in replication: node3"
-    assert "its pmxcfs does not answer: it hangs" in concern.details[0]
+    assert "its pmxcfs does not answer: the daemon is hanging" in concern.details[0]
     assert "ssh 10.0.0.3 pmxcfs-ctl status" in concern.commands
 
 

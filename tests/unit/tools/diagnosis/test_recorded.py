@@ -90,7 +90,9 @@ def test_any_mixture_of_two_emergencies_has_at_most_one_next_step():
 def test_beside_the_c_daemon_no_advice_counts_on_ours(name, capsys):
     facts = FACTS[name]
     said = json.dumps(findings(facts).as_json())
-    assert not re.search("ctl (undo|merge|diff|history)|be merged|no restart|EBUSY|retries", said)
+    assert not re.search(
+        "ctl (undo|merge|diff|history)|be merged|need to restart|EBUSY|retries", said
+    )
     show_status(facts, findings(facts))
     screen = capsys.readouterr().out
     assert (screen.count("Not checked"), "None" in screen) == (1, False)
@@ -237,4 +239,4 @@ def test_beside_the_c_daemon_the_next_step_restores_the_guests_from_their_archiv
 
 def test_a_full_tree_is_said_to_refuse_saves():
     first, *_ = advice_for(reporting(tree=logging().status["tree"] | {"bytes": 2**27 - 10}))
-    assert first.sentence.endswith("saves of more than 10 bytes fail")
+    assert first.sentence.endswith("writes of more than 10 bytes fail")

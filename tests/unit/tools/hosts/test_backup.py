@@ -63,7 +63,9 @@ def test_an_archive_that_reads_back_differently_is_dropped(back_up, monkeypatch)
     assert [*good.parent.iterdir()] == [good]
 
 
-@pytest.mark.parametrize(("place", "said"), [("/etc/pve/b", "kept in it"), ("/no/such", "Mount")])
+@pytest.mark.parametrize(
+    ("place", "said"), [("/etc/pve/b", "stored inside"), ("/no/such", "Mount")]
+)
 def test_an_unsuitable_directory_is_refused(back_up, place, said):
     with pytest.raises(CommandError, match=said):
         back_up(directory=place)

@@ -185,7 +185,7 @@ def test_latest_is_the_last_backup_in_any_directory_or_an_error(host):
         latest(host.root)
     (host.root / "last-backup").unlink()
     (host.root / "etc/machine-id").write_text("another host with this name")
-    with pytest.raises(CommandError, match="this installation has made no backup"):
+    with pytest.raises(CommandError, match="this installation has not made any backup"):
         latest(host.root)
 
 
@@ -290,6 +290,6 @@ def test_enabling_prints_the_remembered_paths_and_warns_of_a_typo(host, monkeypa
     host.run("--enable", "--include", "/srv")
     result = host.run("--enable", "--exclude", "/etc/wiregaurd")
     assert "includes /srv\nthe nightly backup excludes /etc/wiregaurd\n" in result.out
-    assert "--exclude /etc/wiregaurd has left nothing out" in result.err
+    assert "--exclude /etc/wiregaurd had no effect" in result.err
     result = host.run("--enable", "--include", "/etc/wiregaurd")
     assert (result.status, "wiregaurd" in result.out + result.err) == (0, False)

@@ -170,7 +170,7 @@ def test_no_link_leads_the_backup_into_the_mount(back_up, root):
         (["/etc/pve/user.cfg"], [], "as a database"),
         (["/"], [], "below /"),
         ([], ["/etc/corosync/authkey"], "cannot be excluded"),
-        ([], ["/etc/postfix/*passwd"], "takes no patterns"),
+        ([], ["/etc/postfix/*passwd"], "does not support wildcards"),
     ],
 )
 def test_an_unusable_path_is_refused(back_up, include, exclude, said):

@@ -137,7 +137,7 @@ NODE2, NODE3 = ("10.97.0.2",), ("10.97.0.3",)
 REFUSALS = [
     ("move-node --dead node2 node1", Host(), "node2 is online"),
     ("move-node --dead node3 typo", Host(), "not an online node"),
-    ("move-node --dead typo node1", Host(), "mistyped"),
+    ("move-node --dead typo node1", Host(), "misspelt"),
     ("move-node --dead node3 node2", Host(running=(300,)), "guest 300 runs on this host"),
     ("move-node --rename node3 node1", Host(), "still lists"),
     ("move-node --rename old node2", Host(), "node2 is another node"),
@@ -145,7 +145,7 @@ REFUSALS = [
     (RENAME, Host(HA), "HA is armed"),
     (DEAD, Host(HA), "holds its HA lock"),
     (DEAD, Host({"writable": False}), "/etc/pve is read-only"),
-    (DEAD, Host({"mode": "standalone", "host_has_corosync_conf": True}), "apart"),
+    (DEAD, Host({"mode": "standalone", "host_has_corosync_conf": True}), "standalone"),
     (DEAD, Host(ALONE), "node3 may be online"),
     (f"{DEAD} --yes", Host(answering=NODE3), "node3 answers"),
     (DEAD, Host(at_the_prompt={"answering": NODE3}), "node3 answers"),
@@ -175,7 +175,7 @@ REFUSALS = [
     (LAST, Host(backup={"corosync.conf": "totem {\n}\n"}), "does not list node1"),
     (LAST, Host(HA), "HA is armed"),
     (LAST, Host(at_the_prompt={"status": HA}), "HA is armed"),
-    (LAST, Host({"members": [member(1), member(2)]}, answering=NODE2), "not the last one"),
+    (LAST, Host({"members": [member(1), member(2)]}, answering=NODE2), "not the last node"),
     (f"{LAST} --node typo", Host(), "which of them this host replaces"),
     (f"{LAST} --address 10.97.0.9", Host(), "no interface"),
     (LAST, Host(lacks=("a library",)), "corosync would not start"),
@@ -184,7 +184,7 @@ REFUSALS = [
     (
         f"{LAST} --reinstalled node2",
         Host(answering=NODE2, backup={"pve-root-ca.pem": "ours"}),
-        "has a certificate",
+        "its certificate belongs",
     ),
     (LAST, Host(at_the_prompt={"answering": NODE2}), "an answer from node2"),
     (LAST, Host(at_the_prompt={"files": {"notes": "new"}}), "since the plan"),
@@ -302,7 +302,7 @@ def test_a_node_that_connects_while_the_database_is_built_is_noticed(run, monkey
     host, members = Host(), [member(1), member(2)]
     build = "pmxcfs.tools.database.snapshots.build"
     monkeypatch.setattr(build, lambda *_: host.status.update(members=members))
-    assert "not the last one" in run(LAST, host)[1]
+    assert "not the last node" in run(LAST, host)[1]
 
 
 MOVED = [[OWN, FILES[OWN], FILES[OWN], "nodes/node3/lxc/100.conf"]]
@@ -313,7 +313,7 @@ MEMBER = {"corosync.conf": CONF}
     ("kept", "changes", "host", "said"),
     [
         ({}, MOVED, Host(HA, {"ha/resources.cfg": "ct: 100\n"}), "HA is armed"),
-        ({}, MOVED, Host({"mode": "local", "host_has_corosync_conf": True}), "runs apart"),
+        ({}, MOVED, Host({"mode": "local", "host_has_corosync_conf": True}), "running standalone"),
         ({}, MOVED, Host(files={OWN: "edited"}), "changed again"),
         ({}, None, Host(HA), "HA is armed"),
         ({}, None, Host(), "could become read-only"),
