@@ -5,6 +5,7 @@
 """
 
 import base64
+import re
 import shlex
 from dataclasses import replace
 from pathlib import Path
@@ -105,8 +106,9 @@ class Cook:
             self.run(node, f"setsid {shell} serve </dev/null >/dev/null 2>&1 &")
 
     def _scp(self, node, arguments):
-        *sources, target = [word for word in arguments if not word.startswith("-")]
-        to, _, directory = target.replace("10.97.0.", "node").rpartition(":")
+        paths = (word for word in arguments if not word.startswith("-"))
+        *sources, target = (re.sub(r"^\[10\.97\.0\.(\d)]", r"node\1", path) for path in paths)
+        to, _, directory = target.rpartition(":")
         for source in sources:
             host, _, path = source.rpartition(":")
             content = self.shell(host or node, f"base64 {shlex.quote(path)}")

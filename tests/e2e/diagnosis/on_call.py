@@ -108,14 +108,13 @@ class OnCall:
         others = [each for each in self.nodes if each != node] or [node]
         roles = {"1": others[0], "2": others[-1], "3": node}
         for step in recipe_named(*recipe.value).steps:
-            line = re.sub(r"10\.97\.0\.(\d)(:?)", partial(self._address, roles), step.command)
+            line = re.sub(r"10\.97\.0\.(\d)", partial(self._address, roles), step.command)
             line = re.sub(r"\bnode(\d)", lambda match: roles[match[1]], line)
             type_in = self.until if step.only_looks else self.run
             type_in(roles[step.node[-1]], line, "\n".join(step.expected))
 
     def _address(self, roles, match):
-        address = self.addresses[roles[match[1]]]
-        return f"[{address}]:" if match[2] and ":" in address else address + match[2]
+        return self.addresses[roles[match[1]]]
 
     def assert_healthy(self):
         """Wait until each node's write reaches the others, and nothing needs attention."""
