@@ -54,13 +54,13 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "corosync on {{ $labels.instance }} keeps resending messages: the network loses packets"
+          summary: "corosync on {{ $labels.instance }} keeps retransmitting messages: the network loses packets"
       # Within the last hour, the node was halfway to being reset by HA. Run `pmxcfs-ctl explain`.
       - alert: PmxcfsHaLockLate
         expr: pmxcfs_ha_lock_longest_gap_seconds >= 30
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} did not renew its HA lock for {{ $value }} s: at 60 s it is reset"
+          summary: "{{ $labels.instance }} did not renew its HA lock for {{ $value }} s: HA resets it after 60 s"
       # Run `systemctl status corosync-qdevice`.
       - alert: PmxcfsDeviceSilent
         expr: pmxcfs_quorum_device_votes == 0
@@ -125,7 +125,7 @@ groups:
         expr: pmxcfs_disk_behind_seconds > 20
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.instance }} does not take changes: they are only in memory there"
+          summary: "the disk of {{ $labels.instance }} is not storing changes, so they exist only in memory"
       # Free some space.
       - alert: PmxcfsDiskNearlyFull
         expr: pmxcfs_database_free_bytes < 64 * 1024 * 1024
