@@ -23,7 +23,7 @@ choose_base() {
     elif has_image $DEBIAN || pull; then echo $DEBIAN
     elif has mmdebstrap || { has apt-get && [ "$(id -u)" = 0 ]; }; then lab/base-image.sh
     else
-        say "build-image: $DEBIAN cannot be pulled. Load it with \`$ENGINE load\`, or name another Debian in BASE." \
+        say "build-image: $DEBIAN cannot be pulled. Load it with \`$ENGINE load\`, or set BASE to another Debian image." \
             'On Debian, `sudo lab/base-image.sh` makes one without a registry.'
         return 1
     fi
@@ -41,7 +41,7 @@ build() {
     "$ENGINE" build "$@" . 2>&1 </dev/null | tee "$log" | while read -r line; do
         case $line in *' RUN '*) printf '  %.90s\n' "${line#* RUN }" >&2 ;; esac
     done
-    has_image "$IMAGE" || { tail -n 20 "$log" >&2; say "build-image: the build has failed. Its whole output: $log"; exit 1; }
+    has_image "$IMAGE" || { tail -n 20 "$log" >&2; say "build-image: the build has failed. The full output is in $log"; exit 1; }
     rm "$log"
 }
 

@@ -107,7 +107,7 @@ remedy() {
         echo 'Install them, and try again:'
         echo "    sudo apt-get update && sudo apt-get install -y --no-install-recommends $(dependencies/apt-list.sh missing "$@" | xargs)" ;;
     read-only) echo 'Clone it into a folder of yours, and try again there.' ;;
-    old-python) echo 'Name a newer one, as in PYTHON=python3.12, or use an image of Debian 12 or 13, or start Docker or Podman.' ;;
+    old-python) echo 'Choose a newer one, as in PYTHON=python3.12, or use an image of Debian 12 or 13, or start Docker or Podman.' ;;
     not-linux) echo 'Install and start Docker or Podman.' ;;
     not-debian) echo 'Install and start Docker or Podman. In a container, use an image of Debian 12 or 13 instead.' ;;
     *)

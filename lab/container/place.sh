@@ -11,7 +11,7 @@ close_session() { [ "$(session close)" != idle ] || "$CONTAINER_ENGINE" rm -f "$
 prepare_place() {
     find_engine && return
     for variable in ${PMXCFS_LAB_PLACE:+PMXCFS_LAB_PLACE} ${PMXCFS_LAB_CONTAINER:+PMXCFS_LAB_CONTAINER}; do
-        say "Or unset $variable, so that the lab looks for another place."
+        say "Or unset $variable, so that the lab chooses another runtime."
     done
     fail
 }
@@ -98,14 +98,14 @@ warn_of_replaced_folder() {
     folder=${label#* }
     case $HERE/ in "$folder"/*) ;; *) return 0 ;; esac
     [ "$(inode "$folder")" = "${label%% *}" ] ||
-        say "note: $folder was replaced, and the container still sees the old one. Remove all labs with \`down\` to renew it."
+        say "note: $folder was replaced, and the container still sees the old one. Remove all labs with \`down\` to get a new container."
 }
 
 warn_of_stale_files() {
     [ "$folder_is" != mounted ] || warn_of_replaced_folder
     [ -n "$starts_lab" ] && [ -z "${PMXCFS_LAB_CONTAINER_IMAGE:-}" ] || return 0
     [ "$("$ENGINE" container inspect --format '{{.Config.Labels.sources}}' "$NAME")" = "$(sources_checksum)" ] ||
-        say 'warning: the sources have changed, but the container still has the old code. Remove all labs with `down` to renew it.'
+        say 'warning: the sources have changed, but the container still has the old code. Remove all labs with `down` to get a new container.'
 }
 
 # Whether a command may read the current folder.

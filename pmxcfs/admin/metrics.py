@@ -361,7 +361,7 @@ def _fsync(components: Components) -> Families:
     )
     yield Gauge(
         "pmxcfs_silent_members",
-        "Nodes whose pmxcfs did not answer the last ping. Nodes that run the original C pmxcfs "
+        "Nodes whose pmxcfs did not answer the last ping. Nodes that run the C daemon "
         "are not counted.",
         0 if majority is None else majority.pinger.count_silent(),
     )

@@ -26,7 +26,7 @@ class NodeStatus:
     sync: str | None = None  # "synced", "update", ...; only this project's daemon reports it
     tree_version: int | None = None  # the change counter; only this project's daemon reports it
     fingerprint: str | None = None  # a hash of the tree; equal hashes mean equal trees
-    fingerprint_kind: str | None = None  # "checksum" (our daemon's) or "digest" (of all entries)
+    fingerprint_kind: str | None = None  # "checksum" (Python pmxcfs) or "digest" (all entries)
     leader: int | None = None  # node id of the leader of the last synchronisation
     equal: bool | None = None  # whether the node's tree equals the most common tree in the lab
     ring: str | None = None  # the id of corosync's ring; None unless corosync is quorate
