@@ -60,6 +60,9 @@ READ_MANY_FILES = "find /usr -type f -print0 | head -zn 1500 | xargs -0 head -c 
 ONLY_COMPUTATION = ("sim", "property", "golden", "unit/replication", "unit/tree")
 """These tests take much CPU time, and touch nothing that depends on the user."""
 
+IGNORED = " ".join(f"--ignore-glob=tests/{folder}/*" for folder in ONLY_COMPUTATION)
+MAKE_TEST_WITHOUT_COMPUTATION = f"PYTEST_ADDOPTS='{IGNORED}' {MAKE_TEST}"
+
 
 @pytest.fixture
 def root(boot, release):
@@ -199,13 +202,14 @@ def test_user_in_a_dev_container(dev_container_user):
 @on_each_release
 @pytest.mark.parametrize("kind", ["sudo_user", "dev_container_user"])
 def test_user_after_sudo_make(request, release, kind):
+    """The same users run the whole `make test` in the tests above."""
     user = request.getfixturevalue(kind)
     user.run(f"sudo {UP}")
     user.run(f"sudo {DOWN}")
     user.run(UP)  # no advice is needed
     follow(user, [*GREETING, DOWN])
     user.run("sudo make test ARGS='-k test_merge.py'")
-    assert_passes_without_mounts(user.run(MAKE_TEST))
+    assert_passes_without_mounts(user.run(MAKE_TEST_WITHOUT_COMPUTATION))
     user.run("make clean")
 
 
@@ -224,8 +228,7 @@ def test_user_in_a_dev_container_briefly(dev_container_user):
     assert "risky" not in user.attempt("./pmxcfs-lab exec 1 -- pmxcfs-ctl explain")[1]
     user.run(DOWN)
 
-    ignored = " ".join(f"--ignore-glob=tests/{folder}/*" for folder in ONLY_COMPUTATION)
-    assert_passes_without_mounts(run_with_advice(user, f"PYTEST_ADDOPTS='{ignored}' {MAKE_TEST}"))
+    assert_passes_without_mounts(run_with_advice(user, MAKE_TEST_WITHOUT_COMPUTATION))
 
     checkout = user.folder
     user.run(f"mkdir -p ~/.cache/pmxcfs-lab && mv {checkout}/build/kernels ~/.cache/pmxcfs-lab")
