@@ -70,7 +70,7 @@ PARTITION = "partition"
 
 
 class Cluster:
-    """The nodes of a lab, as faults use them. `Lab` adds their creation, and the faults.
+    """Operations on the nodes of a lab. `Lab` adds creating the nodes and injecting faults.
 
     The lab's options decide which of the `candidates` is the provider. `say` is called with each
     progress message.
@@ -309,7 +309,7 @@ class Cluster:
         own_services.start(self.provider, names)
 
     def fenced(self, *, clear: bool = False) -> dict[str, list[float]]:
-        """Return the machines that their watchdog has reset, each with the Unix times of that.
+        """Return the machines that their watchdog has reset, with the Unix time of each reset.
 
         With `clear`, later calls omit these resets. Warns if the nodes have no watchdog.
         """
@@ -449,7 +449,7 @@ class Cluster:
         return "\n".join(on_all(self._some(node), wait).values())
 
     def mark_logs(self) -> None:
-        """Let `wait_for_log` ignore all lines so far. `up` and the start of a test do so too."""
+        """Make `wait_for_log` ignore all earlier lines. `up` and each test begin with this."""
         self._log_reader.mark(self.provider)
 
     def trees(self, nodes: Nodes | None = None) -> dict[str, Tree]:
@@ -479,7 +479,7 @@ class Cluster:
             events.write(f"{now()} {what}\n")
 
     def before_use(self) -> None:
-        """Precede each use of the nodes. The pytest plugin then does what `end_fault` put off."""
+        """Run before each use of the nodes. The pytest plugin heals deferred faults here."""
 
     def end_fault(self, heal: Callable[[], None]) -> None:
         """Call `heal`. The pytest plugin overrides this, to see a failed test's cluster first."""

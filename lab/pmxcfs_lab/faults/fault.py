@@ -144,7 +144,7 @@ class Fault:
         raise NotImplementedError(f"The fault {self.name} has no method `inject`.")
 
     def lapse(self, lab: Cluster) -> str | None:
-        """Return what shows that something on a node has ended this fault, or None."""
+        """Return the reason why this fault is no longer in force, or None if it still is."""
         return None
 
     def heal(self, lab: Cluster) -> None:

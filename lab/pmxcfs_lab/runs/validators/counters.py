@@ -7,10 +7,10 @@ from pmxcfs_lab.runs.run_data import Finding, Recording
 
 
 def counters(recording: Recording, finding: Finding) -> None:
-    """An answer of the IPC service never changes without its counter.
+    """A response of the IPC service only changes if its change counter changes too.
 
     Proxmox's workers cache the members, the guests, files and published values until a counter or
-    the daemon's start time changes. The traffic `asks` polls them. The C daemon is excused: it
+    the daemon's start time changes. The traffic `asks` polls them. The C daemon is exempt: it
     does not count a change of quorum.
     """
     c_daemons = LossRules(recording).c_daemons

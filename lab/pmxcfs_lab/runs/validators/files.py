@@ -165,7 +165,7 @@ def monotony(recording: Recording, finding: Finding) -> None:
     node is being partitioned, since only a part of it may have reached the other nodes.
 
     The C daemon first hides a file that is replaced while it is open, and caches sizes. So a
-    missing or partial file is excused if the reader's or the writer's node runs it.
+    missing or partial file is tolerated if the reader's or the writer's node runs it.
     """
     durability = LossRules(recording)
     updates = recording.calls_named("update")
