@@ -276,6 +276,8 @@ def _completed(blocks: list[Block], old_blocks: list[Block]) -> list[Block]:
         returning = lost & (_IDENTITY | _keys_behind(main, old_main))
     main = _with_lines_of(main, old_main, returning)
 
+    if not others:
+        others = [x for x in old_blocks[1:] if not x.is_snapshot and _applies(x, main, old_main)]
     old_snapshots = {block.name: block for block in old_blocks if block.is_snapshot}
     if others and _is_cut_snapshot(others[-1], old_snapshots.get(others[-1].name, main)):
         others[-1] = old_snapshots[others[-1].name]
@@ -284,6 +286,12 @@ def _completed(blocks: list[Block], old_blocks: list[Block]) -> list[Block]:
         behind = [block for name, block in old_snapshots.items() if name > last_snapshot]
         others += behind
     return [_with_empty_line(block) for block in (main, *others)]
+
+
+def _applies(section: Block, main: Block, old_main: Block) -> bool:
+    """Whether an older section, such as the pending changes, still fits the main section."""
+    keys = {*section.settings, *re.findall(r"[\w-]+", section.value("delete"))}
+    return all(main.value(key) == old_main.value(key) for key in keys)
 
 
 def _with_lines_of(block: Block, old: Block, keys: set[str]) -> Block:

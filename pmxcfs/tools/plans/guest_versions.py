@@ -20,7 +20,7 @@ from pmxcfs.pve.guest_config import (
     volume_name,
     volumes_in,
 )
-from pmxcfs.pve.guest_settings import changed_keys, with_sections_unedited
+from pmxcfs.pve.guest_settings import changed_keys, changed_sections, with_sections_unedited
 from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
 from pmxcfs.tools.plans.evidence import Version, Writer
 from pmxcfs.tools.plans.inventory import Inventory
@@ -128,10 +128,11 @@ def _after(good: Newest, version: Version, place: Place) -> Newest:
     if guest_damage.damaged_lines(repaired, good.text):  # a disk that no version knows
         volumes = place.inventory.on_node(place.node).get(place.vmid, [])
         repaired = guest_damage.repaired(text, good.text, volumes)
-    if good.is_certain and guest_damage.is_damaged(repaired, good.text):
+    is_incomplete = guest_damage.is_incomplete(text, good.text)
+    has_lost_parts = is_incomplete and changed_sections(repaired, good.text)
+    if good.is_certain and (has_lost_parts or guest_damage.is_damaged(repaired, good.text)):
         return good
-    is_certain = good.is_certain or not guest_damage.is_incomplete(text, good.text)
-    return replace(good, text=repaired, is_certain=is_certain)
+    return replace(good, text=repaired, is_certain=good.is_certain or not is_incomplete)
 
 
 def _has_mistyped_volume(text: bytes, good: bytes, place: Place) -> bool:

@@ -30,6 +30,7 @@ NEWER_STATES = {
         {"sections": f"\n[PENDING]\nscsi0: {DISK},cache=none,size=8G\n"},
         {"scsi0": f"{MOVED},size=8G", "unused0": DISK},
     ),
+    "pending disk": ({}, {"sections": f"\n[PENDING]\nscsi1: {SECOND},size=1G\n"}),
     "added snapshot": ({}, snapshot_named("clean", 1)),
     "deleted snapshot": (snapshot_named("clean", 1), {}),
     "snapshot taken again": (snapshot_named("clean", 1, vmstate=STATE), snapshot_named("clean", 2)),
@@ -97,6 +98,12 @@ def test_without_a_history_an_unchanged_guest_is_repaired_from_the_backup(accide
     damaged = accident(good)
     present = {} if damaged is None else {VM: damaged}
     files, plan = restored(present, {VM: good}, VM, volumes=TWO_DISKS)
+    assert (files[VM], plan.failures) == (good, [])
+
+
+def test_without_a_history_an_overwritten_guest_gets_its_pending_changes_back():
+    good = vm(sections=f"\n[PENDING]\nscsi1: {SECOND},size=1G\n")
+    files, plan = restored({VM: "memory: 1\n"}, {VM: good}, VM, volumes=TWO_DISKS)
     assert (files[VM], plan.failures) == (good, [])
 
 
