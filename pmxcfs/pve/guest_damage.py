@@ -64,6 +64,11 @@ def is_incomplete(text: bytes, older: bytes) -> bool:
     return any(_is_cut_snapshot(blocks[-1], old) for old in old_blocks)
 
 
+def has_lost_lines(text: bytes, older: bytes) -> bool:
+    """Whether a file is incomplete by more than its last newline."""
+    return is_incomplete(text.removesuffix(b"\n") + b"\n", older)
+
+
 def has_merged_sections(text: bytes) -> bool:
     """Whether a snapshot's lines have become part of the section above, as its header is lost."""
     main, *others = (len(block.settings.get("snaptime", [])) for block in blocks_of(text))
@@ -126,7 +131,7 @@ def _lacks_its_end(blocks: list[Block], old_blocks: list[Block]) -> bool:
     if any(last.settings == old.settings for old in old_blocks if old.name == last.name):
         return False
     if last.is_snapshot:  # a copy of the main section
-        expected = {"snaptime", *(main.settings.keys() & {"unprivileged", "vmgenid"})}
+        expected = {"snaptime", *(main.settings.keys() & {"swap", "unprivileged", "vmgenid"})}
     elif last is main:
         expected = old_blocks[0].settings.keys() & {"vmgenid"}
         expected |= {"vmstate"} if main.value("lock") == "suspended" else set()
@@ -180,8 +185,11 @@ def _similarity(one: Line, other: Line) -> float:
 
 
 def _without_cut_line(text: bytes, older: bytes) -> bytes:
+    """Drop a last line that may lack its end. An editor may only have left out the newline."""
     whole_lines, newline, last = text.rpartition(b"\n")
-    is_cut = any(line.startswith(last) for line in older.split(b"\n"))
+    is_cut = any(line.startswith(last) for line in older.split(b"\n")) or has_lost_lines(
+        text, older
+    )
     return whole_lines + newline if is_cut else text
 
 

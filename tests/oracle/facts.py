@@ -166,6 +166,8 @@ def _section_facts(path, text):
         if path == "ha/resources.cfg" and name.isdigit():
             found |= {(name, f"reference: HA {key}"): value for key, value in keys.items()}
             continue
+        if keys.keys() == {"type"}:  # a header alone defines nothing
+            continue
         for key, value in keys.items():
             if key in ("vmid", "exclude", "resources"):
                 for item in _items(value):

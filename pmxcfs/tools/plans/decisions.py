@@ -129,6 +129,7 @@ class Reason(Enum):
     DISK_LINE_LOST = auto()
     HOST_PATH_LOST = auto()
     SNAPSHOT_LOST = auto()
+    STAYS_IN_SNAPSHOT = auto()
     STILL_DAMAGED = auto()
     RUNS_ELSEWHERE = auto()
     UNDER_HA_WITHOUT_NODE = auto()

@@ -12,6 +12,7 @@ from pmxcfs.pve.guest_config import Block, blocks_of, line_of, lines_in, volumes
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.evidence import CREATING_TASKS
 from pmxcfs.tools.plans.guest_versions import Identity
+from pmxcfs.tools.plans.plan import on_node
 from pmxcfs.tools.plans.restored_guests import Guest
 
 _SNAPSHOT_TASKS: Final = {
@@ -44,6 +45,8 @@ def differences(guest: Guest, content: bytes) -> Iterator[Decision]:
         yield Kind.IMPOSSIBLE.of(guest.vmid, reason, keys)
     if overridden := guest_settings.overridden_keys(content, guest.in_backup):
         yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.OVERRIDDEN_BY_PENDING, overridden)
+    if in_snapshots := [*_reverted_settings_in_snapshots(guest, content)]:
+        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.STAYS_IN_SNAPSHOT, in_snapshots)
     if explained:
         yield Kind.KEPT.of(guest.vmid, Reason.STORAGE_STATE_STAYS, explained)
     if unexplained:
@@ -62,7 +65,7 @@ def remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterato
     lost = guest_damage.lost_parents(content) - guest_damage.lost_parents(guest.in_backup)
     if damage := [*dict.fromkeys(unparsable), *(f"snapshot {each}" for each in sorted(lost))]:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, damage)
-    elif not newest.is_certain and guest_damage.is_incomplete(content, guest.in_backup):
+    elif _is_still_incomplete(guest, content):
         yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED)
     if newest.doubtful_disks:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.DISK_LINE_LOST, newest.doubtful_disks)
@@ -105,6 +108,27 @@ def _suspicion(guest: Guest, key: str, main: Block, old_main: Block) -> Reason |
     line = old_main.settings[key][-1]
     is_host_path = line.is_disk and line.source.startswith("/") and "media=cdrom" not in line.value
     return Reason.HOST_PATH_LOST if is_host_path else None
+
+
+def _is_still_incomplete(guest: Guest, content: bytes) -> bool:
+    """Without a history, even another guest of the same type shows which keys a file needs."""
+    is_comparable = guest.backup_path and on_node(guest.backup_path, guest.node) == guest.target
+    if guest.newest.has_history or not is_comparable:
+        return False
+    return guest_damage.is_incomplete(content, guest.in_backup)
+
+
+def _reverted_settings_in_snapshots(guest: Guest, content: bytes) -> Iterator[str]:
+    """Yield what an edit of the whole file may have changed in snapshots that no version has."""
+    if guest.newest.has_history:
+        return
+    known = {(each.name, each.value("snaptime")) for each in blocks_of(guest.in_backup)}
+    main, *others = blocks_of(guest.newest.text)
+    reverted = {*guest_settings.changed_keys(guest.newest.text, content)} - {"description"}
+    for block in others:
+        if block.is_snapshot and (block.name, block.value("snaptime")) not in known:
+            keys = (key for key in sorted(reverted) if block.value(key) == main.value(key))
+            yield from (f"{key} in [{block.name}]" for key in keys)
 
 
 def _lacks_a_snapshot(guest: Guest, content: bytes) -> bool:

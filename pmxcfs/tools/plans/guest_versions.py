@@ -20,7 +20,7 @@ from pmxcfs.pve.guest_config import (
     volume_name,
     volumes_in,
 )
-from pmxcfs.pve.guest_settings import changed_keys, changed_sections, with_sections_unedited
+from pmxcfs.pve.guest_settings import changed_keys, with_sections_unedited
 from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
 from pmxcfs.tools.plans.evidence import Version, Writer
 from pmxcfs.tools.plans.inventory import Inventory
@@ -128,11 +128,18 @@ def _after(good: Newest, version: Version, place: Place) -> Newest:
     if guest_damage.damaged_lines(repaired, good.text):  # a disk that no version knows
         volumes = place.inventory.on_node(place.node).get(place.vmid, [])
         repaired = guest_damage.repaired(text, good.text, volumes)
-    is_incomplete = guest_damage.is_incomplete(text, good.text)
-    has_lost_parts = is_incomplete and changed_sections(repaired, good.text)
-    if good.is_certain and (has_lost_parts or guest_damage.is_damaged(repaired, good.text)):
+    if good.is_certain and not _is_worth_keeping(repaired, text, good.text):
         return good
-    return replace(good, text=repaired, is_certain=good.is_certain or not is_incomplete)
+    is_certain = good.is_certain or not guest_damage.is_incomplete(text, good.text)
+    return replace(good, text=repaired, is_certain=is_certain)
+
+
+def _is_worth_keeping(repaired: bytes, damaged: bytes, good: bytes) -> bool:
+    """Whether a repaired version is better than the good one before it."""
+    if guest_damage.is_damaged(repaired, good):
+        return False
+    has_newer_volumes = volumes_in(blocks_of(repaired)) - volumes_in(blocks_of(good))
+    return bool(has_newer_volumes) or not guest_damage.has_lost_lines(damaged, good)
 
 
 def _has_mistyped_volume(text: bytes, good: bytes, place: Place) -> bool:

@@ -22,7 +22,7 @@ from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.plans import result_check
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past
+from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Writer
 from pmxcfs.tools.plans.guest_versions import Identity
 from pmxcfs.tools.plans.plan import (
     DIRECTORY,
@@ -192,12 +192,14 @@ def _selects_a_node_directory(scene: Scene) -> bool:
 
 
 def _files(scene: Scene) -> Iterator[File]:
-    """Yield the selected files that differ from the backup, other than guests and corosync.conf."""
+    """Yield the selected files that may have changed, other than guests and corosync.conf."""
     present, backup = scene.present.files, scene.backup.files
     for path in sorted({*present, *backup, *scene.observed.files} - {COROSYNC_CONF}):
-        is_unchanged = path in backup and present.get(path) == backup[path]
+        past = scene.observed.files.get(path, Past())
+        is_as_in_backup = path in backup and present.get(path) == backup[path]
+        is_unchanged = is_as_in_backup and past.last_writer is not Writer.HAND
         if scene.selection.covers(path) and not is_unchanged and not parse_guest_path(path):
-            versions = scene.observed.files.get(path, Past()).up_to(present.get(path))
+            versions = past.up_to(present.get(path))
             yield File(path, versions, backup.get(path), exists=path in present)
 
 

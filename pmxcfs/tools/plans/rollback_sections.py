@@ -110,10 +110,9 @@ def _returning(path: bytes, old: Section, around: Surroundings) -> _Result:
     others = guests - around.same_guests
     decisions = _references_that_stay(path, others, None, old)
     if others and others == guests and not old.values("all"):
-        # The job may have covered the later guest with that VMID until it was lost.
-        is_job = bool(kind.selection) and not others.isdisjoint(around.guests)
+        # The job may have covered other guests until it was lost.
         failure = Kind.IMPOSSIBLE.of(Entry(path, old.name), Reason.JOB_LEFT_OUT)
-        return _Result(None, [failure] if is_job else decisions)
+        return _Result(None, [failure] if kind.selection else decisions)
     section = old
     for key in kind.guests.split():
         section = _with_guests(section, key, _items_of(old, key, around.same_guests))

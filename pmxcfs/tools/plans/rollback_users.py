@@ -94,7 +94,7 @@ def _newest_entries(versions: Sequence[Version], in_backup: bytes) -> dict[bytes
 def _whole_lines(text: bytes, older: bytes) -> bytes:
     """A line that is cut off can be valid, and mean something else."""
     is_cut = older.endswith(b"\n") and not text.endswith((b"\n", b":"))
-    is_cut = is_cut or (older.startswith(text) and older != text)
+    is_cut = is_cut or (older.startswith(text) and older[len(text) :][:1] not in (b"", b"\n"))
     return text[: text.rfind(b"\n") + 1] if is_cut else text
 
 

@@ -165,6 +165,10 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
         "the section of a snapshot is missing, although no task has deleted that snapshot: "
         "{subjects}"
     ),
+    Reason.STAYS_IN_SNAPSHOT: (
+        "a snapshot that is newer than the backup keeps settings that are reverted in the guest: "
+        "{subjects}. If an edit of the whole file has changed them, correct the snapshot by hand"
+    ),
     Reason.STILL_DAMAGED: "damage that no known version can repair: {subjects}",
     Reason.RUNS_ELSEWHERE: (
         "running on another node, and could be started twice after a return to the wrong one: "
@@ -227,8 +231,8 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
         "its VMID belongs to another guest now"
     ),
     Reason.JOB_LEFT_OUT: (
-        "a lost job or rule only names VMIDs that belong to other guests now, and is left out: "
-        "{subjects}. Create it again if those guests need it"
+        "a lost job or rule is left out, because its guests are gone, or their VMIDs belong to "
+        "other guests now: {subjects}. Create it again if other guests need it"
     ),
     Reason.SELECTION_STAYS: (
         "a job keeps its selection of guests, since the backup's would add or drop a newer guest: "
