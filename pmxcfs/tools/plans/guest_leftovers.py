@@ -59,6 +59,8 @@ def remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterato
     newest = guest.newest
     if _lacks_a_snapshot(guest, content):
         yield Kind.IMPOSSIBLE.of(vmid, Reason.SNAPSHOT_LOST)
+    if lost_keys := _newer_keys_lost_in_edit(guest, content):
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.EDITED_BY_HAND, lost_keys)
     if content == guest.in_backup and content == guest.current and not is_named:
         return
     unparsable = [each.name for each in guest_damage.damaged_lines(content, guest.in_backup)]
@@ -81,10 +83,14 @@ def remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterato
 
 def _is_explained(key: str, value: str, old_value: str) -> bool:
     """Whether a key differs because of a snapshot, or because a disk was added or enlarged."""
-    if guest_settings.is_listed(key, f"{guest_settings.MANAGED} unusedN"):
+    if _is_managed(key):
         return True
     is_disk = line_of(f"{key}: {value or old_value}".encode()).is_disk
     return is_disk and (not old_value or _options(value) == _options(old_value))
+
+
+def _is_managed(key: str) -> bool:
+    return guest_settings.is_listed(key, f"{guest_settings.MANAGED} unusedN")
 
 
 def _options(disk: str) -> set[str]:
@@ -108,6 +114,13 @@ def _suspicion(guest: Guest, key: str, main: Block, old_main: Block) -> Reason |
     line = old_main.settings[key][-1]
     is_host_path = line.is_disk and line.source.startswith("/") and "media=cdrom" not in line.value
     return Reason.HOST_PATH_LOST if is_host_path else None
+
+
+def _newer_keys_lost_in_edit(guest: Guest, content: bytes) -> list[str]:
+    """Return the keys that an edit has removed, which no comparison with the backup shows."""
+    known = {key for text in (content, guest.in_backup) for key in blocks_of(text)[0].settings}
+    lost = (key for key in guest.newest.edited_keys if key not in known)
+    return [key for key in lost if not guest_settings.is_plain(key) and not _is_managed(key)]
 
 
 def _is_still_incomplete(guest: Guest, content: bytes) -> bool:

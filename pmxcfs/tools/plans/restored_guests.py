@@ -167,11 +167,13 @@ class Guests:
     def _is_copy(self, vmid: int) -> bool:
         """Whether a guest's file is that of another guest, as after a mistaken ``cp``."""
         current = self._present.get(self._places.get(vmid, b""), b"")
-        if self._contents[current] < 2 or vmid not in self._backup_places:
+        if self._contents[current] < 2 or self._past(vmid).last_writer is Writer.PROXMOX:
             return False
         volumes = volumes_in(blocks_of(current))
-        own = volumes_in(blocks_of(self._backup[self._backup_places[vmid]]))
-        return bool(volumes) and volumes.isdisjoint(own)
+        earlier = volumes_in(blocks_of(self._backup.get(self.backup_path_of(vmid), b"")))
+        is_owner = any(each in earlier or f"-{vmid}-" in each for each in volumes)
+        has_older_version = vmid in self._backup_places or len(self._past(vmid).versions) > 1
+        return bool(volumes) and not is_owner and has_older_version
 
     def _was_replaced_by_task(self, vmid: int) -> bool:
         """Whether a guest was destroyed before its VMID's present file, or a later task, came."""

@@ -62,10 +62,6 @@ def restore_sections(
     # Without a history, such a part may be all that is left of a newer section.
     unknown = [] if versions[:-1] else [x for x in unparsable if _is_unknown(x, old)]
     decisions = [*_lost_text(path, versions, unparsable, unknown)]
-    last = [*present][-1] if present else b""
-    is_cut = in_backup.endswith(b"\n") and not current.endswith(b"\n")
-    if is_cut and not versions[:-1] and last and last not in old:
-        decisions.append(Kind.IMPOSSIBLE.of(Entry(path, last), Reason.STILL_DAMAGED))
     sections = {}
     for name in _in_order(newest, old, present):
         if Entry(path, name) in around.left_out:
@@ -75,6 +71,8 @@ def restore_sections(
         decisions += result.decisions
         if result.section:
             sections[name] = result.section
+    if not versions[:-1] and in_backup.endswith(b"\n") and not current.endswith(b"\n") and present:
+        decisions += _cut_section(Entry(path, [*present][-1]), decisions)
     if unknown:
         parts = [*sections.values(), *(each._replace(is_well_formed=True) for each in unknown)]
         return Outcome(joined(parts), decisions)
@@ -327,6 +325,13 @@ def _is_unknown(unparsable: Section, old: Sections) -> bool:
     """Whether a broken section has settings, and its header names no section of the backup."""
     header = unparsable.text.lstrip().partition(b"\n")[0]
     return bool(unparsable.keys) and old.keys().isdisjoint(re.findall(rb"[\w.-]+", header))
+
+
+def _cut_section(last: Entry, decisions: Sequence[Decision]) -> list[Decision]:
+    """Report the section in which a file is cut off, unless the backup has replaced all of it."""
+    reasons = {each.reason for each in decisions if each.subject == last}
+    is_kept = not reasons.isdisjoint((Reason.NEWER_ENTRY, Reason.NOT_PLAIN))
+    return [Kind.IMPOSSIBLE.of(last, Reason.STILL_DAMAGED)] if is_kept else []
 
 
 def _lost_text(

@@ -244,6 +244,34 @@ def test_a_newer_disk_returns_if_an_edit_has_left_the_backups_file():
     assert restored({VM: vm()}, {VM: vm()}, guests=history, volumes=TWO_DISKS)[0][VM] == good
 
 
+def test_a_newer_bind_mount_that_an_edit_has_removed_is_a_failure():
+    old = CONTAINER.replace("mp0: /media,mp=/media\n", "")
+    _, plan = restored({CT: old}, {CT: old}, guests={100: past(CT, old, CONTAINER, old)})
+    assert reasons(plan.failures) == {"edited_by_hand"}
+
+
+def test_the_source_of_a_mistaken_copy_stays_even_if_its_vmid_was_reused():
+    other, source = "nodes/pve/qemu-server/101.conf", another_vm(scsi0=f"{MOVED},size=8G")
+    history = {
+        100: past(VM, source + "lock: clone\n", source, last=Writer.UNKNOWN, was_replaced=True),
+        101: past(other, another_vm(101), source),
+    }
+    backup = {VM: vm(), other: another_vm(101)}
+    files, _ = restored({VM: source, other: source}, backup, guests=history)
+    assert (files[VM], files[other]) == (source, another_vm(101))
+
+
+def test_without_a_history_a_reverted_setting_that_stays_in_a_newer_snapshot_is_a_failure():
+    present = vm(**snapshot_named("clean", 1)).replace("vmbr0", "vmbr9")
+    files, plan = restored({VM: present}, {VM: vm()})
+    assert (files[VM].count("vmbr9"), reasons(plan.failures)) == (1, {"stays_in_snapshot"})
+
+
+def test_a_disk_line_that_is_cut_within_a_newer_option_does_not_stay():
+    present = vm(scsi0=f"{DISK},cache=writeback,size=8G").partition("back")[0]
+    assert restored({VM: present}, {VM: vm()}, volumes=ONE_DISK)[0][VM] == vm()
+
+
 def test_what_proxmox_has_removed_from_an_intact_file_is_no_damage():
     history = {100: past(VM, vm(vmgenid=1), vm(), last=Writer.PROXMOX)}
     assert restored({VM: vm()}, {VM: vm(vmgenid=1)}, guests=history)[0][VM] == vm()
