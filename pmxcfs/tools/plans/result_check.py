@@ -159,9 +159,12 @@ def _attached_twice(
 def _lost_assets(old: _Tree, new: _Tree, context: Context, assets: _Assets) -> Iterator[Decision]:
     """A volume may pass to another guest. A snapshot belongs to one guest."""
     volumes = {x for text in new.guests.values() for x in assets(text) if x.snaptime is None}
+    texts = {*new.guests.values()}
     for vmid, text in old.guests.items():
         result = new.guests.get(vmid, b"")
         if result.startswith(text):  # it is unchanged, or a truncated file is completed
+            continue
+        if text in texts:  # it was a copy of another guest's file
             continue
         gone = assets(text).keys() - assets(result).keys() - volumes
         if lost := sorted(str(each) for each in gone if not context.is_absent(vmid, each)):

@@ -168,7 +168,7 @@ def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[byte
     if newest == guest.in_backup:
         return newest, []
     if guest.identity is Identity.OTHER:
-        is_failure = is_named and newest == guest.current
+        is_failure = guest.newest.edited_keys or (is_named and newest == guest.current)
         return newest, [
             (Kind.IMPOSSIBLE if is_failure else Kind.KEPT).of(vmid, Reason.ANOTHER_GUEST)
         ]

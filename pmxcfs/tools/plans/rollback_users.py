@@ -22,6 +22,9 @@ Entries = Mapping[bytes, Part]
 _KEYS_FIELD = 8
 """The place of a user's second factor in the fields of a line. It is a secret."""
 
+_COLONS = {b"user": 9, b"token": 5, b"group": 4, b"pool": 5, b"role": 3, b"acl": 5}
+"""How many colons a whole line of each type has. Source: PVE::AccessControl."""
+
 
 def restore_users(
     path: bytes, versions: Sequence[Version], in_backup: bytes, around: Surroundings
@@ -93,9 +96,11 @@ def _newest_entries(versions: Sequence[Version], in_backup: bytes) -> dict[bytes
 
 def _whole_lines(text: bytes, older: bytes) -> bytes:
     """A line that is cut off can be valid, and mean something else."""
-    is_cut = older.endswith(b"\n") and not text.endswith((b"\n", b":"))
-    is_cut = is_cut or (older.startswith(text) and older[len(text) :][:1] not in (b"", b"\n"))
-    return text[: text.rfind(b"\n") + 1] if is_cut else text
+    whole_lines, newline, last = text.rpartition(b"\n")
+    has_all_fields = last.count(b":") >= _COLONS.get(last.partition(b":")[0], 1)
+    is_whole = last in older.split(b"\n") or (has_all_fields and last.endswith(b":"))
+    may_be_cut = older.endswith(b"\n") or older.startswith(text)
+    return whole_lines + newline if may_be_cut and not is_whole else text
 
 
 def _is_grant(entry: Part) -> bool:

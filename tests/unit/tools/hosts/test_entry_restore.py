@@ -157,6 +157,17 @@ def test_a_resource_that_is_cut_off_is_a_failure():
     assert reasons(plan.failures) == {"orphaned_resource", "still_damaged"}
 
 
+@pytest.mark.parametrize("last", ["pool:", "pool:lab:", "pool:lab::100"])
+def test_a_line_of_user_cfg_that_is_cut_off_defines_nothing(last):
+    old = "user:ann@pve:1:0::::::\n"
+    assert restored({"user.cfg": old + last}, {"user.cfg": old})[0]["user.cfg"] == old
+
+
+def test_a_job_that_is_cut_off_within_a_key_is_a_failure():
+    _, plan = restored({JOBS: f"{job(enabled=1).rstrip()}\n\tv"}, {JOBS: job(all=1, enabled=1)})
+    assert reasons(plan.failures) == {"still_damaged"}
+
+
 def test_a_newer_entry_that_proxmox_has_removed_does_not_return():
     versions = (job(all=1), f"{job(all=1)}\nvzdump: other\n\tall 1\n", job(all=1, enabled=0))
     history = {JOBS.encode(): past(JOBS, *versions, last=Writer.PROXMOX)}

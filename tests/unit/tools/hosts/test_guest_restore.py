@@ -252,8 +252,9 @@ def test_a_newer_bind_mount_that_an_edit_has_removed_is_a_failure():
 
 def test_the_source_of_a_mistaken_copy_stays_even_if_its_vmid_was_reused():
     other, source = "nodes/pve/qemu-server/101.conf", another_vm(scsi0=f"{MOVED},size=8G")
+    source += f"\n[clean]\n{source}snaptime: 1\n"
     history = {
-        100: past(VM, source + "lock: clone\n", source, last=Writer.UNKNOWN, was_replaced=True),
+        100: past(VM, "lock: clone\n" + source, source, last=Writer.UNKNOWN, was_replaced=True),
         101: past(other, another_vm(101), source),
     }
     backup = {VM: vm(), other: another_vm(101)}
