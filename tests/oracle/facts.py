@@ -214,8 +214,10 @@ def jobs_of(tree, vmid):
 def file_of(volume, tree):
     """Return a volume's file below the storages' folder, or None if its storage is undefined."""
     storage, _, name = volume.partition(":")
-    folder = sections(tree.get("storage.cfg", "")).get(storage, {}).get("path")
-    return folder and f"{PurePath(folder).name}/images/{'/'.join(name.split('/')[-2:])}"
+    folder = sections(tree.get("storage.cfg", "")).get(storage, {}).get("path", "")
+    if not folder.startswith("/"):
+        return None
+    return f"{PurePath(folder).name}/images/{'/'.join(name.split('/')[-2:])}"
 
 
 def defects(tree, volume_files):

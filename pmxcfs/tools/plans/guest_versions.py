@@ -98,7 +98,8 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
         last_text = version.text
     newest = replace(newest, has_history=len(versions) > 1)
     writers = {each.writer for each in versions[1:]}
-    if writers != {Writer.PROXMOX}:  # Proxmox VE only removes a disk's line on purpose
+    # Proxmox VE only removes a disk's line on purpose. So was one that is missing before a cut.
+    if writers != {Writer.PROXMOX} and newest.is_certain:
         older = [*(each.text for each in reversed(versions[:-1])), in_backup]
         newest = _with_lost_disks(newest, older, versions[-1].writer, place)
         newest = _with_lost_disks_of_sections(newest, older, versions[-1].writer, place)

@@ -273,6 +273,12 @@ def test_a_disk_line_that_is_cut_within_a_newer_option_does_not_stay():
     assert restored({VM: present}, {VM: vm()}, volumes=ONE_DISK)[0][VM] == vm()
 
 
+def test_a_detached_disk_is_not_attached_again_if_a_cut_has_removed_its_unused_line():
+    old = vm(scsi1=f"{SECOND},size=1G", vmgenid=1)
+    _, plan = restored({VM: vm()}, {VM: old}, volumes=TWO_DISKS)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"volume_unnamed"})
+
+
 def test_what_proxmox_has_removed_from_an_intact_file_is_no_damage():
     history = {100: past(VM, vm(vmgenid=1), vm(), last=Writer.PROXMOX)}
     assert restored({VM: vm()}, {VM: vm(vmgenid=1)}, guests=history)[0][VM] == vm()
