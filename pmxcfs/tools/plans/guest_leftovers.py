@@ -71,13 +71,10 @@ def remaining_damage(guest: Guest, content: bytes, *, is_named: bool) -> Iterato
         yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED)
     if newest.doubtful_disks:
         yield Kind.IMPOSSIBLE.of(vmid, Reason.DISK_LINE_LOST, newest.doubtful_disks)
-    volumes = volumes_in(blocks_of(content))
-    has_unknown_writer = not newest.has_history and volumes != volumes_in(
-        blocks_of(guest.in_backup)
-    )
-    if newest.returning_disks or not volumes or has_unknown_writer:
+    is_unverified = not newest.has_history and (is_named or content != guest.in_backup)
+    if is_unverified or newest.returning_disks or not volumes_in(blocks_of(content)):
         yield from _mismatches(guest, content, Kind.IMPOSSIBLE)
-    elif is_named and (content == guest.current or not newest.has_history):
+    elif is_named and content == guest.current:
         yield from _mismatches(guest, content, Kind.KEPT)
 
 

@@ -196,7 +196,8 @@ def _with_lost_disks_of_sections(
         if block.is_snapshot and not block.value("snapstate"):
             old = _same_section(block, older)
         else:
-            old = _same_section(block, older[:1]) if writer is Writer.HAND else None
+            was_edited = writer is Writer.HAND or newest.returning_disks
+            old = _same_section(block, older[:1]) if was_edited else None
         if old is None:
             # A newer snapshot has the disks that its guest had both before it and after it.
             lacking = {*newest.returning_disks} - block.settings.keys()
