@@ -45,6 +45,9 @@ PROGRAMS = {
     "rename": 'cat "$1" >"$2.tmp.1" && mv "$2.tmp.1" "$2"',
 }
 
+FSYNC_MAY_FAIL_S = 5
+"""vim calls ``fsync``, which can need three syncs, and fails with EIO after 11 s."""
+
 _CFS_LOCK = """perl -I "$PVE_PERL_LIB" -MPVE::Cluster -e '$| = 1;
     PVE::Cluster::cfs_lock_domain("model", 2, sub { print "locked\\n"; <STDIN> })'"""
 _MKDIR_LOCK = f"mkdir {LOCKS}/model && {{ echo locked; read -r; rmdir {LOCKS}/model; }}"
@@ -75,6 +78,7 @@ class User:
     def __init__(self, host, release, cleanup):
         self._host, self._release, self._cleanup = host, release, cleanup
         self._files, self._serial, self._holder = {}, 0, None
+        self._sync_s = 0
 
     def disks(self, file_system):
         self._host.reset(file_system)
@@ -99,6 +103,9 @@ class User:
         source.unlink(missing_ok=True)
         if not ended.returncode:
             self._files[name] = content
+        elif program == "vim" and self._sync_s >= FSYNC_MAY_FAIL_S:
+            if files_in(MOUNTPOINT).get(name) == content:  # otherwise it must be the old content
+                self._files[name] = content
         elif not self._host.is_full:
             raise ViolationError("refused", f"{program} fails with free space: {ended.stderr}")
         elif self._release == "C":
@@ -153,6 +160,7 @@ class User:
         until(is_writable, "changes are accepted again", within_s=WITHIN_S)
 
     def slow(self, sync_s):
+        self._sync_s = int(sync_s)
         self._host.syncs.take(1000 * int(sync_s))
 
     def pause(self, seconds):
