@@ -34,6 +34,16 @@ check_value() {
         if [ "$2" -lt "${limits% *}" ] || [ "$2" -gt "${limits#* }" ]; then
             note_mistake 1 "$1 must be between ${limits% *} and ${limits#* }, not $2."
         fi 2>/dev/null ;;
+    duration)
+        case $2 in
+        -[0-9.]*) note_mistake 1 "$1 must not be negative." ;;
+        '' | *[!0-9_+.eE\ -]*) note_mistake 2 "$1 must be a number, not \"$2\"." ;;
+        esac ;;
+    scenario)
+        case $2 in
+        *.py | */*) [ -f "$2" ] || note_mistake 1 "There is no file $2." ;;
+        *) case " $limits " in *" $2 "*) ;; *) note_mistake 1 "There is no scenario \"$2\"." "Known: $limits." ;; esac ;;
+        esac ;;
     file) [ -r "$2" ] || note_mistake 1 "The lab file $2 cannot be read." 'Check its path and its permissions.' ;;
     image) image_wanted=$2 ;;
     name) printf '%s\n' "$2" | LC_ALL=C grep -Eqx "$limits" ||
@@ -93,6 +103,9 @@ parse() {
 # refuse_bad_arguments PLACE: fail if parse has found a mistake, or if that place cannot run such a lab.
 refuse_bad_arguments() {
     [ -z "$wants_help" ] || return 0
+    case ${PMXCFS_LAB_PATIENCE:-} in *[!0-9_+.eE\ ]*)
+        note_mistake 1 "PMXCFS_LAB_PATIENCE must be a positive number, not \"$PMXCFS_LAB_PATIENCE\"." "It multiplies the lab's timeouts." ;;
+    esac
     [ -z "$mistake" ] || fail "$mistake" "$mistake_hint" "$mistake_status"
     [ -n "$image_wanted" ] || return 0
     case $1 in container | nested-kernel)

@@ -7,7 +7,15 @@ cd "$(dirname "$0")/.."
 CHECKOUT=$PWD
 . lab/arguments.sh
 
-is_on() { [ "$1" = 1 ] || [ "$1" = on ]; }
+# is_on NAME VALUE
+is_on() {
+    case $2 in
+    1 | on) return 0 ;;
+    '' | 0 | off | no | false) return 1 ;;
+    *) fail "$1 must be on or off, not \"$2\"." ;;
+    esac
+}
+
 lab() { ./pmxcfs-lab --lab "${LAB-lab}" "$@"; }
 
 # Runs before the setup, so that a mistake is reported at once.
@@ -28,12 +36,12 @@ setup() {
 
 up() {
     qdevice=
-    if is_on "${QDEVICE:-}"; then qdevice=--qdevice; fi
+    if is_on QDEVICE "${QDEVICE:-}"; then qdevice=--qdevice; fi
     [ -n "${FILE:-}${NODES:-}" ] || set -- --nodes 3
-    if is_on "${CRYPTO:-}"; then set -- "$@" --crypto; fi
-    if is_on "${SWITCH:-}"; then set -- "$@" --switch; fi
-    if is_on "${DISK:-}"; then set -- "$@" --disk; fi
-    if is_on "${FOLDERS:-}"; then set -- "$@" --folders; fi
+    if is_on CRYPTO "${CRYPTO:-}"; then set -- "$@" --crypto; fi
+    if is_on SWITCH "${SWITCH:-}"; then set -- "$@" --switch; fi
+    if is_on DISK "${DISK:-}"; then set -- "$@" --disk; fi
+    if is_on FOLDERS "${FOLDERS:-}"; then set -- "$@" --folders; fi
     set -- "$@" $qdevice ${FILE:+"--file=$FILE"} ${NODES:+"--nodes=$NODES"} ${TOKEN:+"--token=$TOKEN"} \
         ${LINKS:+"--links=$LINKS"} ${IMAGE:+"--image=$IMAGE"}
     parse up "$@"

@@ -13,6 +13,7 @@ from pmxcfs_lab.cli.command_line import app
 from pmxcfs_lab.host.record import LAB_NAME
 from pmxcfs_lab.plan import LINKS_MAX, NODES_MAX, TOKEN_MS_MAX, TOKEN_MS_MIN
 from pmxcfs_lab.providers.registry import NAMES
+from pmxcfs_lab.runs.scenario import BY_NAME
 
 HEADER = "# SUBCOMMAND OPTION RULE. `make reference` generates this file: see argument_rules.py."
 
@@ -24,8 +25,10 @@ VALUE_RULES = {
     "--image": "image",
     "--lab": f"name {LAB_NAME.pattern}",
     "--links": f"number 1 {LINKS_MAX}",
+    "--minutes": "duration",
     "--nodes": f"number 1 {NODES_MAX}",
     "--provider": f"provider {' '.join(NAMES)}",
+    "--scenario": f"scenario {' '.join(BY_NAME)}",
     "--token": f"number {TOKEN_MS_MIN} {TOKEN_MS_MAX}",
 }
 

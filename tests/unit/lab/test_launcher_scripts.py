@@ -60,6 +60,12 @@ def test_the_rules_for_arguments_are_current():
         ("./pmxcfs-lab up -n0", 1, "between 1 and 32, not 0"),
         ("./pmxcfs-lab run --token=soon", 2, "must be a number"),
         ("./pmxcfs-lab run --sede 1", 2, "No such option: --sede"),
+        ("make lab-up CRYPTO=maybe", 2, "CRYPTO must be on or off"),
+        ("PMXCFS_LAB_PATIENCE=abc make lab-up", 2, "must be a positive number"),
+        ("./pmxcfs-lab run --minutes -1", 1, "must not be negative"),
+        ("./pmxcfs-lab run --minutes soon", 2, "must be a number"),
+        ("./pmxcfs-lab run --scenario nope", 1, 'no scenario "nope"'),
+        ("./pmxcfs-lab run --scenario absent.py", 1, "no file absent.py"),
         ("./pmxcfs-lab upp", 2, "No such command"),
         ("./pmxcfs-lab --lab two with -f absent.yml -- true", 125, "cannot be read"),
     ],
@@ -83,6 +89,17 @@ def test_an_image_is_refused_where_no_machine_can_boot(checkout, place):
     done = run(checkout, "make lab-up IMAGE=debian", PMXCFS_LAB_PLACE=place)
     assert "only supports light nodes" in done.stderr
     assert "INSTALLING" not in done.stderr
+
+
+@pytest.mark.parametrize("words", ["--minutes 0.5 --scenario calm", "--scenario ./Makefile"])
+def test_a_valid_run_is_not_refused(checkout, words):
+    done = run(checkout, f"./pmxcfs-lab run {words}", PMXCFS_LAB_PLACE="host")
+    assert "INSTALLING" in done.stderr
+
+
+def test_a_mistake_is_reported_without_advice_on_the_runtime(checkout):
+    done = run(checkout, "./pmxcfs-lab upp", PMXCFS_LAB_PLACE="unknown")
+    assert done.stderr.startswith('pmxcfs-lab: No such command "upp".')
 
 
 def test_a_refusal_is_json_on_request(checkout):
