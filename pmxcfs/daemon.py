@@ -197,6 +197,7 @@ async def _build_and_serve(
                     await store_last_saves(stored, supervisor.extend_timeout)
                     feed.catch_up()
                     if history is not None:
+                        history.may_checkpoint = stored.storage.may_sync_at_stop
                         history.stop(within_s=0)  # it syncs while the database does
             with instance.restart_flag(options.restart_flag, gid):  # it records a clean exit
                 await confirm_stop(stored)

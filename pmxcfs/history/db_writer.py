@@ -268,7 +268,7 @@ class HistoryStore:
         self._connection.close(True)
 
     def abandon(self) -> None:
-        """Close history.db after an error, without a checkpoint, for which apsw holds the GIL."""
+        """Close history.db without a checkpoint, after an error or on a very slow disk."""
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         self._connection.close(True)
 

@@ -82,6 +82,7 @@ class HistoryRecorder:
         missed: how many changes got no revision of their own, because the queue overflowed or
             history.db could not be written.
         trouble: why the history cannot be written; empty if it can.
+        may_checkpoint: whether the stop empties the write-ahead log, which syncs the disk.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class HistoryRecorder:
         self.notes: deque[Attribution] = deque(maxlen=REMEMBERED_MAX)
         self.written = self.missed = 0
         self.trouble = ""
+        self.may_checkpoint = True
         self._path = path
         self._open_store = open_store
         self._store: HistoryStore | None = None
@@ -196,7 +198,10 @@ class HistoryRecorder:
             if self._in_sync_s is not None:
                 with suppress(*WRITE_ERRORS):  # then the next gap begins at the last change
                     self._store.note_in_sync(self._in_sync_s)
-            self._store.close()
+            if self.may_checkpoint:
+                self._store.close()
+            else:
+                self._store.abandon()
 
     def _collect_authors(self) -> None:
         while self.notes:

@@ -269,6 +269,7 @@ async def store_last_saves(stored: OpenStorage, extend_timeout: Callable[[float]
     """
     storage = stored.storage
     storage.begin_stop()
+    began_s = trio.current_time()
     with suppress(StorageError), trio.move_on_after(STOP_WAIT_S_MAX):  # errors end the wait
         for waited_s in count():
             with trio.move_on_after(1):
@@ -287,6 +288,11 @@ async def store_last_saves(stored: OpenStorage, extend_timeout: Callable[[float]
                 )
             with trio.move_on_after(1):
                 await _update_spool_copy(stored)
+    if trio.current_time() - began_s >= EXTENSION_S and storage.progress.trouble is None:
+        # systemd would kill the checkpoint, and even a killed process has to await its sync.
+        # Meanwhile there is no mount, so HA could reset the host.
+        log.warning("the disk is too slow for a last checkpoint: config.db needs its -wal file")
+        storage.may_sync_at_stop = False
     is_safe = False
     with trio.move_on_after(COPY_WAIT_S_MAX):
         is_safe = await _update_spool_copy(stored)

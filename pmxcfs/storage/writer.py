@@ -65,6 +65,7 @@ class Writer:
         awaited: the last batch (see ``DiskProgress``) that the spool lacks. It must not be
             acknowledged before it is stored.
         stop_error: why ``stop`` could not write or sync the database.
+        may_sync_at_stop: whether ``stop`` syncs. Otherwise it leaves the files as a kill would.
         may_defer: returns whether locks and HA's status may wait for a later commit.
         commit_durations: how long it took to spool each batch of changes.
         durations: how long each checkpoint took.
@@ -84,6 +85,7 @@ class Writer:
         self.progress = progress
         self.awaited = 0
         self.stop_error: StorageError | None = None
+        self.may_sync_at_stop = True
         self.may_defer: Callable[[], bool] = lambda: True
         self.commit_durations = Durations()
         self.durations = Durations()
@@ -377,6 +379,10 @@ class Writer:
         Nobody is served meanwhile, so this syncs only twice, as the C daemon does.
         """
         if not self._needs_spool:
+            return
+        if not self.may_sync_at_stop:
+            self.database.abandon_file()
+            self.stop_error = TemporaryStorageError("the disk is too slow")
             return
         call = self._database_lane.call
         try:

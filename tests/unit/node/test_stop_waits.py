@@ -1,5 +1,6 @@
 """How long a stop waits for a database that takes nothing, and what it then reports."""
 
+import shutil
 from unittest.mock import patch
 
 import pytest
@@ -88,6 +89,23 @@ def test_a_stalled_copy_delays_neither_step_beyond_its_limit(unsaved, monkeypatc
     waited_s, log = timed(store_last_saves, unsaved)
     assert waited_s == STOP_WAIT_S_MAX + COPY_WAIT_S_MAX
     assert AT_RISK in log
+
+
+def test_after_a_long_wait_the_stop_begins_no_sync_and_loses_nothing(tmp_path, monkeypatch):
+    async def call_directly(call, **options):
+        return call()
+
+    monkeypatch.setattr(storage_lifecycle, "in_thread", call_directly)
+    with open_storage(options_for(tmp_path)) as stored:
+        trio.run(stored.storage.write_all)
+        put(stored.storage, stored.memdb, [Create(b"precious")])
+        timed(store_last_saves, stored)
+        with patch("os.fdatasync", side_effect=AssertionError("it syncs")):
+            trio.run(stored.storage.stop)
+        trio.run(storage_lifecycle.confirm_stop, stored)
+    shutil.rmtree(options_for(tmp_path).run_dir)
+    with open_storage(options_for(tmp_path)) as stored:
+        assert stored.memdb.tree.find(b"precious") is not None
 
 
 def test_a_full_disk_is_not_awaited(unsaved):
