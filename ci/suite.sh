@@ -159,14 +159,15 @@ suite_readme-test() {
 
 # What `make test` has left out for lack of privileges.
 suite_test-nested() {
-    local files kernel=uml-newest
+    local files kernel=uml-newest selection=--only
+    if has_arguments; then selection=--among; fi
     [ -s build/left-out.txt ] || { echo 'make test-nested: run `make test` first. It has left out no tests so far.' >&2; exit 2; }
     ci/kernels.sh $kernel --prepare || kernel=uml-6.12
     mapfile -t files < <(cut -d: -f1 build/left-out.txt | sort -u)
     # The tests mount overlays, whose upper layers cannot be on the nested kernel's own overlay.
     KERNEL_MEMORY_MB=4096 ci/kernels.sh $kernel env PMXCFS_LAB_TOKEN_MS=3000 \
         sh -ec 'mount --mkdir -t tmpfs tmpfs /scratch; TMPDIR=/scratch exec "$@"' sh \
-        "$BIN/pytest" "${needs[@]}" --only=build/left-out.txt "${files[@]}" "${ARGUMENTS[@]}"
+        "$BIN/pytest" "${needs[@]}" "$selection=build/left-out.txt" "${files[@]}" "${ARGUMENTS[@]}"
 }
 
 suite_vagrant-test() {

@@ -1,6 +1,7 @@
 """``--left-out=FILE`` lists the tests that need a privilege which this machine does not grant.
 
 The run then ends with a line about them, and ``make test-nested`` passes the list to ``--only``.
+That option insists on every listed test, so with a filter such as ``-k`` it uses ``--among``.
 """
 
 from pathlib import Path
@@ -23,6 +24,14 @@ OF_NESTED_KERNEL = {"root", "namespaces", "fuse", "mlock"}
 
 def pytest_addoption(parser):
     parser.addoption("--left-out", type=Path, metavar="FILE", help="list what lacks a privilege")
+    parser.addoption("--among", type=Path, metavar="FILE", help="run no test that FILE lacks")
+
+
+def pytest_collection_modifyitems(config, items):
+    if path := config.getoption("--among"):
+        names = set(path.read_text().splitlines())
+        config.hook.pytest_deselected(items=[each for each in items if name_of(each) not in names])
+        items[:] = [each for each in items if name_of(each) in names]
 
 
 def pytest_configure(config):

@@ -28,6 +28,16 @@ def test_the_last_line_counts_the_tests_that_the_file_lists(tmp_path):
     assert done.stdout.splitlines()[-2].startswith("NOTHING WAS MOUNTED")
 
 
+def test_a_filter_selects_among_the_listed_tests(tmp_path):
+    without_privileges(f"--left-out={tmp_path}/list")
+    first, second, *_ = (tmp_path / "list").read_text().splitlines()
+    (tmp_path / "list").write_text(f"{first}\n{second}\n")
+    done = without_privileges(
+        "--collect-only", "-qq", f"--among={tmp_path}/list", "--deselect", first
+    )
+    assert (done.returncode, done.stdout.split()) == (0, [f"{MODULE}:", "1"])
+
+
 def test_a_run_that_requires_a_privilege_fails_without_it():
     done = without_privileges("-x", "--require=fuse")
     assert done.returncode == 1
