@@ -145,8 +145,8 @@ DESCRIPTION = "Mount the cluster file system, and replicate it to all nodes."
 EPILOG = """\
 The file system is stored in STATE_DIR/config.db. If it contains a corosync.conf, the daemon joins
 the cluster, and the file system is read-only without quorum. Without that file, or with --local,
-the daemon runs standalone. To recover the configuration of a dead node, run `pmxcfs -l` on a copy
-of its config.db.
+the daemon runs standalone. To recover the configuration of a dead node, run `pmxcfs-db extract` on
+a copy of its config.db.
 
 Exit status: 0 after a clean stop, 64 for invalid options, 65 for a damaged database, 255 for any
 other failure. After status 64 or 65, restarting the daemon does not help.

@@ -51,8 +51,9 @@ memory, even without quorum, with a full disk, or when corosync or the mount han
 queried too, for three seconds at most. If pmxcfs is not running, explain runs the startup checks
 and reports what prevents pmxcfs from starting.
 
-The commands without an asterisk also work with Proxmox's C daemon, if you run them as root. They
-inspect that daemon from outside, and do not hang if its mount does.
+Most commands also work with Proxmox's C daemon, if you run them as root. In the output of --help,
+an asterisk marks those that do not. The commands inspect the C daemon from outside, and do not hang
+if its mount does.
 
 Root may query everything. Members of the group www-data do not see the names of locks and private
 paths.

@@ -92,7 +92,8 @@ def restore(
 ) -> None:
     """Replace a database with a snapshot or another backup.
 
-    Stop pmxcfs first. The old database is kept as DB.TIME (UTC), with its log. A damaged SNAPSHOT
+    Stop pmxcfs first. If you use HA, stop HA before that, or it resets the node after a minute.
+    The old database is kept as DB.TIME (UTC), with its log. A damaged SNAPSHOT
     is refused.
 
     In a cluster, the database with the highest version wins: a node with an older database copies
@@ -101,9 +102,7 @@ def restore(
 
     \b
     Example:
-      systemctl stop pve-cluster
-      pmxcfs-db restore /root/before-upgrade.db /var/lib/pve-cluster/config.db
-      systemctl start pve-cluster
+      pmxcfs-db restore "${SNAPSHOT:?}" /var/lib/pve-cluster/config.db
     """
     from pmxcfs.tools.database import report
     from pmxcfs.tools.database.archives import KEY
@@ -145,14 +144,14 @@ def restore(
 
 
 def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config.db.")]) -> None:
-    """Replay a crashed daemon's logs into its database.
+    """Write a crashed daemon's pending changes to its database.
 
     pmxcfs does this itself when it starts. Run this command before you switch to the C daemon or to
     an earlier release, which do not read all logs. The package does so when it is removed. Stop
     pmxcfs first.
 
-    The exit status is 0 only if DB alone has all changes. A log that was written for another
-    database is not replayed, but kept as DB-redo.TIME.
+    The exit status is 0 only if DB is now complete without its -wal and -redo files. A log that was
+    written for another database is not replayed, but kept as DB-redo.TIME.
 
     \b
     Example:
@@ -192,18 +191,17 @@ def repair(
 
     Directories with the same path are joined. If two files have the same path, inode number or
     VMID, the one with the higher version is kept. Entries that have no parent directory, have an
-    invalid name or exceed 1 MiB are set aside. Files that the mount's links would hide are moved to
-    their node. Damaged pages are recovered as far as they can be read. The plan counts the guests,
-    and names each one that is left out.
+    invalid name or exceed 1 MiB are set aside. Files stored under local, qemu-server, lxc or openvz
+    are moved to nodes/NAME, because those names are symbolic links in /etc/pve. Damaged pages are
+    recovered as far as they can be read. The plan counts the guests, and names each one that is
+    left out.
 
-    If data was lost, NEW gets modification time 0 in its version row, so that the cluster prefers
-    another node's database with the same version.
+    If data was lost, NEW is marked so that another node's database of the same version wins.
 
     \b
     Examples:
       pmxcfs-db repair --dry-run config.db new.db
-      pmxcfs-db repair config.db new.db
-      pmxcfs-db restore new.db /var/lib/pve-cluster/config.db
+      pmxcfs-db repair config.db new.db && pmxcfs-db restore new.db config.db
     """
     from pmxcfs.tools.database import report
     from pmxcfs.tools.database.repair import lost_and_found_of, perform_repair

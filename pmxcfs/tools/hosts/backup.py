@@ -74,7 +74,11 @@ def backup(
         ),
     ] = None,
     enables: Annotated[
-        bool, typer.Option("--enable", help="Also run this backup every night.")
+        bool,
+        typer.Option(
+            "--enable",
+            help="Also run this backup every night, replacing the earlier DIR and --keep.",
+        ),
     ] = False,
     disables: Annotated[
         bool, typer.Option("--disable", help="Turn the nightly backup off, and make no backup.")
@@ -101,8 +105,8 @@ def backup(
 
     DIR and --keep default to the values of the last --enable, or else to /var/backups/pmxcfs and
     14. --enable also saves the paths of --include and --exclude, in addition to those that it has
-    saved before. --exclude does not support wildcards. It warns if it has no effect, or if files
-    below its path are saved anyway, as the SSH host keys always are.
+    saved before. --exclude does not support wildcards. You get a warning if an --exclude
+    matches nothing, or covers files that are always saved, such as the SSH host keys.
 
     A host file that cannot be saved causes a warning. The backup only fails if a restore may need
     that file, for example corosync's key.

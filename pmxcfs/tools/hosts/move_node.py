@@ -68,14 +68,15 @@ def move_node(
     where each guest can run, and everything that is not moved.
 
     The command refuses to run if OLD shows any sign of life. However, a host that is cut off from
-    the network looks dead, and still runs its guests: check that it is powered off.
+    the network looks dead, and still runs its guests: check that it is powered off. --yes
+    skips the question about this.
 
     If the command is interrupted, run it again. It prints a command that reverts the move, unless
     it has moved a replicated guest. Such a guest can only be moved back by migrating it.
 
     \b
     Examples:
-      pmxcfs-ctl move-node --rename pve pve1
+      pmxcfs-ctl move-node --rename --dry-run pve pve1
       pmxcfs-ctl move-node --dead --dry-run pve3 pve1
     """
     if is_rename == is_dead:

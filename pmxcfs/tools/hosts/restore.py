@@ -76,8 +76,8 @@ def restore(
             "--reinstalled",
             metavar="NAME",
             help=(
-                "The host that answers at this node's address is a new installation, and has not "
-                "been restored. Can be repeated."
+                "Node NAME was reinstalled and has not been restored: continue although its "
+                "address answers. Can be repeated."
             ),
         ),
     ] = None,
@@ -100,7 +100,7 @@ def restore(
     changes, credentials and unknown keys keep their current values, and the plan lists them. To
     restore the whole old file instead, use --exact.
 
-    Without WHAT and --rollback, the whole host is restored, for example after a disk failure:
+    If you give neither WHAT nor --rollback, the whole host is restored, as after a disk failure:
     /etc/pve and corosync's key and configuration are replaced, and both services restart. The host
     keeps its name and its network configuration. If its name differs from the one in the backup,
     the guests are moved to the new name. In a cluster, add --rejoin or --last-node.

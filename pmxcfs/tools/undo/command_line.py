@@ -125,9 +125,9 @@ def undo(
     \b
     Examples:
       pmxcfs-ctl undo /etc/pve/storage.cfg
-      pmxcfs-ctl undo /etc/pve
+      pmxcfs-ctl undo --dry-run /etc/pve
       pmxcfs-ctl undo --dry-run --since 10min
-      pmxcfs-ctl undo --to 4711 --yes nodes/pve1/qemu-server/100.conf
+      pmxcfs-ctl undo --to 4711 nodes/pve1/qemu-server/100.conf
     """
     require_our_daemon("undo", state_dir=state_dir, paths=paths or ())
     target = _given_target(paths or (), since, before, to)

@@ -1,10 +1,11 @@
 """Each emergency recipe works in its own emergency, and prints what the manual shows.
 
 The commands are typed unchanged into bash, after the variables have been set, on machines with
-systemd and ssh. test_outages.py does the same for the QDevice and for names that resolve wrongly,
-and tests/pve/test_pvecm_advice.py for an aborted join.
+systemd and ssh. Tests that need the host's programs use light nodes. test_outages.py covers the
+QDevice, and names that resolve wrongly.
 """
 
+import os
 import shlex
 
 import pytest
@@ -15,7 +16,7 @@ from tests.e2e.diagnosis.emergencies import EMERGENCIES, MEND, TAKE_OVER, edit_c
 from tests.e2e.diagnosis.ha_machines import HaMachines, image
 from tests.e2e.diagnosis.on_call import WRITE, OnCall, image_with_the_c_daemon
 from tests.e2e.diagnosis.test_outages import use_ipv6
-from tests.e2e.recipes import Cook
+from tests.e2e.recipes import PROGRAMS, Cook
 from tests.e2e.stock import EITHER_DAEMON, lab_with
 from tests.support.recipes import recipe_named
 
@@ -56,6 +57,24 @@ def type_in(admin, steps, **variables):
     for step in steps:
         run = admin.until if step.only_looks else admin.run
         run(step.node, f"bash -c {shlex.quote(settings + step.command)}", "\n".join(step.expected))
+
+
+@pytest.mark.needs("perl")
+def test_an_aborted_join_is_taken_back(make_lab, daemon):
+    """`pvecm addnode` is the first thing that a joining host asks the cluster to do."""
+    lab = lab_with(daemon, make_lab, 1)
+    cook = Cook(lab)
+    perl = f"perl -I{os.environ['PVE_PERL_LIB']} -MPVE::CLI::pvecm"
+    pvecm = f'#!/bin/sh\nexec {perl} -e "PVE::CLI::pvecm->run_cli_handler()" -- "$@"\n'
+    cook.run("node1", f"mkdir -p {PROGRAMS} /etc/pve/priv/lock /etc/pve/nodes/node1")
+    lab.write("node1", f"{PROGRAMS}/pvecm", pvecm)
+    cook.run("node1", f"chmod +x {PROGRAMS}/pvecm && pvecm addnode node3 --link0 10.97.0.3")
+    cook.until("node1", "pmxcfs-ctl explain | grep 'aborted join with pvecm delnode'")
+    cook.carry_out(recipe_named(*Recipe.ABORTED_JOIN.value))
+    cook.until("node1", "! grep node3 /etc/corosync/corosync.conf")
+    cook.run("node1", "systemctl restart pve-cluster corosync")
+    cook.until("node1", WRITE)
+    lab.down()
 
 
 def test_a_forced_partition_ends_without_a_fence_or_a_moved_guest(start, daemon):
