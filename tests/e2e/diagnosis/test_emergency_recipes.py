@@ -87,7 +87,7 @@ def test_a_forced_partition_ends_without_a_fence_or_a_moved_guest(start, daemon)
     type_in(admin, while_apart, FORCED="node3")
     admin.run("node3", MEND)
     for node in admin.nodes:
-        admin.until(node, "pmxcfs-ctl status")
+        admin.until(node, "pmxcfs-ctl status | grep ^state", "state writable")
     type_in(admin, [start_ha])
     ha.assert_survive("node1", "node2")
     assert not admin.lab.fenced()
