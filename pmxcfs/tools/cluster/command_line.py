@@ -207,8 +207,8 @@ def remove(
 ) -> None:
     """Remove a host from the cluster, or revoke its invitation.
 
-    Run this on a node that stays in the cluster. If the host to remove is still running, run
-    "pmxcfs-ctl cluster leave" on that host.
+    Run this on a node that stays in the cluster. Power the host off first, and keep it off. To
+    remove a host that keeps running, run "pmxcfs-ctl cluster leave" on that host instead.
 
     \b
     Example:

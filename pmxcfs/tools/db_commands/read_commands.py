@@ -87,7 +87,8 @@ def dump(
 ) -> None:
     """List all files and directories in a database.
 
-    They are sorted by path, and shown with inode, version, writer, local time, type and size. With
+    They are sorted by path, and shown with inode, version, writer (the ID of the node that last
+    changed the entry), local time, type and size. With
     --host-files, they are shown with mode, owner, size and time.
 
     \b
