@@ -25,6 +25,12 @@ while time.monotonic() < end_s:
 print(count, "files written")
 """
 
+SAVER = (
+    "cd /etc/pve/nodes/{node}/qemu-server; "
+    "while sleep 1; do head -c 4000 /dev/urandom >saved.tmp && mv saved.tmp saved; done"
+)
+"""Saves a small file each second, in the directory to which HA moves a recovered guest."""
+
 
 @dataclass(frozen=True)
 class Case:
@@ -33,6 +39,7 @@ class Case:
     play: Callable
     may_fence: bool = False
     must_fence: bool = False
+    sick: str = SICK
     node_count: int = 3
     starts_with_c: bool = False
     options: dict = field(default_factory=dict)
@@ -44,9 +51,19 @@ def during(cluster, fault):
     fault.inject(cluster.lab)
     yield
     cluster.note(f"heal {fault}")
-    if isinstance(fault, Flap) or SICK not in cluster.fenced():  # a reset ends a disk's fault
+    # A reset ends a disk's fault.
+    if isinstance(fault, Flap) or fault.node not in cluster.fenced():
         with suppress(LabError):  # it is being reset right now
             fault.heal(cluster.lab)
+
+
+@contextmanager
+def saving(cluster, node):
+    cluster.run(node, f"systemd-run -u saver sh -c '{SAVER.format(node=node)}'")
+    cluster.run(node, "until [ -e /etc/pve/qemu-server/saved ]; do sleep 1; done")
+    yield
+    if node not in cluster.fenced():
+        cluster.run(node, "systemctl stop saver")
 
 
 def restart_corosync_twice(cluster):
@@ -78,6 +95,48 @@ def killed_in_stall(cluster):
         cluster.run(SICK, "systemctl kill --kill-whom=main --signal=KILL pve-cluster")
         cluster.restart("node2", "pve-cluster")
         time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def restarted_in_stall(cluster):
+    """node2 needs a synchronisation while the stopping daemon waits for its last commit."""
+    with saving(cluster, "node1"), during(cluster, DiskStall(SICK)):
+        time.sleep(5)
+        cluster.restart(SICK, "pve-cluster")
+        time.sleep(35)
+        cluster.restart("node2", "pve-cluster")
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def restarted_on_slow_disk(cluster):
+    with saving(cluster, "node1"), during(cluster, SlowSyncs(SICK, delay_s=15)):
+        time.sleep(20)
+        cluster.restart(SICK, "pve-cluster")
+        time.sleep(60 + OUTLAST_WATCHDOG_S)  # a stop can take a minute
+
+
+def lose_node2(cluster):
+    """corosync stops first, since with two_node both sides of a partition would keep quorum."""
+    cluster.run("node2", "systemctl stop corosync")
+    cluster.lab.partition("node2")
+
+
+def alone_on_slow_disk(cluster):
+    """The last node has the only copy of each save, and must recover the other's guest."""
+    with saving(cluster, "node1"), during(cluster, SlowSyncs("node1", delay_s=15)):
+        lose_node2(cluster)
+        cluster.wait_for_guests(["node1"])
+    cluster.lab.heal()
+
+
+def alone_in_stall(cluster):
+    """The stall outlasts the wait of a save, and is short enough for the C daemon."""
+    with saving(cluster, "node1"):
+        lose_node2(cluster)
+        time.sleep(20)
+        with during(cluster, DiskStall("node1")):
+            time.sleep(40)
+        cluster.wait_for_guests(["node1"])
+    cluster.lab.heal()
 
 
 def dead_disk(cluster):
@@ -155,6 +214,9 @@ def rolling_upgrade(cluster):
             time.sleep(5)
 
 
+LOSES_ONE_OF_TWO = {"node_count": 2, "sick": "node2", "may_fence": True, "must_fence": True}
+TWO_NODE = (("quorum.two_node", "1"),)
+
 CASES = {
     case.play.__name__: case
     for case in (
@@ -162,6 +224,10 @@ CASES = {
         # corosync writes a file whenever the membership changes.
         Case(frozen_root, may_fence=True, options={"root_disk": True}),
         Case(killed_in_stall, may_fence=True, options={"disk": True}),
+        Case(restarted_in_stall, may_fence=True, options={"disk": True}),
+        Case(restarted_on_slow_disk, may_fence=True, options={"disk": True}),
+        Case(alone_on_slow_disk, **LOSES_ONE_OF_TWO, options={"disk": True, "corosync": TWO_NODE}),
+        Case(alone_in_stall, **LOSES_ONE_OF_TWO, options={"disk": True, "qdevice": True}),
         Case(dead_disk, may_fence=True, must_fence=True, options={"disk": True}),
         Case(full_disk, may_fence=True, options={"disk": True}),
         Case(slow_syncs, options={"disk": True}),

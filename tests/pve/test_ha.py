@@ -56,18 +56,18 @@ def play(name, daemons, package=None, our_nodes=()):
         cluster.lab.wait(busy=True)
     assert not cluster.run_twice
     if case.must_fence:
-        assert SICK in outcome["fenced"]
+        assert case.sick in outcome["fenced"]
     (folder / "outcome.json").write_text(json.dumps(outcome) + "\n")
     return outcome
 
 
 def assert_no_needless_fencing(name, outcome):
     case = CASES[name]
-    assert set(outcome["fenced"]) <= ({SICK} if case.may_fence else set())
+    assert set(outcome["fenced"]) <= ({case.sick} if case.may_fence else set())
     if outcome["fenced"] and not case.must_fence:
         recorded = RESULTS / "c" / name / "outcome.json"
         with_c = json.loads(recorded.read_text()) if recorded.exists() else play(name, "c")
-        assert SICK in with_c["fenced"]
+        assert case.sick in with_c["fenced"]
 
 
 @pytest.mark.parametrize("name", CASES)
