@@ -134,6 +134,7 @@ def _lacks_its_end(blocks: list[Block], old_blocks: list[Block]) -> bool:
         expected = {"snaptime", *(main.settings.keys() & {"swap", "unprivileged", "vmgenid"})}
     elif last is main:
         expected = old_blocks[0].settings.keys() & {"vmgenid"}
+        expected |= {"smbios1"} if "creation-qemu" in main.value("meta") else set()
         expected |= {"vmstate"} if main.value("lock") == "suspended" else set()
     else:
         return not last.settings

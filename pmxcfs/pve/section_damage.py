@@ -36,8 +36,9 @@ def _has_header(section: Section, older: bytes) -> bool:
 def _mended(content: bytes, older: bytes) -> bytes:
     """Drop a line that is cut off, and restore a lost indentation or a header's colon."""
     if older.endswith(b"\n") and not content.endswith(b"\n"):
+        content = content.rstrip(b" ")
         whole_lines, newline, last = content.rpartition(b"\n")
-        if any(line.startswith(last) for line in older.split(b"\n")):
+        if any(line.startswith(last) and line != last for line in older.split(b"\n")):
             content = whole_lines + newline
     types = {each.type for each in sections_of(older)}
     return b"".join(_mended_lines(content, types))

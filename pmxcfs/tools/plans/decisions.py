@@ -126,6 +126,7 @@ class Reason(Enum):
     VOLUME_UNNAMED = auto()
     VOLUME_RESIZED = auto()
     VOLUME_MISSING = auto()
+    ALL_VOLUMES_GONE = auto()
     DISK_LINE_LOST = auto()
     HOST_PATH_LOST = auto()
     SNAPSHOT_LOST = auto()

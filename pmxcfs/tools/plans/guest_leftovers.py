@@ -123,9 +123,8 @@ def _newer_keys_lost_in_edit(guest: Guest, content: bytes) -> list[str]:
 def _is_still_incomplete(guest: Guest, content: bytes) -> bool:
     """Without a history, even another guest of the same type shows which keys a file needs."""
     is_comparable = guest.backup_path and on_node(guest.backup_path, guest.node) == guest.target
-    if guest.newest.has_history or not is_comparable:
-        return False
-    return guest_damage.is_incomplete(content, guest.in_backup)
+    older = guest.in_backup if is_comparable else b""
+    return not guest.newest.has_history and guest_damage.is_incomplete(content, older)
 
 
 def _reverted_settings_in_snapshots(guest: Guest, content: bytes) -> Iterator[str]:

@@ -7,6 +7,7 @@ version fills the gaps. Without a history, the backup does, and the result is no
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from itertools import pairwise
 
 from pmxcfs.pve import guest_damage
 from pmxcfs.pve.guest_config import (
@@ -16,6 +17,7 @@ from pmxcfs.pve.guest_config import (
     assets_of,
     blocks_of,
     line_of,
+    lines_in,
     text_of,
     volume_name,
     volumes_in,
@@ -97,10 +99,11 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
         newest = _intact(version.text) if is_sound else _after(previous, version, place)
         last_text = version.text
     newest = replace(newest, has_history=len(versions) > 1)
-    writers = {each.writer for each in versions[1:]}
     # Proxmox VE only removes a disk's line on purpose. So was one that is missing before a cut.
-    if writers != {Writer.PROXMOX} and newest.is_certain:
-        older = [*(each.text for each in reversed(versions[:-1])), in_backup]
+    older = [x.text for x, later in pairwise(versions) if later.writer is not Writer.PROXMOX][::-1]
+    if len(versions) == 1 or (older and versions[0].text != in_backup):
+        older.append(in_backup)
+    if older and newest.is_certain:
         newest = _with_lost_disks(newest, older, versions[-1].writer, place)
         newest = _with_lost_disks_of_sections(newest, older, versions[-1].writer, place)
     if versions[-1].writer is Writer.HAND and previous.text:
@@ -161,7 +164,8 @@ def _with_lost_disks(
     returning = []
     doubtful = []
     has_no_disk = not volumes_in(blocks_of(text)[:1])
-    for line in _disks_in(older):
+    present_keys = {line.key for line in blocks_of(text)[0].lines}
+    for line in sorted(_disks_in(older), key=lambda each: each.key not in present_keys):
         main, *others = blocks_of(text)
         [volume] = line.volumes
         in_use = volumes_in([main, *(each for each in others if each.is_pending)])
@@ -177,12 +181,21 @@ def _with_lost_disks(
         if exists is False or (exists is None and writer is Writer.PROXMOX):
             continue  # it was deleted
         # An editor deletes no volume, and hardly any guest is left without a disk on purpose.
-        if exists or occupant or writer is Writer.HAND or has_no_disk:
+        is_lost = exists or writer is Writer.HAND or has_no_disk
+        if occupant or (is_lost and not _has_mistyped_namesake(text, volume, place)):
             text = text_of([main.with_setting(line.key, [line]), *others])
             returning.append(line.key)
         elif not line.key.startswith("unused"):
             doubtful.append(line.key)
     return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
+
+
+def _has_mistyped_namesake(text: bytes, volume: str, place: Place) -> bool:
+    """Whether another disk may be meant to have this volume, but names the wrong storage."""
+    name = volume_name(volume).partition(":")[2]
+    disks = (line for line in lines_in(blocks_of(text)) if line.is_disk)
+    namesakes = (line.source for line in disks if line.source.endswith(name))
+    return any(each != volume and place.inventory.lacks(place.node, each) for each in namesakes)
 
 
 def _with_lost_disks_of_sections(

@@ -63,11 +63,14 @@ def restore_guest_exactly(guest: Guest, *, is_named: bool) -> Outcome:
 def _was_lost(guest: Guest) -> bool:
     """Whether a guest that was created after the backup has lost its file by accident."""
     is_placeholder = _lock_of(guest.newest.text) in ("clone", "create", "destroyed")
-    if not guest.newest.text or guest.is_destroyed or is_placeholder:
-        return False
+    was_removed_on_purpose = guest.is_destroyed or _has_lost_all_volumes(guest)
+    return bool(guest.newest.text) and not was_removed_on_purpose and not is_placeholder
+
+
+def _has_lost_all_volumes(guest: Guest) -> bool:
+    """Whether the volumes were deleted or renamed too, as by a script that renumbers a guest."""
     volumes = volumes_in(blocks_of(guest.newest.text))
-    # Whoever has also deleted all of its volumes has removed it on purpose.
-    return {guest.place.inventory.has(guest.node, each) for each in volumes} != {False}
+    return {guest.place.inventory.has(guest.node, each) for each in volumes} == {False}
 
 
 def _with_present_sizes(guest: Guest) -> Guest:
@@ -113,6 +116,8 @@ def _obstacles(guest: Guest) -> Iterator[Decision]:
         yield from risks
     elif not newest.is_certain:
         yield from _disproofs(guest, newest.text)
+    elif guest.current is None and _has_lost_all_volumes(guest):
+        yield Kind.IMPOSSIBLE.of(vmid, Reason.ALL_VOLUMES_GONE)
     elif not newest.has_history and _gains_volumes(guest):
         # The backup's volume may be the outdated source of a move, whose target is then left over.
         yield from _unnamed_volumes(guest, newest.text)
@@ -203,6 +208,8 @@ def _origin(guest: Guest) -> Iterator[Decision]:
         yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
     elif newest.returning_disks:
         yield Kind.EFFECT.of(vmid, Reason.DISKS_RETURN, newest.returning_disks)
+        if not newest.has_history:  # a newer volume may have the name of a deleted one
+            yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
     elif newest.has_history:
         yield Kind.EFFECT.of(vmid, Reason.FROM_HISTORY)
     else:

@@ -153,6 +153,10 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
         "{subjects}"
     ),
     Reason.VOLUME_MISSING: "the configuration names volumes that the storages lack: {subjects}",
+    Reason.ALL_VOLUMES_GONE: (
+        "the storages have none of the volumes of {subjects}. Check that they are mounted. "
+        "Otherwise the guest was renumbered or deleted by hand"
+    ),
     Reason.DISK_LINE_LOST: (
         "a disk is missing, and it is unknown whether the volume was deleted or only its line: "
         "{subjects}. Check with pvesm list STORAGE --vmid VMID"

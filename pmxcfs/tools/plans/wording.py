@@ -40,6 +40,7 @@ PREFIXES: Final = {
 
 _LEFT_BY_DEFAULT: Final = frozenset(
     {
+        Reason.ALL_VOLUMES_GONE,
         Reason.CREDENTIALS_STAY,
         Reason.DISK_LINE_LOST,
         Reason.EDITED_BY_HAND,

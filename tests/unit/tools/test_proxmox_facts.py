@@ -21,6 +21,18 @@ def test_a_listing_has_only_the_volumes_of_guests():
     }
 
 
+CONTENT = (
+    '[{"content":"images","ctime":1799071929,"format":"qcow2","parent":null,"size":1048576,'
+    '"used":266240,"vmid":100,"volid":"tank:100/vm-100-disk-0.qcow2"},{"content":"iso",'
+    '"ctime":1799071933,"format":"iso","size":65536,"volid":"tank:iso/debian.iso"}]'
+)
+"""Two entries that pvesh 9.2.11 has printed for a storage's content."""
+
+
+def test_the_listing_of_another_node_has_only_the_volumes_of_guests():
+    assert volumes.parse_json(CONTENT) == {"tank:100/vm-100-disk-0.qcow2": Volume(100, 1048576)}
+
+
 def test_unexpected_output_is_no_answer_and_not_an_empty_storage():
     assert volumes.parse_table(TABLE.partition("\n")[0]) == {}
     assert [volumes.parse_table(""), volumes.parse_json(""), volumes.parse_json("[1]")] == [

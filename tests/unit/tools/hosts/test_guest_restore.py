@@ -279,6 +279,22 @@ def test_a_detached_disk_is_not_attached_again_if_a_cut_has_removed_its_unused_l
     assert (plan.changes, reasons(plan.failures)) == ([], {"volume_unnamed"})
 
 
+def test_a_guest_whose_file_and_volumes_are_all_gone_does_not_return_from_the_history():
+    _, plan = restored({}, {VM: vm()}, VM, guests={100: past(VM, vm(), "")}, volumes={})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"all_volumes_gone"})
+
+
+def test_a_volume_that_proxmox_has_left_behind_is_not_attached_again():
+    history = {100: past(VM, vm(), vm(scsi1=f"{SECOND},size=1G"), vm(), "")}
+    assert restored({}, {VM: vm()}, guests=history, volumes=TWO_DISKS)[0][VM] == vm()
+
+
+def test_a_volume_does_not_return_under_its_old_key_while_another_line_mistypes_it():
+    present = vm(scsi2=f"{SECOND},size=1G").replace("tank:", "typo:")
+    files, plan = restored({VM: present}, {VM: vm(scsi1=f"{SECOND},size=1G")}, volumes=TWO_DISKS)
+    assert ("scsi1" in files[VM], bool(plan.failures)) == (False, True)
+
+
 def test_what_proxmox_has_removed_from_an_intact_file_is_no_damage():
     history = {100: past(VM, vm(vmgenid=1), vm(), last=Writer.PROXMOX)}
     assert restored({VM: vm()}, {VM: vm(vmgenid=1)}, guests=history)[0][VM] == vm()
