@@ -45,9 +45,10 @@ want_bare_machines() { dependencies/apt-install.sh --packages mmdebstrap debian-
 
 # One worker for the mounts and one for the clusters, which both wait much of the time, and one for the rest.
 suite_test() {
-    local tiers=(--tier=quick)
+    local tiers=(--tier=quick) folders=("${WITHOUT_LAB[@]}" tests/e2e)
+    if [[ ${ARGUMENTS[0]:-} == tests/* ]]; then folders=(); fi
     if has_arguments; then tiers=("${UP_TO_CI[@]}"); fi
-    in_parallel 3 loadgroup "${wrapper[@]}" "$BIN/pytest" "${tiers[@]}" "${WITHOUT_LAB[@]}" tests/e2e
+    in_parallel 3 loadgroup "${wrapper[@]}" "$BIN/pytest" "${tiers[@]}" "${folders[@]}"
 }
 
 suite_test-unprivileged() {

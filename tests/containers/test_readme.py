@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.containers.users import (
+    WITHIN_S,
     ContainerUser,
     MachineUser,
     follow,
@@ -227,6 +228,7 @@ def test_user_in_a_dev_container_briefly(dev_container_user):
     user.run("./pmxcfs-lab exec 1 -- cat </usr/bin/make | cmp - /usr/bin/make")
     assert "risky" not in user.attempt("./pmxcfs-lab exec 1 -- pmxcfs-ctl explain")[1]
     user.run(DOWN)
+    user.run(f"timeout {WITHIN_S} {DOWN}")  # without a nested kernel, this runs on the host
 
     assert_passes_without_mounts(run_with_advice(user, MAKE_TEST_WITHOUT_COMPUTATION))
 

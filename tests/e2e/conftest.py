@@ -33,9 +33,6 @@ def pytest_configure(config):
     config.addinivalue_line(
         "markers", "lab_has(*capabilities): left out on providers without these (`Capability`)"
     )
-    config.addinivalue_line(
-        "markers", "machines: builds an image, so CI runs it in `make e2e-machines`"
-    )
 
 
 def pytest_generate_tests(metafunc):
