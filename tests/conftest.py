@@ -30,6 +30,7 @@ from tests.support.progress import Progress
 from tests.support.seeding import SEED, configure_hypothesis
 
 configure_hypothesis()
+os.umask(0o022)  # tests of permissions start from files with the usual modes
 
 IN_PROCESS = {"unit", "property", "golden", "sim"}
 """The test levels that need no mount, no corosync and no root."""

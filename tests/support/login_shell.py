@@ -1,13 +1,14 @@
 """A login session on a node of a lab, for tests of who changed what."""
 
 import re
+import shlex
 import subprocess
 import sys
 
 ACCOUNTS = {"daemon": 1, "bin": 2}
 """Two accounts that every Debian has."""
 
-CTL = f"{sys.executable} -m pmxcfs.tools.ctl"
+CTL = f"{shlex.quote(sys.executable)} -m pmxcfs.tools.ctl"
 
 
 class Shell:

@@ -3,6 +3,7 @@
 import os
 import re
 import runpy
+import shlex
 import shutil
 import signal
 import subprocess
@@ -182,7 +183,9 @@ def test_a_suite_with_a_skipped_test_does_not_pass(checkout, tmp_path, option):
     (tmp_path / "test_it.py").write_text(
         "import pytest\ndef test_one(): pass\ndef test_two(): pytest.skip()\n"
     )
-    pytest_line = f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {sys.executable} -m pytest {option}"
+    pytest_line = (
+        f"PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 {shlex.quote(sys.executable)} -m pytest {option}"
+    )
     assert not checkout.check(target="e2e", action=f"{pytest_line} {tmp_path}/test_it.py")
     assert re.search(r"^e2e +skipped .* 1 of its tests did not run", checkout.output, re.M)
 

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shlex
 import signal
 import stat
 import subprocess
@@ -242,7 +243,7 @@ def test_tools_work_from_a_dead_working_directory_after_restart(
     daemon = new_daemon()
     daemon.start("-l")
     (daemon.mountpoint / "here").mkdir()
-    tool = f"{sys.executable} -I -m pmxcfs.tools.ctl status --run-dir {daemon.run_dir}"
+    tool = f"{shlex.quote(sys.executable)} -I -m pmxcfs.tools.ctl status --run-dir {daemon.run_dir}"
     script = f"cd {daemon.mountpoint}/here; for turn in 1 2; do read _; {tool}; echo =$?; done"
     with subprocess.Popen(
         ["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1

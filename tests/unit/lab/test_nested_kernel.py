@@ -2,6 +2,7 @@
 
 import os
 import random
+import shlex
 import socket
 import subprocess
 import sys
@@ -43,7 +44,9 @@ def shell(forward):
     """Return a function that runs a script, in which `$THERE` is the client."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a socket's path must be short
         forward(control.listen(Path(folder, "socket")), SERVICE)
-        there = f"{sys.executable} -m pmxcfs_lab.nested_kernel.client -i -e WORD {folder}"
+        there = (
+            f"{shlex.quote(sys.executable)} -m pmxcfs_lab.nested_kernel.client -i -e WORD {folder}"
+        )
         variables = os.environ | {"THERE": there}
         yield partial(subprocess.run, shell=True, cwd=folder, env=variables, capture_output=True)
 

@@ -1,6 +1,7 @@
 """The package's maintainer scripts and ``make install``, without a package or a machine."""
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -58,7 +59,7 @@ class Host:
         with (self._programs / "systemctl").open("a") as systemctl:
             systemctl.write('[ "$1" != is-active ] || echo failed\n')
         python = self._programs / "python"
-        python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+        python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
         python.chmod(0o755)
 
     def pretend_to_have(self, version):

@@ -1,6 +1,7 @@
 """The versions that commits get, and the checks that ``make dist`` runs before it builds."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -53,7 +54,7 @@ class Clone:
     def setup_version(self, directory="."):
         """Return the version that pip gives a build of a directory."""
         code = "import setup; print(setup.version_and_revision()[0])"
-        return self.output(f"cd {directory} && {sys.executable} -Bc '{code}'")
+        return self.output(f"cd {directory} && {shlex.quote(sys.executable)} -Bc '{code}'")
 
 
 @pytest.fixture

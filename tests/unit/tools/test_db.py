@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -87,7 +88,7 @@ def test_dump_prints_json_with_or_without_content(run, database):
 
 
 def test_broken_pipe_prints_no_traceback(database):
-    command = f"{sys.executable} -m pmxcfs.tools.db dump {database} | head -n 1"
+    command = f"{shlex.quote(sys.executable)} -m pmxcfs.tools.db dump {database} | head -n 1"
     result = subprocess.run(
         ["sh", "-c", command], capture_output=True, text=True, check=True, timeout=60
     )

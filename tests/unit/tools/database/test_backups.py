@@ -19,7 +19,7 @@ pytestmark = pytest.mark.tier("ci")
 
 DUMP = "sqlite3 config.db .dump"
 STATE = "host/var/lib/pve-cluster"
-TOOL = f"{sys.executable} -m pmxcfs.tools.db"
+TOOL = f"{shlex.quote(sys.executable)} -m pmxcfs.tools.db"
 
 HOST = f"""
 ln -s nodes/n1 host/etc/pve/local

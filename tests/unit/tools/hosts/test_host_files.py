@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -322,7 +323,7 @@ def test_release_0_7_0_restores_an_archive_with_other_backups_among_its_host_fil
     shutil.copy(database, old / "pve-cluster")
     shutil.copy(back_up().archive, old / "copy.tgz")
     archive = back_up("/var/old").archive
-    export = f"git -C {REPOSITORY} archive f362dc2a pmxcfs | tar x"
+    export = f"git -C {shlex.quote(str(REPOSITORY))} archive f362dc2a pmxcfs | tar x"
     subprocess.run(export, shell=True, cwd=tmp_path, check=True)
     argv = [sys.executable, "-c", EARLIER, "restore", archive, "restored.db"]
     earlier = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False)
