@@ -86,8 +86,8 @@ class Service:
 
 
 @contextmanager
-def service(program: str | None) -> Iterator[Service]:
-    """Start a cluster of three nodes."""
+def service(program: str | None, *, is_standalone: bool) -> Iterator[Service]:
+    """Start a single host, or a cluster of three nodes."""
     with (
         tempfile.TemporaryDirectory(prefix="pmxcfs-bench-") as folder,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications,
@@ -95,8 +95,9 @@ def service(program: str | None) -> Iterator[Service]:
     ):
         notifications.bind(f"{folder}/notify")
         notifications.settimeout(0.05)
-        binaries = dict.fromkeys(("node1", "node2", "node3"), program) if program else {}
-        lab.up(make_plan(lab.name, 3, binaries), is_owned=True)
+        nodes = ["node1"] if is_standalone else ["node1", "node2", "node3"]
+        binaries = dict.fromkeys(nodes, program) if program else {}
+        lab.up(make_plan(lab.name, len(nodes), binaries, local=is_standalone), is_owned=True)
         lab.run("node1", "mkdir", "-p", "/etc/pve/priv/lock")
         yield Service(lab, SlowDisk(Path(folder)), notifications)
 
@@ -104,7 +105,7 @@ def service(program: str | None) -> Iterator[Service]:
 def _measure_all(wanted: argparse.Namespace, program: str | None) -> Row:
     row = {}
     for case in wanted.case:
-        with service(program) as subject:
+        with service(program, is_standalone=case == "standalone") as subject:
             for sync_s in wanted.sync_s:
                 label = f"{case}, syncs of {sync_s:g} s"
                 row[label] = subject.measure(case, sync_s)
