@@ -3,7 +3,7 @@
 import sys
 
 PROGRAM = """\
-#!{python}
+#!/usr/bin/env -S "{python}"
 import os, time
 
 def leaping(clock):

@@ -173,7 +173,10 @@ def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[byte
     if newest == guest.in_backup:
         return newest, []
     if guest.identity is Identity.OTHER:
-        is_failure = guest.newest.edited_keys or (is_named and newest == guest.current)
+        # An edit of more than plain settings is how the later guest has replaced the earlier one.
+        edited = guest.newest.edited_keys
+        is_edited = edited and all(map(guest_settings.is_plain, edited))
+        is_failure = is_edited or (is_named and newest == guest.current)
         return newest, [
             (Kind.IMPOSSIBLE if is_failure else Kind.KEPT).of(vmid, Reason.ANOTHER_GUEST)
         ]

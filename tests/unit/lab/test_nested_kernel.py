@@ -44,10 +44,11 @@ def shell(forward):
     """Return a function that runs a script, in which `$THERE` is the client."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a socket's path must be short
         forward(control.listen(Path(folder, "socket")), SERVICE)
-        there = (
-            f"{shlex.quote(sys.executable)} -m pmxcfs_lab.nested_kernel.client -i -e WORD {folder}"
-        )
-        variables = os.environ | {"THERE": there}
+        there = Path(folder, "there")
+        client = f"{shlex.quote(sys.executable)} -m pmxcfs_lab.nested_kernel.client"
+        there.write_text(f'#!/bin/sh\nexec {client} -i -e WORD {folder} "$@"\n')
+        there.chmod(0o755)
+        variables = os.environ | {"THERE": str(there)}
         yield partial(subprocess.run, shell=True, cwd=folder, env=variables, capture_output=True)
 
 

@@ -19,7 +19,7 @@ from pmxcfs_lab.providers.vagrant import SSH_FAILED, Vagrant
 STATES = {service: {"pid": None, "exit_status": 0} for service in Service}
 
 PROGRAM = """\
-#!{python}
+#!/usr/bin/env -S "{python}"
 import json, os, subprocess, sys
 here, name = {here!r}, os.path.basename(sys.argv[0])
 with open(f"{{here}}/asked", "a") as asked:
