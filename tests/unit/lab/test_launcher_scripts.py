@@ -29,6 +29,7 @@ def checkout():
         for name in ("Makefile", "pmxcfs-lab"):
             shutil.copy(REPOSITORY / name, path)
         (path / "dependencies/setup.sh").write_text(INSTALLS)
+        subprocess.run(["chmod", "-R", "a+rX", path], check=True)  # whatever the umask of the clone
         yield path
 
 
