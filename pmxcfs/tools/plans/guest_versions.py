@@ -99,7 +99,8 @@ def newest_version(versions: Sequence[Version], in_backup: bytes, place: Place) 
         newest = _intact(version.text) if is_sound else _after(previous, version, place)
         last_text = version.text
     newest = replace(newest, has_history=len(versions) > 1)
-    # Proxmox VE only removes a disk's line on purpose. So was one that is missing before a cut.
+    # A disk's line was removed on purpose if Proxmox VE removed it, or if it is missing from the
+    # part of a truncated file that is left. Such a line does not return.
     older = [x.text for x, later in pairwise(versions) if later.writer is not Writer.PROXMOX][::-1]
     if len(versions) == 1 or (older and versions[0].text != in_backup):
         older.append(in_backup)
