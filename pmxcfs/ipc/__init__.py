@@ -4,7 +4,7 @@ The libqb server (``libqb.py``, ``relay.c``) runs in a separate process, the *IP
 (``proxy.py``), which the daemon starts and supervises (``proxy_supervisor.py``). It forwards a
 request over a socket pair (``channel.py``) to the daemon (``daemon_channel.py``), which handles it
 (``handlers.py``), and says how long the proxy may repeat the response (``freshness.py``). The proxy
-isolates the daemon from clients, which can corrupt libqb's shared memory.
+isolates the daemon from clients, which share memory with the server.
 
 Source: docs/protocol/interfaces.md, "IPC"; docs/security.md.
 """

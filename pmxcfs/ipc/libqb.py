@@ -1,7 +1,7 @@
 """Runs libqb's IPC server, and handles all that its inner loop (``relay.c``) hands over.
 
-Unlike plain libqb, it limits the number of connections and the size of their buffers. It also
-disconnects a client that is too slow to authenticate, or whose response buffer stays full.
+It limits the number of connections and the size of their buffers. It also disconnects a client
+that is too slow to authenticate, or whose response buffer stays full.
 
 While a response does not fit into a client's buffer, its further requests stay
 unread. If the process runs out of file descriptors, new clients have to wait.
@@ -281,11 +281,7 @@ class LibqbServer:
 
 
 def _set_oob_inline(fd: int) -> None:
-    """Set SO_OOBINLINE, so that libqb never blocks on a socket that polls as readable.
-
-    Otherwise out-of-band data would make the socket readable, but a normal read would skip it and
-    block.
-    """
+    """Set SO_OOBINLINE, so that a socket that polls as readable always has a byte to read."""
     client_socket = socket.socket(fileno=fd)
     try:
         client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)

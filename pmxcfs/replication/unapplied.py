@@ -11,9 +11,9 @@ result depends on a path in doubt. So it acknowledges nothing that the sender ha
 version never gets ahead of the sender's. An unknown operation could concern any path, and makes it
 leave at once.
 
-The C daemon 9.1.6 crashes when it reads or sends a file without content. So this daemon first sends
-an empty write, which resets the size to 0 there, and only rejoins 3 s after the last such
-truncation.
+A synchronisation needs the content of each file that has a size. So this daemon first sends an
+empty write, which resets the size to 0 on nodes that have stored no content, and only rejoins 3 s
+after the last such truncation.
 
 Source: docs/protocol/c-daemon.md, "Newer versions".
 """
@@ -106,8 +106,8 @@ class UnappliedChanges:
     def note_extended(self, sender: Member | None, path: bytes) -> list[Effect]:
         """Record a file that may have a size but no content on other nodes, and repair it there.
 
-        The C daemon 9.1.6 crashes when it reads such a file, or sends it in a synchronisation. An
-        empty write resets its size to 0, and leaves the content of any other file as it is.
+        A synchronisation needs the content of each file that has a size. An empty write resets
+        the size of such a file to 0, and leaves the content of any other file as it is.
         """
         self._extended.add(path)
         if not self._paths:  # only trailing zeros differ, and nobody repairs files while we are out

@@ -64,7 +64,7 @@ class Shaper:
             file.write(self._chance.randbytes(size))
 
     def _extend(self):
-        """Append, or extend by truncation. Reading an empty file crashes the C daemon."""
+        """Append, or truncate. For an empty file, the result depends on the daemon's version."""
         path = self._path()
         with suppress(OSError), open(path, "ab") as file:
             file.write(b"more")

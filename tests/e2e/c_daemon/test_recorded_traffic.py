@@ -159,7 +159,7 @@ CHANGES = (
     "mkdir /etc/pve/priv/lock/l{n}; touch -d @0 /etc/pve/priv/lock/l{n}; :",
     "mkdir {top}/a; rmdir {top}; mv {top}/a {top}/f0; :",
 )
-"""No change extends an empty file by truncation: the next read would crash the C daemon."""
+"""No change extends an empty file by truncation, since the result depends on the version."""
 
 
 @pytest.fixture
