@@ -4,7 +4,8 @@ A recipe is the indented code under a heading that follows ``<!-- recipe -->``, 
 WHERE -->`` if it needs another kind of lab. A line that begins with ``NODE# `` is a command for
 that node. The lines up to the next command are its expected output, in which ``...`` matches
 anything. Where a comment says what to do in the editor, a ``sed`` from ``_EDITS`` does it.
-A line of output that ends with ``[y/N] y`` is a question, which the step answers.
+A line of output that ends with ``[y/N] y`` is a question, which the step answers. A step inside a
+warning (``>``) is optional: it only applies under a condition that the text states.
 
 Names and addresses that only the reader knows are shell variables, written as ``${NAME:?}``, so
 that a command fails if the reader has not set them. The recipe's text gives an example of each, as
@@ -85,10 +86,12 @@ def recipes_in(document, where=""):
     return found
 
 
-def recipe_named(page, title, *, sets_variables=True):
+def recipe_named(page, title, *, sets_variables=True, with_optional_steps=False):
     """Return the recipe under a heading, as `explain` names it."""
     sections = re.split(r"^#+ ", (DOCS / page).read_text(), flags=re.M)
     (section,) = (each for each in sections if each.startswith(f"{title}\n"))
+    if with_optional_steps:
+        section = re.sub(r"^> ", "", section, flags=re.M)
     return Recipe(title, _steps_of(_with_examples(section) if sets_variables else section))
 
 

@@ -48,7 +48,7 @@ def start(make_lab, tmp_path):
 
 
 def steps_of(recipe):
-    return recipe_named(*recipe.value, sets_variables=False).steps
+    return recipe_named(*recipe.value, sets_variables=False, with_optional_steps=True).steps
 
 
 def type_in(admin, steps, **variables):
@@ -93,6 +93,29 @@ def test_a_forced_partition_ends_without_a_fence_or_a_moved_guest(start, daemon)
     assert not admin.lab.fenced()
     admin.run("node3", f"cat {GUEST}", "hostname: a")
     admin.run("node3", "pmxcfs-db extract /root/forced/config.db /root/old notes")
+    admin.run("node3", "cat /root/old/notes", "500")
+
+
+def test_local_mode_ends_under_ha_without_a_fence_or_a_moved_guest(start, daemon):
+    admin = start(daemon)
+    ha = HaMachines(admin.lab)
+    admin.run("node3", "systemctl stop pve-ha-lrm pve-ha-crm")
+    for script in (*EMERGENCIES["local-mode"].scripts, TAKE_OVER):
+        admin.run("node3", script)
+    *until_stopped, move_database, start_services = steps_of(Recipe.END_LOCAL_MODE)
+    type_in(admin, until_stopped)
+
+    for member in ("", "10.97.0.3"):  # the reader has not set it, or has named this node
+        ended = admin.attempt("node3", f"MEMBER={member}; {move_database.command}")
+        assert b"moved" not in ended.stdout
+        admin.run("node3", "test -e /var/lib/pve-cluster/config.db")
+
+    type_in(admin, [move_database, start_services], MEMBER="10.97.0.1")
+    admin.until("node3", WRITE)
+    ha.assert_survive("node1", "node2")
+    assert not admin.lab.fenced()
+    admin.run("node3", f"cat {GUEST}", "hostname: a")
+    admin.run("node3", "pmxcfs-db extract /root/apart/config.db /root/old notes")
     admin.run("node3", "cat /root/old/notes", "500")
 
 

@@ -127,11 +127,11 @@ def assert_harmless(cook, recipe):
 def pasted_recipes():
     """Yield each recipe as it is printed, and again with its example values if it has variables."""
     for page, title in all_recipes():
-        as_printed = recipe_named(page, title, sets_variables=False)
+        as_printed = recipe_named(page, title, sets_variables=False, with_optional_steps=True)
         if (page, title) in MAINTENANCE or all(step.only_looks for step in as_printed.steps):
             continue
         yield pytest.param(as_printed, id=f"{page}: {title}")
-        with_examples = recipe_named(page, title)
+        with_examples = recipe_named(page, title, with_optional_steps=True)
         if with_examples != as_printed and (page, title) not in SETTINGS:
             yield pytest.param(with_examples, id=f"{page}: {title}, with its example values")
 
