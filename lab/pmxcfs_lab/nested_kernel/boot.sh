@@ -248,8 +248,8 @@ boot_qemu() {
     local options=(-accel 'tcg,tb-size=512') root=local,path=$ROOT/,security_model=none,multidevs=remap
     # This clock counts instructions, so a busy host does not trigger the daemon's timeouts.
     [ -z "${KERNEL_ARCHITECTURE:-}" ] || options+=(-icount shift=1)
-    local clock=tsc=reliable
-    [ -z "$CHANNEL" ] || [ -n "${KERNEL_KVM:-}" ] || clock=clocksource=hpet  # on a busy host, the nested kernel misjudges the TSC's rate
+    local clock=clocksource=hpet  # on a busy host, an emulated kernel misjudges the TSC's rate
+    [ -z "${KERNEL_KVM:-}" ] || clock=tsc=reliable
     [ -z "${KERNEL_KVM:-}" ] || options=(-accel kvm -cpu host -smp "$(($(nproc) < 4 ? $(nproc) : 4))")
     [ -z "$CHANNEL" ] || options+=(-virtfs "$root,mount_tag=live" -chardev "socket,id=channel,fd=$CHANNEL"
         -device virtio-serial-pci -device 'virtserialport,chardev=channel')
