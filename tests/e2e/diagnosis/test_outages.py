@@ -122,6 +122,8 @@ def test_the_survivor_of_two_node_becomes_writable_after_a_reboot(start):
 def start_with_device(start):
     admin = start(2, qdevice=True)
     reconfigure(admin)
+    for node in admin.nodes:  # its start can fail while corosync forms the ring
+        admin.until(node, "corosync-quorumtool -s | grep '^Nodes: *2'")
     admin.everywhere("systemctl start corosync-qdevice")
     admin.assert_healthy()
     return admin
