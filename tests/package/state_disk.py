@@ -1,14 +1,12 @@
 """Gives a machine's state directory a disk that a test can fill or stall."""
 
+import os
 import sqlite3
+import stat
+import subprocess
 import tempfile
 from contextlib import closing
 from pathlib import Path
-
-from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.faults.disks import set_failures
-from pmxcfs_lab.node.disk_layer import SOCKET
-from pmxcfs_lab.node.paths import AGENT_FOLDER
 
 DATA = "/var/lib/pve-cluster"
 
@@ -31,22 +29,29 @@ class SmallDisk:
 
 
 class StallingDisk:
-    """The lab's simulated disk. As with a real one, no signal ends a call that waits for it."""
+    """A new ext4 file system that can be frozen. No signal ends a call that waits for it.
 
-    def __init__(self, machine):
+    The lab's simulated disk cannot reserve space, so a single host would not acknowledge saves
+    during its stall. Call ``resume`` before the machine stops.
+    """
+
+    def __init__(self, machine, file):
         self._machine = machine
-        machine.run("systemctl stop pve-cluster")
+        subprocess.run(["mke2fs", "-qF", "-t", "ext4", "-b", "4096", file, "256M"], check=True)
+        device = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
         try:
-            self.resume()  # this mounts it
-        except LabError:  # its socket appears a moment later
-            machine.until(f"ls {DATA} && test -S {AGENT_FOLDER}/{SOCKET}")
+            machine.run("systemctl stop pve-cluster && mount --mkdir -t tmpfs - /run/disks")
+            os.mknod(machine.disk / "run/disks/state", stat.S_IFBLK, Path(device).stat().st_rdev)
+            machine.run(f"mount -o noatime /run/disks/state {DATA} && chmod 750 {DATA}")
+        finally:
+            subprocess.run(["losetup", "--detach", device], check=True)  # at the last unmount
         machine.run("systemctl start pve-cluster")
 
     def stall(self):
-        set_failures(self._machine.lab, self._machine.name, stalled=True)
+        self._machine.run(f"fsfreeze --freeze {DATA}")
 
     def resume(self):
-        set_failures(self._machine.lab, self._machine.name, stalled=False)
+        self._machine.try_to(f"fsfreeze --unfreeze {DATA}")  # fails if it is not frozen
 
 
 def stored_files(machine):

@@ -40,6 +40,13 @@ def host(installed):
         yield machine
 
 
+@pytest.fixture
+def disk(host, tmp_path):
+    disk = StallingDisk(host, tmp_path / "disk")
+    yield disk
+    disk.resume()
+
+
 def add_earlier(machine, release, revision=RELEASED[-1]):
     earlier = package_for(release, revision, is_compiled=False)
     shutil.copy(earlier, machine.disk / "root/earlier.deb")
@@ -93,8 +100,7 @@ def test_on_a_full_disk_apt_stops_and_the_daemon_runs_on(host, release, command)
     assert_is_stored(host)
 
 
-def test_on_a_stalled_disk_removal_and_downgrade_stop_and_the_daemon_runs_on(host, release):
-    disk = StallingDisk(host)
+def test_on_a_stalled_disk_removal_and_downgrade_stop_and_the_daemon_runs_on(host, disk, release):
     add_earlier(host, release)
     host.run(WRITE)
     running = host.unit("MainPID")
@@ -109,8 +115,7 @@ def test_on_a_stalled_disk_removal_and_downgrade_stop_and_the_daemon_runs_on(hos
     host.until(f"! ls {DATA}/*probe* && ! ls -d /usr/lib/pmxcfs.*")
 
 
-def test_removal_goes_on_if_the_stall_ends_during_the_check(host):
-    disk = StallingDisk(host)
+def test_removal_goes_on_if_the_stall_ends_during_the_check(host, disk):
     host.run(WRITE)
     disk.stall()
     with ThreadPoolExecutor() as threads:
@@ -124,9 +129,8 @@ def test_removal_goes_on_if_the_stall_ends_during_the_check(host):
 
 @pytest.mark.parametrize("stall_s", [1, 57, 75], ids=["stopping", "killed", "given_up"])
 @pytest.mark.parametrize("action", ["remove", *RELEASED[-2:]])
-def test_a_stall_that_begins_with_the_stop_loses_nothing(host, release, action, stall_s):
+def test_a_stall_that_begins_with_the_stop_loses_nothing(host, disk, release, action, stall_s):
     """The stall ends before systemd kills the daemon, after that, or after it has given up."""
-    disk = StallingDisk(host)
     if action != "remove":
         add_earlier(host, release, action)
     host.run(WRITE)
