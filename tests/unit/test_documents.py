@@ -65,5 +65,5 @@ def test_the_tests_and_scenarios_that_the_guarantees_name_exist():
 def test_removing_a_host_deletes_only_its_own_directory():
     steps = recipe_named("cluster.md", "Remove a host").steps
     [leaving] = (step.node for step in steps if "cluster leave" in step.command)
-    deleted = [step.command.split()[-1] for step in steps if step.command.startswith("rm ")]
+    deleted = re.findall(r"\brm -r (\S+)", " ".join(step.command for step in steps))
     assert deleted == [f"/etc/pve/nodes/{leaving}"]

@@ -162,6 +162,44 @@ def test_a_node_without_quorum_is_not_taken_for_the_last_one_while_another_runs(
         wait_until_writable(cook)
 
 
+def steps_of(page, title):
+    return recipe_named(page, title, sets_variables=False).steps
+
+
+def test_the_directory_of_a_member_is_not_deleted(cook):
+    *_, delete = steps_of("cluster.md", "Remove a host")
+    for name in ("alpha", "beta"):  # with and without guests
+        assert cook.shell("alpha", f"NODE={name}; {delete.command}").exit_status != 0
+        cook.run("alpha", f"test -d /etc/pve/nodes/{name}")
+
+
+def test_the_checks_recognise_each_side_of_a_partition(make_lab):
+    """Like a firewall, the lab's partition drops pings, but lets ARP pass."""
+    cook = Cook(lab := make_lab(3))
+
+    def passes(node, page, title, number, variables=":"):
+        check = steps_of(page, title)[number - 1]
+        return cook.shell(node, f"{variables}; {check.command}").stdout == b"ok\n"
+
+    lab.partition("3")
+    cook.until("node3", "corosync-quorumtool -s | grep '^Quorate: *No'")
+    cook.until("node1", "grep 'node3.*online.: 0' /etc/pve/.members && touch /etc/pve/probe")
+    assert not passes("node3", "recovery.md", "Too few nodes are left for quorum", 2)
+    assert not passes("node3", "cluster.md", "Recreate corosync's files", 1)
+    assert not passes("node3", "recovery.md", "In a cluster: take the others' copy", 2)
+
+    cook.run("node3", "corosync-quorumtool -e 1")
+    cook.until("node3", "touch /etc/pve/probe")
+    forced = ("recovery.md", "End a network partition after forced quorum", 1)
+    assert passes("node1", *forced, "FORCED=node3")
+    assert not passes("node3", *forced, "FORCED=node1")
+
+    cook.run("node1", ": >/etc/pve/corosync.conf")
+    removed = "NODE=node2 ADDRESS=10.97.0.2"
+    assert not passes("node1", "cluster.md", "A host was removed", 1, removed)
+    lab.down()
+
+
 @pytest.mark.tier("release")
 @pytest.mark.parametrize(("page", "title"), sorted(MAINTENANCE))
 def test_pasted_maintenance_runs_to_its_end_and_loses_nothing(cook, page, title):
