@@ -182,13 +182,24 @@ def _with_lost_disks(
         if exists is False or (exists is None and writer is Writer.PROXMOX):
             continue  # it was deleted
         # An editor deletes no volume, and hardly any guest is left without a disk on purpose.
-        is_lost = exists or writer is Writer.HAND or has_no_disk
+        seems_lost = (exists or has_no_disk) and not _may_be_kept_for_snapshot(line, others)
+        is_lost = seems_lost or writer is Writer.HAND
         if occupant or (is_lost and not _has_mistyped_namesake(text, volume, place)):
             text = text_of([main.with_setting(line.key, [line]), *others])
             returning.append(line.key)
         elif not line.key.startswith("unused"):
             doubtful.append(line.key)
     return replace(newest, text=text, returning_disks=returning, doubtful_disks=doubtful)
+
+
+def _may_be_kept_for_snapshot(disk: Line, sections: Sequence[Block]) -> bool:
+    """Whether a volume would still exist if its disk had been deleted on purpose.
+
+    Proxmox VE refuses to delete a VM's disk that a snapshot uses. For a container, it removes the
+    line, and keeps the volume. Source: PVE::LXC::Config.
+    """
+    of_container = [each for each in sections if each.is_snapshot and each.value("rootfs")]
+    return disk.key != "rootfs" and volume_name(disk.volumes[0]) in volumes_in(of_container)
 
 
 def _has_mistyped_namesake(text: bytes, volume: str, place: Place) -> bool:

@@ -208,6 +208,19 @@ def test_without_a_history_a_lost_line_that_no_storage_shows_is_a_failure(lost, 
     assert (plan.changes, reasons(plan.failures)) == ([], {reason})
 
 
+@pytest.mark.parametrize("has_history", [False, True])
+def test_a_mount_point_that_only_a_snapshot_holds_only_returns_after_an_edit(has_history):
+    """Proxmox VE leaves the same file and volume if the mount point is deleted on purpose."""
+    mount_point = f"mp0: {SECOND},mp=/data,size=1G\n"
+    main = f"arch: amd64\n{mount_point}parent: clean\nrootfs: {DISK}\n"
+    good = f"{main}\n[clean]\narch: amd64\n{mount_point}rootfs: {DISK}\nsnaptime: 1\n"
+    present = good.replace(mount_point, "", 1)
+    history = {100: past(CT, good, present)} if has_history else {}
+    files, plan = restored({CT: present}, {CT: good}, CT, guests=history, volumes=TWO_DISKS)
+    expected = (good, set()) if has_history else (present, {"disk_line_lost", "not_plain"})
+    assert (files[CT], reasons(plan.failures)) == expected
+
+
 HIBERNATED = vm(lock="suspended", vmgenid=1, vmstate=STATE)
 WITH_SNAPSHOT = vm(vmgenid=1, **snapshot_named("clean", 1, vmgenid=1))
 
