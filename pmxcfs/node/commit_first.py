@@ -28,6 +28,7 @@ Without a reserve every save takes this path, so it is a direct job (``loop/dire
 from collections.abc import Awaitable, Callable
 from errno import EIO
 from functools import partial
+from math import inf
 
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID
@@ -93,10 +94,11 @@ class CommitFirst:
         self._enqueue(ticket, operation)
         return True
 
-    def is_moving(self, silent_s_max: float) -> bool:
-        """Whether the disk is only slow, so that the waiting changes will get their turn."""
+    @property
+    def silent_s(self) -> float:
+        """For how long the disk has not responded. It is infinite if the database has a fault."""
         progress = self._storage.progress
-        return progress.trouble is None and progress.silent_s < silent_s_max
+        return progress.silent_s if progress.trouble is None else inf
 
     def fail_waiting(self) -> list[Effect]:
         """Withdraw the waiting changes that need the disk, and return their answers."""

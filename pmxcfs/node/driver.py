@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from errno import EBUSY, EEXIST, EIO
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Protocol
 
@@ -189,6 +190,7 @@ class Driver:
         self._orphaned = OrphanedLocks(replica, self.begin)
         self._vmid_conflicts = VmidConflictLog()
         self._awaited: deque[tuple[float, Future[int | None]]] = deque()
+        self._disk_responded_s = -inf  # when it last did so while changes were waiting for it
         self._inbox: list[Event | _Request] = []
         self._is_pumping = False
         self._has_acknowledged = False
@@ -301,13 +303,15 @@ class Driver:
 
         Call this about every second while there may be such callers.
         """
-        limit_s = self.replica.monitor.own_message_s_max
+        now_s = monotonic()
+        overdue_s = now_s - self.replica.monitor.own_message_s_max
         ahead = self.committer.commit_first
-        overdue_s = monotonic() - limit_s
+        if ahead is not None and self.queued and self.replica.is_alone:
+            self._disk_responded_s = max(self._disk_responded_s, now_s - ahead.silent_s)
         pacer = self.wiring.pacer
         # While the pace or the disk lets changes through, the others only wait for their turn.
         is_moving = pacer is not None and pacer.released_s > overdue_s
-        is_moving |= ahead is not None and self.replica.is_standalone and ahead.is_moving(limit_s)
+        is_moving |= self._disk_responded_s > overdue_s
         while self._awaited:
             began_s, answer = self._awaited[0]
             if not answer.is_done and (is_moving or began_s > overdue_s):

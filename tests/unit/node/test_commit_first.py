@@ -6,10 +6,12 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from pmxcfs.errors import FullDiskError
+from pmxcfs.errors import FullDiskError, OperationError
 from pmxcfs.loop.coroutines import Future
+from pmxcfs.node import driver as driver_module
 from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.storage.disk_health import CHECK_PERIOD_S
 from pmxcfs.tree.operations import Create, Mkdir
 from tests.support.fake_storage import Disk
 from tests.unit.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
@@ -134,3 +136,26 @@ async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(scene
     assert not scene.driver.committer.commit_first.waiting
     await scene.end_trial(BROKEN)  # the late outcome of the trial no longer counts
     assert scene.results == []
+
+
+@pytest.mark.parametrize(("sync_s", "fails_after_s"), [(15, 75), (1000, 30)])
+async def test_a_save_only_times_out_when_the_disk_and_then_corosync_make_no_progress(
+    scene, nursery, autojump_clock, monkeypatch, sync_s, fails_after_s
+):
+    """A slow disk lets the trial succeed after 45 s. The message is then never delivered."""
+    monkeypatch.setattr(driver_module, "monotonic", trio.current_time)
+    call = scene.disk.progress.begin_call()
+
+    async def tick():
+        for second in range(1, 100):
+            await trio.sleep(1)
+            call.checks = 1 + round(second % sync_s / CHECK_PERIOD_S)
+            scene.driver.end_overdue()
+            if second == 45:
+                await scene.end_trial()
+
+    nursery.start_soon(tick)
+    began_s = trio.current_time()
+    with pytest.raises(OperationError):
+        await scene.driver.submit(Create(b"a"))
+    assert trio.current_time() - began_s == pytest.approx(fails_after_s, abs=1)
