@@ -72,7 +72,7 @@ def test_the_readmes_demo_works(root):
 def test_the_exercises_work(root):
     root.run(UP)
     do_exercises(root)
-    assert root.run("git status --porcelain; rm copy.db") == "?? copy.db"
+    assert root.run("git status --porcelain") == ""
 
 
 @on("trixie")

@@ -20,7 +20,7 @@ def follow_readme_and_exercises(user):
     follow(user, [*greeting, *partition, "./pmxcfs-lab wait"])
     do_exercises(user)
     user.run(down)
-    assert user.run("git status --porcelain --ignored; stat -c %U copy.db") == "?? copy.db\nuser"
+    assert user.run("git status --porcelain --ignored") == ""
     user.machine.run("! command -v python3 gcc corosync")
 
 
