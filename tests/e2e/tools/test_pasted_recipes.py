@@ -179,7 +179,8 @@ def test_the_checks_recognise_each_side_of_a_partition(make_lab):
 
     def passes(node, page, title, number, variables=":"):
         check = steps_of(page, title)[number - 1]
-        return cook.shell(node, f"{variables}; {check.command}").stdout == b"ok\n"
+        printed = cook.shell(node, f"{variables}; {check.command}").stdout.decode()
+        return is_printed(printed, "\n".join(check.expected))
 
     lab.partition("3")
     cook.until("node3", "corosync-quorumtool -s | grep '^Quorate: *No'")
@@ -187,6 +188,11 @@ def test_the_checks_recognise_each_side_of_a_partition(make_lab):
     assert not passes("node3", "recovery.md", "Too few nodes are left for quorum", 2)
     assert not passes("node3", "cluster.md", "Recreate corosync's files", 1)
     assert not passes("node3", "recovery.md", "In a cluster: take the others' copy", 2)
+    assert not passes("node3", "cluster.md", "Shut down and start the whole cluster", 1)
+    assert passes("node1", "cluster.md", "Shut down and start the whole cluster", 1)
+
+    cook.run("node3", "sed -i 's/ring0_addr: 10.97.0./ring0_addr: node/' /etc/corosync/*.conf")
+    assert not passes("node3", "recovery.md", "Too few nodes are left for quorum", 2)
 
     cook.run("node3", "corosync-quorumtool -e 1")
     cook.until("node3", "touch /etc/pve/probe")
@@ -197,6 +203,32 @@ def test_the_checks_recognise_each_side_of_a_partition(make_lab):
     cook.run("node1", ": >/etc/pve/corosync.conf")
     removed = "NODE=node2 ADDRESS=10.97.0.2"
     assert not passes("node1", "cluster.md", "A host was removed", 1, removed)
+    lab.down()
+
+
+def test_a_forced_node_with_extra_votes_is_not_taken_for_the_healthy_side(make_lab):
+    cook = Cook(lab := make_lab(3))
+    check, *_ = steps_of("recovery.md", "End a network partition after forced quorum")
+    votes = "EDITOR=\"sed -i 's/quorum_votes: 1/quorum_votes: 3/'\""
+    cook.run("node1", f"{votes} pmxcfs-ctl cluster edit --yes")
+    cook.until("node3", "corosync-quorumtool -s | grep '^Total votes: *9'")
+    lab.partition("3")
+    cook.until("node3", "corosync-quorumtool -s | grep '^Quorate: *No'")
+    cook.run("node3", "corosync-quorumtool -e 3")
+    cook.until("node3", "grep 'node1.*online.: 0' /etc/pve/.members && touch /etc/pve/probe")
+    cook.until("node1", f"FORCED=node3; {check.command}")
+    assert cook.shell("node3", f"FORCED=node1; {check.command}").stdout == b""
+    lab.down()
+
+
+def test_a_node_whose_database_was_replaced_by_a_valid_one_takes_the_others_copy(make_lab):
+    cook = Cook(lab := make_lab(3))
+    database = "/var/lib/pve-cluster/config.db"
+    cook.run("node3", f"pmxcfs-db snapshot {database} {database}.new")
+    cook.run("node1", "echo newer >/etc/pve/notes")
+    cook.run("node3", f"mv {database}.new {database} && pmxcfs-db check {database}")
+    cook.carry_out(recipe_named("recovery.md", "In a cluster: take the others' copy"))
+    cook.run("node3", "grep newer /etc/pve/notes")
     lab.down()
 
 
