@@ -70,8 +70,14 @@ class Inbox:
             return messages
 
         messages = eventually(delivered, within_s=120 * PATIENCE, every_s=1)
-        assert [" ".join(each["Subject"].split()) for each in messages] == self._expected
+        subjects_seen = [" ".join(each["Subject"].split()) for each in messages]
+        assert subjects_seen == self._expected, self._evidence(messages)
         return messages[-1].get_payload()
+
+    def _evidence(self, messages):
+        """Return the latest mails and the journal, which show whether an alert was justified."""
+        mails = (f"{each['Subject']}\n{each.get_payload()}" for each in messages[-3:])
+        return "\n".join([*mails, self._machine.run("journalctl -n 150")])
 
     def stays_quiet(self):
         """Run two whole checks, which must send nothing."""
