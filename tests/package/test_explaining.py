@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.needs("root"), pytest.mark.needs("fuse")]
 INSTALL = "apt-get -q -y --no-install-recommends install /root/pmxcfs.deb"
 STATE = "/var/lib/pve-cluster"
 # systemd drops the job of the unit that the boot does not require. This one ends at once, so the
-# cycle returns when the test starts default.target again. Only then is the journal running.
+# cycle returns when the test starts multi-user.target again. Only then is the journal running.
 EARLY_UNIT = """\
 [Unit]
 After=pve-cluster.service
@@ -33,7 +33,7 @@ def test_a_start_that_systemd_has_dropped_to_break_an_ordering_cycle(machine):
     machine.run("systemctl enable early.service && sync")
     machine.stop()
     machine.start()
-    machine.run("systemctl start default.target && journalctl --sync")
+    machine.run("systemctl start multi-user.target && journalctl --sync")
     assert machine.unit("ActiveState") == "inactive"
     said = explained(machine)["error"]
     assert "ordering cycle" in said["sentence"]
