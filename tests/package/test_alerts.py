@@ -25,6 +25,14 @@ mkdir -p /etc/systemd/system/pve-cluster.service.d &&
 printf '[Service]\\nWatchdogSec=0\\n' >/etc/systemd/system/pve-cluster.service.d/hang.conf
 """
 """Otherwise systemd ends the hang of Python pmxcfs before the alert is due."""
+IPC_CLIENT = r"""
+systemd-run perl -MSocket -e 'while (sleep 1) {
+    socket IPC, AF_UNIX, SOCK_STREAM, 0;
+    connect IPC, pack_sockaddr_un(pack "a108", "\0pve2");
+    close IPC;
+}'
+"""
+"""Stands in for pvestatd. Without IPC clients, the C daemon can hang when it is stopped."""
 
 UNAVAILABLE = "PROBLEM: /etc/pve is read-only or does not answer"
 OFFLINE = "PROBLEM: 1 of the other nodes cannot be reached, but /etc/pve is writable"
@@ -129,5 +137,6 @@ def test_each_problem_and_its_recovery_send_one_mail(machines):
     third.run("mkdir /mnt/backup && systemctl start pmxcfs-backup")
     own.receives(SUCCEEDED)
 
+    third.run(IPC_CLIENT.strip())
     third.run("systemctl restart pve-cluster")
     own.stays_quiet()
