@@ -11,6 +11,7 @@ import textwrap
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -66,6 +67,26 @@ MountPoint = Annotated[
     # Without this parser, Typer would call stat() on the path, which blocks on a hung mount.
     typer.Option("--mountpoint", metavar="DIR", help="The daemon's --mountpoint.", parser=Path),
 ]
+
+shows_secrets = ContextVar("shows_secrets", default=False)
+"""Whether the running command was given ``--show-secrets``."""
+
+
+def _note_option(context: typer.Context, is_given: bool) -> bool:
+    shows_secrets.set(is_given)
+    context.call_on_close(lambda: shows_secrets.set(False))
+    return is_given
+
+
+ShowSecrets = Annotated[
+    bool,
+    typer.Option(
+        "--show-secrets",
+        callback=_note_option,
+        help="Also print private files, passwords, keys and tokens.",
+    ),
+]
+"""The option takes effect by itself, so a command need not pass it on."""
 
 
 def print_table(table: Table) -> None:

@@ -12,7 +12,7 @@ from pmxcfs.tools.cluster import create_join_leave, invite_remove
 from pmxcfs.tools.cluster import edit as editor
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.help import grouped_by_task
-from pmxcfs.tools.output import out
+from pmxcfs.tools.output import ShowSecrets, out
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.c_daemon.verbs import FOOTNOTE, INSTEAD, require_our_daemon
 from pmxcfs.tools.system.client import ask
@@ -183,6 +183,7 @@ def edit(
             help="Edit only this host's corosync.conf. Use this if no node is writable.",
         ),
     ] = False,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Edit the cluster's corosync.conf.
 

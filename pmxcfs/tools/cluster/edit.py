@@ -35,7 +35,7 @@ from pmxcfs.process.files import write_atomically
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.dry_run import dry_run
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
-from pmxcfs.tools.diff import print_diff, unified_diff
+from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
 from pmxcfs.tools.output import join_words, notes, out, printable, quote_argument
 from pmxcfs.tools.plans import impact
@@ -172,7 +172,8 @@ def _validate_and_report(before: str, after: str, options: EditOptions) -> Valid
     """Print the diff, validate the new configuration, and print its errors and warnings."""
     if _is_unchanged(before, after) and not (options.is_dry_run or options.is_local):
         return ValidationResult()
-    print_diff(unified_diff(encode(before), encode(after), ("in use", "new"), context=2))
+    layout = unified(("in use", "new"), context=2)
+    print_diff(difference(b"corosync.conf", encode(before), encode(after), layout))
     review = _validate(before, after, is_local=options.is_local)
     restarts = [f"corosync must be restarted: {each}" for each in review.restarts]
     for kind, sentences in (

@@ -10,9 +10,9 @@ from pathlib import Path
 from rich.table import Table
 
 from pmxcfs.conf.parser import excerpt, settings_of
+from pmxcfs.tools import diff
 from pmxcfs.tools.database import guests
 from pmxcfs.tools.database.findings import Examination, RejectedEntry, Severity
-from pmxcfs.tools.diff import print_diff, unified_diff
 from pmxcfs.tools.output import format_time, out, printable
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import tree_checksum
@@ -85,7 +85,7 @@ def text_difference(difference: Difference) -> list[bytes] | None:
     path = printable(difference.path)
     old_name = f"a/{path}" if difference.before else "/dev/null"
     new_name = f"b/{path}" if difference.after else "/dev/null"
-    return list(unified_diff(sides[0], sides[1], (old_name, new_name)))
+    return diff.difference(difference.path, sides[0], sides[1], diff.unified((old_name, new_name)))
 
 
 def show_findings(database: Path, examination: Examination) -> None:
@@ -249,7 +249,7 @@ def _show_content(difference: Difference) -> None:
         sizes = " -> ".join(f"{side.size} bytes" for side in sides)
         out.print(f"  not text: {sizes}")
     else:
-        print_diff(lines)
+        diff.print_diff(lines)
 
 
 def _describe(rejected: RejectedEntry) -> str:

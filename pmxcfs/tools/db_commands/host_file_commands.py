@@ -21,7 +21,7 @@ from pmxcfs.tools.database.host_files import (
     collect,
     is_below,
 )
-from pmxcfs.tools.diff import print_diff, unified_diff
+from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.output import format_time, notes, out, path_argument, plural, printable
 
 _FORMATS = {
@@ -97,7 +97,7 @@ def diff(
         explanation = f"  ({printable(os.fsencode(each.explanation))})" if each.explanation else ""
         out.print(f"{_SIGNS[each.manner]} {_shown(each.path)}{explanation}")
         if each.manner == "content" and each.before and each.after and not is_brief:
-            _show_content(each.before, each.after, is_named=each.path in scopes)
+            _show_content(each.path, each.before, each.after)
     if differences and all(each.manner == "unknown" for each in differences):
         notes.print(
             f"no difference was found, but {plural(len(differences), 'path')} could not be "
@@ -144,16 +144,18 @@ def _compare(before: HostFiles, after: HostFiles) -> list[_Difference]:
     return sorted(differences, key=lambda each: each.path)
 
 
-def _show_content(before: HostFile, after: HostFile, *, is_named: bool) -> None:
+def _show_content(path: str, before: HostFile, after: HostFile) -> None:
     sides = (before, after)
     if any(side.type is not FileType.FILE for side in sides):
         out.print(f"  {_summary(before)} -> {_summary(after)}")
     elif any(b"\0" in side.content or len(side.content) > _DIFF_BYTES_MAX for side in sides):
         out.print(f"  binary or large file: {len(before.content)} -> {len(after.content)} bytes")
-    elif not is_named and not all(side.mode & stat.S_IROTH for side in sides):
-        out.print("  this file may contain secrets: specify its path to see the difference")
     else:
-        print_diff(unified_diff(before.content, after.content))
+        is_private = not all(side.mode & stat.S_IROTH for side in sides)
+        name = os.fsencode(f"/{path}")
+        print_diff(
+            difference(name, before.content, after.content, unified(), is_private=is_private)
+        )
 
 
 def _summary(file: HostFile) -> str:
@@ -210,8 +212,8 @@ def _names(path: str) -> Mapping[str, object]:
     return {"path": printable(os.fsencode(path)), "path_hex": os.fsencode(path).hex()}
 
 
-def _difference_json(difference: _Difference) -> dict[str, object]:
-    return {**_names(difference.path), "manner": difference.manner}
+def _difference_json(each: _Difference) -> dict[str, object]:
+    return {**_names(each.path), "manner": each.manner}
 
 
 def _json(path: str, file: HostFile, *, with_content: bool) -> dict[str, object]:

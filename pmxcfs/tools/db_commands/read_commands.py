@@ -14,6 +14,7 @@ from pmxcfs.errors import StorageError
 from pmxcfs.options import MOUNTPOINT
 from pmxcfs.tools.output import (
     AsJson,
+    ShowSecrets,
     notes,
     out,
     path_argument,
@@ -182,17 +183,17 @@ def diff(
         bool, typer.Option("--brief", help="Show paths only, no unified diffs.")
     ] = False,
     host_files: HostFilesOption = False,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Show the differences between two databases.
 
     "+": only B has the path. "-": only A has it. "M": the content differs. "m": only inode,
     version, writer or time differ. A unified diff follows for text files. The exit status is 1 if
-    anything differs.
+    anything differs. Private files and secret values are hidden unless you add --show-secrets.
 
     With --host-files, A or B can be /, which stands for this host's present files. "m" then means
     that the mode or owner differs, and "?" that the path could not be read on one side, which
-    also makes the exit status 1. The content of a file that not all users may read is only shown if
-    you name its path.
+    also makes the exit status 1. A file that not all users may read counts as private.
 
     \b
     Examples:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pmxcfs.errors import CommandError
-from pmxcfs.tools.diff import escaped, print_diff
 from pmxcfs.tools.output import command_with, notes, out, printable
 
 if TYPE_CHECKING:  # pmxcfs-db only needs the prompt, and starts faster without the table
@@ -44,6 +43,7 @@ class Dialogue:
 
     def show_difference(self, plan: "Plan", *, is_whole: bool) -> None:
         """Print how the files change, if they are few. With ``--json``, that is in the result."""
+        from pmxcfs.tools.diff import escaped, print_diff
         from pmxcfs.tools.plans import wording
 
         lines = [line for change in plan.changes for line in wording.difference_of(change)]

@@ -20,7 +20,7 @@ from pmxcfs.tools.hosts.command_line import (
     node_name,
     running,
 )
-from pmxcfs.tools.output import AsJson, RunDir
+from pmxcfs.tools.output import AsJson, RunDir, ShowSecrets
 from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.plan import Plan
 from pmxcfs.tools.system.client import status_of
@@ -58,6 +58,7 @@ def move_node(
     assume_yes: AssumeYes = False,
     as_json: AsJson = False,
     run_dir: RunDir = RUN_DIR,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Move the guests of a renamed or dead node to another node.
 

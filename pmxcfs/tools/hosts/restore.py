@@ -12,7 +12,7 @@ from pmxcfs.tools.hosts.command_line import (
     node_name,
     running,
 )
-from pmxcfs.tools.output import AsJson
+from pmxcfs.tools.output import AsJson, ShowSecrets
 from pmxcfs.tools.system import host
 
 
@@ -84,6 +84,7 @@ def restore(
     is_dry_run: DryRun = False,
     assume_yes: AssumeYes = False,
     as_json: AsJson = False,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Restore files, guests or this host from a backup.
 

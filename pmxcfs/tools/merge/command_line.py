@@ -8,7 +8,7 @@ import typer
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
-from pmxcfs.tools.output import MountPoint, StateDir
+from pmxcfs.tools.output import MountPoint, ShowSecrets, StateDir
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 
 EXIT_UNFINISHED = 1
@@ -44,6 +44,7 @@ def merge(
     ] = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Recover the changes that this node lost after a network partition.
 

@@ -7,10 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.merge.results import Conflict
-from pmxcfs.merge.text import LINES_MAX, changed_lines, is_text, section_headings
-from pmxcfs.pve.files import Syntax, kind_of
+from pmxcfs.merge.text import LINES_MAX, changed_lines, section_headings
 from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
-from pmxcfs.tools.diff import escaped, unified_diff
+from pmxcfs.tools.diff import difference, escaped, unified
 from pmxcfs.tools.merge.conflict_commands import quote_path
 from pmxcfs.tools.output import format_period, join_words, out, plural, printable
 from pmxcfs.tools.plans import wording
@@ -18,7 +17,6 @@ from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.merging import MergeNote, decision_of
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tree.paths import is_secret
 
 SHOWN_MAX = 6
 """The maximum number of diff lines printed per conflict."""
@@ -27,9 +25,6 @@ SEPARATE_MAX = 3
 """If more conflicts than this have the same reason, it is printed only once."""
 
 _PART_NOTES = (MergeNote.PARTS_MERGED, MergeNote.PARTS_REMOVED)
-
-_PUBLIC_KEYS = (Syntax.AUTHORIZED_KEYS, Syntax.KNOWN_HOSTS)
-"""Files in ``priv`` without secrets. Their diff is shown, so the operator sees who gets access."""
 
 
 @dataclass(slots=True)
@@ -156,17 +151,8 @@ def _avoided_harm(plan: Plan) -> list[str]:
 def _change_lines(change: Change, parts: Sequence[str]) -> Iterator[str]:
     """Yield a summary of a change, followed by its complete diff."""
     yield _summary(change, parts)
-    old, new = change.texts
-    if old == new:
-        return
-    if _is_private(change.source or change.path, old) or _is_private(change.path, new):
-        yield "    (private content is not shown)"
-    elif not (is_text(old) and is_text(new)):
-        yield "    (keys, certificates and binary content are not shown)"
-    else:
-        yield from (
-            f"    {escaped(line.expandtabs(4))}".rstrip() for line in section_diff(old, new)
-        )
+    for line in difference(change.path, *change.texts, section_diff, source=change.source):
+        yield f"    {escaped(line.expandtabs(4))}".rstrip()
 
 
 def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
@@ -176,16 +162,12 @@ def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
         yield from changed_lines(old, new)
         return
     headings = section_headings(old.splitlines(keepends=True))
-    for line in unified_diff(old, new, context=1):
+    for line in unified(context=1)(old, new):
         if not line.startswith((b"@", b"\\")):
             yield line
         elif old and new and (start := re.match(rb"@@ -(\d+)", line)):
             heading = headings[int(start[1]) - 1]
             yield b"@@ line " + start[1] + (b", in " + heading if heading else b"")
-
-
-def _is_private(path: bytes, content: bytes) -> bool:
-    return kind_of(path).syntax not in _PUBLIC_KEYS and is_secret(path, content)
 
 
 def _summary(change: Change, parts: Sequence[str]) -> str:
@@ -236,11 +218,10 @@ def _name(decision: Decision) -> str:
 def _diff(conflict: Conflict) -> list[bytes]:
     base, kept = conflict.versions.base, conflict.versions.kept
     moves = [b"moved to " + kept.path] if base and kept and base.path != kept.path else []
-    paths = [file.path for file in (base, kept) if file is not None]
-    is_hidden = any(_is_private(path, text) for path in paths for text in conflict.texts)
-    if kept is None or is_hidden or not all(map(is_text, conflict.texts)):
+    if kept is None:
         return moves
-    return moves + changed_lines(*conflict.texts)
+    source = base.path if base else None
+    return moves + difference(kept.path, *conflict.texts, changed_lines, source=source)
 
 
 def _period_text(metadata: KeptTreeMetadata | None) -> str:

@@ -4,25 +4,19 @@
 details share one line, so that a plan states each caveat once.
 """
 
-import re
 import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
-from pmxcfs.pve.files import Syntax, kind_of
-from pmxcfs.pve.guest_config import line_of
-from pmxcfs.pve.guest_settings import is_known, is_listed
-from pmxcfs.pve.storages import LOCATION, REQUIRED
-from pmxcfs.tools.diff import unified_diff
+from pmxcfs.tools.diff import difference, unified
 from pmxcfs.tools.output import guest_counts, join_words, plural, printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.plans.sentences import KEPT_PARTS, SENTENCES
 from pmxcfs.tools.plans.sentences_undo import ADVICE
 from pmxcfs.tools.plans.undo.reasons import Advice
-from pmxcfs.tree.paths import is_secret
 
 ITEMS_MAX: Final = 20
 """A line lists at most this many items. JSON has all of them."""
@@ -57,8 +51,6 @@ _LEFT_BY_DEFAULT: Final = frozenset(
     }
 )
 """The reasons that ``restore --exact`` overrides."""
-
-_GUEST_SECRETS: Final = ("cipassword", "env", "lxc.environment", "lxc.environment.runtime")
 
 
 def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
@@ -219,8 +211,7 @@ def step_of(step: Decision | Change) -> str:
     if step.source:
         return f"move {printable(step.source)} to {name}"
     if step.shows_lines:
-        pairs = zip(*(text.split(b"\n") for text in step.texts), strict=True)
-        edits = (b"%s -> %s" % (old.strip(), new.strip()) for old, new in pairs if old != new)
+        edits = difference(step.path, *step.texts, _edited_lines)
         return f"edit {name}: {printable(b'; '.join(edits))}"
     if step.after is DIRECTORY:
         return f"create {name}/"
@@ -243,19 +234,16 @@ def short_steps(steps: Iterable[Decision | Change]) -> Iterator[str]:
         yield f"move {files} from {source} to {target}" if source else f"write {files} in {target}"
 
 
-def difference_of(change: Change) -> Iterator[bytes]:
-    """Yield the lines of a change's diff, without keys and passwords."""
-    before, after = change.texts
+def difference_of(change: Change) -> list[bytes]:
+    """Return the lines of a change's diff."""
     name = printable(change.path)
-    if before == after:
-        return
-    if is_secret(change.path, before + after):
-        yield f"{name} is private, so its difference is not shown".encode()
-    elif b"\0" in before + after:
-        yield f"{name} is binary, so its difference is not shown".encode()
-    else:
-        for line in unified_diff(before, after, (f"{name} (now)", f"{name} (afterwards)")):
-            yield _without_secret(change.path, line)
+    layout = unified((f"{name} (now)", f"{name} (afterwards)"))
+    return difference(change.path, *change.texts, layout, source=change.source)
+
+
+def _edited_lines(before: bytes, after: bytes) -> Iterator[bytes]:
+    pairs = zip(before.split(b"\n"), after.split(b"\n"), strict=True)
+    return (b"%s -> %s" % (old.strip(), new.strip()) for old, new in pairs if old != new)
 
 
 def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
@@ -300,19 +288,3 @@ def _directories_of(change: Change) -> tuple[str, str]:
     """Return the directories from which and into which a change puts a file."""
     source, target = (path.rpartition(b"/")[0] for path in (change.source or b"", change.path))
     return printable(source), printable(target) or "/etc/pve"
-
-
-def _without_secret(path: bytes, line: bytes) -> bytes:
-    """Hide the value of a secret, and of an unknown key, which may be one."""
-    kind = kind_of(path)
-    if kind.syntax is Syntax.GUEST and (found := re.match(rb"[-+ ]([a-z][\w.-]*)\s*[:=]\s*", line)):
-        key = found[1].decode()
-        is_public = is_known(line_of(line[1:])) and key not in _GUEST_SECRETS
-    elif kind.syntax is Syntax.SECTIONS and (found := re.match(rb"[-+ ][ \t]+(\S+)[ \t]+", line)):
-        public = (kind.plain, kind.selection, kind.nodes, REQUIRED, "shared", *LOCATION.values())
-        is_public = is_listed(found[1].decode(errors="replace"), " ".join(public))
-    elif found := re.match(rb"[-+ ]http_proxy:\s*", line):
-        is_public = False
-    else:
-        return line
-    return line if is_public else found[0] + b"HIDDEN"

@@ -16,7 +16,7 @@ from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.process.files import mount_on
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.output import MountPoint, StateDir, notes, plural, printable
+from pmxcfs.tools.output import MountPoint, ShowSecrets, StateDir, notes, plural, printable
 from pmxcfs.tools.plans.decisions import Kind
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
 from pmxcfs.tools.plans.undo.differences import Facts, Request, find_differences
@@ -105,6 +105,7 @@ def undo(
     ] = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Undo the most recent changes to files, or roll back to an earlier time.
 

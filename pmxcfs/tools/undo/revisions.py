@@ -4,11 +4,13 @@ These commands read history.db directly, so they need root, but work without a r
 """
 
 import json
+import os
 import shlex
 import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
@@ -20,16 +22,19 @@ from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.tools.diff import print_diff, unified_diff
+from pmxcfs.pve.secrets import is_private_file
+from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.output import (
     AsJson,
     MountPoint,
+    ShowSecrets,
     StateDir,
     format_time,
     join_words,
     notes,
     plural,
     printable,
+    shows_secrets,
 )
 from pmxcfs.tools.paths import expand, find_typed, fixed_part, tree_path
 from pmxcfs.tools.plans.undo.last_action import actions_on, last_step
@@ -156,10 +161,12 @@ def show(
     ] = None,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Print a revision of a file.
 
-    Private files, such as keys, are never printed.
+    A private file, such as a key, is only printed with --show-secrets. Any other file is printed
+    unchanged, including the passwords and tokens in it.
 
     \b
     Example:
@@ -177,7 +184,12 @@ def show(
         when, state = ("after", change.after) if before is None else ("before", change.before)
         if state is ABSENT:
             raise CommandError(f"the file did not exist {when} revision {change.revision.number}")
-        sys.stdout.buffer.write(_public_content(found, inner, state))
+        if is_secret(inner) and not shows_secrets.get():
+            raise _private(inner)
+        content = _content(found, inner, state, mountpoint)
+    if is_secret(inner, content) and not shows_secrets.get():
+        raise _private(inner)
+    sys.stdout.buffer.write(content)
 
 
 def diff(
@@ -194,11 +206,12 @@ def diff(
     ] = None,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """Show the most recent change to a file, or compare two revisions.
 
-    By default, the diff covers the last command or task that changed the file. Private files, such
-    as keys, are never printed.
+    By default, the diff covers the last command or task that changed the file. Private files and
+    secret values are hidden unless you add --show-secrets.
 
     \b
     Examples:
@@ -214,7 +227,12 @@ def diff(
             before = _before_last_change(timeline, inner)
         else:
             before = change_of(timeline, inner, old).after
-        _print_change(inner, *(_public_content(found, inner, state) for state in (before, after)))
+        name = printable(inner)
+        if is_private_file(inner) and not shows_secrets.get():
+            raise _private(inner)
+        texts = [_content(found, inner, state, mountpoint) for state in (before, after)]
+    layout = unified((f"{name} (before)", f"{name} (after)"))
+    print_diff(difference(inner, texts[0], texts[1], layout), is_patch=True)
 
 
 def parse_since(text: str) -> int:
@@ -307,12 +325,6 @@ def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition
     )
 
 
-def _print_change(path: bytes, old: bytes, new: bytes) -> None:
-    """Print the difference between two versions of a file's content."""
-    name = printable(path)
-    print_diff(unified_diff(old, new, (f"{name} (before)", f"{name} (after)")), is_patch=True)
-
-
 def format_watched_change(change: Mapping[str, Any]) -> str:
     """Format a change as a line of ``watch`` output.
 
@@ -375,28 +387,31 @@ def _before_last_change(timeline: Timeline, path: bytes) -> State:
     return present
 
 
-def _public_content(found: History, path: bytes, state: State) -> bytes:
-    """Return the content of one version of a file, for printing.
-
-    ``state`` identifies the version, and ``found`` is the history database that stores it.
+def _content(found: History, path: bytes, state: State, mountpoint: Path) -> bytes:
+    """Return the content of one version of a file.
 
     Raises:
-        CommandError: the file is secret (root-only, or a private key), the path is a directory, or
-            the content is not stored.
+        CommandError: the path is a directory, or the content is not stored.
     """
     if state is DIRECTORY:
         raise CommandError(f"{printable(path)} is a directory: specify a file")
-    content = b"" if state is ABSENT or is_secret(path) else None
-    if content is None and isinstance(state, bytes):
-        content = found.content(state)
+    if state is ABSENT:
+        return b""
+    content = found.content(state) if isinstance(state, bytes) else None
+    if content is None and shows_secrets.get():  # the history has no copy of a secret in use
+        with suppress(OSError):
+            present = (mountpoint / os.fsdecode(path)).read_bytes()
+            content = present if sha256(present).digest() == state else None
     if content is None:
         raise CommandError(f"{NOT_KEPT}. In a cluster, another node's history may contain it")
-    if is_secret(path, content):
-        raise CommandError(
-            f"{printable(path)} is private, so its content is never printed; to restore it, use "
-            "pmxcfs-ctl undo"
-        )
     return content
+
+
+def _private(path: bytes) -> CommandError:
+    return CommandError(
+        f"{printable(path)} is private, so its content is only printed with --show-secrets; to "
+        "restore it, use pmxcfs-ctl undo"
+    )
 
 
 def _change_line(change: Mapping[str, Any], number: int) -> str:

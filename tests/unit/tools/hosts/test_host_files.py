@@ -92,7 +92,7 @@ def test_extracted_files_have_their_content_mode_and_links(back_up, root, run, t
     assert subprocess.check_output(["tar", "xOf", archive, "etc/fstab"]) == b"/dev/sda1 / ext4\n"
 
 
-def test_the_comparison_with_the_host_shows_a_secret_only_if_it_is_named(back_up, root, run):
+def test_the_comparison_with_the_host_shows_a_secret_only_on_request(back_up, root, run):
     archive = back_up("/root/scripts").archive
     assert run("diff", "--host-files", archive, root).status == 0
     write(root, {"etc/fstab": "new\n", "etc/postfix/sasl_passwd": "new secret\n"})
@@ -109,8 +109,9 @@ def test_the_comparison_with_the_host_shows_a_secret_only_if_it_is_named(back_up
         "etc/postfix/sasl_passwd": "content",
         "root/scripts/added": "added",
     }
-    named = run("diff", "--host-files", archive, root, "/etc/postfix/sasl_passwd")
-    assert "+new secret" in named.out
+    named = ("diff", "--host-files", archive, root, "/etc/postfix/sasl_passwd")
+    assert "new secret" not in run(*named).out
+    assert "+new secret" in run(*named, "--show-secrets").out
 
 
 def test_each_path_that_cannot_be_saved_has_a_reason(back_up, root, run, monkeypatch):

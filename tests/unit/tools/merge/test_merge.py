@@ -273,7 +273,7 @@ def test_a_dry_run_shows_every_line_that_would_change_but_no_secret(scene):
     assert status == 1
     assert "      -keyboard: de\n      +keyboard: fr\n       console: vv\n" in output
     assert "".join(f"      +{line}\n" for line in rules.splitlines()) in output
-    assert "private content is not shown" in output
+    assert "priv/token.cfg is private, so its difference is not shown" in output
     assert not any(hidden in output for hidden in ("hunter2", "\x1b"))
     assert scene.follow(output, "To run this merge:") == 0
     assert scene.text("firewall/cluster.fw") == rules
