@@ -12,6 +12,8 @@ DETACHED=$(command -v setsid || true)  # Ctrl-C would end the engine's client, a
 # shellcheck disable=SC2034  # the places use it
 readonly CHECKOUT HERE DETACHED PLACE="$1" REASON="$2"
 shift 2
+# The lab is root there, and would give its results to the user who called `sudo -u`.
+[ "$(id -u)" = 0 ] || unset SUDO_UID SUDO_GID
 
 # Start a process that closes the session when descriptor 7 closes, even if this script is killed.
 guard_session() {

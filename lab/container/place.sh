@@ -128,7 +128,9 @@ copy_in() {
 
 copy_out() {
     session copy send "$inside" >"$scratch/results" || fail "The results could not be read from the container."
+    owner=-o
+    [ -z "${SUDO_UID:-}" ] || owner=  # private results keep their owner, the user who called sudo
     # Not every tar accepts an empty archive.
-    [ -z "$(head -c 1 "$scratch/results" | LC_ALL=C tr -d '\0')" ] || tar -xof "$scratch/results" ||
+    [ -z "$(head -c 1 "$scratch/results" | LC_ALL=C tr -d '\0')" ] || tar -x $owner -f "$scratch/results" ||
         fail "The results could not be copied to $HERE."
 }

@@ -1,7 +1,6 @@
 """Saves diagnostics for a failed test: the nodes' logs, databases and status."""
 
 import re
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -10,6 +9,7 @@ from pathlib import Path
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.faults.applying import Active, describe
+from pmxcfs_lab.host import private
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.provider import on_all
@@ -38,7 +38,7 @@ def save_evidence(lab: Lab, parent: Path, test: str, earlier: Path | None = None
     try:
         folder = next(folder for folder in folders if not folder.exists())
         if earlier:
-            shutil.copytree(earlier, folder)
+            private.copy(earlier, folder)
         else:
             export(lab, folder)
         return f"{(folder / 'status').read_text()}Logs and databases are in {folder}"
@@ -49,10 +49,10 @@ def save_evidence(lab: Lab, parent: Path, test: str, earlier: Path | None = None
 def export(lab: Lab, folder: Path) -> None:
     """Save a lab's status, its events, and the logs and databases of all nodes in a folder."""
     status = _status(lab)
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "status").write_text(f"{status}\n")
+    private.make_folder(folder)
+    private.write(folder / "status", f"{status}\n".encode())
     for log in (*lab.folder.glob("*.log"), *lab.layout.run.glob("*.log")):
-        shutil.copy(log, folder)
+        private.copy(log, folder / log.name)
     on_all(lab.plan.hosts, lambda node: _save_node(lab, node, folder / node))
 
 
@@ -82,7 +82,7 @@ def _save_node(lab: Lab, node: str, folder: Path) -> None:
     def save(name: str) -> None:
         with _recording_errors(folder / name):
             completed = lab.exec(node, *COMMANDS[name], timeout_s=COMMAND_WITHIN_S)
-            (folder / name).write_bytes(completed.stdout + completed.stderr)
+            private.write(folder / name, completed.stdout + completed.stderr)
 
     on_all(list(COMMANDS), save)  # in parallel, since each may hang on a dead mount
 
@@ -93,4 +93,4 @@ def _recording_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except LabError as error:
-        path.write_text(f"The content of this file could not be collected: {error}\n")
+        private.write(path, f"The content of this file could not be collected: {error}\n".encode())

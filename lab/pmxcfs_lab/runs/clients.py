@@ -14,6 +14,7 @@ from subprocess import PIPE
 from typing import NamedTuple
 
 from pmxcfs_lab.eventually import PATIENCE, POLL_S, wait_while
+from pmxcfs_lab.host import private
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.runs.collecting import PROGRAM
@@ -71,8 +72,8 @@ def start(
     def copy_errors() -> None:
         for line in process.stderr or ():
             sys.stderr.write(line)
-            log.parent.mkdir(exist_ok=True)
-            with log.open("a") as file:
+            private.make_folder(log.parent)
+            with open(log, "a", opener=private.opener) as file:
                 file.write(f"{now()} {line}")
 
     def record() -> None:

@@ -12,6 +12,7 @@ import jinja2
 from bokeh.embed import file_html
 from bokeh.resources import INLINE
 
+from pmxcfs_lab.host import private
 from pmxcfs_lab.runs import plots, run_format, verdicts
 from pmxcfs_lab.runs.plots import THEME
 from pmxcfs_lab.runs.run_data import REFUSED, Call, FaultInterval, read_recording
@@ -35,7 +36,7 @@ PAGE = Path(__file__).parent / "page"
 def write_report(folder: Path) -> Path:
     """Write report.html into a run's folder and return its path."""
     path = folder / run_format.REPORT
-    path.write_text(page(folder))
+    private.write(path, page(folder).encode())
     return path
 
 

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 
 from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.host import private
 
 FORMAT: Literal[1] = 1
 
@@ -198,9 +199,11 @@ class RunWriter(ExitStack):
         if not resumes:
             require_no_run(folder)
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            private.make_folder(folder)
             self._files = {
-                name: self.enter_context((folder / name).open("ab", buffering=0))
+                name: self.enter_context(
+                    open(folder / name, "ab", buffering=0, opener=private.opener)  # noqa: SIM115
+                )
                 for name in (HISTORY, OBSERVATIONS, FAULTS)
             }
             self._write_run(run)
@@ -233,13 +236,13 @@ class RunWriter(ExitStack):
     def stalls(self, stalls: Sequence[Stall]) -> None:
         """Record all stalls of the host."""
         lines = [msgspec.json.encode(stall) + b"\n" for stall in stalls]
-        (self.folder / STALLS).write_bytes(b"".join(lines))
+        private.write(self.folder / STALLS, b"".join(lines))
         stalled_s = round(sum(stall.stalled_s for stall in stalls), 3)
         self._run = replace(self._run, stalled_s=stalled_s)
 
     def final(self, final: FinalState) -> None:
         """Record the final state of all nodes."""
-        (self.folder / FINAL).write_bytes(msgspec.json.encode(final) + b"\n")
+        private.write(self.folder / FINAL, msgspec.json.encode(final) + b"\n")
 
     def finish(
         self,
@@ -267,7 +270,7 @@ class RunWriter(ExitStack):
     def _write_run(self, run: Run) -> None:
         """Store run.json atomically."""
         new = self.folder / f"{RUN}.new"
-        new.write_bytes(msgspec.json.format(msgspec.json.encode(run), indent=2) + b"\n")
+        private.write(new, msgspec.json.format(msgspec.json.encode(run), indent=2) + b"\n")
         new.rename(self.folder / RUN)
 
 

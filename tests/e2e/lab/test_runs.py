@@ -78,6 +78,8 @@ def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     assert "Traceback" in (folder / "clients/program-node1.log").read_text()
     (violation,) = read_run(folder).violations
     assert (violation.validator, violation.node) == ("traffic", "node1")
+    assert (folder / "nodes/node1/config.db").exists()
+    assert [path for path in [folder, *folder.rglob("*")] if path.stat().st_mode & 0o077] == []
 
 
 @pytest.mark.tier("release")
