@@ -116,7 +116,7 @@ class Ageing:
                 lab.stop(absent, "corosync" if kind == 1 else "pmxcfs")
             lab.wait(nodes, busy=True)
             self._change(nodes, changes)
-            lab.heal()
+            lab.reconnect()
             lab.start(absent)
             lab.wait(busy=True)
             self.rejoins += 1

@@ -81,7 +81,7 @@ class Corosyncs:
 
     def partition(self, *groups):
         if len(groups) == 1 and set(groups[0]) == set(self.node_ids):
-            self._lab.heal()
+            self._lab.reconnect()
         else:
             self._lab.partition(*groups)
 

@@ -117,7 +117,7 @@ def test_each_problem_and_its_recovery_send_one_mail(machines):
     assert "quorum" in own.receives(UNAVAILABLE)
     others.receives(OFFLINE)
     own.stays_quiet()
-    third.lab.heal()
+    third.lab.reconnect()
     own.receives(WRITABLE)
     others.receives(WRITABLE)
     first.run("systemctl stop pmxcfs-alert.timer")

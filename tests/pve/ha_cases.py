@@ -125,7 +125,7 @@ def alone_on_slow_disk(cluster):
     with saving(cluster, "node1"), during(cluster, SlowSyncs("node1", delay_s=15)):
         lose_node2(cluster)
         cluster.wait_for_guests(["node1"])
-    cluster.lab.heal()
+    cluster.lab.reconnect()
 
 
 def alone_in_stall(cluster):
@@ -136,7 +136,7 @@ def alone_in_stall(cluster):
         with during(cluster, DiskStall("node1")):
             time.sleep(40)
         cluster.wait_for_guests(["node1"])
-    cluster.lab.heal()
+    cluster.lab.reconnect()
 
 
 def dead_disk(cluster):
@@ -154,7 +154,7 @@ def slow_syncs(cluster):
     with during(cluster, SlowSyncs(SICK, delay_s=15)):
         cluster.lab.partition(SICK)
         time.sleep(12)
-        cluster.lab.heal()
+        cluster.lab.reconnect()
         time.sleep(30)
         restart_corosync_twice(cluster)
         time.sleep(OUTLAST_WATCHDOG_S)
@@ -174,7 +174,7 @@ def cold_cache(cluster):
 def isolated_node(cluster):
     cluster.lab.partition(SICK)
     cluster.wait_for_guests(["node1", "node2"])
-    cluster.lab.heal()
+    cluster.lab.reconnect()
 
 
 def hung_daemon(cluster):

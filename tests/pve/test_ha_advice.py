@@ -47,7 +47,7 @@ def test_a_reset_is_announced_before_and_explained_afterwards(cluster):
 
     eventually(is_fenced, within_s=RECOVERED_WITHIN_S, every_s=1)
     cluster.lab.boot("node3")
-    cluster.lab.heal()
+    cluster.lab.reconnect()
     cluster.lab.wait(busy=True)
     reset = finding(cluster, "node3", "reset")
     for event in ("a link went down", "quorum was lost", "the watchdog expired"):

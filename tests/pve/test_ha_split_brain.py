@@ -48,7 +48,7 @@ def test_the_recipe_that_explain_names_ends_the_split_brain(cluster):
         if step.command == "systemctl stop pve-cluster":
             cluster.run("node3", "kill $(cat /run/qemu-server/*.pid)")
         cluster.run(step.node, step.command)
-    cluster.lab.heal()
+    cluster.lab.reconnect()
     cluster.lab.wait(busy=True)
     time.sleep(LONGER_THAN_THE_WATCHDOG_S)
     assert_unharmed(cluster)
@@ -59,7 +59,7 @@ def test_merge_leaves_the_guests_where_they_run(cluster):
     cluster.run("node3", "systemctl stop pve-ha-lrm; systemctl stop pve-ha-crm")
     cluster.run("node3", "kill $(cat /run/qemu-server/*.pid)")
     cluster.run("node1", "for change in $(seq 1000); do echo wins >/etc/pve/notes; done")
-    cluster.lab.heal()
+    cluster.lab.reconnect()
     cluster.run("node3", "until pmxcfs-ctl explain | grep 'ctl merge'; do sleep 1; done")
     merge = cluster.lab.exec("node3", "pmxcfs-ctl", "merge", "--yes")
     assert merge.exit_status == 1

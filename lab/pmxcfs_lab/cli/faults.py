@@ -139,8 +139,8 @@ def heal(
     else:
         healed = [_active_fault(lab, words)]
         active.heal(healed[0], waits=False)
-    if healed:
-        settle(lab)
+    if healed or ends_partition:
+        settle(lab, busy=not healed)  # scripts may keep writing during the subcommand `partition`
     stopped = _stopped_services(lab)
     groups = lab.groups()
     lines = [*(f"{describe(each)}: healed" for each in healed), view.partition_text(groups)]

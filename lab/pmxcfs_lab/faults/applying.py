@@ -280,7 +280,7 @@ def _fault_from(kind: object, settings: Mapping[str, object]) -> Fault:
     raise LabError(f"{kind!r} is not a fault.", "Pass a name, or a subclass of Fault or NodeFault.")
 
 
-def settle(lab: Cluster) -> None:
+def settle(lab: Cluster, *, busy: bool = False) -> None:
     """Wait until all nodes are in sync, unless a fault, a partition or a stop prevents that."""
     plan = lab.plan
     if Active(lab).faults() or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
@@ -290,7 +290,7 @@ def settle(lab: Cluster) -> None:
             return
         if any(_is_frozen(lab, row, service) for service in ("corosync", "pmxcfs")):
             return
-    lab.wait()
+    lab.wait(busy=busy)
 
 
 def _is_frozen(lab: Cluster, row: NodeStatus, service: Literal["corosync", "pmxcfs"]) -> bool:

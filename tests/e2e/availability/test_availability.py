@@ -166,7 +166,7 @@ def test_a_node_with_slow_syncs_renews_soon_after_a_partition(lab):
         Active(lab).inject(SlowSyncs("node3"))
         lab.partition("3")
         time.sleep(12)
-        lab.heal()
+        lab.reconnect()
         assert_renewed(clients, lab.plan.names, 12 + 2 * PROMISED_S)
 
 
@@ -183,7 +183,7 @@ def test_nodes_rejoin_as_promptly_after_the_fifth_partition_as_after_the_first(l
     with renewing(lab) as clients:
         Active(lab).inject(fault)
         time.sleep(5 * fault.down_s + 4 * fault.up_s)
-        lab.heal()
+        lab.reconnect()
         assert_renewed(clients, lab.plan.names, fault.down_s + 2 * PROMISED_S)
 
 

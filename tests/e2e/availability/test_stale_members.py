@@ -46,7 +46,7 @@ def haunt(lab, nodes, folder):
     for _ in range(TRIES):
         _start_doomed(lab, nodes["node1"], preload, arm)
         arm.touch()
-        lab.heal()
+        lab.reconnect()
         is_successful = _is_haunted(nodes["node2"], doomed=nodes["node1"])
         arm.unlink()
         if is_successful:

@@ -206,7 +206,7 @@ def be_cut_off(lab, hands, name):
     lab.partition(name)
     wait_for_quorum(lab, name, expected=False)
     the_others_work(lab, hands, name)
-    lab.heal()
+    lab.reconnect()
     settle(lab)
 
 
@@ -214,7 +214,7 @@ def be_all_cut_off(lab):
     lab.partition(*lab.plan.names)
     for name in lab.plan.names:
         wait_for_quorum(lab, name, expected=False)
-    lab.heal()
+    lab.reconnect()
     settle(lab)
 
 

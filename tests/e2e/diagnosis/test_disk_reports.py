@@ -45,7 +45,7 @@ def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(l
     split.split(lab)
     shell(lab, "node3", "echo lost >/etc/pve/minority")
     shell(lab, "node1", "for name in $(seq 20); do echo won >/etc/pve/$name; done")
-    lab.heal()
+    lab.reconnect()
     wait_for_findings(lab, "node1", *troubles)
     assert "a reboot or reset loses them" in shell(lab, "node1", "cat /etc/pve/.clusterlog")
     stall.heal(lab)

@@ -287,7 +287,7 @@ def story_of_the_fence(lab, machines):
     eventually(is_announced, within_s=3 * WITHIN_S, every_s=3)
     assert not lab.fenced()
     eventually(is_fenced, within_s=WITHIN_S, every_s=1)
-    lab.heal()
+    lab.reconnect()
     lab.wait(busy=True)
     (reset,) = explained(machines, "node3", "reset")
     record(lab, "node3", "fenced", "reset")

@@ -237,7 +237,7 @@ def test_a_machine_keeps_its_files_ports_and_partition_through_a_power_cycle(pmx
     assert (lab.access("node3"), boot_id(lab, "node3") != first) == (access, True)
     lab.run("node3", "rm", "/usr/local/kept")
     assert lab.exec("node3", "timeout", "2", "bash", "-c", "</dev/tcp/node1/22").exit_status == 124
-    lab.heal()
+    lab.reconnect()
     lab.wait()
 
 

@@ -90,5 +90,5 @@ def test_a_node_joins_a_running_cluster_and_another_leaves_it(make_lab):
     lab.partition("2")
     lab.wait(["node3", "node4"])
     lab.heal()
-    lab.wait()
+    assert [len(row.members) for row in lab.quick_statuses()] == [3, 3, 3]
     lab.trees_are_equal()

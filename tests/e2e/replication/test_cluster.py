@@ -142,7 +142,7 @@ def test_isolated_node_is_read_only_and_rejoins(lab, nodes, mixture):
             f"timeout 30 sh -c 'until ls {STATE}/config.db.common-*; do sleep 0.1; done'",
         )
 
-    lab.heal()
+    lab.reconnect()
     lab.wait(within_s=SETTLES_WITHIN_S)
     wait_for_text(nodes["node3"], "meanwhile", "the majority goes on")
     assert not exists(nodes["node3"], "refused")

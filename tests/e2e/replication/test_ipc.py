@@ -121,7 +121,7 @@ def test_ipc_returns_current_quorum_and_members(lab):
     assert b'"quorate": 0' in answer(lab, question)
     await_shown(lab, ".members", b'"online": 0')
     assert b'"online": 0' in answer(lab, question)
-    lab.heal()
+    lab.reconnect()
     await_shown(lab, ".members", b'"quorate": 1')
     assert b'"quorate": 1' in answer(lab, question)
     eventually(lambda: _check_all_online(lab), within_s=WITHIN_S)

@@ -86,7 +86,7 @@ def test_both_sides_of_a_partition_show_each_other_offline(lab, nodes):
     lab.partition("node3")
     most = {"node1", "node2"}
     wait_for_online(nodes, {"node1": most, "node2": most, "node3": {"node3"}})
-    lab.heal()
+    lab.reconnect()
     wait_for_online(nodes, dict.fromkeys(lab.plan.names, everybody))
     lab.trees_are_equal()
 

@@ -161,6 +161,14 @@ def test_one_fault_is_healed_and_the_status_has_the_other(ask):
     assert datetime.fromisoformat(fault["since"]).tzinfo
 
 
+def test_heal_waits_for_the_rejoin_after_a_partition(ask, lab, monkeypatch):
+    ask("partition 1")
+    waits = []
+    monkeypatch.setattr(lab, "wait", lambda **_: waits.append(len(lab.groups())))
+    assert ask("heal")["healed_partition"]
+    assert waits == [1]
+
+
 def test_heal_names_a_node_that_stays_dead(ask):
     ask("kill 2")
     ask("fault isolate node=1")

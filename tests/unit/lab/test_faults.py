@@ -328,16 +328,18 @@ def test_a_block_does_not_wait_for_a_daemon_that_the_test_has_frozen(lab, monkey
     probe = lab.provider.probe
     monkeypatch.setattr(lab.provider, "probe", lambda node: {**probe(node), "corosync": False})
     monkeypatch.setattr(lab, "run", lambda *_: b"Name:\tcorosync\nState:\tT (stopped)\n")
-    monkeypatch.setattr(lab, "wait", lambda: pytest.fail("it waits"))
+    monkeypatch.setattr(lab, "wait", lambda **_: pytest.fail("it waits"))
     with lab.fault("isolate", node=2):
         pass
 
 
-def test_healing_a_fault_together_with_a_partition_waits(lab, monkeypatch):
+@pytest.mark.parametrize("faults", [[], ["kill node=2"]])
+def test_healing_a_partition_waits(lab, monkeypatch, faults):
     lab.partition(1)
-    lab.fault("kill", node=2)
+    for line in faults:
+        lab.fault(line)
     waits = []
-    monkeypatch.setattr(lab, "wait", lambda: waits.append(len(lab.groups())))
+    monkeypatch.setattr(lab, "wait", lambda **_: waits.append(len(lab.groups())))
     lab.heal()
     assert waits == [1]
 
