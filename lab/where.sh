@@ -40,17 +40,18 @@ has_native_labs() {
 # as_node COMMAND...: run it in namespaces like a node's.
 as_node() {
     if ! is_root; then
-        unshare --user true 2>&1 || return  # if this is refused, --map-auto leaves a process behind
+        LC_ALL=C unshare --user true 2>&1 || return  # if this is refused, --map-auto leaves a process behind
         set -- --map-root-user --map-auto "$@"
     fi
     LC_ALL=C unshare --fork --pid --mount-proc --uts --ipc --net "$@" 2>&1
 }
 
-can_create_networks() {
+try_networks() {
     if has ip; then
-        as_node sh -c 'ip link add type bridge && ip link add type veth' >/dev/null
-    else
-        [ $((0x$(as_node sed -n 's/^CapEff:.//p' /proc/self/status) >> CAP_NET_ADMIN & 1)) = 1 ]
+        as_node sh -c 'ip link add type bridge && ip link add type veth'
+    elif [ $((0x$(as_node sed -n 's/^CapEff:.//p' /proc/self/status) >> CAP_NET_ADMIN & 1)) = 0 ]; then
+        echo 'CAP_NET_ADMIN is missing'
+        return 1
     fi
 }
 
@@ -62,15 +63,16 @@ is_unprivileged_container() {
 
 # An obstacle is a word. Only `reason` and `remedy` turn it into text.
 
-# Print why this kernel will not do.
-kernel_obstacle() {
-    if [ "$WHAT" = tests ] && ! is_root; then echo not-root
-    elif ! as_node true >/dev/null; then echo no-namespaces
-    elif ! can_create_networks; then echo no-networks
-    elif ! lab/fuse-device.sh; then echo no-fuse
-    elif [ "$WHAT" = tests ] && as_node pivot_root '' '' | grep -q 'not permitted'; then echo no-pivot-root
+# Set obstacle to why this kernel will not do, and error to what the failed attempt has printed.
+find_kernel_obstacle() {
+    if ! error=$(as_node true); then obstacle=no-namespaces
+    elif ! error=$(try_networks); then obstacle=no-networks
+    elif ! error=$(LC_ALL=C lab/fuse-device.sh 2>&1); then obstacle=no-fuse
+    elif [ "$WHAT" = tests ] && error=$(as_node pivot_root '' '' | grep 'not permitted'); then obstacle=no-pivot-root
     fi
 }
+
+quoted_error() { [ -z "${error:-}" ] || printf ' ("%s")' "$(printf '%s\n' "$error" | tail -n 1)"; }
 
 # setup_obstacle lab | nested-kernel | all: print why dependencies/setup.sh cannot do that here.
 setup_obstacle() {
@@ -87,10 +89,10 @@ setup_obstacle() {
 reason() {
     case $1 in
     not-root) echo 'You are not root' ;;
-    no-namespaces) echo 'You may not create namespaces' ;;
-    no-networks) echo 'You may not create networks' ;;
-    no-fuse) echo 'You may not open /dev/fuse' ;;
-    no-pivot-root) echo 'You may not call pivot_root' ;;
+    no-namespaces) echo "Namespaces cannot be created$(quoted_error)" ;;
+    no-networks) echo "Networks cannot be created$(quoted_error)" ;;
+    no-fuse) echo "FUSE is not available$(quoted_error)" ;;
+    no-pivot-root) echo "You may not call pivot_root$(quoted_error)" ;;
     not-linux) echo 'This is not Linux' ;;
     not-debian) echo 'This is not Debian' ;;
     old-python) echo 'Python is older than 3.11' ;;
@@ -167,7 +169,7 @@ if [ "$WHAT" = lab ]; then
 fi
 
 [ "$WHAT" = lab ] || is_root || obstacle=not-root
-obstacle=${obstacle:-$(kernel_obstacle)}
+[ -n "$obstacle" ] || find_kernel_obstacle
 if [ -z "$obstacle" ]; then
     # On other systems than Debian, nothing is installed if an engine will do.
     if is_set_up || is_debian || ! lacks_packages lab || ! engine_answers; then choose host; fi

@@ -46,6 +46,15 @@ def run(checkout, command, user=None, **variables):
     )
 
 
+def install(checkout, **programs):
+    """Make a checkout look set up, and put shell scripts into its PATH."""
+    scripts = {f"bin/{name}": text for name, text in programs.items()}
+    for name, text in {**scripts, ".venv/bin/pmxcfs-lab": ""}.items():
+        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+        (checkout / name).write_text(f"#!/bin/sh\n{text}\n")
+        (checkout / name).chmod(0o755)
+
+
 def test_the_rules_for_arguments_are_current():
     """To update them: make reference"""
     assert (REPOSITORY / "lab/arguments.txt").read_text() == argument_rules.table()
@@ -111,25 +120,32 @@ def test_a_refusal_is_json_on_request(checkout):
     assert error["exit_status"] == done.returncode == 1
 
 
+@pytest.mark.parametrize(
+    ("failing", "error", "reason"),
+    [
+        ("unshare", "unshare failed: No space left on device", "Namespaces cannot be created"),
+        ("ip", "Error: Unknown device type.", "Networks cannot be created"),
+    ],
+)
+def test_a_fallback_quotes_the_error_that_caused_it(checkout, failing, error, reason):
+    programs = {"docker": "", "unshare": 'while [ "${1#-}" != "$1" ]; do shift; done; exec "$@"'}
+    install(checkout, **programs | {failing: f"echo '{error}' >&2; false"})
+    (checkout / "bin/ls").symlink_to("/bin/true")  # so that this host's own labs are not seen
+    output = run(checkout, "lab/where.sh lab").stdout
+    assert output.startswith(f'container {reason} ("{error}")\n')
+
+
 @pytest.mark.needs("root")
 def test_a_user_outside_the_group_of_the_engine_is_told_to_join_it(checkout):
-    programs = {
-        "bin/docker": "echo permission denied >&2; false",
-        "bin/podman": "echo permission denied >&2; false",
-        "bin/unshare": "false",
-        ".venv/bin/pmxcfs-lab": "",
-    }
-    for name, text in programs.items():
-        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-        (checkout / name).write_text(f"#!/bin/sh\n{text}\n")
-        (checkout / name).chmod(0o755)
+    denied = "echo permission denied >&2; false"
+    install(checkout, docker=denied, podman=denied, unshare="false")
     path = checkout / "docker.sock"
     with socket.socket(socket.AF_UNIX) as engine:
         engine.bind(str(path))
     shutil.chown(path, group="www-data")
     path.chmod(0o660)
     output = run(checkout, "lab/where.sh lab", USER, DOCKER_HOST=f"unix://{path}").stdout
-    assert output.startswith("nested-kernel You may not create namespaces\n")
+    assert output.startswith("nested-kernel Namespaces cannot be created\n")
     assert "No container engine answers: permission denied" in output
     assert "sudo usermod -aG www-data" in output
 
