@@ -4,7 +4,6 @@ The model decides what a value means, and YAML does not guess: the key `on` is n
 file's content `007` no number.
 """
 
-import codecs
 import os
 import re
 from collections.abc import Iterator
@@ -56,9 +55,9 @@ class Document:
 
     def read(self, model: type) -> Any:  # noqa: ANN401  # an object of `model`
         """Return the file's content; LabError at the first mistake."""
-        text = self._text()
+        content = self._content()
         try:
-            documents = yaml.compose_all(text, yaml.SafeLoader)
+            documents = yaml.compose_all(content, yaml.SafeLoader)
             roots = [root for root in documents if not _is_null(root)]
             if not roots:
                 raise LabError(f"{self.path} is empty.", "The shortest lab file is `nodes: 3`.")
@@ -66,10 +65,9 @@ class Document:
                 raise self._error(_line(roots[1]), "A file can only describe one lab.")
             return self._value(roots[0], types.type_info(model), ())
         except yaml.MarkedYAMLError as error:
-            raise self._syntax_error(error, text) from None
+            raise self._syntax_error(error) from None
         except yaml.reader.ReaderError as error:
-            line = text.count("\n", 0, error.position) + 1
-            raise self._error(line, "This is not text: it has a control character.") from None
+            raise self._text_error(error, content) from None
         except RecursionError:
             raise LabError(f"{self.path} is nested too deeply.") from None
 
@@ -98,7 +96,7 @@ class Document:
             raise LabError(f"There is no file or folder {path}.")
         return str(path.resolve())
 
-    def _text(self) -> str:
+    def _content(self) -> bytes:
         try:
             with self.path.open("rb") as file:
                 content = file.read(SIZE_BYTES_MAX + 1)
@@ -107,21 +105,27 @@ class Document:
         if len(content) > SIZE_BYTES_MAX:
             advice = "Keep large contents in separate files, and refer to them with `from`."
             raise LabError(f"{self.path} is larger than {SIZE_BYTES_MAX // 1024} KiB.", advice)
-        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        try:
-            return content.decode("utf-16" if is_wide else "utf-8-sig")
-        except UnicodeDecodeError:
-            warn(f"{self.path} is not UTF-8, so it is read as Windows-1252.")
-            return content.decode("cp1252", errors="replace")
+        return content
 
-    def _syntax_error(self, error: yaml.MarkedYAMLError, text: str) -> LabError:
+    def _text_error(self, error: yaml.reader.ReaderError, content: bytes) -> LabError:
+        advice = "Save the file as plain text in UTF-8."
+        if error.encoding == "unicode":  # it was decoded, and has a character that YAML forbids
+            position = content.find(chr(error.character).encode())
+            message = "This is not text: it has a control character."
+        else:
+            position = error.position
+            message = f"This is not valid {error.encoding.upper()}."
+        return self._error(content.count(b"\n", 0, position) + 1, message, advice)
+
+    def _syntax_error(self, error: yaml.MarkedYAMLError) -> LabError:
+        text = (error.problem_mark and error.problem_mark.buffer) or ""
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         began = error.context_mark.line + 1 if error.context_mark else line
         context = f", {error.context} from line {began}" if began != line else ""
         hint = 'Check the indentation, and put text that contains ": " in quotes.'
         if re.search("[\t\xa0]", "".join(text.splitlines()[began - 1 : line])):
             hint = "This part has a tab or a no-break space. YAML needs plain spaces."
-        if text.lstrip().startswith("```"):
+        if re.match(r"\ufeff?\s*```", text):
             hint = "Remove the lines with ```, which belong to Markdown."
         return self._error(line, f"This is not valid YAML: {error.problem}{context}.", hint)
 

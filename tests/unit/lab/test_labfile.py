@@ -65,6 +65,21 @@ def test_a_file_from_windows_means_the_same(read, encoding):
 
 
 @pytest.mark.parametrize(
+    ("last", "encoding", "words"),
+    [
+        ("# caf\xe9", "cp1252", "line 3: This is not valid UTF-8"),
+        ("# \x1b", "utf-8", "line 3: This is not text"),
+        ("", "utf-16-le", "This is not (text|valid UTF-8)"),
+    ],
+)
+def test_a_file_in_another_encoding_is_refused_with_the_cause(read, last, encoding, words):
+    comment = "\xfc" * 20 if encoding == "utf-8" else ""
+    with pytest.raises(LabError, match=words) as caught:
+        read(f"# {comment}\nnodes: 3\n{last}\n", encoding)
+    assert "UTF-8" in caught.value.hint
+
+
+@pytest.mark.parametrize(
     ("text", "line", "words"),
     [
         ("disk: true\nnods: 3", 2, 'Did you mean "nodes"'),

@@ -1,6 +1,5 @@
 """Reads the extra apt sources of an image, and converts them to the form that apt accepts."""
 
-import codecs
 import re
 from pathlib import Path
 
@@ -38,13 +37,12 @@ def read(source: str) -> tuple[str, str]:
 
 def _text_of(source: str) -> str:
     try:
-        content = Path(source).read_bytes()
+        return Path(source).read_text("utf-8-sig")
     except FileNotFoundError:
         if ":/" in source or not source:
             raise LabError(f'"{source}" is not an apt source.', ADVICE) from None
         raise LabError(f"There is no file {source}.", ADVICE) from None
     except OSError as error:
         raise LabError(f"{source} cannot be read: {error.strerror}.", ADVICE) from None
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    # Comments may be in any encoding.
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    except UnicodeDecodeError:
+        raise LabError(f"{source} is not valid UTF-8.", "Save it in that encoding.") from None
