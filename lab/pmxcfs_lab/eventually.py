@@ -1,16 +1,13 @@
 """Polls a condition until it holds or a timeout expires."""
 
-import dis
 import inspect
 import os
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
-from itertools import pairwise
 from math import isnan
 from numbers import Real
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import TypeVar
 
 from pmxcfs_lab.errors import LabError, LabTimeoutError, WaitTimeoutError, warn
@@ -25,8 +22,6 @@ SETTLED_WITHIN_S = 60.0 * PATIENCE
 
 POLL_S = 0.1 * PATIENCE
 QUICK_POLL_S = 0.02 * PATIENCE
-LOOKUPS = frozenset({"search", "match", "fullmatch", "get", "next", "which", "getenv"})
-"""Functions whose result None means that nothing was found."""
 
 LOOK = "For details, run `pmxcfs-lab status` and `pmxcfs-lab logs NODE`."
 
@@ -61,10 +56,11 @@ def wait_until(
 def eventually(
     check: Callable[[], Result], *, within_s: float = SETTLED_WITHIN_S, every_s: float = POLL_S
 ) -> Result:
-    """Call `check` until it neither raises AssertionError nor returns False; return its result.
+    """Call `check` until it no longer raises AssertionError, and return its result.
 
-    If `check` has no assertion of its own, it is a condition: then 0, an empty collection and a
-    failed command also mean "not yet". So does None, if the function returns values of its own.
+    False, 0, an empty collection and a failed command also mean "not yet". None and an empty string
+    mean success, since assertions and silent commands return those. For a condition, use
+    `wait_until`.
 
     Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
     """
@@ -76,7 +72,7 @@ def eventually(
     while True:
         try:
             result = check()
-            _require_success(check, result)
+            _require_success(result)
         except AssertionError as failure:
             if time.monotonic() >= deadline_s:
                 message = f"not true within {within_s:g} s: {failure}"
@@ -102,57 +98,12 @@ def _require_evaluated(result: object) -> None:
         raise LabError(f"The check returned {result!r}, which has not run.", advice)
 
 
-def _require_success(check: Callable[[], object], result: object) -> None:
+def _require_success(result: object) -> None:
     _require_evaluated(result)
-    code = _code_of(check)
-    if result is not False and _can_raise(code):
-        return
-    if result:
-        if _is_testinfra_module(result):
-            warn(f"The check returned {result!r}, which is always true. Add .exists, or the like.")
-        return
-    # These are also what a function returns that has asserted something, or has run a command.
-    is_text = isinstance(result, str | bytes)
-    is_none = result is None
-    if not is_text and (not is_none or _returns_values(code)):
+    if not (result or isinstance(result, str | bytes | None)):
         raise AssertionError(f"the check returned {result!r}")
-    if is_text or (code and LOOKUPS.intersection(code.co_names)) or _calls_a_condition(check):
-        warn(f"`eventually` takes the result {result!r} as success. Use `wait_until` instead.")
-
-
-def _code_of(function: Callable[..., object]) -> CodeType | None:
-    if isinstance(function, partial):
-        return _code_of(function.func)
-    return getattr(function, "__code__", None)
-
-
-def _can_raise(code: CodeType | None) -> bool:
-    """Whether a function's own code has an `assert` or a `raise`."""
-    return code is not None and "RAISE_VARARGS" in (op.opname for op in dis.get_instructions(code))
-
-
-def _returns_values(code: CodeType | None) -> bool:
-    """Whether a function's own code returns a variable, an attribute, an item or a constant."""
-    return code is not None and any(
-        _is_value(op if op.opname == "RETURN_CONST" else before)
-        for before, op in pairwise(dis.get_instructions(code))
-        if op.opname in ("RETURN_VALUE", "RETURN_CONST")
-    )
-
-
-def _is_value(op: dis.Instruction) -> bool:
-    is_none = op.opname.endswith("_CONST") and op.argval is None
-    return op.opname.startswith(("LOAD_", "BINARY_", "RETURN_")) and not is_none
-
-
-def _calls_a_condition(check: Callable[[], object]) -> bool:
-    """Whether all functions that a check names return values, and none of them asserts."""
-    if not inspect.isfunction(check):
-        return False
-    names = inspect.getclosurevars(check)
-    named = (*names.nonlocals.values(), *names.globals.values())
-    codes = [each.__code__ for each in named if inspect.isfunction(each)]
-    return bool(codes) and all(_returns_values(each) and not _can_raise(each) for each in codes)
+    if _is_testinfra_module(result):
+        warn(f"The check returned {result!r}, which is always true. Add .exists, or the like.")
 
 
 def wait_while(

@@ -31,59 +31,14 @@ def test_a_false_condition_is_retried_and_fails_in_the_end(result):
         eventually(lambda: result, within_s=0)
 
 
-@pytest.mark.parametrize("result", [None, 0, "", [], False])
-def test_a_check_with_assertions_may_return_anything_but_false(result):
-    def check():
-        assert result is not True
-        return result
-
-    if result is False:
-        with pytest.raises(AssertionError, match="returned False"):
-            eventually(check, within_s=0)
-    else:
-        assert eventually(check, within_s=0) == result
-
-
-def test_a_condition_that_misses_its_return_true_is_false():
-    def is_ready():
-        if not is_ready:
-            return True
-        return None
-
-    with pytest.raises(AssertionError, match="returned None"):
-        eventually(is_ready, within_s=0)
-
-
-def test_a_value_that_is_still_none_is_false():
-    states = {"pid": None}
-    with pytest.raises(AssertionError, match="returned None"):
-        eventually(lambda: states["pid"], within_s=0)
-
-
-@pytest.mark.filterwarnings("error")
-def test_none_from_a_helper_only_warns_if_that_has_no_assertion():
-    def pid_of(states):
-        return states["pid"]
-
-    def assert_stopped(states):
-        assert states["pid"] is None
-
-    eventually(lambda: assert_stopped({"pid": None}))
-    with pytest.warns(LabWarning, match="as success"):
-        eventually(lambda: pid_of({"pid": None}))
+@pytest.mark.parametrize("result", [None, "", b""])
+def test_the_result_of_an_assertion_or_a_silent_command_is_success(result):
+    assert eventually(lambda: result, within_s=0) == result
 
 
 def test_a_file_without_a_question_warns():
     with pytest.warns(LabWarning, match="always true"):
         eventually(partial(File, "/nonexistent"))
-
-
-@pytest.mark.parametrize(
-    "check", [lambda: "", lambda: b"", lambda: re.search("a", "b"), lambda: {}.get("a")]
-)
-def test_a_result_that_may_mean_either_warns(check):
-    with pytest.warns(LabWarning, match="as success"):
-        eventually(check)
 
 
 @pytest.mark.parametrize("check", [False, lambda: [].copy, lambda: (no for no in [False])])
