@@ -76,7 +76,3 @@ class IpcConnection:
         size, error = struct.unpack_from("<i4xi", response, 8)
         assert size == received
         return -error, response[RESPONSE_BYTES:]
-
-
-Connection = IpcConnection
-"""An alias of `IpcConnection`, kept for client programs that import the earlier name."""

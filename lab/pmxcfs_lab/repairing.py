@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from pmxcfs_lab.cluster import own_services
 from pmxcfs_lab.cluster.configuring import KEY
-from pmxcfs_lab.cluster.daemons import unusual_services
+from pmxcfs_lab.cluster.daemons import ALL, unusual_services
 from pmxcfs_lab.cluster.overrides import Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
 from pmxcfs_lab.faults.applying import Active
-from pmxcfs_lab.lab import ALL, Lab
+from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.node.corosync_conf import CONF
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Capability, on_all

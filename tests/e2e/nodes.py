@@ -8,9 +8,9 @@ import os
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from pmxcfs_lab.cluster.daemons import ALL
 from pmxcfs_lab.errors import LabError, WaitTimeoutError
 from pmxcfs_lab.eventually import eventually
-from pmxcfs_lab.lab import ALL
 from pmxcfs_lab.provider import Service
 from pmxcfs_lab.providers.registry import DEFAULT, named
 from testinfra.host import Host

@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import has_simulated_disk
-from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import container
 from pmxcfs_lab.plan import Plan, reference, references
@@ -205,6 +204,3 @@ def _flatten(value: object) -> Iterator[str]:
             yield from _flatten(item)
     elif value is not None:
         yield str(value)
-
-
-keep_names(globals(), EVERYBODY="ALL_NODES")

@@ -10,7 +10,6 @@ from typing import Annotated, Self
 from msgspec import Meta
 
 from pmxcfs_lab.cluster.cluster import Cluster
-from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import ALL_NODES, Fault, resolved
 from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between
@@ -272,6 +271,3 @@ class LinkQuality(LinkFault):
 
 def _others(plan: Plan, *names: str) -> tuple[str, ...]:
     return tuple(name for name in plan.names if name not in names)
-
-
-keep_names(globals(), Share="Probability")

@@ -11,7 +11,6 @@ from msgspec import Meta
 from pmxcfs_lab.cluster import configuring, daemons
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.overrides import Override, Overrides
-from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.faults.fault import Fault, NodeFault
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import MOUNTS, Capability, Service, on_all, services_named
@@ -322,6 +321,3 @@ class OldConfiguration(NodeFault):
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)
-
-
-keep_names(globals(), EditAlone="StandaloneEdit")

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pmxcfs_lab.cluster.cluster import Cluster
-from pmxcfs_lab.deprecation import deprecated
 from pmxcfs_lab.eventually import PATIENCE, wait_while
 from pmxcfs_lab.faults.fault import Fault
 from pmxcfs_lab.faults.links import Partition
@@ -64,14 +63,6 @@ class ForcedQuorum(Fault):
         lab.reconnect()  # other link faults too, since all nodes must see each other
         lab.start(lab.plan.names)
         restore_quorum(lab)
-
-    @deprecated("split")
-    def part(self, lab: Cluster) -> None:
-        self.split(lab)
-
-    @deprecated("reconnect")
-    def meet(self, lab: Cluster) -> None:
-        self.reconnect(lab)
 
 
 def force_quorum(lab: Cluster, side: Sequence[str]) -> None:

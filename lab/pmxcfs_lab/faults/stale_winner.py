@@ -14,7 +14,6 @@ from random import Random
 from typing import Literal, Self, get_args
 
 from pmxcfs_lab.cluster.cluster import PARTITION, Cluster
-from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.faults.disks import PowerOff
 from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.faults.split_brain import force_quorum, restore_quorum
@@ -201,6 +200,3 @@ class _FailureSequences:
     def _overtake_tree_version(self, nodes: Sequence[str]) -> None:
         self.lab.wait(nodes, busy=True)
         self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
-
-
-keep_names(globals(), LEAD="MANY_WRITES", WORK_S="CLIENT_WRITES_S", Way="SequenceName")

@@ -14,7 +14,6 @@ from random import Random
 from typing import Any, Literal
 
 from pmxcfs_lab.cluster.cluster import Cluster
-from pmxcfs_lab.deprecation import keep_names
 from pmxcfs_lab.errors import LabTimeoutError
 from pmxcfs_lab.faults.catalogue import to_json
 from pmxcfs_lab.faults.fault import Fault, resolved
@@ -107,6 +106,3 @@ def _entry(timed: Timed, plan: Plan) -> TimetableEntry:
     rules = fault.rules(plan) if begins and isinstance(fault, LinkFault) else ()
     note = {"event": timed.event, "fault": to_json(fault)}
     return TimetableEntry(timed.moment, repr(fault), rules, note)
-
-
-keep_names(globals(), is_done_by_the_switch="is_applied_by_switch")

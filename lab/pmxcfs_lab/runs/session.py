@@ -82,8 +82,6 @@ class ClusterFiles:
         if root is not None:
             os.close(root)
 
-    forget = close  # the former name, kept for client programs
-
     def names(self, folder: str) -> list[str]:
         """Return the names of the entries in a folder, given relative to /etc/pve."""
         return [path.name for path in (self / folder).iterdir()]
@@ -109,11 +107,6 @@ class IpcClient:
         if error:
             raise OSError(error, os.strerror(error))
         return bytes(answer)
-
-
-Mount = ClusterFiles
-Service = IpcClient
-"""The earlier names of these classes, which client programs import."""
 
 
 def padded(name: str) -> bytes:

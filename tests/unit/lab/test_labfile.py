@@ -13,7 +13,7 @@ from pmxcfs_lab.labfile.loading import LabFile
 from pmxcfs_lab.node.corosync_conf import corosync_conf
 from pmxcfs_lab.plugin.clusters import read_settings
 
-from .api_record import REPOSITORY
+from .test_api import REPOSITORY
 
 TEXT = """\
 nodes:

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from .api_record import REPOSITORY
+from .test_api import REPOSITORY
 
 PROGRAM = """\
 from pmxcfs_lab import Hosts, Lab

@@ -72,13 +72,3 @@ def test_call_outcome_is_derived_from_its_error(tmp_path, body, end):
 def test_client_output_is_not_parsed_as_a_record(tmp_path):
     program = "def run(session):\n    print('hello')\n    session.call('x', 'f', lambda: None)\n"
     assert recorded(tmp_path, program) == [("invoke", None), ("ok", None)]
-
-
-def test_a_client_may_use_the_earlier_names_of_the_mount_and_the_service(tmp_path):
-    program = """
-from pmxcfs_lab.runs.session import Mount, Service
-def run(session):
-    assert isinstance(session.mount, Mount) and isinstance(session.service, Service)
-    session.call("x", "f", session.mount.forget)
-"""
-    assert recorded(tmp_path, program) == [("invoke", None), ("ok", None)]
