@@ -26,6 +26,7 @@ TAG =
 MERGE =
 BINDINGS =
 PARTS =
+SUITE =
 # Without bytecode a daemon takes twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -33,7 +34,7 @@ BIN := .venv/bin
 # A virtual environment with a compiled pmxcfs, for benchmarks and the lab's tests.
 COMPILED := build/compiled/bin
 PMXCFS_LAB := ./pmxcfs-lab --lab $(LAB)
-SUITE = ci/suite.sh $@ $(ARGS)
+RUN_SUITE = ci/suite.sh $@ $(ARGS)
 BROWSER := dependencies/apt-install.sh chromedriver chromium chromium-driver fonts-dejavu-core
 quoted = '$(subst ','\'',$(1))'
 
@@ -162,27 +163,19 @@ clean: ## remove .venv, build and all caches
 test-all: test-slow e2e-compiled ## run the tests that make test leaves out, in under half an hour (the longest lab tests are in make e2e)
 
 test-slow: setup ## run the part of make test-all that needs no lab
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 e2e-compiled: compile ## run the part of make test-all that needs a lab, with the compiled daemon
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
-	@$(SUITE)
+	@$(RUN_SUITE)
 
-test-machines: e2e-machines deb-test-quick ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and a power loss during a reinstallation
+test-machines: setup ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and a power loss during a reinstallation
+	@ci/suite.sh e2e-machines $(ARGS) && ci/suite.sh deb-test-quick $(ARGS)
 
-e2e-machines: setup ## run the part of make test-machines that tests the lab
-	@$(SUITE)
-
-deb-test-quick: setup ## run the part of make test-machines that tests the package
-	@$(SUITE)
-
-bare-test-quick: setup ## run the part of make bare-test that CI runs: make lab-up and make deb on Debian 12. The package stays in build/deb
-	@$(SUITE)
-
-e2e-containers: setup ## run the parts of make e2e PROVIDER=docker and make container-test that CI runs
-	@$(SUITE)
+suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, staleness or sim-programs. ci/suite.sh describes them
+	@ci/suite.sh '$(SUITE)' $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
 	@ci/example.sh $(ARGS)
@@ -196,39 +189,34 @@ site-test: setup site ## build the manual's site, and test its links, and its se
 alerts-test: ## test the alerts for Prometheus (downloads promtool on Debian)
 	@ci/alerts.sh
 
-vagrant-validate: ## check lab/Vagrantfile for 3, 4 and 5 nodes (installs vagrant on Debian)
-	@$(SUITE)
-
 ### Long integration tests
 
 e2e: setup ## run all end-to-end tests in the lab; PROVIDER=docker runs them in containers (ARGS='-k isolated')
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 mixed: setup ## run all scenarios in mixed clusters with the C daemon: PMXCFS_REFERENCE=path (ARGS='-k isolated'), over an hour
 	@ci/mixed.sh $(ARGS)
 
 test-pve: setup ## run Proxmox's own programs on clusters of this daemon, of the C daemon (PMXCFS_REFERENCE) and of both: PVE_PERL_LIB=path. API clients: PVE_IMAGE=image PVE_COLLECTION=path
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 restore-oracle: setup ## test restore and undo against an oracle, on random histories created with Proxmox's API: OUTSIDE=folder SEED=1 HISTORIES=100 DAEMON=python, c or both, NODES=2 for a cluster, CHECKOUT=folder to test another
 	@$(BIN)/python -m tests.oracle $(SEED:%=--seed %) $(HISTORIES:%=--histories %) $(DAEMON:%=--daemon %) $(NODES:%=--nodes %) $(CHECKOUT:%=--checkout %) $(ARGS)
 
 deb-test: setup ## build the packages, and test them on new machines with systemd (RELEASE=bookworm)
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 bare-test: setup ## run the manual's commands on fresh minimal Debian systems, about two hours: RELEASE=bookworm, ARGS='-k make_install'
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 container-test: setup ## test the lab in a container: its image, the launcher, jobs for CI, Testcontainers and Podman
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 readme-test: setup ## run the README's commands as each kind of user: root, with sudo, in the group docker, in a dev container: RELEASE=trixie ARGS='-k dev_container'
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 test-nested: setup ## use a nested kernel to run the tests that the last make test skipped for lack of privileges
-	@$(SUITE)
-
-test-guest: test-nested ## the same as test-nested
+	@$(RUN_SUITE)
 
 test-zfs: setup ## run the storage tests, the operator model and faults of a pool on real ZFS in qemu, in about an hour; the first run also compiles ZFS: PARTS='reset pools space storage model'
 	@ci/zfs.sh
@@ -237,18 +225,13 @@ test-arm64: setup ## build and test the last commit in an emulated Debian 13 for
 	@ci/arm64/run.sh
 
 vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quorum loss, rejoin and recovery on three machines
-	@$(SUITE)
-
-vm-test: vagrant-test ## the same as vagrant-test
+	@$(RUN_SUITE)
 
 test-versions: setup ## test a mount and a cluster with each Python version, and with the lowest dependencies: VERSIONS='3.11 3.12 3.13 3.14 lowest'
 	@ci/versions.sh $(ARGS)
 
 diagnosis: setup ## compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes
-	@$(SUITE)
-
-staleness: setup ## check for stale reads, under a cluster lock and while all nodes write: TURNS=2000 SEED=1 READS=200000
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 ### Randomized tests
 
@@ -256,16 +239,13 @@ test-random: setup ## run the property-based tests with new examples, until one 
 	@ci/random.sh $(ARGS)
 
 sim: setup ## run long simulations of replication, restarts, power failures, status, disk faults and liveness: SEED=1 STEPS=100000 NODES=5
-	@$(SUITE)
-
-sim-programs: setup ## run random programs in the simulator, and shrink one that fails: SEED=1 EXAMPLES=1000
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 soak: compile ## inject random faults into a lab of five nodes for a long time: MINUTES=60 SEED=7 NODES=5, ARGS='--binary /path/to/pmxcfs'
 	@$(COMPILED)/pmxcfs-lab run --minutes $(or $(MINUTES),60) --nodes $(or $(NODES),5) $(SEED:%=--seed %) $(ARGS)
 
 races: setup ## let programs race on a mount and on two nodes, and check each result against a model: ROUNDS=2000 SEED=1
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 soak-mount: setup ## run random operations on a mount, and compare it with an in-memory model: SEED=1 OPERATIONS=100000
 	@$(BIN)/python -m tests.fuse.consistency.soak_alone $(SEED:%=--seed %) $(OPERATIONS:%=--ops %)
@@ -290,7 +270,7 @@ sim-selftest: setup ## inject deliberate bugs into the simulator, and show which
 	@$(BIN)/pytest -v tests/sim/test_live.py -k planted
 
 run-selftest: setup ## inject a deliberate bug for each invariant of the lab's runs, and check that it is detected, in eight minutes
-	@$(SUITE)
+	@$(RUN_SUITE)
 
 coverage: setup ## measure branch coverage, also in daemons and commands, and write an HTML report to build/coverage: ARGS='tests/fuse' (default: the tier quick)
 	@ci/coverage.sh $(ARGS)
@@ -323,8 +303,6 @@ bench-large: compile ## 16 nodes with 5 008 guests, and the metrics of 20 000, c
 
 bench-calls: compile ## the times of Proxmox's calls (PVE_PERL_LIB), compared with the C daemon (PMXCFS_REFERENCE): ARGS='--guests 100'
 	@$(COMPILED)/python -m bench.proxmox $(ARGS)
-
-bench-pvestatd: bench-calls ## the same as bench-calls
 
 bench-restarts: setup ## downtime during restarts, crashes and upgrades, on idle and busy hosts, compared with the C daemon (PVE_IMAGE): DEB=file ARGS='--busy 20'
 	@$(BIN)/python -m bench.restarts "$(or $(DEB),$$(packaging/build-deb.sh | tail -n 1))" $(ARGS)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# suite.sh TARGET [ARGUMENT...]: run the tests of a make target, after its setup. The arguments go to pytest.
+# suite.sh TARGET [ARGUMENT...]: run the tests of a make target or of `make suite`, after its setup. The arguments go to pytest.
 #
 # `make help-all` describes each target with its variables, which come from the environment.
 # tests/tiers.py says which tests have which tier.
@@ -90,28 +90,33 @@ suite_test-kernels() {
     done
 }
 
+# The part of `make test-machines` that tests the lab.
 suite_e2e-machines() {
     want_machines
     env -C examples/ansible "$BIN/pytest" -p no:cacheprovider --pmxcfs-evidence="$PWD/build/evidence"
     pytest root,fuse,corosync --tier=ci -m machines tests/e2e
 }
 
+# The part of `make test-machines` that tests the package.
 suite_deb-test-quick() {
     want_machines
     pytest root,fuse -v --tier=ci tests/package --release "${RELEASE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}"
 }
 
+# The part of `make bare-test` that CI runs: `make lab-up` and `make deb` on Debian 12. The package stays in build/deb.
 suite_bare-test-quick() {
     want_bare_machines
     RELEASE=${RELEASE:-bookworm} pytest root,fuse -v --tier=ci tests/bare
 }
 
+# The parts of `make e2e PROVIDER=docker` and `make container-test` that CI runs.
 suite_e2e-containers() {
     PROVIDER=docker pytest_with_engine root,fuse,corosync "${UP_TO_CI[@]}" \
         tests/e2e/replication/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins} \
         tests/e2e/lab/test_{lab,provider_contract}.py tests/containers
 }
 
+# Check lab/Vagrantfile for 3, 4 and 5 nodes.
 suite_vagrant-validate() {
     dependencies/apt-install.sh vagrant vagrant
     for nodes in 3 4 5; do
@@ -181,6 +186,7 @@ suite_diagnosis() {
     pytest root,fuse,corosync tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py
 }
 
+# Check for stale reads, under a cluster lock and while all nodes write: TURNS=2000 SEED=1 READS=200000
 suite_staleness() {
     TURNS=${TURNS:-2000} SEED=${SEED:-} STALENESS_READS=${READS:-200000} \
         pytest root,fuse,corosync -s tests/e2e/consistency/test_{turns,staleness}.py tests/fuse/ipc/test_ipc_versions.py
@@ -194,6 +200,7 @@ suite_sim() {
     "$BIN/python" -m tests.sim.runner ${SEED:+--seed "$SEED"} ${STEPS:+--steps "$STEPS"} ${NODES:+--nodes "$NODES"}
 }
 
+# Run random programs in the simulator, and shrink one that fails: SEED=1 EXAMPLES=1000
 suite_sim-programs() {
     "$BIN/python" -m tests.sim.runner replication --world-steps 50 --steps $((50 * ${EXAMPLES:-200})) ${SEED:+--seed "$SEED"}
 }

@@ -134,20 +134,20 @@ PRIVATE_MOUNTS = "unshare --mount"
 """A lab that starts in another lane would keep alive the mounts that a suite unmounts."""
 
 CI_STAGES = {
-    "bare": [Suite("make bare-test-quick")],
+    "bare": [Suite("make suite SUITE=bare-test-quick")],
     "checks": [
         Suite("nice make check"),
         Suite("make alerts-test"),
-        Suite("make vagrant-validate"),
+        Suite("make suite SUITE=vagrant-validate"),
         Suite("make report-test"),
         Suite("make site-test"),
     ],
-    "containers": [Suite("make e2e-containers", network=Network.CHANGES)],
+    "containers": [Suite("make suite SUITE=e2e-containers", network=Network.CHANGES)],
     "e2e": [Suite("make e2e-compiled", network=Network.WATCHES)],
     "kernels": [Suite("make test-kernels KERNELS=uml BINDINGS=pyfuse3")],
     "lab": [Suite("make example"), Suite("lab/ci-job.sh")],
-    "machines": [Suite("make e2e-machines")],
-    "package": [Suite("make deb-test-quick")],
+    "machines": [Suite("make suite SUITE=e2e-machines")],
+    "package": [Suite("make suite SUITE=deb-test-quick")],
     "tests": [Suite(f"{PRIVATE_MOUNTS} make test-slow")],
 }
 """Each stage only needs ``make setup``, and has a job in .github/workflows/ci.yml.

@@ -82,8 +82,6 @@ def run(options: Options, ready: Callable[[], None]) -> ExitStatus:
     failures: list[BaseException] = []
     for reason in options.ignored:
         log.warning("ignored an invalid option: correct it in /etc/default/pmxcfs", reason=reason)
-    if options.gather_writes:
-        log.warning("--gather-writes no longer has any effect: remove it from the daemon's options")
     try:
         start_checks.raise_first(start_checks.check_host(options))
         gid = start_checks.group_id()

@@ -92,7 +92,6 @@ class Options:
     disk_timeout_s: float = DISK_TIMEOUT_S
     history_mib: int = HISTORY_MIB
     fuse_binding: FuseBinding = FuseBinding.PYFUSE3
-    gather_writes: bool = False
     ignores_chmod: bool = False
     is_strict: bool = False
     makes_cluster_id: bool = False
@@ -207,7 +206,7 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     else:
         found = _parse_or_exit(arguments)
     settings = vars(found)  # the parser's destinations match the fields of Options
-    del settings["keep_mounts"], settings["version"]
+    del settings["version"]
     name = settings.pop("nodename")
     if found.is_strict:  # only this binding can refuse LISTXATTR
         settings["fuse_binding"] = FuseBinding.PYFUSE3
@@ -345,14 +344,6 @@ def command_line() -> argparse.ArgumentParser:
         type=FuseBinding,
         choices=list(FuseBinding),
         help="FUSE library to use; default: %(default)s",
-    )
-    parser.add_argument(
-        "--gather-writes", action="store_true", help="obsolete option that no longer has any effect"
-    )
-    parser.add_argument(
-        "--keep-mounts",
-        action="store_true",
-        help="obsolete and without effect: mounts below the mount point are always preserved",
     )
     parser.add_argument(
         "--cluster-id",

@@ -170,7 +170,7 @@ def pytest_configure(config):
         "markers", f"needs(*names): skip without these capabilities ({', '.join(PROBES)})"
     )
     config.addinivalue_line(
-        "markers", "machines: builds an image, so CI runs it in `make e2e-machines`"
+        "markers", "machines: builds an image, so CI runs it in `make suite SUITE=e2e-machines`"
     )
     config.addinivalue_line("markers", "unmounts: a test that unmounts a daemon from outside")
     config.addinivalue_line("markers", "in_sequence: needs the state that the test before has left")

@@ -1,7 +1,6 @@
-"""Backward compatibility: every released command, option and make target is still accepted.
+"""The commands, options and make targets that the previous release's manual shows still exist.
 
-``surface.txt`` lists them all. An option may be hidden from the help or lose its effect, but it
-stays accepted. Add a line there for each new one.
+``surface.txt`` lists them. To remove one, delete its line, and list it in the changelog.
 """
 
 import re
@@ -31,19 +30,16 @@ def accepted_by(program):
             for name in re.findall(r"(?<!\S)--?[a-z][a-z-]*", command_line().format_help())
         )
     else:
-        command = typer.main.get_command(APPS[program])
-        names = command.context_settings.get("help_option_names", ["--help"])
-        yield from accepted_by_command(command, program, names)
+        yield from accepted_by_command(typer.main.get_command(APPS[program]), program)
 
 
-def accepted_by_command(command, path, help_names):
+def accepted_by_command(command, path):
     yield path
-    yield from (f"{path} {name}" for name in help_names)
     for parameter in command.params:
         if parameter.param_type_name == "option":
             yield from (f"{path} {name}" for name in (*parameter.opts, *parameter.secondary_opts))
     for name, below in getattr(command, "commands", {}).items():
-        yield from accepted_by_command(below, f"{path} {name}", help_names)
+        yield from accepted_by_command(below, f"{path} {name}")
 
 
 @pytest.mark.parametrize("program", ["pmxcfs", "pmxcfs-db", "pmxcfs-ctl", "pmxcfs-lab", "make"])

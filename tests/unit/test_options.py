@@ -67,12 +67,14 @@ def test_usage_error_has_an_exit_status_distinct_from_crashes(arguments, status,
         (["--local=no"], "--local"),
         (["-lx"], "-lx"),
         (["stray"], "stray"),
+        (["--gather-writes"], "--gather-writes"),  # earlier releases accepted these two
+        (["--keep-mounts"], "--keep-mounts"),
     ],
 )
 @pytest.mark.parametrize("is_first", [False, True])
 def test_service_ignores_and_reports_invalid_options(words, named, *, is_first):
     """Otherwise an upgrade or downgrade could leave a node without its file system."""
-    right = ["--history", "64", "--keep-mounts", "--ignore-chmod"]
+    right = ["--history", "64", "--ignore-chmod"]
     options = parse(["-f", *words, *right] if is_first else ["-f", *right, *words], is_service=True)
     assert (options.history_mib, options.ignores_chmod, options.is_local) == (64, True, False)
     assert named in options.ignored[0]

@@ -1,6 +1,6 @@
 """No read is stale by more than a second, with readers and writers on all three nodes.
 
-``make staleness READS=1000000`` runs it for longer.
+``make suite SUITE=staleness READS=1000000`` runs it for longer.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Consistency under a lock: each holder sees the previous holder's writes, with both bindings.
 
-``make staleness TURNS=10000 SEED=7`` runs it for longer.
+``make suite SUITE=staleness TURNS=10000 SEED=7`` runs it for longer.
 """
 
 import json

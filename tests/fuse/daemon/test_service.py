@@ -160,7 +160,7 @@ def test_options_and_signals_have_their_effect(tmp_path):
         open_to_all = service.state_dir / "of-another-release"
         service.state_dir.mkdir()
         open_to_all.touch(0o644)
-        options = ["--debug", "--ignore-chmod", "--keep-mounts", "--log-format=json", "--unknown"]
+        options = ["--debug", "--ignore-chmod", "--keep-mounts", "--log-format=json"]
         service.start(*options)
         os.kill(service.pid, signal.SIGHUP)  # as a log rotation script does
         file = service.mountpoint / "file"
@@ -173,7 +173,8 @@ def test_options_and_signals_have_their_effect(tmp_path):
         assert service.stop(signal.SIGINT) == 0
         assert (service.run_dir / "cfs-restart-flag").exists()
         said = [json.loads(line) for line in service.log]
-        assert "--unknown" in next(str(line) for line in said if line["priority"] == "warning")
+        warnings = (str(line) for line in said if line["priority"] == "warning")
+        assert "--keep-mounts" in next(warnings)  # an option of earlier releases
 
 
 def test_sigabrt_logs_a_traceback(tmp_path):

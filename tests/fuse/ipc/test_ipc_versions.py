@@ -1,6 +1,6 @@
 """GET_VERSION is never stale or torn, whether the daemon or the shared page answers it.
 
-``make staleness TURNS=5000`` runs it for longer.
+``make suite SUITE=staleness TURNS=5000`` runs it for longer.
 """
 
 import json

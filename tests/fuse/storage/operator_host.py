@@ -337,7 +337,8 @@ class Host:
 
     def tool(self, name, *arguments):
         """Run the subject's ``pmxcfs-db`` or ``pmxcfs-ctl``."""
-        program = f"from pmxcfs.cli.{name}.command_line import main; main()"
+        module = f"tools.{name}" if self.subject == "this" else f"cli.{name}.command_line"
+        program = f"from pmxcfs.{module} import main; main()"
         ended = subprocess.run(
             [sys.executable, "-c", program, *map(str, arguments)],
             cwd=source_of(self.subject),

@@ -47,7 +47,7 @@ def reboot(daemon):
 
 
 def explain(daemon):
-    program = "from pmxcfs.cli.ctl.command_line import main; main()"
+    program = "from pmxcfs.tools.ctl import main; main()"
     paths = ("--run-dir", daemon.run_dir, "--state-dir", daemon.state_dir)
     command = [sys.executable, "-c", program, "explain", "--json", *paths]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout

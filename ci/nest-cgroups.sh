@@ -1,1 +1,0 @@
-../lab/container/nest-cgroups.sh

@@ -1,1 +1,0 @@
-"""The import paths that launchers of earlier releases use. The code is in ``pmxcfs.tools``."""

@@ -1,1 +1,0 @@
-"""The path of ``pmxcfs-ctl`` in the launchers of earlier releases."""

@@ -1,8 +1,0 @@
-"""Starts ``pmxcfs-ctl`` for a launcher of an earlier release."""
-
-from pmxcfs.tools.ctl import main
-
-__all__ = ["main"]
-
-if __name__ == "__main__":
-    main()

@@ -1,1 +1,0 @@
-"""The path of ``pmxcfs-db`` in the launchers of earlier releases."""
