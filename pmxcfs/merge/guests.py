@@ -5,7 +5,8 @@ from typing import Final
 
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
-from pmxcfs.pve.guests import DISK, has_identity, identities_of, lock_of, mac_addresses_of
+from pmxcfs.pve.guest_config import DISK
+from pmxcfs.pve.guests import has_identity, identities_of, lock_of, mac_addresses_of
 
 _HOST_SPECIFIC: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
 """Matches configuration lines that tie a guest to its node: disks, devices and snapshots."""

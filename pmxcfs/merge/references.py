@@ -24,7 +24,7 @@ from typing import Final
 from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
 from pmxcfs.pve.files import PLACEMENT_OF_GUEST, RULES_OF_GUEST, TABLE, Syntax, kind_of, owner_of
-from pmxcfs.pve.guests import DISK
+from pmxcfs.pve.guest_config import DISK
 from pmxcfs.pve.references import guests_named
 from pmxcfs.pve.sections import by_name, sections_of
 

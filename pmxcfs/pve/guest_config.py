@@ -7,9 +7,11 @@ Source: ``parse_vm_config`` in PVE::QemuServer, and ``parse_pct_config`` in PVE:
 
 import re
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
-from pmxcfs.pve.guests import DISK
+DISK: Final = rb"(?:rootfs|(?:ide|sata|scsi|virtio|efidisk|tpmstate|unused|mp)\d+):"
+"""The pattern of the configuration keys that define a disk."""
 
 BLANK: Final = " "
 """The key of an empty line."""
@@ -18,7 +20,7 @@ INVALID: Final = "?"
 """The key of a line that Proxmox VE cannot parse, and drops at its next write."""
 
 _HEADER: Final = re.compile(rb"\[([^\]\n]*)\]\s*")
-_SETTING: Final = re.compile(rb"([a-z][\w-]*):\s*(\S.*?)\s*|(lxc\.[\w.-]+)(?::|\s*=)\s*(.*?)\s*")
+_SETTING: Final = re.compile(rb"([a-z][\w-]*):(.*)|(lxc\.[\w.-]+)(?::|\s*=)(.*)", re.DOTALL)
 _DISK_KEY: Final = re.compile(DISK.decode().removesuffix(":"))
 _VOLUME: Final = re.compile(r"[\w.-]+:\S+")
 _WITHOUT_STORAGE: Final = re.compile(r"/.*|none|cdrom")
@@ -56,9 +58,13 @@ class Line(NamedTuple):
     @property
     def source(self) -> str:
         """The volume ID or the path in a disk's line."""
+        return self.option("", "file", "volume")
+
+    def option(self, *names: str) -> str:
+        """Return a member of a list like ``a,size=8G``. The empty name stands for ``a``."""
         for option in self.value.split(","):
             name, has_name, value = option.partition("=")
-            if not has_name or name in ("file", "volume"):
+            if (name if has_name else "") in names:
                 return value if has_name else name
         return ""
 
@@ -145,13 +151,14 @@ def blocks_of(text: bytes) -> list[Block]:
     """Split a file into its sections. The first is always the main section."""
     blocks: list[tuple[str, bytes, list[Line]]] = [("", b"", [])]
     for raw in re.findall(rb".*\n|.+", text):
-        if header := _HEADER.fullmatch(raw):
+        if raw[:1] == b"[" and (header := _HEADER.fullmatch(raw)):
             blocks.append((header[1].decode(errors="replace"), raw, []))
         else:
             blocks[-1][2].append(line_of(raw))
     return [Block(name, header, tuple(lines)) for name, header, lines in blocks]
 
 
+@lru_cache(maxsize=2**16)  # most lines are the same in many guests, and in their versions
 def line_of(text: bytes) -> Line:
     """Parse a line that is not a section header."""
     if not text.strip():
@@ -162,7 +169,7 @@ def line_of(text: bytes) -> Line:
     if setting is None:
         return Line(text, INVALID)
     key = setting[1] or setting[3]
-    value = setting[2] or setting[4]
+    value = (setting[2] or setting[4] or b"").strip()
     return Line(text, key.decode(), value.decode(errors="replace"))
 
 
@@ -176,6 +183,8 @@ def text_of(blocks: Iterable[Block]) -> bytes:
 
 def volume_name(volume: str) -> str:
     """Return a volume ID without the base image of a linked clone, which a listing may lack."""
+    if "base" not in volume:
+        return volume
     return re.sub(r":(?:\d+/)?base(?:vol)?-\d+-[^/]*/", ":", volume, count=1)
 
 

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 _HEADER: Final = re.compile(rb"(?:([\w-]+):\s*(\S+)|([\w.-]+))\s*")
+_UNORDERED: Final = b"content content-dirs exclude exitnodes nodes resources vmid".split()
+"""Settings whose value is a list that Proxmox VE may reorder whenever it writes the file."""
 
 
 class Section(NamedTuple):
@@ -45,6 +47,18 @@ class Section(NamedTuple):
         header = next(filter(is_significant, self.text.splitlines()), b"")
         return bool(_HEADER.fullmatch(header))
 
+    @property
+    def meaning(self) -> tuple[bytes, ...]:
+        """Its header and its sorted settings, without comments and optional spaces."""
+        header, *lines = [*filter(is_significant, self.text.split(b"\n"))] or [b""]
+        settings = []
+        for line in sorted(lines, key=lambda each: each.split()[0]):
+            key, *value = line.strip().split(None, 1)
+            if value and key in _UNORDERED:
+                value = sorted(split_list(value[0]))
+            settings.append(b" ".join([key, *value]))
+        return (b"".join(header.split()), *settings)
+
     def edited(self, key: str, change: Callable[[bytes], bytes]) -> "Section":
         """Return the section with each value of a setting changed."""
         text = re.sub(_setting(key), lambda found: found[1] + change(found[2]), self.text)
@@ -72,7 +86,7 @@ def changed_settings(one: Section, other: Section) -> list[str]:
     """Return the keys in which two sections differ. Proxmox VE writes some lists in any order."""
 
     def meaning(section: Section, key: str) -> list[bytes]:
-        is_unordered = key in ("content", "exclude", "nodes", "resources", "vmid")
+        is_unordered = key.encode(errors="surrogateescape") in _UNORDERED
         return sorted(section.items(key)) if is_unordered else section.values(key)
 
     keys = sorted({*one.keys, *other.keys})

@@ -81,6 +81,11 @@ def is_same_location(one: Section | None, other: Section | None) -> bool:
     return location_of(one) == location_of(other)
 
 
+def moved(old: Mapping[bytes, Section], new: Mapping[bytes, Section]) -> set[bytes]:
+    """Return the storages that two versions of storage.cfg have in different places."""
+    return {x for x in old.keys() & new.keys() if location_of(old[x]) != location_of(new[x])}
+
+
 def overlap(one: Section | None, other: Section | None) -> bool:
     """Whether two storages show the same volumes on some node."""
     if one is None or other is None or not is_same_location(one, other):

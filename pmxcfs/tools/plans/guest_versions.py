@@ -25,7 +25,7 @@ from pmxcfs.pve.guest_config import (
 from pmxcfs.pve.guest_settings import changed_keys, with_sections_unedited
 from pmxcfs.pve.guests import are_different, creation_time_of, identities_of
 from pmxcfs.tools.plans.evidence import Version, Writer
-from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.old_inventory import Inventory
 
 
 class Identity(Enum):

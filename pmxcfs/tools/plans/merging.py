@@ -21,8 +21,8 @@ from pmxcfs.pve.guest_config import Asset, assets_of
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
-from pmxcfs.tools.plans.result_check import Context, check_result
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.paths import COROSYNC_CONF
 

@@ -10,8 +10,7 @@ from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION, STORAGES, Role, kind_of
 from pmxcfs.pve.guests import (
     Disk,
-    bridges_of,
-    devices_of,
+    guest_of,
     is_replicable,
     lock_of,
     storage_of,
@@ -21,8 +20,8 @@ from pmxcfs.pve.sections import Section, by_name, joined, sections_of
 from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
-from pmxcfs.tools.plans.result_check import Context, check_result
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_temporary_file, is_within
 
@@ -182,11 +181,11 @@ class _Move:
             elif disk not in replicated and not (storage and references.is_shared(storage)):
                 without_replica.append(disk.key)
         ties = []
-        if devices := devices_of(text):
+        if devices := guest_of(text).devices:
             ties.append(Kind.EFFECT.of(vmid, Reason.USES_HOST_DEVICE, devices))
         if without_replica:
             ties.append(Kind.EFFECT.of(vmid, Reason.NO_REPLICA, without_replica, new=new))
-        for vnet in sorted(bridges_of(text) & self._missing_vnets.keys()):
+        for vnet in sorted(guest_of(text).bridges & self._missing_vnets.keys()):
             names = {"vnet": printable(vnet), "zone": printable(self._missing_vnets[vnet])}
             ties.append(Kind.EFFECT.of(vmid, Reason.VNET_MISSING, new=new, **names))
         self._plan.decisions += ties

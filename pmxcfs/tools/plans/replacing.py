@@ -11,8 +11,8 @@ from pmxcfs.pve.references import managed_guests
 from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
+from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
-from pmxcfs.tools.plans.result_check import Context, check_result
 from pmxcfs.tools.plans.rollback_files import note_what_stays
 from pmxcfs.tree.paths import CLUSTER_ID
 

@@ -11,7 +11,7 @@ from pmxcfs.pve.guest_config import assets_of, blocks_of, volumes_in
 from pmxcfs.pve.guests import has_identity, identities_of, mac_addresses_of, without_backup_lock
 from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Version, Writer
 from pmxcfs.tools.plans.guest_versions import Identity, Newest, Place, identity_of, newest_version
-from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.old_inventory import Inventory
 from pmxcfs.tools.plans.plan import Files, node_of, on_node, places_of
 from pmxcfs.tree.paths import COROSYNC_CONF
 

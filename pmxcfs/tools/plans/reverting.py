@@ -9,7 +9,7 @@ from pmxcfs.options import DATABASE_NAME
 from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, REPLICATION, Role, kind_of
 from pmxcfs.tools.output import printable
-from pmxcfs.tools.plans import result_check
+from pmxcfs.tools.plans import old_result_check as result_check
 from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import (

@@ -19,7 +19,7 @@ from pmxcfs.pve.files import HA_RESOURCES, REPLICATION, STORAGES, Syntax, kind_o
 from pmxcfs.pve.guest_config import Asset, assets_of, blocks_of, volumes_in
 from pmxcfs.pve.sections import Section
 from pmxcfs.tools.output import join_words, printable
-from pmxcfs.tools.plans import result_check
+from pmxcfs.tools.plans import old_result_check as result_check
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.evidence import DESTROYING_TASKS, Observed, Past, Writer

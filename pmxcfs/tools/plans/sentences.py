@@ -14,6 +14,7 @@ from typing import Final
 
 from pmxcfs.advice import Recipe
 from pmxcfs.tools.plans.decisions import Reason
+from pmxcfs.tools.plans.sentences_check import SENTENCES as OF_CHECK
 from pmxcfs.tools.plans.sentences_merge import OF_MERGE
 from pmxcfs.tools.plans.sentences_undo import OF_UNDO
 
@@ -388,6 +389,7 @@ SENTENCES: Final[Mapping[Enum, str]] = (
     | _OF_RESTORED_FILES
     | _OF_HOSTS
     | _OF_MOVES
+    | OF_CHECK
     | OF_UNDO
     | OF_MERGE
 )

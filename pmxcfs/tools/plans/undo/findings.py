@@ -7,8 +7,13 @@ from pmxcfs.pve.files import HA_RESOURCES, STORAGES
 from pmxcfs.pve.guest_config import Asset
 from pmxcfs.pve.guests import storage_of, switches_volume
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
+from pmxcfs.tools.plans.old_result_check import (
+    ACCEPTABLE,
+    Context,
+    check_result,
+    unavailable_storages,
+)
 from pmxcfs.tools.plans.plan import Change, Files, places_of
-from pmxcfs.tools.plans.result_check import ACCEPTABLE, Context, check_result, unavailable_storages
 from pmxcfs.tools.plans.undo.cases import as_fact
 from pmxcfs.tools.plans.undo.differences import Difference, Facts
 from pmxcfs.tools.plans.undo.last_action import SERIES_PAUSE_MS

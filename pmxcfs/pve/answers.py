@@ -1,0 +1,108 @@
+"""What Proxmox VE answers about volumes and about the validity of files, as plain data."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Self
+
+
+class Volume(NamedTuple):
+    """A volume on a storage. A LUN or an ISO image has no VMID. The size is 0 if it is unknown."""
+
+    vmid: int | None
+    size_bytes: int = 0
+
+
+Listing = Mapping[str, Volume] | None
+"""A storage's volumes by volume ID. None means unknown, which is never the same as empty."""
+
+ListVolumes = Callable[[str, bytes], Listing]
+"""Returns the listing of a storage, given the names of a node and of the storage."""
+
+
+class StorageAnswer(NamedTuple):
+    """What a node reports about one of its storages."""
+
+    is_shared: bool
+    volumes: Listing
+
+
+NodeAnswer = Mapping[bytes, StorageAnswer]
+"""The storages that are enabled on a node, by name."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedVolumes:
+    """The answers of several nodes, as a backup stores them. It is a ``ListVolumes``."""
+
+    nodes: Mapping[str, NodeAnswer]
+
+    def __call__(self, node: str, storage: bytes) -> Listing:
+        """Return a node's listing. Any node can answer for a shared storage."""
+        for name, storages in self.nodes.items():
+            answer = storages.get(storage)
+            if answer and answer.volumes is not None and (answer.is_shared or name == node):
+                return answer.volumes
+        return None
+
+    def to_json(self) -> bytes:
+        """Return the form that a backup stores."""
+        nodes = {
+            node: {name.decode(): _storage_as_json(each) for name, each in storages.items()}
+            for node, storages in self.nodes.items()
+        }
+        return json.dumps(nodes, sort_keys=True).encode()
+
+    @classmethod
+    def from_json(cls, text: bytes) -> Self:
+        """Parse the result of ``to_json``; ValueError if it is malformed."""
+        try:
+            return cls({node: node_answer_of(each) for node, each in json.loads(text).items()})
+        except (AttributeError, RecursionError) as error:
+            raise ValueError("the list of volumes is malformed") from error
+
+
+def node_answer_of(decoded: object) -> NodeAnswer:
+    """Convert a node's decoded JSON; ValueError if it is malformed."""
+    if not isinstance(decoded, dict):
+        raise ValueError("the list of volumes is malformed")
+    try:
+        return {
+            name.encode(): StorageAnswer(bool(each["shared"]), _listing_of(each["volumes"]))
+            for name, each in decoded.items()
+        }
+    except (AttributeError, LookupError, TypeError, OverflowError) as error:
+        raise ValueError("the list of volumes is malformed") from error
+
+
+def _listing_of(volumes: Mapping[str, Mapping[str, int | None]] | None) -> Listing:
+    if volumes is None:
+        return None
+    return {
+        volume_id: Volume(int(each["vmid"]) if each["vmid"] else None, int(each["size"] or 0))
+        for volume_id, each in volumes.items()
+    }
+
+
+def _storage_as_json(answer: StorageAnswer) -> dict[str, object]:
+    volumes = answer.volumes and {
+        volume_id: {"vmid": each.vmid, "size": each.size_bytes}
+        for volume_id, each in answer.volumes.items()
+    }
+    return {"shared": answer.is_shared, "volumes": volumes}
+
+
+class Complaint(NamedTuple):
+    """Something in a file that Proxmox VE rejects or ignores.
+
+    Attributes:
+        line: counted from 1, or 0 if the complaint is about the whole file.
+        reason: Proxmox's message, without the line's number and values. It contains no secret.
+    """
+
+    line: int
+    reason: str
+
+
+Verdicts = Mapping[bytes, Sequence[Complaint]]
+"""The complaints about each file. A file that has none is valid. A missing one was not checked."""
