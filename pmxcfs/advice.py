@@ -66,6 +66,7 @@ class Condition(enum.Enum):
     JOIN_WAS_GIVEN_UP = "that host's join has failed, and you want to go on without it"
     NAME_IS_WRONG = "one of these names resolves to the wrong address, or has done so"
     ALL_ARE_BACK = "all nodes are back"
+    DEVICE_IS_GONE = "the QDevice is gone for good"
     RUNS_ONLY_HERE = "the guest runs on no other node"
 
 
@@ -108,6 +109,7 @@ class Recipe(enum.Enum):
         Condition.OTHERS_HAVE_QUORUM,
     )
     RETURN_DEVICE_VOTE = "recovery.md", "Give the QDevice its vote back", Condition.ALL_ARE_BACK
+    REMOVE_DEVICE = "cluster.md", "Remove a QDevice", Condition.DEVICE_IS_GONE
     ABORTED_JOIN = (
         "recovery.md",
         "Take back an aborted join with pvecm delnode",

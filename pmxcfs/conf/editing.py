@@ -125,6 +125,15 @@ def without_node(text: str, name: str) -> str:
     return "\n".join(lines)
 
 
+def without_device(text: str) -> str:
+    """Return the configuration without its quorum device (QDevice)."""
+    lines = text.split("\n")
+    for section in reversed([*parse(text).root.walk()]):
+        if section.path == "quorum.device":
+            del lines[section.line - 1 : section.last_line]
+    return "\n".join(lines)
+
+
 def with_votes(text: str, name: str, votes: int) -> str:
     """Return the corosync.conf ``text`` with the votes of the node ``name`` set to ``votes``.
 

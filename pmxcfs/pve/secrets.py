@@ -149,6 +149,19 @@ def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:
     )
 
 
+def without_quoted_secrets(message: str, path: bytes, content: bytes) -> str:
+    """Hide the secrets of a file in a message that may quote it, such as a parser's error."""
+    if is_private_file(path, content):
+        secrets = content.split()
+    else:
+        pieces = _pieces(content, _setting_pattern(path, content))
+        secrets = [word for place, text in pieces if place for word in (text, *text.split())]
+    text = message.encode(errors="surrogateescape")
+    for secret in sorted({each for each in secrets if each in text}, key=len, reverse=True):
+        text = re.sub(rb"(?<!\w)%s(?!\w)" % re.escape(secret), HIDDEN, text)
+    return text.decode(errors="surrogateescape")
+
+
 def _setting_pattern(path: bytes, content: bytes) -> re.Pattern[bytes] | None:
     """Return the form of a file's settings, if only those with known keys are public."""
     if _GUEST_PATH.search(path) or _GUEST_CONTENT.search(content):

@@ -20,6 +20,7 @@ HOME = "/run/root"
 OTHER_DISK = "/run/mnt"
 PROGRAMS = "/run/bin"
 START_QDEVICE = "systemctl enable --now corosync-qdevice"
+STOP_QDEVICE = "systemctl disable --now corosync-qdevice"
 SETTLED_WITHIN_S = 40.0
 COMMAND_WITHIN_S = 40.0
 
@@ -54,6 +55,10 @@ class Cook:
             return
         if step.command == START_QDEVICE:  # the lab's systemctl only knows its own services
             start_quorum_device(self._lab.provider, step.node)
+            return
+        if step.command == STOP_QDEVICE:
+            pid = "/run/corosync-qdevice/corosync-qdevice.pid"
+            self.shell(step.node, f"kill $(cat {pid})")  # it may have exited with corosync
             return
         if step.command.startswith("scp "):
             self._scp(step.node, shlex.split(step.command)[1:])

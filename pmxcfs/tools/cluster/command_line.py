@@ -203,21 +203,30 @@ def edit(
 
 @app.command()
 def remove(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The host's name.")],
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The host's name.")] = None,
+    removes_device: Annotated[
+        bool, typer.Option("--qdevice", help="Remove the QDevice, alone or with a dead host.")
+    ] = False,
     assume_yes: AssumeYes = False,
 ) -> None:
-    """Remove a host from the cluster, or revoke its invitation.
+    """Remove a host or the QDevice from the cluster, or revoke an invitation.
 
     Run this on a node that stays in the cluster. Power the host off first, and keep it off. To
     remove a host that keeps running, run "pmxcfs-ctl cluster leave" on that host instead.
 
+    The command refuses if the remaining votes would not give quorum after a restart, for example
+    because the QDevice is dead too.
+
     \b
-    Example:
+    Examples:
       pmxcfs-ctl cluster remove node3
+      pmxcfs-ctl cluster remove --qdevice node2
     """
+    if not (name or removes_device):
+        raise typer.BadParameter("specify a host's name, or --qdevice")
     host.require_root()
-    host.refuse_on_proxmox(f"pvecm delnode {name}")
-    invite_remove.remove(name, assume_yes=assume_yes)
+    host.refuse_on_proxmox("pvecm qdevice remove" if removes_device else f"pvecm delnode {name}")
+    invite_remove.remove(name, removes_device=removes_device, assume_yes=assume_yes)
 
 
 @app.command()

@@ -39,6 +39,8 @@ LOAD_TIMEOUT_S = 20.0
 RELOAD_PERIOD_S = 2.0
 """The interval between reload requests, so that nodes have time to install corosync.conf."""
 
+DEVICE_REMEDY = f"repair the QDevice, which is not voting, or follow {Recipe.REMOVE_DEVICE}"
+
 
 def tree_text() -> str:
     """Return the content of /etc/pve/corosync.conf; empty if it is missing or pmxcfs is down."""
@@ -283,6 +285,15 @@ def _revert(text: str) -> None:
     wait_until_loaded(text)
 
 
+def shortfall_after(before: str, after: str, online: AbstractSet[int]) -> str | None:
+    """Say which votes the nodes ``online`` would lack with a new corosync.conf, if any.
+
+    Forced quorum does not count, since it ends with a restart. Nor does a silent QDevice.
+    """
+    view = ClusterView(0, online, {}, query_corosync().device_votes, lambda *_: False)
+    return quorum_shortfall(parse(before), parse(after), view, set())
+
+
 def remove_vote(name: str) -> None:
     """Set a node's votes to 0 in corosync.conf, before an online node is deleted from that file.
 
@@ -297,11 +308,12 @@ def remove_vote(name: str) -> None:
         if listed_host is None or not listed_host.votes:
             return text
         new = editing.with_votes(text, name, 0)
-        view = ClusterView(0, host.ring(), {}, query_corosync().device_votes, lambda *_: False)
-        if shortfall := quorum_shortfall(parse(text), parse(new), view, set()):
+        if shortfall := shortfall_after(text, new, host.ring()):
+            remedy = "start the hosts that are down, or remove them: pmxcfs-ctl cluster remove NAME"
+            if all(each.node_id in host.ring() for each in parse(text).hosts if each.votes):
+                remedy = DEVICE_REMEDY if parse(text).has_device else "give the others more votes"
             raise CommandError(
-                f"without {name} the cluster would become read-only: {shortfall}. First start the "
-                "hosts that are down, or remove them with pmxcfs-ctl cluster remove NAME"
+                f"without {name} the cluster would become read-only: {shortfall}. First {remedy}"
             )
         return new
 

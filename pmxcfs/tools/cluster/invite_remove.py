@@ -14,7 +14,7 @@ from pmxcfs.options import MOUNTPOINT, host_name
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
-from pmxcfs.tools.executor.dialogue import ask_yes_no
+from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
 from pmxcfs.tools.output import command_with, join_words, out
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.host import KEY
@@ -73,15 +73,33 @@ def _check_addresses(addresses: list[str]) -> None:
             raise ConfError(f"`{address}` is neither an IP address nor a resolvable host name")
 
 
-def remove(name: str, *, assume_yes: bool) -> None:
-    """Remove a host from the cluster, or revoke its invitation."""
+def remove(name: str | None, *, removes_device: bool, assume_yes: bool) -> None:
+    """Remove a host or its invitation, the quorum device, or both in one change."""
     if name == host_name():
         raise CommandError("a host cannot remove itself: use pmxcfs-ctl cluster leave")
-    if parse(conf_update.current_conf()).host(name) is None:
+    before = conf_update.current_conf()
+    if name and parse(before).host(name) is None:
         out.print(f"{name} is not in the cluster.")
+        name = None
+    if removes_device and not parse(before).has_device:
+        out.print("The cluster has no QDevice.")
+        removes_device = False
+    if not (name or removes_device):
         return
+
+    def edit(text: str) -> str:
+        text = editing.without_device(text) if removes_device else text
+        return editing.without_node(text, name) if name and parse(text).host(name) else text
+
     found = host.status()
-    if found is not None and not found["quorum"]["quorate"]:
+    lacks_quorum = found is not None and not found["quorum"]["quorate"]
+    is_online = any(member["name"] == name for member in host.present_members())
+    if is_online and removes_device:
+        raise CommandError(f"{name} is online: first remove the QDevice alone, and then the host")
+    _require_lasting_quorum(before, edit(before), name, is_forced=lacks_quorum or _is_forced())
+    if removes_device:
+        require_confirmation("Remove the QDevice from the cluster?", assume_yes=assume_yes)
+    if lacks_quorum:
         _force_quorum(assume_yes=assume_yes)
     was_forced = _is_forced()
 
@@ -89,18 +107,57 @@ def remove(name: str, *, assume_yes: bool) -> None:
         if was_forced:  # a reload ends that, even if other hosts are still missing
             _expect_present_votes()
 
-    if any(member["name"] == name for member in host.present_members()):
+    if name and is_online:
         conf_update.remove_vote(name)
-    conf_update.change(
-        lambda text: editing.without_node(text, name) if parse(text).host(name) else text,
-        after_reload=keep_quorum,
+    after = conf_update.change(edit, after_reload=keep_quorum)
+    if removes_device:
+        out.print(
+            "The QDevice has been removed from the cluster. Run this on every node: systemctl "
+            "disable --now corosync-qdevice"
+        )
+    if name:
+        _report_removed(name)
+    if was_forced and (shortfall := conf_update.shortfall_after(after, after, host.ring())):
+        out.print(
+            "Quorum is still forced, since other hosts are missing: keep them powered off, and "
+            f"remove them too. Otherwise, after a restart, {shortfall}."
+        )
+    elif parse(after).has_device and len(parse(after).hosts) == 1:
+        out.print(
+            f"{host_name()} is the only node, and becomes read-only whenever the QDevice fails. To "
+            f"prevent that, follow {Recipe.REMOVE_DEVICE}"
+        )
+
+
+def _require_lasting_quorum(before: str, after: str, name: str | None, *, is_forced: bool) -> None:
+    """Refuse a removal after which the cluster would be read-only, now or after a restart.
+
+    With forced quorum, dead hosts are removed one at a time, so those that remain count as online.
+    """
+    listed = {each.node_id for each in parse(after).hosts}
+    online = listed if is_forced else listed & host.ring()
+    shortfall = conf_update.shortfall_after(before, after, online)
+    if shortfall is None:
+        return
+    if conf_update.shortfall_after(before, after, listed) is None:
+        absent = [each.name for each in parse(after).hosts if each.node_id not in online]
+        remedy = f"start {join_words(absent)}, or remove what is dead: pmxcfs-ctl cluster remove"
+        remedy += " NAME" if name else " --qdevice NAME"
+    elif parse(after).has_device and not query_corosync().device_votes:
+        remedy = conf_update.DEVICE_REMEDY
+    else:
+        remedy = "correct the votes, or expected_votes, with pmxcfs-ctl cluster edit"
+    raise CommandError(
+        f"nothing was changed, because without {name or 'the QDevice'} the cluster would be "
+        f"read-only, at the latest after a restart: {shortfall}. First {remedy}"
     )
+
+
+def _report_removed(name: str) -> None:
     out.print(
         f"{name} has been removed from the cluster. If that host is still up, run this on it: "
         "pmxcfs-ctl cluster leave"
     )
-    if was_forced and _is_forced():
-        out.print("Quorum is still forced, since other hosts are missing: keep them powered off.")
     if (MOUNTPOINT / "nodes" / name).exists():
         out.print(
             f"The removed host's files stay in {MOUNTPOINT}/nodes/{name} until you remove them."
@@ -124,13 +181,13 @@ def _force_quorum(*, assume_yes: bool) -> None:
         )
     present = {member["name"] for member in host.present_members()} | {host_name()}
     hosts = parse(conf_update.current_conf()).hosts
-    absent = join_words([each.name for each in hosts if each.name not in present and each.votes])
+    absent = [each.name for each in hosts if each.name not in present and each.votes]
     question = (
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes, so "
         "quorum has to be forced. A host that is still running then causes a split brain, and "
-        f"one side's changes will be lost. Have you powered off {absent}?"
+        f"one side's changes will be lost. Have you powered off {join_words(absent)}?"
     )
-    if not (assume_yes or ask_yes_no(question)):
+    if absent and not (assume_yes or ask_yes_no(question)):
         raise CommandError(f"nothing was changed. {question} If so, pass --yes")
     _expect_present_votes()
     host.wait_until_writable()

@@ -107,11 +107,24 @@ def _too_few_votes(facts: Facts) -> Advice:
         hint = "corosync's node list has not been read yet: try again in a few seconds"
     elif present >= needed and not waits_for_all:
         hint = "enough votes are present: quorum is about to return"
+    elif not facts.absent_peers and _lacks_device_vote(facts):
+        return _with_silent_device(advice, facts)
     elif not facts.absent_peers:
         hint = "all configured nodes are present: check expected_votes in corosync.conf"
     else:
         return _with_absent_nodes(advice, facts)
     return replace(advice, details=(since, hint))
+
+
+def _with_silent_device(advice: Advice, facts: Facts) -> Advice:
+    """Name the quorum device as the cause: all nodes are present, and only its vote is missing."""
+    sentence = f"{advice.sentence}, because the quorum device (QDevice) casts no vote"
+    details = (*advice.details, _DEVICE_OBSTACLES[facts.corosync.device])
+    advice = replace(advice, sentence=sentence, details=details, checks=_DEVICE_CHECKS)
+    if facts.corosync.device == "stopped":
+        return replace(advice, checks=(), fix=_START_DEVICE, choices=(Recipe.REMOVE_DEVICE,))
+    hint = "all nodes are present, so this node becomes writable as soon as the QDevice votes"
+    return replace(advice, details=(*details, hint), choices=(Recipe.REMOVE_DEVICE,))
 
 
 def _with_absent_nodes(advice: Advice, facts: Facts) -> Advice:
@@ -179,9 +192,13 @@ def idle_device(facts: Facts) -> Iterator[Advice]:
         details.insert(0, f"if {' or '.join(others)} fails, this node becomes read-only")
     sentence = "the quorum device (QDevice) is not casting a vote"
     advice = Advice("device", sentence, tuple(details), _DEVICE_CHECKS)
-    if corosync.device == "taken":
+    if corosync.device == "taken" and not facts.peers:
+        # Returning the vote to a dead device would make this node read-only.
+        risk = "unless the QDevice works, a restart or reload of corosync makes this node read-only"
+        yield replace(advice, details=(*details, risk), choices=(Recipe.REMOVE_DEVICE,))
+    elif corosync.device == "taken":
         yield advice.leading_to(Recipe.RETURN_DEVICE_VOTE, seen=facts.seen)
     elif corosync.device == "stopped":
         yield replace(advice, fix=_START_DEVICE)
     else:
-        yield advice
+        yield replace(advice, choices=(Recipe.REMOVE_DEVICE,))
