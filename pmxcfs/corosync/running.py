@@ -33,22 +33,24 @@ def run_tool(*command: str) -> str | None:
 
 
 def run_briefly(
-    command: Sequence[str], environment: Mapping[str, str], timeout_s: float | None = None
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    timeout_s: float | None = None,
+    given: bytes | None = None,
 ) -> subprocess.CompletedProcess[bytes] | None:
     """Run a command; None on timeout. One that hangs on a mount or a disk is left behind."""
     pipe = subprocess.PIPE
-    child = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=environment
-    )
+    stdin = subprocess.DEVNULL if given is None else pipe
+    child = subprocess.Popen(command, stdin=stdin, stdout=pipe, stderr=pipe, env=environment)
     try:
-        output, errors = child.communicate(timeout=timeout_s or ANSWER_S_MAX)
+        output, errors = child.communicate(given, timeout=timeout_s or ANSWER_S_MAX)
     except subprocess.TimeoutExpired:
         child.kill()
         with suppress(subprocess.TimeoutExpired):
             child.wait(ANSWER_S_MAX)
         return None
     finally:
-        for stream in filter(None, (child.stdout, child.stderr)):
+        for stream in filter(None, (child.stdin, child.stdout, child.stderr)):
             stream.close()
     return subprocess.CompletedProcess(command, child.returncode, output, errors)
 

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 
 class Volume(NamedTuple):
@@ -62,10 +62,8 @@ class RecordedVolumes:
             raise ValueError("the list of volumes is malformed") from error
 
 
-def node_answer_of(decoded: object) -> NodeAnswer:
+def node_answer_of(decoded: Any) -> NodeAnswer:
     """Convert a node's decoded JSON; ValueError if it is malformed."""
-    if not isinstance(decoded, dict):
-        raise ValueError("the list of volumes is malformed")
     try:
         return {
             name.encode(): StorageAnswer(bool(each["shared"]), _listing_of(each["volumes"]))

@@ -52,7 +52,7 @@ def roll_back(
     """Write a backup's files to the running host or cluster: those that are named, or else all."""
     selection = selection_of(names, source, is_exact=is_exact)
     mount = Mount(MOUNTPOINT)
-    list_volumes = VolumeLister(status_of(RUN_DIR)["node"])
+    list_volumes = VolumeLister(status_of(RUN_DIR)["node"], mount.text(b"storage.cfg"))
 
     def make_plan(selection: Selection = selection) -> Plan:
         status = status_of(RUN_DIR)

@@ -2,13 +2,14 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from pmxcfs.history.author_lookup import OWN_PROGRAMS, Author
+from pmxcfs.pve.answers import ListVolumes
 from pmxcfs.pve.files import Role, kind_of
 from pmxcfs.pve.guests import lock_of
 from pmxcfs.tools.plans.plan import Files, places_of
@@ -72,17 +73,6 @@ class Past:
         if not versions or versions[-1].text != (current or b""):
             versions.append(Version(current or b""))
         return versions
-
-
-class Volume(NamedTuple):
-    """A volume as ``pvesm list`` shows it. The size is 0 if it is unknown."""
-
-    vmid: int
-    size_bytes: int = 0
-
-
-ListVolumes = Callable[[str, bytes], Mapping[str, Volume] | None]
-"""Returns the volumes on a node's storage by volume ID; None if Proxmox VE gives no answer."""
 
 
 @dataclass(frozen=True, slots=True)

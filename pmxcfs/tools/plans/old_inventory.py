@@ -8,10 +8,11 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from pmxcfs.pve import references, storages
+from pmxcfs.pve.answers import Volume
 from pmxcfs.pve.files import STORAGES
 from pmxcfs.pve.guest_config import blocks_of, volume_name, volumes_in
 from pmxcfs.pve.sections import Section, seen_by_proxmox
-from pmxcfs.tools.plans.evidence import Observed, Volume
+from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.plan import Files, places_of
 
 
@@ -44,7 +45,7 @@ class Inventory:
         found = defaultdict(list)
         for name in self._storages:
             for volume_id, volume in (self._listing(node, name) or {}).values():
-                found[volume.vmid].append(volume_id)
+                found[volume.vmid or 0].append(volume_id)
         return found
 
     def unnamed(self, node: str, vmid: int, text: bytes) -> list[str]:

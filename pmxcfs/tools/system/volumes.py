@@ -1,83 +1,74 @@
-"""Asks Proxmox VE which volumes a storage has. Source: PVE::CLI::pvesm."""
+"""Asks the storage layer of Proxmox VE which volumes exist. No storage is activated or changed."""
 
-import json
-import os
-import re
-import shutil
-import time
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 
-from pmxcfs.corosync.running import run_briefly
+from pmxcfs.pve.answers import Listing, NodeAnswer, RecordedVolumes, node_answer_of
 from pmxcfs.tools.output import notes, printable
-from pmxcfs.tools.plans.evidence import Volume
+from pmxcfs.tools.system import perl
 
-ANSWER_S_MAX: Final = 20.0
-"""How long one listing may take. A network storage whose server is down never answers."""
+ANSWER_S_MAX = 20
+"""How long a node's storages may take, all at once. One whose server is down never answers."""
 
-TOTAL_S_MAX: Final = 60.0
-"""How long all listings of one command may take."""
-
-_PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
-_ROW: Final = re.compile(r"(?m)^(\S+) +\S+ +(?:images|rootdir) +(\S+) +(\d+) *$")
+NODES_AT_ONCE_MAX = 64
 
 
 class VolumeLister:
-    """Lists each storage at most once, so that a plan made under locks waits for no storage."""
+    """A ``ListVolumes`` that asks each node once, so that a plan made under locks does not wait.
 
-    def __init__(self, this_node: str) -> None:
+    The storages are those of the given text, so the present storage.cfg may be broken.
+    """
+
+    def __init__(self, this_node: str, storage_cfg: bytes) -> None:
         self._this_node = this_node
-        self._listings: dict[tuple[str, bytes], Mapping[str, Volume] | None] = {}
-        self._remaining_s = TOTAL_S_MAX
+        self._storage_cfg = storage_cfg
+        self._answers: dict[str, NodeAnswer] = {}
 
-    def __call__(self, node: str, storage: bytes) -> Mapping[str, Volume] | None:
-        """Return the guests' volumes on a node's storage; None if there is no answer."""
-        if (node, storage) not in self._listings:
-            self._listings[node, storage] = self._list(node, printable(storage))
-        return self._listings[node, storage]
-
-    def _list(self, node: str, storage: str) -> Mapping[str, Volume] | None:
-        if not all(re.fullmatch(r"\w[\w.-]*", name) for name in (node, storage)):
+    def __call__(self, node: str, storage: bytes) -> Listing:
+        """Return a storage's volumes. Another node is only asked if this one cannot answer."""
+        if not self._has_proxmox:
             return None
-        if node == self._this_node:
-            return parse_table(self._run(storage, "pvesm", "list", storage))
-        path = f"/nodes/{node}/storage/{storage}/content"
-        return parse_json(self._run(storage, "pvesh", "get", path, "--output-format", "json"))
-
-    def _run(self, storage: str, name: str, *arguments: str) -> str:
-        """Return a program's output; nothing if it is missing, fails or takes too long."""
-        program = shutil.which(name, path=_PATH)
-        if program is None or self._remaining_s <= 0:
-            return ""
-        notes.print(f"asking Proxmox VE for the volumes on {storage} ...")
-        began_s = time.monotonic()
-        try:
-            timeout_s = min(ANSWER_S_MAX, self._remaining_s)
-            ended = run_briefly([program, *arguments], os.environ, timeout_s)
-        except OSError:
-            return ""
-        finally:
-            self._remaining_s -= time.monotonic() - began_s
-        return ended.stdout.decode(errors="replace") if ended and ended.returncode == 0 else ""
-
-
-def parse_table(output: str) -> dict[str, Volume] | None:
-    """Parse the output of ``pvesm list``; None if it is not the table that we know."""
-    if not re.search(r"(?m)^Volid +Format +Type +Size +VMID *$", output):
+        for asked in (self._this_node, node):
+            if asked not in self._answers:
+                notes.print(f"asking Proxmox VE for the volumes on {printable(asked.encode())} ...")
+                self._answers[asked] = self._ask(asked)
+            if (listing := RecordedVolumes(self._answers)(node, storage)) is not None:
+                return listing
         return None
-    return {
-        name: Volume(int(vmid), int(size) if size.isdecimal() else 0)
-        for name, size, vmid in _ROW.findall(output)
-    }
 
+    def record(self, nodes: Iterable[str]) -> RecordedVolumes | None:
+        """Ask this node, and then all others at once; None if there is no Proxmox VE."""
+        if not self._has_proxmox:
+            return None
+        self._answers[self._this_node] = self._ask(self._this_node)
+        others = sorted({*nodes} - {self._this_node})
+        with ThreadPoolExecutor(NODES_AT_ONCE_MAX) as pool:
+            answers = [*pool.map(self._ask, others)]
+        return RecordedVolumes({**self._answers, **dict(zip(others, answers, strict=True))})
 
-def parse_json(output: str) -> dict[str, Volume] | None:
-    """Parse the API's list of a storage's content; None if it is malformed."""
-    try:
-        return {
-            each["volid"]: Volume(int(each["vmid"]), int(each.get("size") or 0))
-            for each in json.loads(output)
-            if each["content"] in ("images", "rootdir")
+    @cached_property
+    def _has_proxmox(self) -> bool:
+        return perl.has_proxmox_modules()
+
+    def _ask(self, node: str) -> NodeAnswer:
+        here = self._answers.get(self._this_node, {})
+        details = {
+            "storage_cfg": self._storage_cfg.decode("latin-1"),
+            # A shared storage is listed once, and not by every node.
+            "known": [name.decode() for name, each in here.items() if each.volumes is not None],
+            "timeout_s": ANSWER_S_MAX,
         }
-    except (ValueError, LookupError, TypeError):
-        return None
+        if node != self._this_node:
+            details |= {"node": node, "source": perl.source()}
+        try:
+            return node_answer_of(perl.ask("volumes", details, ANSWER_S_MAX + perl.START_S_MAX))
+        except ValueError:
+            return {}
+
+
+def record_volumes(
+    this_node: str, nodes: Iterable[str], storage_cfg: bytes
+) -> RecordedVolumes | None:
+    """Return the volumes of all nodes, for a backup; None if there is no Proxmox VE."""
+    return VolumeLister(this_node, storage_cfg).record(nodes)

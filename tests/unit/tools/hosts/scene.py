@@ -1,6 +1,7 @@
 """A single host with two storages, on which the tests plan restores."""
 
-from pmxcfs.tools.plans.evidence import Observed, Past, Version, Volume, Writer
+from pmxcfs.pve.answers import Volume
+from pmxcfs.tools.plans.evidence import Observed, Past, Version, Writer
 from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import EVERYTHING, Selection
 from tests.support.scenes.plans import applied, snapshot
