@@ -38,13 +38,13 @@ def starved(share):
 ALWAYS = frozen(0, END_S)
 
 
-def verdict(story, *stalls, late=None):
+def verdict(story, *stalls, late=None, validators=()):
     """`late` names the nodes that were out of sync when a stalled wait at the end gave up."""
     recording = replace(story.facts(), stalls=Stalls(stalls))
     if late is not None:
         final = replace(recording.final, not_settled="timeout", late=late, stalled_s=250)
         recording = replace(recording, final=final)
-    return verdict_of(catalogue.examine(recording)[1])
+    return verdict_of(catalogue.examine(recording, validators)[1])
 
 
 def renewal_gap():
@@ -112,12 +112,16 @@ def test_a_lock_is_no_longer_held_when_it_has_expired():
         (["node3"], ("node3",), "inconclusive"),
     ],
 )
-def test_a_change_is_lost_unless_only_late_nodes_lack_it(lacking, late, expected):
+@pytest.mark.parametrize("validator", ["survival", "merging"])
+def test_a_change_is_lost_unless_only_late_nodes_lack_it(validator, lacking, late, expected):
     story = Story()
+    if validator == "merging":
+        story.fault(15.0, 25.0, "forced_quorum", groups=[["node1"]])
     old, new = story.update(1, 10), story.update(2, 20)
     story.ends_with(new)
     story.ends_with(old, *lacking)
     assert verdict(story, ALWAYS, late=late) == expected
+    assert verdict(story, ALWAYS, late=late, validators=[validator]) == expected
 
 
 @pytest.mark.parametrize("late", [None, (), ("node3",)])
