@@ -479,6 +479,7 @@ class NodeView(NodeReport):
         backup_has_failed: whether its service has failed at its last run, as in an upload.
         backup_is_on_boot_disk: whether the last backup is on the root file system.
         backup_before_loss: if the last backup lacks lost guests, the last archive that has them.
+        backup_skipped: the first of the host's paths that the last backup has failed to save.
     """
 
     mounted: bool
@@ -489,4 +490,5 @@ class NodeView(NodeReport):
     backup_has_failed: NotRequired[bool]
     backup_is_on_boot_disk: NotRequired[bool]
     backup_before_loss: NotRequired[str]
+    backup_skipped: NotRequired[list[str]]
     shared_memory_free_bytes: int | None

@@ -59,6 +59,16 @@ def write_atomically(
         raise
 
 
+def make_private_directories(path: Path) -> None:
+    """Create a directory and its missing parents with mode 0700.
+
+    ``Path.mkdir`` leaves the mode of the parents to the umask.
+    """
+    for directory in (*reversed(path.parents), path):
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, exist_ok=True)
+
+
 def save_in_mount(path: Path, data: bytes, temporary_name: str) -> None:
     """Atomically replace a file in the pmxcfs mount: write a temporary file, then rename it.
 

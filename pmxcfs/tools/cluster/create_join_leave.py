@@ -20,7 +20,7 @@ from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.history.author_lookup import CLUSTER_NAME
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.process.files import write_atomically
+from pmxcfs.process.files import make_private_directories, write_atomically
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.executor.dialogue import require_confirmation
@@ -302,7 +302,7 @@ def _own_guests() -> dict[Path, bytes]:
 
 def _save_guests(guests: dict[Path, bytes]) -> None:
     for path, content in guests.items():
-        (SAVED_GUESTS_DIR / path).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_private_directories((SAVED_GUESTS_DIR / path).parent)
         write_atomically(SAVED_GUESTS_DIR / path, content)
 
 

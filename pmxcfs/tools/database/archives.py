@@ -1,5 +1,7 @@
 """Walks through a directory, an archive or a compressed file, and through those nested in it.
 
+This is the only reader of archives, so its limits hold for every command.
+
 Formats are recognised by content. The input is untrusted: it is only read as a stream, and a
 member's name is never used as a path of this host. Damage ends a stream early, and is recorded, so
 that the readable part can still be used.
@@ -44,13 +46,13 @@ Headers are slow to parse, and compress to almost nothing. The files of a host t
 each on average, even compressed."""
 
 LAYERS_MAX = 8
+PATH_BYTES_MAX = 4096
 
 # Files and decompressors take time even if they are empty, so they count as this much content.
 _FILE_COST_BYTES = 2048
 _LAYER_COST_BYTES = MIB // 4
 
 _CHUNK_BYTES = MIB
-_PATH_BYTES_MAX = 4096
 _TAR_HEADERS_BYTES_USUAL = 3 * tarfile.BLOCKSIZE  # with a long name or extended attributes
 _TAR_HEADERS_BYTES_MAX = MIB
 _TAR_PADDING_BYTES_MAX = 16 * MIB
@@ -199,6 +201,7 @@ class Member:
         content: a file's content. It can only be read until the walk continues.
         target: what a link points to. For a hard link, that is the path of an earlier member.
         omitted: the files of a directory that an incremental archive lists, but does not contain.
+        header: its mode, owner and time, if it is in a tar archive.
     """
 
     path: bytes
@@ -206,6 +209,7 @@ class Member:
     content: Stream | None = None
     target: bytes = b""
     omitted: tuple[bytes, ...] = ()
+    header: tarfile.TarInfo | None = None
 
 
 def refuse_oversized(size_bytes: int) -> None:
@@ -328,14 +332,16 @@ class Walk:
         self._left_members += size_bytes // INPUT_BYTES_PER_MEMBER
         yield from self._content(Stream(self, path, file.read1, file), path, layers=0)
 
-    def _content(self, stream: Stream, path: bytes, layers: int) -> Iterator[Member]:
+    def _content(
+        self, stream: Stream, path: bytes, layers: int, header: tarfile.TarInfo | None = None
+    ) -> Iterator[Member]:
         """Yield a file itself, or what it contains if it is packed."""
         if self._unpacks(path) and is_cpio(stream):
             way = "cpio -id --no-absolute-filenames"
             self.note_damage(path, f"it is a cpio archive: unpack it first, with {way}")
             return
         if not (self._unpacks(path) and is_packed(stream)):
-            yield Member(path, Kind.FILE, stream)
+            yield Member(path, Kind.FILE, stream, header=header)
             return
         if layers == LAYERS_MAX:
             raise LimitError(f"has more than {LAYERS_MAX} nested layers of archives or compression")
@@ -360,17 +366,17 @@ class Walk:
                 vars(archive).update(members=[], pax_headers={})
                 self._count_members(max(1, (file.header_bytes or 0) // _TAR_HEADERS_BYTES_USUAL))
                 file.header_bytes = None
-                name = join(path, _checked(_tar_name(header, file.last_read)))
+                name = _checked(join(path, _checked(_tar_name(header, file.last_read))))
                 target = _checked(os.fsencode(header.linkname))
                 if header.isdir() or header.type == b"D":  # a directory of an incremental backup
-                    yield Member(name, Kind.DIRECTORY, omitted=_omitted(archive, header))
+                    yield Member(name, Kind.DIRECTORY, None, b"", _omitted(archive, header), header)
                 elif header.issym():
-                    yield Member(name, Kind.SYMBOLIC_LINK, target=target)
+                    yield Member(name, Kind.SYMBOLIC_LINK, target=target, header=header)
                 elif header.islnk():
                     yield Member(name, Kind.HARD_LINK, target=join(path, target))
                 elif header.isreg() and (content := archive.extractfile(header)):
                     read = cast("io.BufferedReader", content).read1
-                    yield from self._content(Stream(self, name, read), name, layers)
+                    yield from self._content(Stream(self, name, read), name, layers, header)
                 elif header.type != b"V":  # the archive's label
                     yield Member(name, Kind.SPECIAL)
                 file.header_bytes = 0
@@ -399,7 +405,7 @@ class Walk:
                 )
                 if header.create_system == 0:  # Windows
                     stored = stored.replace(b"\\", b"/")
-                name = join(path, _checked(stored))
+                name = _checked(join(path, _checked(stored)))
                 if stored.startswith(b"__MACOSX/"):  # the attributes of the other members
                     continue
                 if stored.endswith(b"/"):
@@ -415,7 +421,7 @@ class Walk:
                 with cast("zipfile.ZipExtFile", archive.open(header)) as opened:
                     content = Stream(self, name, opened.read1)
                     if stat.S_ISLNK(header.external_attr >> 16):
-                        yield Member(name, Kind.SYMBOLIC_LINK, target=content.read(_PATH_BYTES_MAX))
+                        yield Member(name, Kind.SYMBOLIC_LINK, target=content.read(PATH_BYTES_MAX))
                     else:
                         yield from self._content(content, name, layers)
 
@@ -444,8 +450,8 @@ def _tar_name(header: tarfile.TarInfo, block: bytes) -> bytes:
 
 
 def _checked(name: bytes) -> bytes:
-    if len(name) > _PATH_BYTES_MAX:
-        raise ValueError(f"a name in the archive is longer than {_PATH_BYTES_MAX} bytes")
+    if len(name) > PATH_BYTES_MAX:
+        raise ValueError(f"a path in the archive is longer than {PATH_BYTES_MAX} bytes")
     return name
 
 
@@ -528,7 +534,9 @@ class _TarInput:
         if self.header_bytes is not None:
             self.header_bytes += count
             if count < 0 or self.header_bytes > _TAR_HEADERS_BYTES_MAX:
-                raise tarfile.ReadError("a header of the tar archive is too large")
+                raise tarfile.ReadError(
+                    f"a tar header is larger than {_TAR_HEADERS_BYTES_MAX // MIB} MiB"
+                )
         self.last_read = self._stream.read(count)
         self._position += len(self.last_read)
         return self.last_read

@@ -5,16 +5,13 @@ Each archive has a serial number in its manifest, so a wrong clock does not deci
 Source: docs/protocol/backups.md, "The order of archives".
 """
 
-import gzip
 import json
+import os
 import re
-import shutil
-import tarfile
 import tempfile
 import time
-import zlib
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -22,15 +19,28 @@ from typing import Any, Final
 
 from pmxcfs.errors import StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
-from pmxcfs.tools.database.archives import FILE_BYTES_MAX, MIB
+from pmxcfs.tools.database.archives import MIB, Member, Walk
 from pmxcfs.tools.database.contents import Contents, read_contents
 from pmxcfs.tools.system.last_backup import LastBackup
 
 MANIFEST: Final = "pmxcfs-backup.json"
 DATABASE: Final = str(STATE_DIR.relative_to("/") / DATABASE_NAME)
+VOLUMES: Final = "pmxcfs-volumes.json"
+NESTED: Final = "var/cache/pmxcfs-backup/more-host-files.tar.gz"
+"""An inner archive for the host files that a restore could take for a second backup or key.
 
-UNREADABLE: Final = (OSError, EOFError, ValueError, TypeError, tarfile.TarError, zlib.error)
+No release unpacks archives below var/cache while it searches for a database.
+"""
 
+MANIFEST_BYTES_MAX: Final = MIB
+
+UNREADABLE: Final = (
+    *(OSError, StorageError, MemoryError),
+    # JSON that is malformed, or has another structure than ours, raises these.
+    *(ValueError, TypeError, LookupError, OverflowError, RecursionError),
+)
+
+_NUMBER_MAX: Final = 2**53
 _NAME: Final = re.compile(r"pmxcfs-(?P<node>.+)-(?P<time>\d{8}T\d{6}Z)\.tar\.gz")
 _AHEAD_S_MAX: Final = 60
 """How far a name's time may be ahead with a right clock: a name in use takes the next second."""
@@ -47,6 +57,7 @@ class Archive:
         number: counts its host's backups; 0 in the archives of earlier releases.
         guests: how many guests it has.
         lost: the guests that it lacks by accident, by the name of the last archive that has them.
+        skipped: the host's paths that it has failed to save. "" stands for unrecorded ones.
     """
 
     path: Path
@@ -57,6 +68,7 @@ class Archive:
     number: int = 0
     guests: int = 0
     lost: Mapping[str, list[int]] = field(default_factory=dict)
+    skipped: tuple[str, ...] = ()
 
     @property
     def is_managed(self) -> bool:
@@ -70,7 +82,7 @@ class Archive:
                 copy = Path(private, DATABASE_NAME)
                 _unpack_database(self.path, copy)
                 return read_contents(copy)
-        except (*UNREADABLE, StorageError) as error:
+        except UNREADABLE as error:
             raise StorageError(f"{self.path} cannot be read: {error}") from error
 
 
@@ -105,41 +117,71 @@ def archives_in(
 
 def _may_be_archive(path: Path) -> bool:
     has_likely_name = path.name.startswith("pmxcfs-") or path.name.endswith((".gz", ".tgz"))
-    return has_likely_name and path.is_file()
+    return has_likely_name and os.path.isfile(path)  # noqa: PTH113  # also for a damaged inode
 
 
 def describe(path: Path, installation: str) -> Archive | None:
     """Return what a file says about itself; None if it is no archive of ``backup``."""
-    manifest = _manifest_of(path)
-    with suppress(ValueError, TypeError, OverflowError):
-        if name := _NAME.fullmatch(manifest.get("name", path.name)):
-            lost = dict(manifest.get("lost", {}))
-            return Archive(
-                path,
-                name=name[0],
-                node=name["node"],
-                time_s=int(datetime.fromisoformat(name["time"]).timestamp()),
-                is_own=name["node"] == host_name() and manifest.get("installation") == installation,
-                number=int(manifest.get("number", 0)),
-                guests=int(manifest.get("guests", 0)),
-                lost={holder: [*map(int, vmids)] for holder, vmids in lost.items()},
-            )
+    manifest: dict[str, Any] = {}
+    with suppress(*UNREADABLE):
+        manifest = manifest_of(path) or {}
+    with suppress(*UNREADABLE):
+        return _described(path, manifest, installation)
+    with suppress(ValueError):  # its name has no valid time either
+        return _described(path, {}, installation)
     return None
 
 
-def _manifest_of(archive: Path) -> dict[str, Any]:
-    with suppress(*UNREADABLE), tarfile.open(archive, "r:gz") as tar:
-        if (first := tar.next()) and first.name == MANIFEST and (file := tar.extractfile(first)):
-            return dict(json.loads(file.read(MIB)))
-    return {}
+def _described(path: Path, manifest: Mapping[str, Any], installation: str) -> Archive | None:
+    name = _NAME.fullmatch(manifest.get("name", path.name))
+    if name is None:
+        return None
+    number = int(manifest.get("number", 0))
+    if not 0 <= number < _NUMBER_MAX:
+        raise ValueError(number)
+    lost = dict(manifest.get("lost", {}))
+    host_files = dict(manifest.get("host_files", {}))
+    skipped = [str(each[0]) for each in host_files.get("skipped", ())]
+    if host_files.get("unrecorded"):
+        skipped.append("")
+    return Archive(
+        path,
+        name=name[0],
+        node=name["node"],
+        time_s=int(datetime.fromisoformat(name["time"]).timestamp()),
+        is_own=name["node"] == host_name() and manifest.get("installation") == installation,
+        number=number,
+        guests=int(manifest.get("guests", 0)),
+        lost={holder: [*map(int, vmids)] for holder, vmids in lost.items()},
+        skipped=tuple(skipped),
+    )
+
+
+def members_of(archive: Path) -> Generator[Member, None, None]:
+    """Yield the members of an archive of ``backup``, and those of its inner archive.
+
+    Raises:
+        StorageError: it exceeds a limit, or turns out to be damaged after its last member.
+    """
+    walk = Walk(unpacks=(b"", NESTED.encode()).__contains__)
+    yield from walk.members(archive)
+    if walk.damage:
+        raise StorageError(next(iter(walk.damage.values())))
+
+
+def manifest_of(archive: Path) -> dict[str, Any] | None:
+    """Return an archive's manifest; None if it begins with none. Raise one of ``UNREADABLE``."""
+    with closing(members_of(archive)) as members:
+        first = next(members, None)
+        if first is None or first.content is None or first.path != MANIFEST.encode():
+            return None
+        return dict(json.loads(first.content.read(MANIFEST_BYTES_MAX)))
 
 
 def _unpack_database(archive: Path, copy: Path) -> None:
-    with gzip.open(archive) as packed, tarfile.TarFile(fileobj=packed) as tar:
-        member = next((each for each in tar if each.name == DATABASE and each.isfile()), None)
-        if member is None or member.size > FILE_BYTES_MAX or not (file := tar.extractfile(member)):
-            raise StorageError("it has no usable database")
-        with copy.open("wb") as target:
-            shutil.copyfileobj(file, target)
-        while packed.read(MIB):  # gzip verifies its checksum at the end
-            pass
+    for member in members_of(archive):
+        if member.path == DATABASE.encode() and member.content is not None:
+            with copy.open("wb") as target:
+                member.content.save(target)
+    if not copy.exists():
+        raise StorageError("it has no usable database")

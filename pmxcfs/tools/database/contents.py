@@ -9,11 +9,14 @@ from pathlib import Path
 from pmxcfs.errors import StorageError
 from pmxcfs.pve.files import is_ticket_key
 from pmxcfs.storage import schema
+from pmxcfs.tools.database.archives import PATH_BYTES_MAX
 from pmxcfs.tools.database.findings import ROWS_MAX
 from pmxcfs.tools.database.snapshots import private_connection
-from pmxcfs.tree.entry import ROOT_INODE, EntryType, split
+from pmxcfs.tools.output import printable
+from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, split
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF, is_recorded, is_temporary_file
+from pmxcfs.tree.tree import Tree
 
 
 @dataclass(frozen=True)
@@ -35,7 +38,10 @@ class Contents:
 
 
 def read_contents(copy: Path) -> Contents:
-    """Read a private copy of a database, without the slow checks; or raise StorageError."""
+    """Read a private copy of a database, without the slow checks; or raise StorageError.
+
+    Paths of more than ``PATH_BYTES_MAX`` are left out. No guest has one.
+    """
     children = defaultdict(list)
     with private_connection(copy) as connection:
         if faults := schema.schema_faults(connection):
@@ -50,12 +56,42 @@ def read_contents(copy: Path) -> Contents:
     while waiting:
         parent, prefix = waiting.pop()
         for inode, kind, name, content in children.pop(parent, ()):
+            if len(prefix) + len(name) > PATH_BYTES_MAX:
+                continue
             if kind == EntryType.DIRECTORY:
                 directories[prefix + name] = inode
                 waiting.append((inode, prefix + name + b"/"))
             else:
                 files[prefix + name] = content
     return Contents(files, directories)
+
+
+def entries_by_path(
+    tree: Tree, top: bytes = b"", *, skips_long_paths: bool = False
+) -> dict[bytes, Entry]:
+    """Return the entries at and below a path, sorted, and each directory before its content.
+
+    Raises:
+        StorageError: a path is longer than ``PATH_BYTES_MAX``. Without this limit, the paths of
+            nested directories would need quadratic time and memory.
+    """
+    entries = {}
+    first = tree.find(top)
+    waiting = [] if first is None else [(top, first)]
+    while waiting:
+        path, entry = waiting.pop()
+        if len(path) <= PATH_BYTES_MAX:
+            entries[path] = entry
+            prefix = path + b"/" if path else b""
+            children = tree.children(entry.inode) if entry.is_directory else ()
+            waiting += sorted(((prefix + each.name, each) for each in children), reverse=True)
+        elif not skips_long_paths:
+            raise StorageError(
+                f"a path that begins with '{printable(path[:60])}' is longer than "
+                f"{PATH_BYTES_MAX} bytes, which is the limit. Other files and directories can be "
+                "extracted by their paths"
+            )
+    return entries
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,21 +6,29 @@ Source: docs/protocol/backups.md, "Host files".
 """
 
 import grp
-import gzip
 import io
 import json
 import os
 import pwd
 import tarfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import IO, Any, Final
 
 from pmxcfs.errors import StorageError
-from pmxcfs.tools.database.archives import FILE_BYTES_MAX, MIB
+from pmxcfs.tools.database.archives import MIB, Kind, Member
 from pmxcfs.tools.database.backups import may_be_taken_for_backup
-from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, UNREADABLE
+from pmxcfs.tools.database.catalog import (
+    DATABASE,
+    MANIFEST,
+    MANIFEST_BYTES_MAX,
+    NESTED,
+    UNREADABLE,
+    VOLUMES,
+    manifest_of,
+    members_of,
+)
 from pmxcfs.tools.database.host_files import (
     IDENTITY_PATHS,
     PATHS_MAX,
@@ -31,18 +39,20 @@ from pmxcfs.tools.database.host_files import (
     Reason,
     Selection,
     Skipped,
+    is_below,
 )
 from pmxcfs.tools.database.import_extract import prepare_directory
 from pmxcfs.tools.output import printable
 
-NESTED: Final = "var/cache/pmxcfs-backup/more-host-files.tar.gz"
-"""An inner archive for the host files that a restore could take for a second backup or key.
-
-No release unpacks archives below var/cache while it searches for a database.
-"""
-
-_SKIPPED_RECORDED_MAX: Final = 100
-_READ_BYTES_MAX: Final = 2 * TOTAL_BYTES_MAX + 16 * MIB  # nested files count twice
+_OWN_MEMBERS: Final = (MANIFEST, DATABASE, VOLUMES)
+_SKIPPED_RECORDED_BYTES_MAX: Final = MANIFEST_BYTES_MAX // 2
+_READ_BYTES_MAX: Final = TOTAL_BYTES_MAX + 16 * MIB  # with the list of packages
+_OWNER_CHARS_MAX: Final = 256  # Linux has no longer names, but a header can have one of 1 MiB
+_TYPES: Final = {
+    Kind.FILE: FileType.FILE,
+    Kind.DIRECTORY: FileType.DIRECTORY,
+    Kind.SYMBOLIC_LINK: FileType.LINK,
+}
 _TAR_TYPES: Final = {
     FileType.FILE: tarfile.REGTYPE,
     FileType.DIRECTORY: tarfile.DIRTYPE,
@@ -52,13 +62,20 @@ _TAR_TYPES: Final = {
 
 def manifest_entry(found: HostFiles) -> dict[str, object]:
     """Return what an archive's manifest records about its host files."""
+    skipped = []
+    size_bytes = 0
+    for each in found.skipped:
+        record = [each.path, each.reason, each.detail]
+        size_bytes += len(json.dumps(record))
+        if size_bytes > _SKIPPED_RECORDED_BYTES_MAX:
+            break
+        skipped.append(record)
     return {
         "defaults": found.selection.defaults,
         "included": found.selection.included,
         "excluded": found.selection.excluded,
-        "skipped": [
-            [each.path, each.reason, each.detail] for each in found.skipped[:_SKIPPED_RECORDED_MAX]
-        ],
+        "skipped": skipped,
+        "unrecorded": len(found.skipped) - len(skipped),
     }
 
 
@@ -67,7 +84,8 @@ def as_members(files: Mapping[str, HostFile]) -> dict[str, HostFile]:
     members, nested = {}, {}
     for path, file in files.items():
         content = file.content if file.type is FileType.FILE else b""
-        if path in (MANIFEST, NESTED) or may_be_taken_for_backup(os.fsencode(path), content):
+        is_reserved = path in _OWN_MEMBERS or is_below(path, NESTED)
+        if is_reserved or may_be_taken_for_backup(os.fsencode(path), content):
             nested[path] = file
         else:
             members[path] = file
@@ -93,28 +111,46 @@ def write_tar(target: IO[bytes], members: Mapping[str, HostFile]) -> None:
             tar.addfile(header, io.BytesIO(file.content))
 
 
-def read_tar(source: IO[bytes]) -> dict[str, HostFile]:
-    """Return the members of an archive that ``write_tar`` wrote, or raise one of ``UNREADABLE``."""
-    members: dict[str, HostFile] = {}
-    types = {tar_type: kind for kind, tar_type in _TAR_TYPES.items()}
-    left_bytes = _READ_BYTES_MAX + FILE_BYTES_MAX  # the latter is for the database
-    with gzip.GzipFile(fileobj=source) as packed, tarfile.TarFile(fileobj=packed) as tar:
-        for count, header in enumerate(tar):
-            left_bytes -= header.size
-            if left_bytes < 0 or count > 2 * PATHS_MAX:
-                raise ValueError("it has more files or bytes than pmxcfs-ctl backup saves")
-            if header.type not in types or not is_plain_path(header.name):
-                raise ValueError(f"'{printable(os.fsencode(header.name))}' is not a valid member")
-            file = tar.extractfile(header) if header.isreg() else None
-            members[header.name] = HostFile(
-                types[header.type],
-                file.read() if file else os.fsencode(header.linkname),
-                header.mode & 0o7777,
-                int(header.mtime),
-                *(header.uid, header.gid, header.uname, header.gname),
+def has_content(archive: Path, own: Mapping[str, HostFile], files: Mapping[str, HostFile]) -> bool:
+    """Whether an archive is intact, and has exactly these members of its own and host files."""
+    with suppress(*UNREADABLE):
+        found = {
+            os.fsdecode(member.path): b"".join(member.content.chunks())
+            for member in members_of(archive)
+            if member.content is not None and os.fsdecode(member.path) in _OWN_MEMBERS
+        }
+        expected = {path: file.content for path, file in own.items()}
+        return found == expected and dict(_host_files_in(archive)) == files
+    return False
+
+
+def _host_files_in(archive: Path) -> Iterator[tuple[str, HostFile]]:
+    """Yield the host files with their paths, or raise one of ``UNREADABLE``."""
+    left_bytes = _READ_BYTES_MAX
+    members = (each for each in members_of(archive) if os.fsdecode(each.path) not in _OWN_MEMBERS)
+    for count, member in enumerate(members):
+        content = member.content.read(left_bytes + 1) if member.content else member.target
+        left_bytes -= len(content)
+        if left_bytes < 0 or count > PATHS_MAX:
+            raise ValueError(
+                f"its host files exceed the limit of {TOTAL_BYTES_MAX // MIB} MiB or {PATHS_MAX} "
+                "paths"
             )
-        packed.read(MIB)  # gzip verifies its checksum at the end
-    return members
+        path = os.fsdecode(member.path).removeprefix(f"{NESTED}/")
+        yield path, _host_file(member, path, content)
+
+
+def _host_file(member: Member, path: str, content: bytes) -> HostFile:
+    header = member.header
+    if header is None or member.kind not in _TYPES or not is_plain_path(path):
+        raise ValueError(f"'{printable(member.path)}' is not a valid member")
+    return HostFile(
+        _TYPES[member.kind],
+        content,
+        header.mode & 0o7777,
+        int(header.mtime),
+        *(header.uid, header.gid, header.uname[:_OWNER_CHARS_MAX], header.gname[:_OWNER_CHARS_MAX]),
+    )
 
 
 def is_plain_path(path: str) -> bool:
@@ -125,28 +161,17 @@ def is_plain_path(path: str) -> bool:
 def read_host_files(archive: Path) -> HostFiles:
     """Return the host files in an archive of ``pmxcfs-ctl backup``, or raise StorageError."""
     try:
-        with archive.open("rb") as file:
-            if not _begins_with_manifest(file):
-                raise StorageError(
-                    f"{archive} was not made by pmxcfs-ctl backup, so --host-files cannot read it. "
-                    "For other archives, use tar"
-                )
-            file.seek(0)
-            files = read_tar(file)
-        manifest = dict(json.loads(files.pop(MANIFEST).content))
-        files.pop(DATABASE, None)
-        if nested := files.pop(NESTED, None):
-            files |= read_tar(io.BytesIO(nested.content))
-        return _described(dict(sorted(files.items())), manifest.get("host_files"))
-    except (*UNREADABLE, LookupError, OverflowError) as error:
+        manifest = manifest_of(archive) if archive.is_file() or not archive.exists() else None
+        if manifest is not None:
+            files = dict(_host_files_in(archive))
+            return _described(dict(sorted(files.items())), manifest.get("host_files"))
+    except UNREADABLE as error:
         reason = getattr(error, "strerror", None) or error
         raise StorageError(f"cannot read {archive}: {reason}") from error
-
-
-def _begins_with_manifest(file: IO[bytes]) -> bool:
-    with suppress(tarfile.ReadError), tarfile.open(fileobj=file, mode="r:gz") as tar:
-        return (first := tar.next()) is not None and first.name == MANIFEST
-    return False
+    raise StorageError(
+        f"{archive} was not made by pmxcfs-ctl backup, so --host-files cannot read it. For other "
+        "archives, use tar"
+    )
 
 
 def _described(files: dict[str, HostFile], entry: dict[str, Any] | None) -> HostFiles:
@@ -171,10 +196,8 @@ def extract(files: Mapping[str, HostFile], target: Path) -> None:
         prepare_directory(target, must_be_empty=True)
         target.chmod(0o700)  # on its host, a private parent such as /root may protect a file
         # All directories exist before the first link does, so no path can lead through a link.
-        for path, file in files.items():
-            is_directory = file.type is FileType.DIRECTORY
-            directory = PurePosixPath(path) if is_directory else PurePosixPath(path).parent
-            (target / directory).mkdir(parents=True, exist_ok=True)
+        for directory in _directories_of(files):
+            (target / directory).mkdir(0o755)
         for path, file in files.items():
             if file.type is FileType.LINK:
                 (target / path).symlink_to(os.fsdecode(file.content))
@@ -189,6 +212,19 @@ def extract(files: Mapping[str, HostFile], target: Path) -> None:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
     except (OverflowError, ValueError) as error:
         raise StorageError(f"the archive has an invalid owner, time or link: {error}") from error
+
+
+def _directories_of(files: Mapping[str, HostFile]) -> list[str]:
+    """Return the directories that these files are or need, each after its parent."""
+    directories = set()
+    for path, file in files.items():
+        directory = path if file.type is FileType.DIRECTORY else path.rpartition("/")[0]
+        while directory and directory not in directories:
+            directories.add(directory)
+            directory = directory.rpartition("/")[0]
+        if len(directories) > 2 * PATHS_MAX:
+            raise StorageError(f"the archive has more than {2 * PATHS_MAX} directories")
+    return sorted(directories)
 
 
 def _set_attributes(path: Path, file: HostFile) -> None:

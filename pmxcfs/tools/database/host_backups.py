@@ -22,10 +22,10 @@ from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, host_name
 from pmxcfs.process.files import mount_on, write_atomically
 from pmxcfs.tools.database import host_archive, host_files
-from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, UNREADABLE, Archive, archives_in
+from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, Archive, archives_in
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
-from pmxcfs.tools.database.host_files import FileType, HostFile, Selection, Skipped
+from pmxcfs.tools.database.host_files import FileType, HostFile, HostFiles, Selection, Skipped
 from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot, unused_name
 from pmxcfs.tools.output import notes, path_argument
 from pmxcfs.tools.system.c_daemon import process
@@ -184,12 +184,17 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A verified archive, its files, the paths that it lacks, and the removed archives."""
+    """A verified archive, its files, the paths that it lacks, and the removed archives.
+
+    Attributes:
+        kept: the outdated archives that stay for a file that newer backups have failed to save.
+    """
 
     archive: str
     guests: int
     files: list[str]
     removed: list[str]
+    kept: list[str]
     losses: list[Loss]
     is_on_boot_disk: bool
     skipped: list[Skipped]
@@ -198,6 +203,8 @@ class Result:
 
 def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path] = ()) -> Result:
     """Write one archive. Older ones are only removed once it has been verified.
+
+    If the result has skipped paths, the archive is incomplete, which counts as a failure.
 
     Args:
         named_exclusions: this call's --exclude paths, some of which ``settings`` may not keep.
@@ -240,21 +247,20 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
             "host_files": host_archive.manifest_entry(saved),
         }
         now_s = int(time.time())
-        members = {
+        own = {
             MANIFEST: HostFile(FileType.FILE, json.dumps(manifest).encode() + b"\n", 0o600, now_s),
             DATABASE: HostFile(FileType.FILE, snapshot.read_bytes(), 0o600, now_s),
-            **host_archive.as_members(saved.files),
         }
-        _write(archive, members, settings)
+        _write(archive, own, saved.files, settings)
 
-        is_complete = found.is_sound and not any(each.is_essential for each in saved.skipped)
-        removed = _outdated(earlier, settings.keep, present, losses) if is_complete else []
-        for path in removed:
-            path.unlink()
+        outdated = _outdated(earlier, settings.keep, present, losses) if found.is_sound else []
+        kept = _with_skipped_files(earlier, outdated, saved)
+        removed = _remove([each.path for each in outdated if each not in kept])
         is_on_boot_disk = _mount_of(directory) == Path("/")
         last_good = str(losses[0].archive.path) if losses else ""
+        skipped = [f"/{each.path}" for each in saved.skipped]
         try:
-            LastBackup(archive, number, is_on_boot_disk, last_good).save(state_dir)
+            LastBackup(archive, number, is_on_boot_disk, last_good, skipped).save(state_dir)
         except OSError as error:
             notes.print(f"warning: status will not show this backup: {state_dir}: {error.strerror}")
         _remember_mount(settings)
@@ -266,6 +272,7 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
         len(present.guests),
         [DATABASE, *files],
         [*map(str, removed)],
+        [str(each.path) for each in kept],
         losses,
         is_on_boot_disk,
         saved.skipped,
@@ -288,7 +295,8 @@ def _directory_of(settings: Settings) -> Path:
             "directory"
         )
     if settings.directory == DIRECTORY:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
     exists = directory.is_dir()  # first, since an access can trigger an automount
     _require_mounts(directory.resolve(), settings)
     if not exists:  # it may be on a disk that is not mounted
@@ -356,7 +364,9 @@ def installation() -> str:
     return digest.hexdigest()[:16]
 
 
-def _write(archive: Path, members: Mapping[str, HostFile], settings: Settings) -> None:
+def _write(
+    archive: Path, own: Mapping[str, HostFile], files: Mapping[str, HostFile], settings: Settings
+) -> None:
     partial = archive.with_name(f".pmxcfs-{host_name()}.partial")
     try:
         partial.unlink(missing_ok=True)
@@ -368,11 +378,11 @@ def _write(archive: Path, members: Mapping[str, HostFile], settings: Settings) -
                     "with file_mode=0600 (CIFS) or umask=077 (FAT). If you trust everyone who "
                     "can read that directory, add --allow-readable"
                 )
-            host_archive.write_tar(file, members)
+            host_archive.write_tar(file, {**own, **host_archive.as_members(files)})
             file.flush()
             os.fsync(descriptor)
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # verify what the disk has
-        if _members_of(partial) != members:
+        if not host_archive.has_content(partial, own, files):
             raise CommandError(
                 "verification failed, because the archive differs when it is read back: check "
                 f"{archive.parent}"
@@ -385,26 +395,71 @@ def _write(archive: Path, members: Mapping[str, HostFile], settings: Settings) -
             partial.unlink()
 
 
-def _members_of(archive: Path) -> dict[str, HostFile]:
-    with suppress(*UNREADABLE), archive.open("rb") as file:
-        return host_archive.read_tar(file)
-    return {}
-
-
 # Which archives stay.
 
 
 def _outdated(
     earlier: Sequence[Archive], keep: int, present: Contents, losses: Sequence[Loss]
-) -> list[Path]:
-    """Return the archives to remove, now that there is a new one of ``present``."""
+) -> list[Archive]:
+    """Return the archives that /etc/pve no longer needs, now that there is a new one of it."""
     newest_first = [each for each in reversed(earlier) if each.is_managed]
     staying = newest_first[: keep - 1]
     staying += [loss.archive for loss in losses]
     with_guests = [each for each in newest_first if each.guests]
     if with_guests and not present.guests:  # even if they seem to be removed on purpose
         staying.append(with_guests[0])
-    return [each.path for each in newest_first if each not in staying]
+    return [each for each in newest_first if each not in staying]
+
+
+def _with_skipped_files(
+    earlier: Sequence[Archive], outdated: Sequence[Archive], new: HostFiles
+) -> list[Archive]:
+    """Return the outdated archives that are the last to have a file that a newer one has skipped.
+
+    Such an archive stands in for the newer ones, so it stays for as long as one of those does.
+    """
+    if not outdated or not (new.skipped or any(each.skipped for each in earlier)):
+        return []
+    skipped = {_without_pattern(each.path) for each in new.skipped}
+    in_newer = _names_of(new)
+    kept = []
+    for archive in reversed([each for each in earlier if each.is_own]):
+        try:
+            names = _names_of(host_archive.read_host_files(archive.path))
+            is_last = any(host_files.is_below_any(path, skipped) for path, _ in names - in_newer)
+        except StorageError:  # its readable part may have such a file
+            names, is_last = set(), bool(skipped)
+        if archive in outdated and is_last:
+            kept.append(archive)
+        if archive not in outdated or is_last:
+            in_newer |= names
+            skipped.update(map(_without_pattern, archive.skipped))
+    return kept
+
+
+def _names_of(found: HostFiles) -> set[tuple[str, FileType]]:
+    """Return the files and links. A link is no copy of the file that it has replaced."""
+    files = found.files.items()
+    return {(path, file.type) for path, file in files if file.type is not FileType.DIRECTORY}
+
+
+def _without_pattern(path: str) -> str:
+    """Return a skipped path, or for a default pattern the directory that could not be listed."""
+    is_pattern = "*" in path and path in host_files.DEFAULT_PATHS
+    return path.rpartition("/")[0] if is_pattern else path
+
+
+def _remove(archives: Sequence[Path]) -> list[Path]:
+    """Remove archives, and return those that are gone."""
+    removed = []
+    for path in archives:
+        try:
+            path.unlink()
+        except OSError as error:
+            notes.print(f"warning: cannot remove the old archive {path}: {error.strerror}")
+        else:
+            removed.append(path)
+    return removed
 
 
 def losses_since(archives: Sequence[Archive], present: Contents) -> list[Loss]:

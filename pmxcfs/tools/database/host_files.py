@@ -1,7 +1,7 @@
 """Collects the files outside /etc/pve that rebuilding a host needs.
 
-Nothing here enters /etc/pve, which may hang. A path that cannot be saved is reported, and does not
-prevent the backup of the database.
+Nothing here enters /etc/pve, which may hang. A path that cannot be saved makes the backup
+incomplete, but does not keep anything else from being saved.
 
 Source: docs/protocol/backups.md, "Host files".
 """
@@ -13,7 +13,7 @@ import pwd
 import re
 import stat
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -24,11 +24,12 @@ from typing import Final
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.process.files import mount_on
 from pmxcfs.process.mountpoint import abbreviate_names
-from pmxcfs.tools.database.archives import MIB
+from pmxcfs.tools.database.archives import MIB, PATH_BYTES_MAX
 
 FILE_BYTES_MAX: Final = 16 * MIB
 TOTAL_BYTES_MAX: Final = 64 * MIB
 PATHS_MAX: Final = 10_000
+_PATH_BYTES_MAX: Final = PATH_BYTES_MAX - 64  # leaves room for the name of the inner archive
 _LINK_HOPS_MAX: Final = 40
 _NAMES_SHOWN_MAX: Final = 5
 _DPKG_TIMEOUT_S: Final = 60
@@ -110,8 +111,8 @@ _EXPLANATIONS: Final = {
     Reason.TOO_LARGE: f"it is larger than {FILE_BYTES_MAX // MIB} MiB, the limit for one file",
     Reason.FULL: (
         f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or {PATHS_MAX} "
-        f"paths, so the archive lacks {{detail}}. Exclude large directories with pmxcfs-ctl "
-        "backup --exclude"
+        "paths, so the archive lacks {detail}. Exclude large directories with pmxcfs-ctl backup "
+        "--exclude"
     ),
     Reason.MOUNT: "it is on another file system. To save it, pass it to pmxcfs-ctl backup "
     "--include",
@@ -134,11 +135,6 @@ class Skipped:
     path: str
     reason: Reason
     detail: str = ""
-
-    @property
-    def is_essential(self) -> bool:
-        """Whether it is an identity file, such as corosync's key, that could not be read."""
-        return self.reason is Reason.UNREADABLE and is_always_saved(self.path)
 
     @property
     def explanation(self) -> str:
@@ -268,6 +264,13 @@ def is_below(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
 
+def is_below_any(path: str, directories: Collection[str]) -> bool:
+    """Whether a relative path is in a set, or inside one of its directories. "" is the root."""
+    while path and path not in directories:
+        path = path.rpartition("/")[0]
+    return path in directories
+
+
 class _Collector:
     def __init__(
         self, root: Path, selection: Selection, is_ignored: Callable[[Path], bool]
@@ -276,6 +279,7 @@ class _Collector:
         self._root = root
         self._is_ignored = is_ignored
         self._size_bytes = 0
+        self._skipped: set[Skipped] = set()
         self._excluded = {
             path: str(_locate_excluded(root, path, selection, follows_link=False))
             for path in selection.excluded
@@ -322,7 +326,7 @@ class _Collector:
         if added and added.type is FileType.LINK:
             with suppress(_InDatabaseError, OSError):  # then there is no target to include
                 target = _locate(self._root, path, follows_link=True).relative_to(self._root)
-                if not any(is_below(str(target), each) for each in self.found.selection.included):
+                if not is_covered(str(target), self.found.selection):
                     self._skip(Skipped(path, Reason.LINK, f"/{target}"))
 
     def _matches(self, pattern: str) -> list[str]:
@@ -336,7 +340,8 @@ class _Collector:
         except (FileNotFoundError, NotADirectoryError, _InDatabaseError):
             return []
         except OSError as error:
-            self._skip(_skipped_for(pattern, error))
+            if pattern in IDENTITY_PATHS or not self._excludes_default(pattern):
+                self._skip(_skipped_for(pattern, error))
             return []
         return [f"{parent}/{each}" for each in names if fnmatchcase(each, name)]
 
@@ -349,9 +354,7 @@ class _Collector:
             except _InDatabaseError:  # as below an included /etc; nothing is missing
                 continue
             except _FullError:
-                lost = [f"/{each}" for each in (path, *reversed(waiting))]
-                self._skip(Skipped(top, Reason.FULL, abbreviate_names(lost, _NAMES_SHOWN_MAX)))
-                return
+                self._skip(Skipped(path, Reason.FULL, f"/{path}"))
             except OSError as error:
                 self._skip(_skipped_for(path, error))
 
@@ -360,6 +363,8 @@ class _Collector:
         known = self.found.files.get(path)
         if known and known.type is not FileType.DIRECTORY:
             return []
+        if len(os.fsencode(path)) > _PATH_BYTES_MAX:
+            raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
         place = _locate(self._root, path, follows_link=False)
         if is_identity:
             place = self._target_of(path, may_be_directory=is_top) or place
@@ -379,7 +384,7 @@ class _Collector:
 
     def _target_of(self, path: str, *, may_be_directory: bool) -> Path | None:
         """Return where a link leads, unless it dangles, enters /etc/pve, or could form a cycle."""
-        with suppress(_InDatabaseError, OSError):
+        with suppress(_InDatabaseError):
             target = _locate(self._root, path, follows_link=True)
             if target.is_file() or (may_be_directory and target.is_dir()):
                 return target
@@ -407,6 +412,7 @@ class _Collector:
     def _add_file(self, path: str, place: Path, state: os.stat_result) -> None:
         content = b""
         if state.st_size <= FILE_BYTES_MAX:
+            self._require_room(state.st_size)
             # These flags matter if the file has just been replaced by a link or a named pipe.
             descriptor = os.open(place, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
             with os.fdopen(descriptor, "rb") as file:
@@ -422,8 +428,7 @@ class _Collector:
         files = self.found.files
         if path in files:
             return
-        if len(files) >= PATHS_MAX or self._size_bytes + len(content) > TOTAL_BYTES_MAX:
-            raise _FullError
+        self._require_room(len(content))
         self._size_bytes += len(content)
         self.found.sources[path] = place
         user = group = ""
@@ -436,8 +441,13 @@ class _Collector:
             kind, content, mode, mtime_s, state.st_uid, state.st_gid, user, group
         )
 
+    def _require_room(self, size_bytes: int) -> None:
+        if len(self.found.files) >= PATHS_MAX or self._size_bytes + size_bytes > TOTAL_BYTES_MAX:
+            raise _FullError
+
     def _skip(self, skipped: Skipped) -> None:
-        if skipped not in self.found.skipped:
+        if skipped not in self._skipped:
+            self._skipped.add(skipped)
             self.found.skipped.append(skipped)
 
 

@@ -11,7 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from pmxcfs.errors import StorageError
+from pmxcfs.process.files import make_private_directories
 from pmxcfs.tools.database.archives import Kind, LimitError, Member
+from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, add, is_node_name
 from pmxcfs.tools.output import printable
@@ -152,19 +154,29 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
     top = tree.find(path)
     if top is None:
         raise StorageError(f"there is no {os.fsdecode(path)!r} in the database")
+    _, *below = entries_by_path(tree, path).items()
     try:
         prepare_directory(target, must_be_empty=top.is_directory)
         if not top.is_directory:
             yield write_file(top, target / os.fsdecode(top.name))
             return
-        yield from _write_below(tree, top, target)
+        directories = []
+        for inner, entry in below:
+            place = target / os.fsdecode(inner[len(path) :].lstrip(b"/"))
+            if entry.is_directory:
+                place.mkdir(mode=DIRECTORY_MODE)
+                directories.append((place, entry.mtime))
+            else:
+                yield write_file(entry, place)
+        for place, mtime in directories:
+            os.utime(place, (mtime, mtime))
     except OSError as error:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
 def prepare_directory(target: Path, *, must_be_empty: bool) -> None:
     """Create the directory for an extraction; raise StorageError if an existing one is unsafe."""
-    target.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
+    make_private_directories(target)
     if not _is_private(target):
         raise StorageError(f"other users can write to {target}; specify a new directory")
     if must_be_empty and any(target.iterdir()):
@@ -189,14 +201,3 @@ def write_file(entry: Entry, path: Path) -> Path:
         file.write(bytes(entry.size - len(entry.data)))
     os.utime(path, (entry.mtime, entry.mtime))
     return path
-
-
-def _write_below(tree: Tree, directory: Entry, target: Path) -> Iterator[Path]:
-    for entry in sorted(tree.children(directory.inode), key=lambda entry: entry.name):
-        path = target / os.fsdecode(entry.name)
-        if entry.is_directory:
-            path.mkdir(mode=DIRECTORY_MODE)
-            yield from _write_below(tree, entry, path)
-            os.utime(path, (entry.mtime, entry.mtime))
-        else:
-            yield write_file(entry, path)

@@ -13,6 +13,7 @@ from zlib import crc32
 
 from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, is_within, join
 from pmxcfs.tools.database.catalog import MANIFEST
+from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
 from pmxcfs.tools.output import path_argument, plural
 from pmxcfs.tree.guests import parse_guest_path
@@ -114,8 +115,8 @@ def guests_in(tree: Tree) -> Guests:
     """Return the guests of a tree."""
     return {
         guest.vmid: (guest.node, crc32(entry.data))
-        for entry in tree.entries()
-        if vmid_in(entry.name) and (guest := parse_guest_path(tree.path_of(entry.inode)))
+        for path, entry in entries_by_path(tree, b"nodes", skips_long_paths=True).items()
+        if (guest := parse_guest_path(path))
     }
 
 

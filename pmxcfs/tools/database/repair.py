@@ -12,8 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.errors import StorageError
+from pmxcfs.process.files import write_atomically
 from pmxcfs.tools.database.findings import Examination, RejectedEntry, entry_label
-from pmxcfs.tools.database.import_extract import DIRECTORY_MODE, FILE_MODE, write_file
+from pmxcfs.tools.database.import_extract import DIRECTORY_MODE, write_file
 from pmxcfs.tools.database.snapshots import build, refuse_existing
 from pmxcfs.tools.output import printable
 from pmxcfs.tree.entry import Entry, Inode
@@ -78,11 +79,9 @@ def save(
             name = f"page-{number}.bin" if content else None
             lines.append({"page": number, "saved": name})
             if name:
-                (lost_and_found / name).write_bytes(content)
-        report = lost_and_found / REPORT_NAME
-        report.write_text("".join(json.dumps(line) + "\n" for line in lines))
-        for path in (report, *lost_and_found.glob("page-*.bin")):
-            path.chmod(FILE_MODE)
+                write_atomically(lost_and_found / name, content, is_synced=False)
+        report = "".join(json.dumps(line) + "\n" for line in lines)
+        write_atomically(lost_and_found / REPORT_NAME, report.encode(), is_synced=False)
     except FileExistsError as error:
         raise StorageError(
             f"{error.filename} exists and will not be overwritten. Use another name"

@@ -12,6 +12,7 @@ from rich.table import Table
 from pmxcfs.conf.parser import excerpt, settings_of
 from pmxcfs.tools import diff
 from pmxcfs.tools.database import guests
+from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.findings import Examination, RejectedEntry, Severity
 from pmxcfs.tools.output import format_time, out, printable
 from pmxcfs.tree.entry import Entry
@@ -66,7 +67,7 @@ class Difference:
 
 def compare(first: Tree, second: Tree) -> Iterator[Difference]:
     """Yield the differences between two file trees, by path; the root's path is empty."""
-    before, after = dict(_by_path(first)), dict(_by_path(second))
+    before, after = entries_by_path(first), entries_by_path(second)
     for path in sorted(before.keys() | after.keys()):
         difference = Difference(path, before.get(path), after.get(path))
         if difference.fields or difference.kind is not DifferenceKind.METADATA:
@@ -128,7 +129,7 @@ def show_entries(tree: Tree) -> None:
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("path", overflow="fold")
     names = _names_of_nodes(tree)
-    for path, entry in _by_path(tree):
+    for path, entry in entries_by_path(tree).items():
         writer = names.get(entry.writer, entry.writer)
         numbers = (entry.inode, entry.version, writer, format_time(entry.mtime))
         kind, size = ("dir", "") if entry.is_directory else ("file", str(entry.size))
@@ -139,7 +140,10 @@ def show_entries(tree: Tree) -> None:
 def entries_json(tree: Tree, *, with_content: bool) -> str:
     """Return the output of ``dump --json``: an array of all entries, sorted by path."""
     return json.dumps(
-        [_entry_value(path, entry, with_content=with_content) for path, entry in _by_path(tree)]
+        [
+            _entry_value(path, entry, with_content=with_content)
+            for path, entry in entries_by_path(tree).items()
+        ]
     )
 
 
@@ -205,12 +209,6 @@ def show_guests(examination: Examination, lead: str = "it has") -> None:
     out.print(f"{lead} {guests.summary(examination.tree)}")
     for sentence in guests.left_out(examination):
         out.print(f"left out {sentence}")
-
-
-def _by_path(tree: Tree) -> list[tuple[bytes, Entry]]:
-    """Return all paths with their entries, each directory before its content."""
-    pairs = ((tree.path_of(entry.inode), entry) for entry in tree.entries())
-    return sorted(pairs, key=lambda pair: pair[0].split(b"/"))
 
 
 def _verdict(examination: Examination) -> str:

@@ -9,7 +9,6 @@ import codecs
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import closing
-from itertools import chain
 from pathlib import Path
 from typing import TypeAlias
 
@@ -54,23 +53,31 @@ _IS_IGNORED = re.compile(
     rb"|DELETE\s++FROM\W++sqlite_\w++)\b|$",
     re.IGNORECASE,
 )
+_IS_WIDE = re.compile(rb"\xff\xfe|\0{0,2}\xfe\xff|\0?(?:[^\0]\0){4}")
 _ESCAPE = re.compile(rb"\\(?:\\|u?([0-9a-fA-F]{4}))")
 
 
 def is_dump(head: bytes) -> bool:
     """Whether a file that begins with these bytes is an SQL dump, of any database."""
-    return bool(_START.match(b"".join(_as_utf8([head]))))
+    return bool(_START.match(_ascii_of(head)))
 
 
 def has_tree_table(head: bytes) -> bool:
     """Whether the beginning of a dump or a database shows that it belongs to pmxcfs."""
-    return bool(_MENTIONS_TREE.search(b"".join(_as_utf8([head]))))
+    return bool(_MENTIONS_TREE.search(_ascii_of(head)))
+
+
+def _ascii_of(head: bytes) -> bytes:
+    """Return enough of a text to recognise a dump, also one that ``load`` will refuse as wide."""
+    if _IS_WIDE.match(head):
+        return head.translate(None, b"\0\xfe\xff")
+    return head.removeprefix(codecs.BOM_UTF8)
 
 
 def refuse_oversized(chunks: Iterable[bytes]) -> None:
     """Raise LimitError if a dump plainly exceeds a limit. ``load`` takes far longer to notice."""
     rows = 0
-    for chunk in _as_utf8(chunks):
+    for chunk in chunks:
         rows += chunk.count(b";\nINSERT ") + chunk.count(b";\r\nINSERT ")
         if rows > ROWS_MAX:
             raise LimitError(f"has more than {ROWS_MAX} rows, which is the limit")
@@ -97,17 +104,6 @@ def load(chunks: Iterable[bytes], database: Path) -> list[str]:
     except apsw.Error as error:
         raise StorageError(f"cannot be converted in {database.parent.parent}: {error}") from error
     return dump.faults()
-
-
-def _as_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Remove a byte-order mark, and convert UTF-16, in which PowerShell saves redirected output."""
-    rest = iter(chunks)
-    first = next(rest, b"")
-    if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return (
-            text.encode() for text in codecs.iterdecode(chain([first], rest), "utf-16", "replace")
-        )
-    return chain([first.removeprefix(codecs.BOM_UTF8)], rest)
 
 
 class _Dump:
@@ -152,10 +148,16 @@ class _Dump:
     def _statements(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         pending = b""
         has_crlf = None
-        for chunk in _as_utf8(chunks):
+        for chunk in chunks:
             pending = pending + chunk
             at = 0
             if has_crlf is None:
+                if _IS_WIDE.match(pending):
+                    raise StorageError(
+                        "is an SQL dump in UTF-16 or UTF-32, as PowerShell saves its output. "
+                        "Convert it to UTF-8, for example with iconv -f UTF-16 -t UTF-8"
+                    )
+                pending = pending.removeprefix(codecs.BOM_UTF8)
                 has_crlf = pending.partition(b"\n")[0].endswith(b"\r")
             while match := _STATEMENT.match(pending, at):
                 gap, statement = match.groups()

@@ -20,6 +20,7 @@ from pmxcfs.tools.database.host_files import (
     Skipped,
     collect,
     is_below,
+    is_below_any,
 )
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.output import format_time, notes, out, path_argument, plural, printable
@@ -138,7 +139,7 @@ def _compare(before: HostFiles, after: HostFiles) -> list[_Difference]:
         elif path in special:
             differences.append(_Difference(path, "content", old, new, special[path]))
         elif (only := old or new) and only.type is not FileType.DIRECTORY:
-            is_known = not any(is_below(path, each) for each in unread)
+            is_known = not is_below_any(path, unread)
             if is_known:
                 differences.append(_Difference(path, "added" if new else "removed", old, new))
     return sorted(differences, key=lambda each: each.path)

@@ -261,13 +261,14 @@ def examine_readable(database: Path) -> "Examination":
 
 def _find(typed: str, trees: list["Tree"], where: str) -> list[bytes]:
     """Return the paths that an argument means in these trees; raise StorageError if none has it."""
+    from pmxcfs.tools.database.contents import entries_by_path
     from pmxcfs.tools.paths import find_typed
 
     if not typed:
         return [b""]
     found = []
     for tree in trees:
-        found += find_typed(typed, {tree.path_of(entry.inode) for entry in tree.entries()})
+        found += find_typed(typed, entries_by_path(tree, skips_long_paths=True))
     if not found and _is_host_path(typed):
         raise StorageError(
             f"there is no {typed!r} in {where}. For a file outside {MOUNTPOINT} in an archive of "

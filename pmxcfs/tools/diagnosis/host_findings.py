@@ -102,8 +102,15 @@ def backup_stopped(facts: Facts) -> Iterator[Advice]:
 
 
 def backup_overdue(facts: Facts) -> Iterator[Advice]:
-    """Report that the nightly backup is enabled, but does not succeed."""
-    if (backup := facts.status.get("backup")) and backup["enabled_s"]:
+    """Report that the last backup is incomplete, or that the nightly one does not succeed."""
+    if skipped := facts.status.get("backup_skipped"):
+        sentence = f"the last backup is incomplete: it lacks {', '.join(skipped)}"
+        hint = (
+            "pmxcfs-ctl backup prints all such paths with their reasons. Remove the cause, or "
+            "pass a path to --exclude. This is reported until a backup is complete"
+        )
+        yield Advice("backup-failed", sentence, (hint,))
+    elif (backup := facts.status.get("backup")) and backup["enabled_s"]:
         now_s = facts.status["now_s"]
         # A time from the future was taken from a wrong clock, and must not hide a failure.
         times_s = [each for each in (backup["enabled_s"], backup["last_good_s"]) if each]

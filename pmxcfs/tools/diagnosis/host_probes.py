@@ -41,6 +41,8 @@ FULL_BYTES_MAX: Final = 1 << 20
 PROBE_S_MAX: Final = 0.5
 """The timeout for probing a mount that hangs. A dead mount fails immediately."""
 
+SKIPPED_LISTED_MAX: Final = 20
+
 REPORTED_S: Final = 7 * 86_400
 BEFORE_S: Final = 900
 """How much of the time before a reset is searched. A stalled disk leads to one in six minutes."""
@@ -71,11 +73,14 @@ def view_of(report: NodeReport) -> tuple[NodeView, str]:
         view["backup_timer_is_stopped"] = state in ("inactive", "failed")
         state = unit_properties(BACKUP_TIMER.stem, "ActiveState").get("ActiveState")
         view["backup_has_failed"] = state == "failed"
-    if backup and backup["last_good_s"] and database["answers"]:
+    if backup and backup["last_good_s"] is not None and database["answers"]:
         last = unless_stalled(LastBackup.load, Path(database["path"]).parent)
         if last is not None:
             view["backup_is_on_boot_disk"] = last.is_on_boot_disk
             view["backup_before_loss"] = last.last_good
+            if last.skipped:
+                first = last.skipped[:SKIPPED_LISTED_MAX]
+                view["backup_skipped"] = [printable(os.fsencode(each)) for each in first]
     return view, kind.strip()
 
 

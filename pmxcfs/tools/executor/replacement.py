@@ -157,7 +157,7 @@ def _load_current_conf() -> None:
 def _keep_corosync_files() -> Path:
     prefix = time.strftime(f"{BEFORE_RESTORE_PREFIX}%Y%m%dT%H%M%S-", time.gmtime())
     place = Path(tempfile.mkdtemp(prefix=prefix, dir=STATE_DIR))
-    host.CONF.parent.mkdir(exist_ok=True)
+    host.CONF.parent.mkdir(mode=0o755, exist_ok=True)
     copy_corosync_files(place)
     sync(STATE_DIR)
     return place

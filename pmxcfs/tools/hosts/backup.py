@@ -12,6 +12,7 @@ from pmxcfs.options import (
     BACKUP_TIMER,
     STATE_DIR,
 )
+from pmxcfs.process.mountpoint import abbreviate_names
 from pmxcfs.tools.diagnosis.units import has_unit
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.hosts.command_line import running
@@ -101,15 +102,16 @@ def backup(
     guest disks, and only root can read it. The command works whether or not pmxcfs is running.
 
     After the new archive has been verified, this host's oldest archives in DIR are removed. If
-    guests have been deleted by accident, the last archive that contains them is kept.
+    guests have been deleted by accident, the last archive that contains them is kept. So is the
+    last archive that contains a host file that newer backups have failed to save.
 
     DIR and --keep default to the values of the last --enable, or else to /var/backups/pmxcfs and
     14. --enable also saves the paths of --include and --exclude, in addition to those that it has
     saved before. --exclude does not support wildcards. You get a warning if an --exclude
     matches nothing, or covers files that are always saved, such as the SSH host keys.
 
-    A host file that cannot be saved causes a warning. The backup only fails if a restore may need
-    that file, for example corosync's key.
+    If a host file cannot be saved, everything else is, but the backup counts as failed: the exit
+    status is 1, and pmxcfs-ctl status reports it. Remove the cause, or --exclude the file.
 
     --list shows this host's archives, or those of all hosts in DIR, oldest first. Its exit status
     is 1 if an archive cannot be read.
@@ -135,6 +137,7 @@ def backup(
         raise typer.BadParameter(
             "use it without DIR, --keep, --include, --exclude and --enable", param_hint="--disable"
         )
+    failure = ""
     with running(Dialogue(as_json)) as dialogue:
         if enables or disables:
             _require_timer()
@@ -145,11 +148,9 @@ def backup(
             settings = settings.with_paths(include or (), exclude or ())
             result = back_up(settings, state_dir, exclude or ())
             _report(result, dialogue)
-            if essential := [f"/{each.path}" for each in result.skipped if each.is_essential]:
-                raise CommandError(
-                    f"{result.archive} lacks {join_words(essential)}, which a restore may need. "
-                    "No older archive was removed"
-                )
+            if result.skipped:  # the timer is still enabled, since it saves everything else
+                failure = _failure_of(result)
+                dialogue.result["error"] = {"code": "incomplete", "sentence": failure}
             if result.is_on_boot_disk and (enables or settings.directory != DIRECTORY):
                 notes.print(
                     f"warning: {settings.directory} is on the root file system, so the archives "
@@ -163,6 +164,17 @@ def backup(
             host.systemctl("enable" if enables else "disable", "--now", BACKUP_TIMER.name)
             dialogue.say(f"the nightly backup is {'on' if enables else 'off'}")
         dialogue.result["enabled"] = BACKUP_TIMER.exists()
+    if failure:
+        raise CommandError(failure)
+
+
+def _failure_of(result: "Result") -> str:
+    names = [printable(os.fsencode(f"/{each.path}")) for each in result.skipped]
+    return (
+        f"the backup is incomplete: {result.archive} lacks {abbreviate_names(names)}. Remove the "
+        "cause, or pass a path that you do not need to pmxcfs-ctl backup --exclude, with --enable "
+        "for the nightly backup"
+    )
 
 
 def _require_timer() -> None:
@@ -188,6 +200,7 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
         "guests": result.guests,
         "files": result.files,
         "removed": result.removed,
+        "kept": result.kept,
         "skipped": [
             {"path": f"/{each.path}", "reason": each.reason, "sentence": each.explanation}
             for each in result.skipped
@@ -199,6 +212,8 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
     dialogue.say(f"{result.archive} was verified, and contains {plural(result.guests, 'guest')}")
     for path in result.removed:
         dialogue.say(f"removed {path}")
+    for path in result.kept:
+        dialogue.say(f"kept {path}, for files that newer backups have failed to save")
     for each in result.skipped[:_SKIPPED_SHOWN_MAX]:
         sentence = f"/{each.path} {each.predicate}"
         notes.print(f"warning: {printable(os.fsencode(sentence))}")

@@ -93,6 +93,8 @@ def _summary(row: _Row) -> str:
         text += " (another installation)"
     if lost := _lost_guests(row.archive):
         text += f" (lacks {plural(len(lost), 'lost guest')})"
+    if row.archive.skipped:
+        text += " (incomplete)"
     return text
 
 
@@ -120,6 +122,7 @@ def _json(row: _Row) -> dict[str, object]:
         "time_s": row.archive.time_s,
         "guests": row.guests,
         "lost_guests": _lost_guests(row.archive),
+        "skipped": [f"/{path}" for path in row.archive.skipped],
         "changes": changes,
         "error": row.error,
     }

@@ -8,6 +8,7 @@ from typing import Final
 
 from pmxcfs.history.author_lookup import MERGE_NAME
 from pmxcfs.merge.results import Conflict
+from pmxcfs.process.files import make_private_directories
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system.mount import Mount
@@ -24,16 +25,16 @@ def save_conflicts(conflicts: Iterable[Conflict], directory: Path) -> None:
 
     The subdirectories are ``before`` (the merge base), ``this-node`` and ``cluster``.
     """
-    directory.mkdir(mode=0o700, exist_ok=True)  # this protects all files below it
     for side in SIDES:
-        (directory / side).mkdir(exist_ok=True)
+        make_private_directories(directory / side)
     for versions in {conflict.versions for conflict in conflicts}:
         for side, file in zip(SIDES, (versions.base, versions.kept, versions.current), strict=True):
             if file is None:
                 continue
             place = _path_in(file.path, directory / side)
             if file is versions.current or not place.exists():  # keep the operator's edits
-                place.parent.mkdir(parents=True, exist_ok=True)
+                make_private_directories(place.parent)
+                place.touch(0o600)
                 place.write_bytes(file.content)
 
 

@@ -385,7 +385,8 @@ def _backup(backup: BackupReport, status: NodeReport) -> Iterator[Text]:
     else:
         timer = "on"
     if not backup["last_good_s"]:
-        yield Text(f"none; the timer is {timer}")
+        none = "no complete one" if status.get("backup_skipped") else "none"
+        yield Text(f"{none}; the timer is {timer}")
     else:
         age = format_duration(status["now_s"] - backup["last_good_s"])
         if last_good := status.get("backup_before_loss"):
@@ -395,6 +396,8 @@ def _backup(backup: BackupReport, status: NodeReport) -> Iterator[Text]:
             yield Text(f"the last good one is {_escaped(str(last_good))}")
         else:
             yield Text(f"last good one {age} ago; the timer is {timer}")
+    if status.get("backup_skipped"):
+        yield Text("the latest backup is incomplete", WARNING)
     if status.get("backup_is_on_boot_disk"):
         yield Text("the backup is on the root file system, so it is lost if the boot disk fails")
     if not backup["enabled_s"]:

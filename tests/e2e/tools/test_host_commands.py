@@ -57,6 +57,11 @@ def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_na
     alone.run("node1", f"! {KILLED} 3 {RENAME} && pmxcfs-ctl {RENAME}")
     assert alone.run("node1", CONTENT) == moved
 
+    too_large = "truncate -s 17M /run/large && pmxcfs-ctl backup /run --include /run/large"
+    assert "lacks /run/large" in refusal(alone, "node1", too_large)
+    alone.until("node1", "pmxcfs-ctl status | grep '^backup *no complete one'")
+    assert "it lacks /run/large" in refusal(alone, "node1", "pmxcfs-ctl status")
+    assert '"code": "backup-failed"' in refusal(alone, "node1", "pmxcfs-ctl status --json")
     alone.run("node1", BACK_UP)
     alone.until("node1", "pmxcfs-ctl status | grep '^backup *last good one'")
     alone.until("node1", "pmxcfs-ctl metrics | grep '^pmxcfs_backup_age_seconds [0-9]'")

@@ -121,10 +121,18 @@ def test_pipes_are_read(shell):
     shell(f"tar cz host | {TOOL} diff - <({DUMP})")
 
 
-def test_a_dump_in_utf16_with_the_escapes_of_newer_versions_is_read(run, shell):
+@pytest.mark.parametrize("encoding", ["UTF-16", "UTF-16LE", "UTF-16BE", "UTF-32"])
+@pytest.mark.parametrize("packing", ["mv d b", "tar czf b d"])
+def test_a_dump_in_another_encoding_is_refused_with_the_cause(run, shell, encoding, packing):
+    shell(f"{DUMP} | iconv -f latin1 -t {encoding} >d; {packing}")
+    result = run("restore", "b", "restored.db")
+    assert (result.status, "UTF-16 or UTF-32" in result.err) == (2, True), result
+
+
+def test_a_dump_with_the_escapes_of_newer_versions_is_read(run, shell):
     # sqlite3 writes unistr() and a lower-case x since version 3.50.
     row = r"INSERT INTO tree VALUES(12,0,13,1,5,8,unistr('a\u000ab\\n'''),x'780a');"
-    shell(f"({DUMP} | head -n 12; echo {shlex.quote(row)} 'COMMIT;') | iconv -t utf16 >b")
+    shell(f"({DUMP} | head -n 12; echo {shlex.quote(row)} 'COMMIT;') >b")
     _, entry = json.loads(run("dump", "--json", "--content", "b").out)
     assert (bytes.fromhex(entry["path_hex"]), entry["content_base64"]) == (b"a\nb\\n'", "eAo=")
 

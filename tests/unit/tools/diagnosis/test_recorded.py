@@ -150,6 +150,7 @@ ALTERED = [
         ),
     ),
     ("backup-overdue", reporting(backup={"enabled_s": 1, "last_good_s": 2**40})),
+    ("backup-failed", reporting(backup_skipped=["/srv/large"])),
     ("backup-off", replace(logging(), was_restored=True)),
     ("unstored-changes", replace(logging(), failed_stop=[Advice("unstored-changes", "x")])),
     ("aborted-join", replace(logging(), unjoined=["node3"])),

@@ -117,6 +117,7 @@ def test_the_comparison_with_the_host_shows_a_secret_only_on_request(back_up, ro
 def test_each_path_that_cannot_be_saved_has_a_reason(back_up, root, run, monkeypatch):
     monkeypatch.setattr(host_files, "TOTAL_BYTES_MAX", 10_000)
     write(root, {"root/scripts/large": "", "srv/a": "x" * 6000, "srv/b": "x" * 6000})
+    write(root, {"srv/c": "this still fits"})
     os.truncate(root / "root/scripts/large", 17 << 20)
     os.mkfifo(root / "root/scripts/pipe")
     (root / "root/link").symlink_to("/etc/unrelated.conf")
@@ -128,12 +129,12 @@ def test_each_path_that_cannot_be_saved_has_a_reason(back_up, root, run, monkeyp
         "root/scripts/large": "too-large",
         "root/scripts/pipe": "special",
         "root/link": "link",
-        "srv": "full",
+        "srv/b": "full",
     }
-    assert "root/scripts/tool" in result.files
+    assert {"root/scripts/tool", "srv/c"} <= {*result.files}
     said = run("dump", "--host-files", result.archive).err
     assert "large was not saved: it is larger" in said
-    assert "/srv was not saved completely" in said
+    assert "/srv/b was not saved completely" in said
     assert "the archive lacks /srv/b." in said
     assert "/root/link was saved only as a symbolic link" in said
     assert "/etc/unrelated.conf to pmxcfs-ctl backup --include" in said
