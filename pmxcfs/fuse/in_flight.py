@@ -1,7 +1,7 @@
 """Lets a write wait for this node's earlier changes of the same path.
 
-The kernel orders the changes of one inode. But a file has several inodes once another node has
-written it while it was open. Two appends could then take the same offset, and a write could reach
+The kernel orders the changes of one inode. But a path can lead to another inode once another node
+has moved or replaced a file. Two appends could then take the same offset, and a write could reach
 the file that a local rename is putting in its place.
 """
 

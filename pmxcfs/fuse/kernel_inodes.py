@@ -40,18 +40,14 @@ class File(KernelInode):
     Attributes:
         entry: the file's current tree entry. For a deleted file that may still be open (an orphan),
             and for a virtual file or link, this is an entry that is not in the tree.
-        missed: the number of content changes that the kernel's page cache has missed, such as
-            writes on other nodes. If it is not 0, the next LOOKUP gives the file a new node id.
+        is_moved: whether another node has moved the file, so that LOOKUP gives it a new id.
         opens: how often the file is open through this id.
-        previous: the content before a change, while the kernel may still read up to its size. The
-            kernel would pad a shorter reply to such a READ with NUL bytes.
-        has_old_pages: whether READ has returned ``previous``. The kernel may then have cached bytes
-            beyond the end of the file.
         is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
             rsync do while they copy. A chmod to these modes, normally refused, is then accepted
             until the file is next looked up by name.
         is_refused: whether the last write or truncate failed. The next ``fsync`` then fails too,
             and resets this.
+        is_write_refused: whether that was a write. It is forgotten when the file is last closed.
         untruncated_for: the process whose truncation was refused since the last OPEN, or None.
             vim ignores that error, and its writes would leave the end of the old content.
     """
@@ -60,13 +56,11 @@ class File(KernelInode):
         super().__init__(number, path)
         self.entry = entry
         self.virtual: VirtualObject | None = None
-        self.missed = 0
+        self.is_moved = False
         self.opens = 0
-        self.previous: bytes | None = None
-        self.has_old_pages = False
         self.is_orphan = False
         self.is_temporary_file = False
-        self.is_refused = False
+        self.is_refused = self.is_write_refused = False
         self.untruncated_for: int | None = None
 
 

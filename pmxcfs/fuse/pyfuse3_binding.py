@@ -6,6 +6,7 @@ for both the id and ``st_ino``, see ``_entry``.
 
 from collections.abc import Callable, Sequence
 from errno import ENOENT, EOPNOTSUPP
+from os import O_APPEND, O_DSYNC
 from pathlib import Path
 from time import perf_counter_ns
 from typing import Any, Final
@@ -104,15 +105,11 @@ class _Handlers:
         began_ns = perf_counter_ns()
         self._workers.expects_more = True
         try:
-            handle, is_direct = self._fs.open(number)
+            handle = self._fs.open(number)
         except Exception as error:
             raise self._refusal("open", began_ns, error) from None
         self._requests.count("open", began_ns, 0)
-        opened = FileInfo(handle)  # with keep_cache
-        if is_direct:
-            opened.direct_io = True
-            opened.keep_cache = False
-        return opened
+        return _opened(handle)
 
     async def release(self, fh: int) -> None:
         began_ns = perf_counter_ns()
@@ -199,7 +196,7 @@ class _Handlers:
     ) -> tuple[FileInfo, EntryAttributes]:
         creating = self._fs.create(parent, name, mode, ctx.pid, opens=True)
         made: Stat = await self._run("create", creating, ctx.pid)
-        return FileInfo(made.number), _entry(made)
+        return _opened(made.number), _entry(made)
 
     async def read(self, fh: int, off: int, size: int) -> object:
         if _request.lists:
@@ -208,7 +205,12 @@ class _Handlers:
 
     async def write(self, fh: int, off: int, buf: bytes) -> object:
         caller: int = _request.caller
-        writing = self._fs.write(fh, off, buf, _request.appends, caller)
+        flags: int = _request.flags
+        appends = bool(flags & O_APPEND)
+        if flags & O_DSYNC:
+            syncing = self._fs.write_and_sync(fh, off, buf, appends, caller)
+            return await self._run_in_task("write", syncing, caller)
+        writing = self._fs.write(fh, off, buf, appends, caller)
         return await self._run("write", writing, caller)
 
     async def listxattr(self, number: InodeId, ctx: RequestContext) -> list[bytes]:
@@ -259,6 +261,13 @@ def _refuse(request: Future[Any], errno: int) -> None:
     request.fail(FUSEError(errno))
 
 
+def _opened(handle: int) -> FileInfo:
+    opened = FileInfo(handle)
+    opened.direct_io = True
+    opened.keep_cache = False  # of the pages that a mapping or ``sendfile`` has read
+    return opened
+
+
 def _attributes(shown: Stat) -> EntryAttributes:
     """Return the attributes for a reply. Don't change them: they are kept for the next one."""
     attributes: EntryAttributes | None = shown.converted
@@ -286,8 +295,8 @@ def _converted(shown: Stat, st_ino: int, timeout_s: int) -> EntryAttributes:
     attributes.st_nlink = shown.st_nlink
     attributes.st_size = shown.st_size
     attributes.st_blocks = shown.st_blocks
-    attributes.st_atime_ns = attributes.st_ctime_ns = shown.mtime_s * NANOSECONDS
-    attributes.st_mtime_ns = shown.mtime_s * NANOSECONDS + shown.nanoseconds
+    mtime_ns = shown.mtime_s * NANOSECONDS
+    attributes.st_atime_ns = attributes.st_mtime_ns = attributes.st_ctime_ns = mtime_ns
     attributes.attr_timeout = timeout_s
     attributes.entry_timeout = shown.name_timeout_s
     return attributes

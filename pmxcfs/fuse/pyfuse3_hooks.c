@@ -8,7 +8,7 @@
 /* What pyfuse3 omits of the request that it is passing to a handler. */
 static struct pmxcfs_request {
     int caller;
-    bool appends;
+    int flags;
     bool lists;
 } pmxcfs_request;
 
@@ -41,7 +41,7 @@ static void hook_write(fuse_req_t request, fuse_ino_t inode, struct fuse_bufvec 
                        struct fuse_file_info *file)
 {
     pmxcfs_request.caller = fuse_req_ctx(request)->pid;
-    pmxcfs_request.appends = is_append(file);
+    pmxcfs_request.flags = file->flags;
     original.write_buf(request, inode, data, offset, file);
 }
 

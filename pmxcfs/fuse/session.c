@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-enum { PMXCFS_INTERFACE = 15 };  /* see mount.py */
+enum { PMXCFS_INTERFACE = 16 };  /* see mount.py */
 
 /* Choose the reply to INIT. The defaults differ between versions of libfuse, so none is used.
    A test compares all its bytes, with libfuse 3.14 and 3.17. None of this needs fusectl.
@@ -16,7 +16,7 @@ enum { PMXCFS_INTERFACE = 15 };  /* see mount.py */
    - No ATOMIC_O_TRUNC: the kernel then truncates under its inode lock, which appends take too.
    - No READDIRPLUS: a listing creates no inodes.
    - No ASYNC_DIO: a program cannot queue many direct reads at once.
-   - AUTO_INVAL_DATA: a new mtime drops the cached pages of an open file.
+   - AUTO_INVAL_DATA: a new mtime drops the pages that a mapping or sendfile has read.
    - ASYNC_READ and CACHE_SYMLINKS save requests and waits.
    - PARALLEL_DIROPS: libfuse 3.14 cannot send it. Lookups in one directory then take turns, but
      none of them waits for the cluster.
@@ -29,12 +29,6 @@ static void on_init(void *userdata, struct fuse_conn_info *connection)
                                               FUSE_CAP_PARALLEL_DIROPS | FUSE_CAP_CACHE_SYMLINKS);
     connection->max_write = 1 << 20;
     connection->max_background = connection->congestion_threshold = UINT16_MAX;
-}
-
-/* The pages of a shared mapping are written in place, even if its descriptor appends. */
-static bool is_append(const struct fuse_file_info *file)
-{
-    return (file->flags & O_APPEND) && !file->writepage;
 }
 
 /* The kernel's own "now" is coarse, and could be older than the time of a lock. */

@@ -13,6 +13,9 @@ from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.options import FuseBinding
 from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
 from pmxcfs.replication.replica import QuorumChanged, Replica
+from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
+from pmxcfs.replication.wire import encode_normal
+from pmxcfs.tree.operations import encode_operation
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 from pmxcfs.virtual_files import debug_switch, node_links
@@ -20,6 +23,7 @@ from tests.support.fake_storage import Disk
 
 WITHIN_S = 60
 ME = Member(NodeId(1), Pid(1))
+OTHER = Member(NodeId(2), Pid(2))
 
 
 class LoopbackGroup:
@@ -102,6 +106,13 @@ class Node:
         """Change the tree as another node would, without a request from the local kernel."""
         for operation in operations:
             await self.driver.submit(operation)
+
+    def deliver(self, *operations):
+        """Deliver these operations as messages that this node has not asked for."""
+        for operation in operations:
+            subtype, payload = encode_operation(operation)
+            header = encode_normal(subtype, TREE_PROTOCOL_VERSION, 1_700_000_000, 1)
+            self.driver.feed([Delivered(OTHER, header + payload)])
 
     def take_over(self, *operations):
         """Replace the tree by one that these operations have made, as a synchronisation does."""

@@ -8,7 +8,6 @@ versions. Times are from the machine's monotonic clock, which all nodes share.
 """
 
 import json
-import mmap
 import os
 import random
 import sys
@@ -19,7 +18,7 @@ LINE_BYTES = 16
 LINES = {"small": 40, "pages": 700}
 """The number of lines of the files that are written in place, by the prefix of their names."""
 
-READS_IN_A_ROW = (50, 500, 200)
+READS_IN_A_ROW = (50, 500)
 """The number of consecutive reads with each method, before the next method or file."""
 
 READS_PER_CHMOD = 37
@@ -66,7 +65,7 @@ def write(name, directory, files, is_over):
 
 
 def looks_at(path):
-    """Yield the methods of reading a file: by reopening, by an open descriptor, and by mmap."""
+    """Yield the methods of reading a file: by reopening, and by an open descriptor."""
 
     def anew():
         opened = os.open(path, os.O_RDONLY)
@@ -79,15 +78,7 @@ def looks_at(path):
     if path.rpartition("/")[2].partition(".")[0] not in LINES:
         return
     held = os.open(path, os.O_RDONLY)
-    mapping = mmap.mmap(held, 0, mmap.MAP_SHARED, mmap.PROT_READ)
-
-    def mapped():
-        os.fstat(held)
-        return mapping[:]
-
     yield lambda: os.pread(held, 100_000, 0)
-    yield mapped
-    mapping.close()
     os.close(held)
 
 

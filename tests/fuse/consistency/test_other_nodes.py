@@ -8,9 +8,10 @@ import fcntl
 import os
 import stat
 import subprocess
-from errno import EAGAIN, ENOTDIR
+from errno import EACCES, EAGAIN, ENOENT, ENOTDIR
 
 import pytest
+import trio
 
 from pmxcfs.fuse.operations import PmxcfsOperations
 from pmxcfs.replication.replica import QuorumChanged
@@ -97,6 +98,86 @@ async def test_flock_outlasts_writes_of_this_node(node):
         await node.elsewhere(SetMtime(b"f", 7))
         async with node.opened("f") as other:
             assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (Write(b"f", 3, b"more"), "f"),
+        (Write(b"f", 0, b"new"), "f"),
+        (Write(b"f", 0, b"", truncate=True), "f"),
+        (Rename(b"f", b"g"), "g"),
+    ],
+    ids=["appended", "overwritten", "emptied", "moved"],
+)
+async def test_flock_outlasts_changes_of_another_node(node, change, name):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f") as holder:
+        await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        node.deliver(change)
+        async with node.opened(name) as other:
+            assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+
+
+async def test_flock_outlasts_a_refused_write(node):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f", os.O_RDWR) as holder:
+        await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        node.driver.feed([QuorumChanged(False)])
+        assert await node.call(refusal, os.write, holder, b"lost") == EACCES
+        async with node.opened("f") as other:
+            assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+
+
+async def test_rename_of_an_open_file_fails_if_another_node_was_first(node, monkeypatch):
+    lookup = PmxcfsOperations.lookup
+
+    def move_after_the_source_was_found(*asked):
+        monkeypatch.setattr(PmxcfsOperations, "lookup", lookup)
+        answer = lookup(*asked)
+        node.deliver(Rename(b"f", b"g"))
+        return answer
+
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f"):
+        monkeypatch.setattr(PmxcfsOperations, "lookup", move_after_the_source_was_found)
+        names = node.mountpoint / "f", node.mountpoint / "g"
+        assert await node.call(refusal, os.rename, *names) == ENOENT
+
+
+async def test_followers_only_read_what_another_node_has_appended(node):
+    """Each follows the file as ``tail -f`` does."""
+    lines = [b"line %d\n" % number for number in range(300)]
+    whole = b"".join(lines)
+
+    def follow():
+        with (node.mountpoint / "f").open("rb", buffering=0) as file:
+            seen = b""
+            while len(seen) < len(whole):
+                os.fstat(file.fileno())
+                seen += file.read(4096)
+        assert seen == whole
+
+    await node.elsewhere(Create(b"f"))
+    async with node.running(), trio.open_nursery() as followers:
+        for _ in range(6):
+            followers.start_soon(node.call, follow)
+        for line in lines:
+            node.deliver(Write(b"f", len(node.content("f")), line))
+            await trio.sleep(0.001)
+
+
+async def test_bind_mount_of_a_file_shows_the_writes_of_another_node(node, tmp_path):
+    bound = tmp_path / "bound"
+    bound.touch()
+    await node.elsewhere(*OLD)
+    async with node.running():
+        await node.call(subprocess.check_call, ["mount", "--bind", node.mountpoint / "f", bound])
+        try:
+            node.deliver(Write(b"f", 0, b"newer"))
+            assert await node.read("f") == await node.call(bound.read_bytes) == b"newer"
+        finally:
+            await node.call(subprocess.run, ["umount", "--lazy", bound])
 
 
 async def test_a_directory_that_was_removed_is_gone(node):

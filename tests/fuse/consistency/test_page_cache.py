@@ -1,4 +1,4 @@
-"""Reads are served from the kernel's page cache, which is never stale.
+"""Reads bypass the kernel's page cache, so it never shows stale or refused data.
 
 The mount runs in this process, and changes bypass it as if they came from another node.
 """
@@ -6,12 +6,15 @@ The mount runs in this process, and changes bypass it as if they came from anoth
 import fcntl
 import mmap
 import os
+import shutil
 import subprocess
 import sys
 from errno import EACCES, ENOSPC
 
 import pytest
+import trio
 
+from pmxcfs.node.fsync import Fsyncs
 from pmxcfs.replication.replica import QuorumChanged
 from pmxcfs.tree.limits import CONTENT_BYTES_MAX
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
@@ -20,50 +23,24 @@ from tests.fuse.mounted_node import WITHIN_S
 
 pytestmark = pytest.mark.tier("quick")
 
-MAPPER = """
-import mmap, os, sys
-path, flags, kind = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-def errno_of(call):
+MAP = """
+import errno, mmap, sys
+with open(sys.argv[1], "r+b") as file:
     try:
-        call()
+        print(mmap.mmap(file.fileno(), 0, int(sys.argv[2]))[:].decode())
     except OSError as error:
-        return error.errno
-    return 0
-opened = os.open(path, flags)
-access = mmap.PROT_READ | (mmap.PROT_WRITE if flags & os.O_RDWR else 0)
-mapping = mmap.mmap(opened, os.fstat(opened).st_size, kind, access)
-for line in sys.stdin:
-    print(eval(line), flush=True)
+        print(errno.errorcode[error.errno])
 """
 
 
-class Mapper:
-    """A separate process that maps a file. A page fault in this process would block the mount."""
-
-    def __init__(self, path, flags, kind):
-        self._process = subprocess.Popen(
-            [sys.executable, "-c", MAPPER, str(path), str(flags), str(kind)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-
-    def ask(self, expression):
-        """Evaluate an expression in the process."""
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._process.stdin.write(expression + "\n")
-        self._process.stdin.flush()
-        return self._process.stdout.readline().strip()
-
-    def end(self):
-        """Make the process close its files and exit."""
-        self._process.communicate(timeout=WITHIN_S)
-        assert self._process.returncode == 0
+def mapped(path, kind):
+    """Map a file in a separate process. A page fault in this process would block the mount."""
+    words = [sys.executable, "-c", MAP, path, str(kind)]
+    return subprocess.check_output(words, text=True, timeout=WITHIN_S).strip()
 
 
 @pytest.mark.parametrize("mtime", [None, 7])
-async def test_writes_with_same_size_and_mtime_invalidate_the_page_cache(node, mtime):
+async def test_writes_with_same_size_and_mtime_are_seen(node, mtime):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"000"))
     async with node.running(), node.opened("f") as opened:
         for turn in range(1, 30):
@@ -76,30 +53,36 @@ async def test_writes_with_same_size_and_mtime_invalidate_the_page_cache(node, m
             assert await node.call((node.mountpoint / "f").read_bytes) == text
 
 
-@pytest.mark.parametrize("kind", [mmap.MAP_SHARED, mmap.MAP_PRIVATE])
-async def test_mapping_shows_remote_write_once_its_descriptor_is_used(node, kind):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one"))
+async def test_new_private_mapping_shows_the_current_content(node):
+    await node.elsewhere(Create(b"f"))
+    async with node.running(), node.opened("f"):
+        await node.read("f")  # the first close sends FLUSH, which a forked child would wait for
+        for text in ("one", "two"):
+            await node.elsewhere(Write(b"f", 0, text.encode()))
+            assert await node.call(mapped, node.mountpoint / "f", mmap.MAP_PRIVATE) == text
+
+
+async def test_shared_mapping_is_refused(node):
+    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
     async with node.running():
-        mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDONLY, kind)
-        assert await node.call(mapper.ask, "mapping[:]") == "b'one'"
+        assert await node.call(mapped, node.mountpoint / "f", mmap.MAP_SHARED) == "ENODEV"
+
+
+async def test_copy_with_sendfile_has_the_current_content(node, tmp_path):
+    await node.elsewhere(Create(b"f"))
+    async with node.running(), node.opened("f"):
+        for text in (b"one", b"two", b"longer"):
+            await node.elsewhere(Write(b"f", 0, text))
+            await node.call(shutil.copyfile, node.mountpoint / "f", tmp_path / "copy")
+            assert (tmp_path / "copy").read_bytes() == text
+
+
+async def test_creator_reads_the_writes_of_another_node(node):
+    async with node.running(), node.opened("f", os.O_RDWR | os.O_CREAT) as opened:
+        await node.call(os.write, opened, b"one")
+        assert await node.call(os.pread, opened, 9, 0) == b"one"
         await node.elsewhere(Write(b"f", 0, b"two"))
-        assert await node.call(mapper.ask, "os.fstat(opened) and mapping[:]") == "b'two'"
-        await node.call(mapper.end)
-
-
-async def test_shared_mapping_is_written_to_the_tree_on_sync_or_close(
-    node,
-):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"x" * 5000))
-    async with node.running():
-        mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDWR, mmap.MAP_SHARED)
-        await node.call(mapper.ask, "mapping.__setitem__(slice(4998, 5000), b'yz')")
-        assert await node.call(mapper.ask, "errno_of(mapping.flush)") == "0"
-        assert node.content("f") == b"x" * 4998 + b"yz"
-        await node.call(mapper.ask, "mapping.__setitem__(0, 97)")
-        assert await node.call(mapper.ask, "os.pread(opened, 2, 0)") == "b'ax'"
-        await node.call(mapper.end)
-        assert node.content("f") == b"a" + b"x" * 4997 + b"yz"
+        assert await node.call(os.pread, opened, 9, 0) == b"two"
 
 
 async def test_refused_write_does_not_stay_in_the_page_cache(node):
@@ -140,19 +123,6 @@ async def test_write_failing_with_enospc_does_not_stay_in_the_page_cache(
     assert node.content("f") == b"text"
 
 
-async def test_refused_write_to_a_mapping_is_discarded(node):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
-    async with node.running():
-        mapper = await node.call(Mapper, node.mountpoint / "f", os.O_RDWR, mmap.MAP_SHARED)
-        await node.call(mapper.ask, "mapping.__setitem__(slice(4), b'lost')")
-        node.driver.feed([QuorumChanged(False)])
-        assert await node.call(mapper.ask, "errno_of(mapping.flush)") == str(EACCES)
-        assert await node.call(mapper.ask, "os.pread(opened, 10, 0)") == "b'text'"
-        assert await node.call(mapper.ask, "mapping[:]") == "b'text'"
-        await node.call(mapper.end)
-        assert node.content("f") == b"text"
-
-
 async def test_local_append_follows_remote_append(node):
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"one,"))
     async with node.running():
@@ -187,14 +157,6 @@ async def test_open_descriptor_keeps_content_of_remotely_replaced_file(
         assert await node.call(os.pread, opened, 10, 0) == b"old"
 
 
-async def test_repeated_reads_are_served_from_the_page_cache(node):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"text"))
-    async with node.running():
-        for _ in range(10):
-            assert await node.read("f") == b"text"
-        assert node.count("read") == 1
-
-
 async def test_symlink_target_is_cached(node):
     await node.elsewhere(Mkdir(b"nodes"), Mkdir(b"nodes/n"), Create(b"nodes/n/f"))
     async with node.running():
@@ -205,7 +167,6 @@ async def test_symlink_target_is_cached(node):
 
 @pytest.mark.parametrize("call", [os.utime, lambda opened: os.ftruncate(opened, 3)])
 async def test_setattr_does_not_keep_stale_pages(node, call):
-    """The kernel adopts the mtime in the reply without invalidating its cached pages."""
     await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
     async with node.running(), node.opened("f", os.O_RDWR) as opened:
         assert await node.call(os.pread, opened, 9, 0) == b"old"
@@ -235,14 +196,21 @@ async def test_open_with_o_trunc_truncates_the_file_in_the_tree(node):
 
 
 @pytest.mark.parametrize("flag", [os.O_SYNC, os.O_DSYNC])
-async def test_a_synchronous_write_waits_for_the_disk(node, flag):
+async def test_a_synchronous_write_waits_for_the_disk(node, flag, monkeypatch):
+    synced = []
+
+    async def wait(_):
+        await trio.lowlevel.checkpoint()
+        synced.append(node.content("f"))
+
+    monkeypatch.setattr(Fsyncs, "wait", wait)
     async with node.running():
         file = node.mountpoint / "f"
-        for turn, flags in enumerate((os.O_CREAT, 0, os.O_TRUNC), 1):
-            await node.call(put, file, b"text", 0, os.O_WRONLY | flag | flags)
-            assert node.count("fsync") == turn
-        await node.call(put, file, b"text", 0, os.O_WRONLY)
-        assert node.count("fsync") == turn
+        for text, flags in ((b"1", flag | os.O_CREAT), (b"2", flag), (b"3", flag | os.O_TRUNC)):
+            await node.call(put, file, text, 0, os.O_WRONLY | flags)
+            assert synced[-1] == text
+        await node.call(put, file, b"4", 0, os.O_WRONLY)
+    assert synced == [b"1", b"2", b"3"]
 
 
 async def test_o_append_counts_as_it_is_at_the_write(node):

@@ -39,7 +39,7 @@ try:
         descriptor = os.open("f", os.O_RDWR)
         os.pwrite(descriptor, os.urandom(20_000), 0)
         os.pread(descriptor, 20_000, 0)
-        with mmap.mmap(descriptor, 20_000) as mapping:
+        with mmap.mmap(descriptor, 20_000, mmap.MAP_PRIVATE) as mapping:
             mapping[5000:5001] = b"y"
         os.close(descriptor)
 except (OSError, ValueError):

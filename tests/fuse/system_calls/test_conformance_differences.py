@@ -177,9 +177,10 @@ def _no_file_takes_the_place_of_a_directory_of_guests():
     place.mkdir()
 
 
-def _a_write_at_the_limit_is_short():
+def _a_write_across_the_limit_is_refused():
     descriptor = os.open("file", os.O_RDWR)
-    assert os.pwrite(descriptor, b"xx", MEBIBYTE - 1) == 1
+    assert refusal(os.pwrite, descriptor, b"xx", MEBIBYTE - 1) == errno.EFBIG
+    assert os.pwrite(descriptor, b"x", MEBIBYTE - 1) == 1
     assert refusal(os.pwrite, descriptor, b"x", MEBIBYTE) == errno.EFBIG
     assert os.fstat(descriptor).st_size == MEBIBYTE
     os.close(descriptor)
@@ -206,7 +207,7 @@ DIFFERENCES = {
     "no file takes the place of a directory of guests": (
         _no_file_takes_the_place_of_a_directory_of_guests
     ),
-    "a write at the limit is short": _a_write_at_the_limit_is_short,
+    "a write across the limit is refused": _a_write_across_the_limit_is_refused,
 }
 
 

@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import mmap
 import os
 import stat
 
@@ -15,7 +16,8 @@ pytestmark = pytest.mark.tier("quick")
 def test_one_write_is_one_change_however_large(daemon, place):
     file = os.open(place / "f", os.O_WRONLY | os.O_CREAT)
     before = daemon.status()["tree_version"]
-    assert os.write(file, b"x" * 2**20) == 2**20
+    with mmap.mmap(-1, 2**20) as aligned:
+        assert os.write(file, aligned) == 2**20
     os.close(file)
     assert daemon.status()["tree_version"] == before + 1
 

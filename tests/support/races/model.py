@@ -6,7 +6,7 @@ docs/protocol/system-calls.md lists under "Races", and nothing else.
 """
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import groupby
 from typing import NamedTuple
 
@@ -21,9 +21,6 @@ class Call:
     failure: str | None
     began_ns: int
     ended_ns: int
-    inode: int | None = None
-    beside: list = field(default_factory=list)
-    """For a read: the changes in place that can have torn it."""
 
     def __getitem__(self, name):
         return self.arguments.get(name, 0)
@@ -37,10 +34,6 @@ class Call:
     def truncates(self):
         return self.kind == "truncate" or bool(self["flags"] & os.O_TRUNC)
 
-    @property
-    def changes_in_place(self):
-        return not self.failure and (self.truncates or self.kind in ("append", "write", "store"))
-
     def __str__(self):
         result = self.failure or self.result
         if isinstance(self.result, str):
@@ -51,8 +44,6 @@ class Call:
 
 class File(NamedTuple):
     content: str = ""
-    earlier: frozenset = frozenset()
-    """In a cluster: the bytes that it had before it was changed in place, and NUL."""
     is_private: bool = False
     """In a cluster: it was written after its removal, which other programs need not see."""
 
@@ -65,14 +56,6 @@ class Model:
         self.is_cluster = is_cluster
         self.before = {call: {one for one in calls if one.precedes(call)} for call in calls}
         self.ended = {c: {one for one in calls if one.ended_ns < c.began_ns} for c in calls}
-        self.racing = set()
-        for call in calls:
-            for other in calls:
-                if other is call or other in self.before[call] or call in self.before[other]:
-                    continue
-                self.racing.add(call)
-                if other.changes_in_place and (is_cluster or other.inode == call.inode):
-                    call.beside.append(other)
 
     def unexplained(self):
         """Return the calls at which the longest valid order ends; nothing if it is complete."""
@@ -155,7 +138,7 @@ class Model:
             return None
         return state | {sending: True, ("next", call): (self.deliver, name, offset)}
 
-    append = write = store = truncate = change
+    append = write = truncate = change
 
     def deliver(self, call, state, name, offset):
         if ("name", name) not in state:  # the node would try again, which is another order
@@ -175,36 +158,12 @@ class Model:
             content = head + chr(call["fill"]) * size + tail
         if not self.is_cluster:
             return state | {("file", file): File(content)}
-        new = File(content, old.earlier | {"\0", *old.content}, file not in names_in(state))
+        new = File(content, file not in names_in(state))
         return state | {("file", file): new}
 
     def read(self, call, state):
-        origin = state["handle", call["handle"]]
-        file = state["file", origin]
-        if call.result == file.content or file.is_private:
-            return state
-        written = {chr(other["fill"]) for other in call.beside if not other.truncates}
-        if not self.is_cluster:
-            return state if is_torn(call, file.content, written) else None
-        may_be_stale = call in self.racing or origin["handle"] == call["handle"]
-        is_changed = file.earlier or any(other.inode == call.inode for other in call.beside)
-        is_mixture = set(call.result) <= {"\0", *file.content, *file.earlier, *written}
-        return state if may_be_stale and is_changed and is_mixture else None
-
-    load = read
-
-
-def is_torn(read, content, written):
-    """Whether a read has only bytes of the content, and of the changes that ran beside it."""
-    truncations = [other for other in read.beside if other.truncates]
-    if len(read.result) < len(content) and not truncations:
-        return False
-    leaves_zeros = any(other["size"] or read.kind == "load" for other in truncations)
-    if leaves_zeros or any(other.kind == "write" for other in read.beside):
-        written = written | {"\0"}
-    return all(
-        byte in written or byte == content[at : at + 1] for at, byte in enumerate(read.result)
-    )
+        file = state["file", state["handle", call["handle"]]]
+        return state if call.result == file.content or file.is_private else None
 
 
 def names_in(state):

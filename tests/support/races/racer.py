@@ -7,12 +7,10 @@ It runs on lab nodes too, so it only uses the standard library.
 import ctypes
 import errno
 import json
-import mmap
 import os
 import struct
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 
 SIZE_MAX = 2**17
@@ -24,8 +22,6 @@ class Calls:
 
     def __init__(self):
         self.descriptors = {}
-        # The kernel copies between this and a mapping, so a truncation causes EFAULT, not SIGBUS.
-        self.scratch = os.memfd_create("scratch")
 
     def open(self, handle, name, flags):
         self.descriptors[handle] = os.open(name, os.O_RDWR | flags, 0o640)
@@ -41,23 +37,6 @@ class Calls:
 
     def read(self, handle):
         return os.pread(self.descriptors[handle], SIZE_MAX, 0).decode("latin-1")
-
-    def load(self, handle):
-        """Read through a shared mapping."""
-        size = 0
-        with suppress(ValueError), mmap.mmap(self.descriptors[handle], 0) as mapping:  # if empty
-            try:
-                size = os.pwrite(self.scratch, mapping, 0)
-            except OSError as error:
-                if error.errno != errno.EFAULT:
-                    raise
-        return os.pread(self.scratch, size, 0).decode("latin-1")
-
-    def store(self, handle, fill, size, offset):
-        """Write through a shared mapping."""
-        with mmap.mmap(self.descriptors[handle], 0) as mapping:
-            mapping[offset : offset + size] = bytes([fill]) * size
-            mapping.flush()
 
     def save(self, name, fill, size):
         """Replace a file as Proxmox's programs do."""
@@ -85,11 +64,8 @@ class Calls:
         os.utime(".")
 
     def close_all(self):
-        """Close all descriptors, and return their inode numbers."""
-        inodes = {handle: os.fstat(opened).st_ino for handle, opened in self.descriptors.items()}
         while self.descriptors:
             os.close(self.descriptors.popitem()[1])
-        return inodes
 
     def make(self, kind, arguments):
         began_ns, result, failure = time.monotonic_ns(), None, None

@@ -24,10 +24,7 @@ RACERS = 4
 ACTIONS = 3
 CLUSTER_ACTIONS = 2
 """For each racer in a round. The search for an order grows exponentially with them."""
-KINDS = ("append", "write", "empty", "truncate", "read", "load", "save", "rename", "remove", "list")
-MAPPING_KINDS = ("store", "write", "read", "load", "save")
-"""No file changes its size beside a store. A store beyond the end is undefined, and Linux 6.18
-zeroes an extending write: see "Races" in docs/protocol/system-calls.md."""
+KINDS = ("append", "write", "empty", "truncate", "read", "save", "rename", "remove", "list")
 SIZE_MIN = 8
 
 
@@ -41,11 +38,9 @@ class Round:
         self.phases, self.serial, self.fills = (itertools.count(1) for _ in range(3))
         self.handles = {one: [] for one in racers}
         self.names = NAMES[: choices.randint(1, len(NAMES))]
-        # The kernel can split a write at the end of a page, and other nodes can go in between.
-        self.size_max = 100 if self.is_cluster else choices.choice((100, 5000))
+        self.size_max = choices.choice((100, 5000))
         self.is_contested = self.is_cluster and choices.random() < 0.6
-        is_mapping = not self.is_cluster and choices.random() < 0.1
-        self.kinds = MAPPING_KINDS if is_mapping else choices.sample(KINDS, choices.randint(2, 5))
+        self.kinds = choices.sample(KINDS, choices.randint(2, 5))
 
     def play(self):
         first, last = self.racers[0], self.racers[-1]
@@ -53,7 +48,7 @@ class Round:
         racing = self.racers[-RACERS:] if self.is_contested else self.racers[:RACERS]
         for one in racing:
             self.run({one: [self.opening(one, os.O_APPEND), self.opening(one, 0)]})
-            if self.is_cluster and self.choices.random() < 0.3:  # makes those descriptors stale
+            if self.is_cluster and self.choices.random() < 0.3:
                 self.run({last: self.action(last, "append")})
         count = CLUSTER_ACTIONS if self.is_cluster else ACTIONS
         kinds = {one: self.choices.choices(self.kinds, k=count) for one in racing}
@@ -64,11 +59,8 @@ class Round:
             script = [("list", {}), *(self.opening(one, 0, name) for name in NAMES)]
             script += [("read", {"handle": handle}) for handle, _ in self.handles[one]]
             self.run({one: script}, changes=False)
-        inodes = {}
         for one in self.racers:
-            inodes |= ask(one, "close_all")
-        for call in self.calls:
-            call.inode = inodes.get(call["handle"])
+            ask(one, "close_all")
 
     def run(self, scripts, *, changes=True):
         """Run one phase, in which each process makes the calls of its script."""
@@ -117,12 +109,9 @@ class Round:
         arguments = {
             "append": self.data(),
             "write": self.data() | {"offset": position},
-            "store": self.data() | {"size": 1, "offset": position % SIZE_MIN},
             # To extend a file that another node empties is a known bug of the C daemon's protocol.
             "truncate": {"size": 0 if self.is_contested else choices.choice((0, position))},
         }
-        if "store" in self.kinds:
-            arguments["write"] = arguments["store"]
         return [*calls, (kind, {"handle": choices.choice(fitting)} | arguments.get(kind, {}))]
 
 

@@ -107,7 +107,7 @@ class Scene:
 
     async def open(self, path):
         """Open a file; return its handle."""
-        return self.fs.open(await self.find(path))[0]
+        return self.fs.open(await self.find(path))
 
     async def write(self, number, offset, data):
         return await self.fs.write(number, offset, data, False, CALLER)

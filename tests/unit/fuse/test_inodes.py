@@ -36,20 +36,21 @@ async def test_own_write_keeps_the_inode_id(scene):
     assert await scene.find("f") == number
 
 
-async def test_remote_change_racing_with_own_write_still_replaces_the_inode_id(scene):
+async def test_remote_change_racing_with_own_write_keeps_the_inode_id(scene):
     number = await scene.find("f")
     scene.before_next_delivery(Write(b"f", 3, b" and theirs"))
     await scene.write(number, 0, b"own")
-    assert await scene.find("f") != number
+    assert await scene.find("f") == number
+    assert scene.fs.read(number, 0, 99) == b"own and theirs"
 
 
-async def test_inode_id_is_retired_if_its_write_reached_another_file(scene):
-    """Changes are addressed by path. The kernel cached the data for what is now the backup file."""
+async def test_write_that_reached_another_file_does_not_show_in_its_own(scene):
+    """Changes are addressed by path."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
     await scene.write(number, 0, b"own")
     assert (scene.content("f"), scene.content("f~")) == (b"own", b"old")
-    assert await scene.find("f~") != number
+    assert scene.fs.read(number, 0, 9) == b"old"
 
 
 async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
@@ -190,7 +191,7 @@ async def test_the_root_shows_virtual_objects_first_and_once(scene):
 
 async def test_a_status_file_keeps_its_id_and_a_reader_its_version(scene):
     number = await scene.find(".version")
-    handle, _ = scene.fs.open(number)
+    handle = scene.fs.open(number)
     scene.version_text = b"version 22"
     scene.set_quorate(False)
     assert scene.fs.getattr(number).st_size == 10
@@ -198,21 +199,19 @@ async def test_a_status_file_keeps_its_id_and_a_reader_its_version(scene):
     assert [scene.fs.read(handle, at, 99) for at in (8, 0, 8)] == [b"1", b"version 22", b"22"]
 
 
-@pytest.mark.parametrize("is_local", [True, False])
-async def test_a_read_for_the_size_before_a_truncation_gets_that_content(scene, is_local):
-    """The kernel would pad an empty reply with NUL bytes."""
-    number = await scene.open("f")
-    await (scene.setattr(number, size=0) if is_local else scene.others(Write(b"f", 0, b"", True)))
-    assert scene.fs.read(number, 0, 4096) == b"old"
-    await scene.write(number, 0, b"n")
-    assert scene.fs.read(number, 0, 4096) == b"n"
-
-
 async def test_a_file_that_another_node_has_moved_gets_a_new_id(scene):
     """The kernel lets a rename succeed without a request if both names lead to one id."""
     number = await scene.find("f")
     scene.deliver(Rename(b"f", b"g"))
     assert await scene.find("g") != number
+
+
+async def test_a_moved_file_is_only_opened_through_the_id_that_is_open(scene):
+    number = await scene.open("f")
+    scene.deliver(Rename(b"f", b"g"))
+    with refused(ESTALE):
+        await scene.open("g")
+    assert await scene.open("g") == number
 
 
 async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
