@@ -21,6 +21,7 @@ from pathlib import Path
 
 from pmxcfs.errors import StorageError
 from pmxcfs.options import resolve_link
+from pmxcfs.pve.answers import RecordedVolumes
 from pmxcfs.storage.wal import is_log, mark_in
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
@@ -117,6 +118,7 @@ class Backup:
         hint: what to do instead of a repair, if it turns out to be damaged.
         lacks_node: whether it is a copy of files that does not show which node its guests are on.
         is_snapshot: whether ``pmxcfs-ctl backup`` made its database, which then needs no log.
+        volumes: what the storages contained when it was made, if it records that.
     """
 
     name: Path
@@ -127,6 +129,7 @@ class Backup:
     hint: str = ""
     lacks_node: bool = False
     is_snapshot: bool = False
+    volumes: RecordedVolumes | None = None
 
     @property
     def database(self) -> Path:
@@ -225,6 +228,12 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
     chosen, form = survey.choose(prefers_files=prefers_files)
     backup = Backup(survey.name_of(chosen), form, private)
     backup.is_snapshot = survey.inventory.has_manifest and chosen == DATABASE.encode()
+    if backup.is_snapshot and survey.inventory.volumes:
+        try:
+            backup.volumes = RecordedVolumes.from_json(survey.inventory.volumes)
+        except ValueError:
+            sentence = "its list of volumes is damaged, and is not used"
+            backup.found.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
     if form is Form.FILES:
         damage = _read_files(backup, survey, chosen, node)
     else:

@@ -33,6 +33,7 @@ No release unpacks archives below var/cache while it searches for a database.
 """
 
 MANIFEST_BYTES_MAX: Final = MIB
+VOLUMES_BYTES_MAX: Final = 16 * MIB
 
 UNREADABLE: Final = (
     *(OSError, StorageError, MemoryError),

@@ -22,7 +22,14 @@ from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, host_name
 from pmxcfs.process.files import mount_on, write_atomically
 from pmxcfs.tools.database import host_archive, host_files
-from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, Archive, archives_in
+from pmxcfs.tools.database.catalog import (
+    DATABASE,
+    MANIFEST,
+    VOLUMES,
+    VOLUMES_BYTES_MAX,
+    Archive,
+    archives_in,
+)
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
 from pmxcfs.tools.database.host_files import FileType, HostFile, HostFiles, Selection, Skipped
@@ -30,6 +37,7 @@ from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot
 from pmxcfs.tools.output import notes, path_argument
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.last_backup import LastBackup
+from pmxcfs.tools.system.volumes import record_volumes
 from pmxcfs.tree.paths import COROSYNC_CONF
 
 ROOT = Path("/")
@@ -251,6 +259,8 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
             MANIFEST: HostFile(FileType.FILE, json.dumps(manifest).encode() + b"\n", 0o600, now_s),
             DATABASE: HostFile(FileType.FILE, snapshot.read_bytes(), 0o600, now_s),
         }
+        if volumes := _volumes_of(present):
+            own[VOLUMES] = HostFile(FileType.FILE, volumes, 0o600, now_s)
         _write(archive, own, saved.files, settings)
 
         outdated = _outdated(earlier, settings.keep, present, losses) if found.is_sound else []
@@ -278,6 +288,17 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
         saved.skipped,
         host_files.exclusion_warnings(ROOT, saved, cancelled),
     )
+
+
+def _volumes_of(present: Contents) -> bytes:
+    """Return the list of volumes that the archive records; nothing without Proxmox VE."""
+    nodes = sorted(map(os.fsdecode, _cluster_members(present)))
+    volumes = record_volumes(host_name(), nodes, present.files.get(b"storage.cfg", b""))
+    text = b"" if volumes is None else volumes.to_json()
+    if len(text) > VOLUMES_BYTES_MAX:
+        notes.print("warning: there are too many volumes, so the archive does not list them")
+        return b""
+    return text
 
 
 def _next_number(earlier: Sequence[Archive], last: LastBackup | None) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 from zlib import crc32
 
 from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, is_within, join
-from pmxcfs.tools.database.catalog import MANIFEST
+from pmxcfs.tools.database.catalog import MANIFEST, VOLUMES, VOLUMES_BYTES_MAX
 from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
 from pmxcfs.tools.output import path_argument, plural
@@ -40,11 +40,13 @@ class Inventory:
     Attributes:
         has_mountpoint: whether there is a directory etc/pve, even an empty one.
         has_manifest: whether it is an archive of ``pmxcfs-ctl backup``, or one that was unpacked.
+        volumes: the list of volumes in such an archive, as JSON.
     """
 
     def __init__(self) -> None:
         self.has_mountpoint = False
         self.has_manifest = False
+        self.volumes = b""
         self._checksums: dict[bytes, int] = {}
         self._contents: dict[bytes, bytes] = {}
         self._omitted: dict[bytes, int] = {}
@@ -56,6 +58,8 @@ class Inventory:
         folder, _, name = path.rpartition(b"/")
         self.has_mountpoint |= (b"/" + path).endswith(b"/etc/pve")
         self.has_manifest |= path == MANIFEST.encode()
+        if content and path == VOLUMES.encode():
+            self.volumes = content.peek(VOLUMES_BYTES_MAX)
         if member.omitted:
             self._omitted[path] = len(member.omitted)
         if member.kind is Kind.SYMBOLIC_LINK and name in VIRTUAL_LINKS:

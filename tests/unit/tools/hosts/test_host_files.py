@@ -14,7 +14,9 @@ import pytest
 
 from pmxcfs.errors import CommandError
 from pmxcfs.options import host_name
+from pmxcfs.pve.answers import Volume
 from pmxcfs.tools.database import backup_lookup, host_backups, host_files
+from pmxcfs.tools.database.backups import open_backup
 from pmxcfs.tools.database.host_backups import Settings
 from pmxcfs.tools.database.snapshots import build
 
@@ -301,6 +303,29 @@ def test_a_node_without_backups_names_the_other_nodes(back_up, root, tmp_path, m
         backup_lookup.latest(root)
 
 
+@pytest.fixture
+def proxmox(tmp_path, monkeypatch):
+    """A ``perl`` that answers as Proxmox VE with one volume and one dead storage would."""
+    storages = {
+        "lvm": {"shared": False, "volumes": {"lvm:vm-100-disk-0": {"vmid": 100, "size": 8}}},
+        "nfs": {"shared": True, "volumes": None},
+    }
+    script = f"""for last; do :; done
+    if [ "$last" = installed ]; then echo true; else echo '{json.dumps(storages)}'; fi"""
+    write(tmp_path, {"bin/perl": f"#!/bin/sh\n{script}\n"})
+    (tmp_path / "bin/perl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+
+
+def test_a_backup_records_the_volumes(back_up, root, run, proxmox):
+    result = back_up()
+    with open_backup(Path(result.archive)) as opened:
+        assert opened.volumes(host_name(), b"lvm") == {"lvm:vm-100-disk-0": Volume(100, 8)}
+        assert opened.volumes(host_name(), b"nfs") is None
+    assert result.skipped == []
+    assert run("diff", "--host-files", result.archive, root).status == 0
+
+
 EARLIER = """
 import sys
 from pathlib import Path
@@ -316,8 +341,9 @@ main()
 
 
 @pytest.mark.tier("ci")
-def test_release_0_7_0_restores_an_archive_with_other_backups_among_its_host_files(
-    back_up, root, run, database, tmp_path
+@pytest.mark.parametrize("release", ["f362dc2a", "8408e436"], ids=["0.7.0", "0.8.0"])
+def test_earlier_releases_restore_an_archive_with_volumes_and_other_backups_in_it(
+    back_up, root, run, database, tmp_path, release, proxmox
 ):
     old = root / "var/old"
     write(old, {"etc/corosync/authkey": "old", "etc/hosts": "old", "etc/pve/storage.cfg": ""})
@@ -325,7 +351,7 @@ def test_release_0_7_0_restores_an_archive_with_other_backups_among_its_host_fil
     shutil.copy(database, old / "pve-cluster")
     shutil.copy(back_up().archive, old / "copy.tgz")
     archive = back_up("/var/old").archive
-    export = f"git -C {shlex.quote(str(REPOSITORY))} archive f362dc2a pmxcfs | tar x"
+    export = f"git -C {shlex.quote(str(REPOSITORY))} archive {release} pmxcfs | tar x"
     subprocess.run(export, shell=True, cwd=tmp_path, check=True)
     argv = [sys.executable, "-c", EARLIER, "restore", archive, "restored.db"]
     earlier = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, check=False)
