@@ -62,7 +62,7 @@ class RecordedVolumes:
             raise ValueError("the list of volumes is malformed") from error
 
 
-def node_answer_of(decoded: Any) -> NodeAnswer:
+def node_answer_of(decoded: Any) -> NodeAnswer:  # noqa: ANN401 - any JSON
     """Convert a node's decoded JSON; ValueError if it is malformed."""
     try:
         return {
@@ -83,7 +83,9 @@ def _listing_of(volumes: Mapping[str, Mapping[str, int | None]] | None) -> Listi
 
 
 def _storage_as_json(answer: StorageAnswer) -> dict[str, object]:
-    volumes = answer.volumes and {
+    if answer.volumes is None:
+        return {"shared": answer.is_shared, "volumes": None}
+    volumes = {
         volume_id: {"vmid": each.vmid, "size": each.size_bytes}
         for volume_id, each in answer.volumes.items()
     }

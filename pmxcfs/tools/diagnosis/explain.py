@@ -30,6 +30,7 @@ from pmxcfs.tools.diagnosis.loss_probes import with_losses
 from pmxcfs.tools.diagnosis.network_probes import inspect_network
 from pmxcfs.tools.diagnosis.reset_findings import unexpected_reset
 from pmxcfs.tools.diagnosis.stop_findings import failed_stop, unstored_changes
+from pmxcfs.tools.diagnosis.syntax_probes import with_invalid_lines
 from pmxcfs.tools.system.client import status_of
 
 
@@ -73,6 +74,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, conf.copies_differ),
     (Rank.CONCERN, conf.newer_elsewhere),
     (Rank.CONCERN, proxmox.lost_guests),
+    (Rank.CONCERN, proxmox.invalid_files),
     (Rank.CONCERN, network.unstable),
     (Rank.CONCERN, network.link_down),
     (Rank.CONCERN, network.retransmissions),
@@ -104,6 +106,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.NOTICE, conf.remarks),
     (Rank.NOTICE, files.old_locks),
     (Rank.NOTICE, proxmox.remarks),
+    (Rank.NOTICE, proxmox.unchecked_files),
     (Rank.NOTICE, replication.unknown_members),
     (Rank.NOTICE, files.stray_guests),
     (Rank.NOTICE, files.set_aside),
@@ -161,7 +164,7 @@ def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
     if not is_thorough:
         return facts
     return replace(
-        with_losses(facts, run_dir),
+        with_invalid_lines(with_losses(facts, run_dir)),
         unjoined=host_probes.unjoined_nodes(facts),
         was_restored=host_probes.was_restored(facts),
         dead_mounts=[*host_probes.dead_mounts(status["mountpoint"])],

@@ -182,6 +182,14 @@ class Guests:
     backups: Mapping[str, Sequence[int]] = field(default_factory=dict)
 
 
+class InvalidLine(NamedTuple):
+    """A line of a file in /etc/pve that Proxmox VE rejects or ignores. Line 0 is the whole file."""
+
+    path: str
+    line: int
+    reason: str
+
+
 class Loss(NamedTuple):
     """Guests that are gone: removed from ``paths``, or left in pvecm's ``copy`` by a join.
 
@@ -228,6 +236,7 @@ class Facts:
         damaged_logs: the logs that a start has left out because they are damaged, each with the
             number of its readable changes; None if the logs could not be read.
         unjoined: the absent members of a Proxmox cluster that show no trace of a finished join.
+        invalid_lines: what the parsers of Proxmox VE reject; None if they gave no answer.
         was_restored: whether this host was restored, and has made no backup since.
     """
 
@@ -247,6 +256,7 @@ class Facts:
     failed_stop: Sequence[Advice] = ()
     damaged_logs: Mapping[str, int] | None = None
     unjoined: Sequence[str] = ()
+    invalid_lines: Sequence[InvalidLine] | None = ()
     was_restored: bool = False
     are_backups_unreadable: bool = False
 

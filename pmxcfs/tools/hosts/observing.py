@@ -11,6 +11,7 @@ from pmxcfs.conf.parser import Host, version_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.pve.answers import ListVolumes
 from pmxcfs.tools.database import catalog, guests
 from pmxcfs.tools.database.archives import HOST_FILES, KEY
 from pmxcfs.tools.database.backups import open_backup
@@ -18,7 +19,7 @@ from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.host_backups import installation
 from pmxcfs.tools.executor.replacement import DATABASE
 from pmxcfs.tools.output import path_argument
-from pmxcfs.tools.plans.evidence import ListVolumes, Observed, pasts_in
+from pmxcfs.tools.plans.evidence import Observed, pasts_in
 from pmxcfs.tools.plans.installations import (
     Source,
     ThisHost,

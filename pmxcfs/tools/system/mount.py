@@ -53,7 +53,7 @@ class Mount:
 
     def snapshot(self) -> Snapshot:
         """Read all files."""
-        return self.call(_read_all, self.root)
+        return self.call(read_all, self.root)
 
     def write(self, change: Change) -> None:
         """Make a change. A file is replaced atomically."""
@@ -86,7 +86,8 @@ def _read(place: Path) -> bytes:
     return place.read_bytes()
 
 
-def _read_all(root: Path) -> Snapshot:
+def read_all(root: Path) -> Snapshot:
+    """Read all files of a mount in this process, which blocks if the mount hangs."""
     files = {}
     directories = set()
     waiting = [*root.iterdir()]

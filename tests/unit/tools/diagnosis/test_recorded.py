@@ -17,7 +17,7 @@ import pytest
 
 from pmxcfs.advice import Advice
 from pmxcfs.tools.diagnosis.explain import RULES, findings
-from pmxcfs.tools.diagnosis.facts import Facts, Guests, Loss, Reset
+from pmxcfs.tools.diagnosis.facts import Facts, Guests, InvalidLine, Loss, Reset
 from pmxcfs.tools.diagnosis.no_answer import Silence, silence_advice
 from pmxcfs.tools.diagnosis.takeover_findings import Takeover, takeover_advice
 from pmxcfs.tools.status.report import show_status
@@ -159,6 +159,8 @@ ALTERED = [
     ("corosync-conf-read-only", replace(logging(), read_only_conf="/etc/corosync")),
     ("guests-removed", replace(logging(), losses=[Loss(9, [100], ["nodes/a/lxc/100.conf"])])),
     ("guests-before-join", replace(logging(), losses=[Loss(9, [100], copy="/a b.sql.gz")])),
+    ("invalid-file", replace(logging(), invalid_lines=[InvalidLine("user.cfg", 2, "unknown")])),
+    ("files-not-checked", replace(logging(), invalid_lines=None)),
     ("hosts-address", reporting(foreign_address="10.97.0.33")),
     ("other-address", reporting({"absent_addresses": ["10.98.0.1"]})),
     ("other-cluster", reporting({"other_cluster": "debian", "lists_this_host": False})),
