@@ -11,7 +11,7 @@ import random
 import sys
 from pathlib import Path
 
-from tests.oracle import judge, replay, report, runs
+from tests.oracle import judge, report, runs
 
 
 def parse_arguments():
@@ -72,7 +72,7 @@ def print_results(seeds, recordings, folder):
     results = []
     for seed in seeds:
         recording = json.loads((recordings / f"{seed}.json").read_text())
-        result = replay.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
+        result = judge.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
         results.append(result)
         if len(seeds) == 1:
             print(report.story(recording, result))

@@ -6,33 +6,35 @@ from contextlib import suppress
 from tests.oracle import facts, host, proxmox
 from tests.oracle.host import NODE
 
-LOST, INVALID, WRONG = "lost", "invalid", "wrong"
-"""What an accident leaves: a file that is gone or cut off, a line that Proxmox cannot use, or a
-valid value that nobody wanted. Only a backup can show the last one."""
-
+DISK = r"\(scsi\|sata\|virtio\|ide\|mp\)[0-9]"
 GUEST_TYPOS = {
-    "broken settings": (INVALID, r"s/^memory: .*/&MB/"),
-    "broken keys": (INVALID, r"s/^\(memory\|cores\): /\1=/"),
-    "broken disk lines": (INVALID, r"s/^\(\(scsi\|mp\)[0-9]\|rootfs\): \([a-z0-9]*\):/\1: \32/"),
-    "wrong storage": (INVALID, r"s/^\(\(scsi\|mp\)[0-9]\|rootfs\): [a-z0-9]*:/\1: tank:/"),
-    "deleted disk lines": (INVALID, r"/^\(scsi\|mp\)[0-9]:/d"),
-    "wrong bridge": (WRONG, r"s/bridge=vmbr[0-9]/bridge=vmbr9/"),
-    "deleted network lines": (WRONG, r"/^net0:/d"),
+    "broken settings": r"s/^memory: .*/&MB/",
+    "mistyped memory": r"s/^memory: .*/&0/",
+    "broken keys": r"s/^\(memory\|cores\): /\1=/",
+    "broken disk lines": rf"s/^\({DISK}\|rootfs\): \([a-z0-9]*\):/\1: \3x:/",
+    "deleted disk lines": rf"/^{DISK}:/d",
+    "wrong bridge": r"s/bridge=vmbr[0-9]/bridge=vmbr9/",
+    "deleted network lines": r"/^net0:/d",
 }
 FILE_TYPOS = {
-    "storage.cfg": r"s/^\tpath /\tpaht /",
+    "storage.cfg": r"s/^\t\(vgname\|pool\|path\) /\t\1x /",
     "user.cfg": r"s/^\(user\|acl\|pool\):/\1;/",
     "jobs.cfg": r"s/^vzdump: /vzdump /",
     "ha/resources.cfg": r"s/^\(vm\|ct\): /\1 /",
     "datacenter.cfg": r"s/^keyboard: .*/keyboard: qwerty/",
+    "ha/rules.cfg": r"s/^\tnodes /\tnode /",
+    "notifications.cfg": r"s/^\ttarget .*/\ttarget nobody/",
 }
-FILES = ("storage.cfg", "storage.cfg", "user.cfg", "jobs.cfg", "ha/resources.cfg", "datacenter.cfg")
+FILES = ("storage.cfg", *FILE_TYPOS)
 REMOVALS = (
     ("storage.cfg", "Storage::Config", "delete", "storage"),
     ("jobs.cfg", "Backup", "delete_job", "id"),
     ("ha/resources.cfg", "HA::Resources", "delete", "sid"),
     ("user.cfg", "User", "delete_user", "userid"),
 )
+
+REGRET = "regretted step"
+"""Nothing is damaged, but the operator asks to undo a step, which may have changed disks."""
 
 
 def cause(history, recording):
@@ -48,6 +50,7 @@ def cause(history, recording):
         scene.lose_file: 4,
         scene.edit_file: 2,
         scene.remove_entry: 2,
+        scene.regret_last_step: 2,
     }
     before = dict(history.tree)
     while True:
@@ -56,20 +59,24 @@ def cause(history, recording):
             accident = kind()
             if accident.get("command"):
                 host.shell(accident["command"])
-            if (damaged := host.read_tree()) != before:
+            if (damaged := host.read_tree()) != before or accident["name"] == REGRET:
                 break
     is_rollback = history.chance(0.4)
     what = ["--rollback", "latest"] if is_rollback else ["latest", *accident["restore"]]
+    complaints, unreadable = proxmox.inspect(history.nodes)
+    old_lines = {line for text in before.values() for line in text.splitlines()}
+    lines = {line for path in unreadable for line in damaged.get(path, "").splitlines()}
     return accident | {
         "restore": ["restore", "--yes", *what],
         "undo": ["undo", "--yes", *(f"/etc/pve/{path}" for path in accident["undo"])],
-        "prefers_undo": history.chance(0.2),
+        "prefers_undo": history.chance(0.2) or accident["name"] == REGRET,
         "changes": [
             [path, damaged.get(path)]
             for path in before | damaged
             if damaged.get(path) != before.get(path)
         ],
-        "complaints": proxmox.complaints(),
+        "complaints": complaints,
+        "rejected": sorted(lines - old_lines),
     }
 
 
@@ -79,14 +86,15 @@ def _entries(path, tree):
 
 
 class Scene:
-    """The accidents. A victim is a file or VMID that the backup has, if only under that name."""
+    """The accidents. Most victims are in the backup, if only under that name."""
 
     def __init__(self, history, in_backup):
         self.history = history
         self.choose = history.random.choice
         self.in_backup = in_backup
         saved = facts.guests(in_backup)
-        self.guests = [guest for guest in history.guests() if guest.vmid in saved]
+        is_any = history.chance(0.3)
+        self.guests = [guest for guest in history.guests() if is_any or guest.vmid in saved]
         self.files = [path for path in FILES if history.tree.get(path) and in_backup.get(path)]
 
     def _loss(self, path):
@@ -100,7 +108,7 @@ class Scene:
             "shortened": f"sed -i {lines}q {path}",
         }
         how = self.choose(["deleted", "emptied", *commands])
-        return how, {"damage": LOST, "command": commands[how], "undo": [path]}
+        return how, {"command": commands[how], "undo": [path]}
 
     def lose_guest(self):
         guest = self.choose(self.guests)
@@ -114,7 +122,7 @@ class Scene:
         source = self.choose(alike)
         writer = "echo 'onboot: 1'" if source.vmid == guest.vmid else f"cat {source.path}"
         accident = {"name": "overwritten guest", "command": f"{writer} >{guest.path}"}
-        return accident | {"damage": LOST, "restore": [guest.vmid], "undo": [guest.path]}
+        return accident | {"restore": [guest.vmid], "undo": [guest.path]}
 
     def lose_file(self):
         path = self.choose(self.files)
@@ -123,23 +131,23 @@ class Scene:
 
     def lose_folder(self):
         folder = f"nodes/{self.choose(self.guests).node}"
-        accident = {"name": "deleted node folder", "damage": LOST, "command": f"rm -r {folder}"}
+        accident = {"name": "deleted node folder", "command": f"rm -r {folder}"}
         return accident | {"restore": [folder], "undo": [folder]}
 
     def edit_guests(self):
         name = self.choose(list(GUEST_TYPOS))
-        damage, script = GUEST_TYPOS[name]
+        script = GUEST_TYPOS[name]
         one = [self.choose(self.guests)]
         victims = one if self.history.chance(0.5) else self.guests
         paths = [guest.path for guest in victims]
         command = f"sed -i '{script}' {' '.join(paths)}"
-        accident = {"name": name, "damage": damage, "command": command, "undo": paths}
+        accident = {"name": name, "command": command, "undo": paths}
         return accident | {"restore": [guest.vmid for guest in victims]}
 
     def edit_file(self):
         path = self.choose(self.files)
         command = f"sed -i '{FILE_TYPOS[path]}' {path}"
-        accident = {"name": f"broken {path}", "damage": INVALID, "command": command}
+        accident = {"name": f"broken {path}", "command": command}
         return accident | {"restore": [path], "undo": [path]}
 
     def remove_entry(self):
@@ -150,14 +158,23 @@ class Scene:
         self.history.call(api_class, method, {key: name})
         step = self.history.steps[-1]
         paths = sorted({changed for changed, _ in step["changes"]})
-        accident = {"name": f"removal from {path}", "damage": WRONG, "step": step}
-        named = [changed for changed in paths if changed in self.in_backup]
-        return accident | {"restore": named, "undo": paths}
+        accident = {"name": f"removal from {path}", "step": step}
+        entry = f"{path}:{name}"
+        if path == "ha/resources.cfg":
+            entry = f"{path}:{facts.sections(self.in_backup[path])[name]['type']}:{name}"
+        return accident | {"restore": [self.choose([path, entry])], "undo": paths}
+
+    def regret_last_step(self):
+        path, _ = self.choose(self.history.steps[-1]["changes"])
+        guest = facts.GUEST_PATH.fullmatch(path)
+        if not guest:
+            raise IndexError
+        return {"name": REGRET, "command": ":", "restore": [guest[3]], "undo": [path]}
 
     def set_wrong_value(self):
         usable = [guest for guest in self.guests if "lock" not in guest.main]
         guest = self.choose([guest for guest in usable if guest.node == NODE])
         mistake = self.choose([{"memory": 16}, {"delete": "net0"}, {"cpulimit": 0.01}])
         self.history.call_for(guest, "update_vm", "::Config", **mistake)
-        accident = {"name": "wrong set", "damage": WRONG, "step": self.history.steps[-1]}
+        accident = {"name": "wrong set", "step": self.history.steps[-1]}
         return accident | {"restore": [guest.vmid], "undo": [guest.path]}

@@ -1,29 +1,22 @@
-"""Reads a tree as single facts, and finds its defects.
+"""Reads a tree as units, disks, logins and references, and finds its defects.
 
-The readers only have to understand what Proxmox writes. Any other line is kept as a fact of its
+The readers only have to understand what Proxmox writes. Any other line is kept as a unit of its
 own, and Proxmox's parsers have the last word on it.
 """
 
+import json
 import re
 from collections import defaultdict
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import PurePath
 
 GUEST_PATH = re.compile(r"nodes/([^/]+)/(qemu-server|lxc)/(\d+)\.conf")
-VOLUME_KEY = re.compile(r"(scsi|ide|mp|unused|tpmstate)\d+|rootfs|vmstate")
+VOLUME_KEY = re.compile(r"(scsi|sata|virtio|ide|mp|unused|tpmstate|efidisk)\d+|rootfs|vmstate")
 PENDING = ("PENDING", "pve:pending")
-SECTION_FILES = ("storage.cfg", "jobs.cfg", "ha/resources.cfg", "ha/rules.cfg")
-
-SETTINGS = {
-    "memory", "cores", "cpulimit", "net0", "name", "hostname", "onboot", "tags", "description",
-    "tty", "swap",
-}  # fmt: skip
-"""The settings that the histories change. All other keys of a guest must keep their values."""
-
-HARDWARE = {"memory", "cores", "net0"}
-"""The settings that must fit the saved memory of a hibernated VM."""
-
-UNREADABLE = "unreadable line"
+SECTION_FILES = ("storage.cfg", "jobs.cfg", "ha/resources.cfg", "ha/rules.cfg", "notifications.cfg")
+KEYS = ("acme/account.key", "priv/storage/pbs.pw", "nodes/node1/pveproxy-ssl.key")
+"""The keys and credentials that the histories replace."""
 
 
 def tree_after(steps):
@@ -48,13 +41,22 @@ class Guest:
     def service(self):
         return f"{'vm' if self.is_vm else 'ct'}:{self.vmid}"
 
+    def disks(self):
+        """Return each volume, passed-through disk, snapshot and lock, by its place in the file."""
+        found = {f"[{name}]": keys.get("snaptime") for name, keys in self.snapshots.items()}
+        parts = {"": self.main, "pending ": self.pending}
+        parts |= {f"[{name}] ": keys for name, keys in self.snapshots.items()}
+        for prefix, keys in parts.items():
+            for key, value in keys.items():
+                if VOLUME_KEY.fullmatch(key) or key == "lock":
+                    found[prefix + key] = value.split(",")[0]
+        return {place: value for place, value in found.items() if value}
+
     def volumes(self):
-        """Return the volumes that any section names. A bind mount has a path instead."""
-        parts = [self.main, self.pending, *self.snapshots.values()]
-        lines = [
-            value for part in parts for key, value in part.items() if VOLUME_KEY.fullmatch(key)
-        ]
-        return {line.split(",")[0] for line in lines if not line.startswith("/")}
+        return {disk for disk in self.disks().values() if ":" in disk}
+
+    def identity(self):
+        return self.main.get("smbios1") if self.is_vm else mac_of(self)
 
 
 def guests(tree):
@@ -77,8 +79,6 @@ def _read_guest(guest, text):
             part["description"] = part.get("description", "") + line
         elif setting := re.fullmatch(r"([a-z][\w.-]*): *(.+)", line):
             part[setting[1]] = setting[2]
-        else:
-            part[f"{UNREADABLE} {line}"] = line
 
 
 def mac_of(guest):
@@ -86,21 +86,31 @@ def mac_of(guest):
     return match and match[0]
 
 
-def sections(text):
-    """Return the keys of each section of a file such as storage.cfg, by the section's name."""
+def entries(text):
+    """Return the text of each entry of a file such as storage.cfg, by its name."""
     found = {}
-    keys = None
-    for line in text.splitlines():
-        if not line.strip():
-            keys = None
-        elif keys is None and (header := re.fullmatch(r"(\S+): (\S+)", line)):
-            name = header[2] if header[2] not in found else f"{header[2]} again"
-            keys = found[name] = {"type": header[1]}
-        elif keys is not None and (setting := re.fullmatch(r"\s+(\S+)(?: (.*))?", line)):
-            keys[setting[1]] = ",".join(sorted((setting[2] or "1").split(",")))
-        else:
-            found.setdefault(UNREADABLE, {})[line] = line
+    for entry in re.findall(r"(?m)^\S.*(?:\n[ \t]+\S.*)*", text):
+        name = re.sub(r"^\S+: ", "", entry.partition("\n")[0])
+        found[f"{name} again" if name in found else name] = f"{entry}\n"
     return found
+
+
+def sections(text):
+    """Return the keys of each entry, by its name."""
+    found = {}
+    for name, entry in entries(text).items():
+        settings = re.findall(r"(?m)^\s+(\S+) ?(.*)", entry)
+        found[name] = dict(settings) | {"type": entry.partition(":")[0]}
+    return found
+
+
+def place_of(storage):
+    """Return the pool or path of a storage, given its keys."""
+    return next(filter(None, map(storage.get, ("path", "vgname", "pool", "target"))), None)
+
+
+def passwords(tree):
+    return dict(re.findall(r"(?m)^(\w+):(.+):$", tree.get("priv/shadow.cfg", "")))
 
 
 def pools(tree):
@@ -112,148 +122,127 @@ def _items(text):
     return [item for item in (text or "").split(",") if item]
 
 
-def facts(tree):
-    """Return the tree as {(subject, name): value}.
-
-    The subject is a VMID for all that belongs to a guest, in whichever file it is. For anything
-    else it is the file's path.
-    """
+def units(tree):
+    """Return the tree as {(file, entry): text}. A guest is ("guest", VMID), on whichever node."""
     found = {}
-    all_guests = guests(tree)
-    for guest in all_guests.values():
-        found |= {(guest.vmid, name): value for name, value in _guest_facts(guest)}
     for path, text in tree.items():
-        if path in SECTION_FILES:
-            found |= _section_facts(path, text)
-        elif path == "user.cfg":
-            found |= _user_facts(text)
-        elif path == "datacenter.cfg":
-            lines = [line.partition(": ") for line in text.splitlines() if line]
-            found |= {(path, key): value for key, _, value in lines}
-        elif firewall := re.fullmatch(r"firewall/(\d+)\.fw", path):
-            found[firewall[1], "reference: firewall"] = text
-        elif not GUEST_PATH.fullmatch(path) and text not in ("", "{}"):  # the same as no file
-            found[path, "content"] = text
-    return found
-
-
-def _guest_facts(guest):
-    yield "file", guest.path
-    for key, value in guest.main.items():
-        if VOLUME_KEY.fullmatch(key):
-            volume, *options = value.split(",")
-            sizes = [option for option in options if option.startswith("size=")]
-            yield key, ",".join([volume, *sizes])
-            yield f"options of {key}", ",".join(sorted(set(options) - set(sizes)))
+        if guest := GUEST_PATH.fullmatch(path):
+            found["guest", guest[3]] = text
         else:
-            yield key, value
-    deleted = [key.lstrip("!") for key in _items(guest.pending.get("delete"))]
-    for key, value in (guest.main | guest.pending).items():
-        if key in SETTINGS and key not in deleted:
-            yield f"{key} after a restart", value
-    for key, value in guest.pending.items():
-        if key not in SETTINGS and key != "delete":
-            yield f"pending {key}", value
-    for key in set(deleted) - SETTINGS:
-        yield f"pending removal of {key}", "1"
-    for name, keys in guest.snapshots.items():
-        yield from ((f"[{name}] {key}", value) for key, value in keys.items())
+            found |= {(path, name): value for name, value in _units_of(path, text).items()}
+    return {unit: text for unit, text in found.items() if text}
 
 
-def _section_facts(path, text):
-    found = {}
-    for name, keys in sections(text).items():
-        if path == "ha/resources.cfg" and name.isdigit():
-            found |= {(name, f"reference: HA {key}"): value for key, value in keys.items()}
-            continue
-        if keys.keys() == {"type"}:  # a header alone defines nothing
-            continue
-        for key, value in keys.items():
-            if key in ("vmid", "exclude", "resources"):
-                for item in _items(value):
-                    found[item.rpartition(":")[2], f"reference: {path} {name} {key}"] = "1"
-            else:
-                found[path, f"{name} {key}"] = value
-    return found
+def _units_of(path, text):
+    if path in SECTION_FILES:
+        return entries(text)
+    if path == "user.cfg":
+        return dict(unit for line in text.splitlines() for unit in _user_units(line))
+    if path == "priv/shadow.cfg":
+        return {f"{line.partition(':')[0]}@pve": line for line in text.splitlines()}
+    if path == "priv/token.cfg":
+        return {line.partition(" ")[0]: line for line in text.splitlines()}
+    if path == "priv/tfa.cfg" and text:
+        return {
+            user: json.dumps(factors, sort_keys=True)
+            for user, factors in json.loads(text)["users"].items()
+        }
+    return {"": text}
 
 
-def _user_facts(text):
-    found = {}
-    for line in filter(str.strip, text.splitlines()):
-        match line.split(":"):
-            case ["acl", propagates, paths, users, roles, ""]:
-                for path in _items(paths):
-                    for user in _items(users):
-                        for role in _items(roles):
-                            is_guest = re.fullmatch(r"/vms/\d+", path)
-                            subject = path.removeprefix("/vms/") if is_guest else "user.cfg"
-                            found[subject, f"reference: ACL {path} {user} {role}"] = propagates
-            case ["pool", name, comment, members, storages, ""]:
-                found["user.cfg", f"pool {name}"] = f"{comment}:{storages}"
-                found |= {(vmid, f"reference: pool {name}"): "1" for vmid in _items(members)}
-            case ["group", name, members, comment, ""]:
-                found["user.cfg", f"group {name}"] = comment
-                found |= {("user.cfg", f"{user} in group {name}"): "1" for user in _items(members)}
-            case ["user" | "token" as kind, name, *_, ""]:
-                found["user.cfg", f"{kind} {name}"] = line
-            case _:
-                found["user.cfg", f"{UNREADABLE} {line}"] = line
-    return found
+def _user_units(line):
+    match line.split(":"):
+        case ["acl", propagates, paths, holders, roles, ""]:
+            for path, holder, role in product(_items(paths), _items(holders), _items(roles)):
+                yield f"acl {path} {holder} {role}", propagates
+        case ["user" | "token", name, *_, ""]:
+            if name != "root@pam":  # Proxmox adds it by itself
+                yield name, line
+        case ["pool" | "group" | "role" as kind, name, *_, ""]:
+            yield f"{kind} {name}", line
+        case _:
+            yield line, line
 
 
-def jobs_of(tree, vmid):
-    """Return the names of the jobs that back a guest up."""
-    return {
-        name
-        for name, keys in sections(tree.get("jobs.cfg", "")).items()
-        if vmid in _items(keys.get("vmid"))
-        or (keys.get("all") == "1" and vmid not in _items(keys.get("exclude")))
-    }
+def meaning(unit, text):
+    """Return a unit's text without the order of its lists, which Proxmox shuffles."""
+    if text and unit[0] in SECTION_FILES:
+        return sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines())
+    return text
 
 
-def file_of(volume, tree):
-    """Return a volume's file below the storages' folder, or None if its storage is undefined."""
-    storage, _, name = volume.partition(":")
-    folder = sections(tree.get("storage.cfg", "")).get(storage, {}).get("path", "")
-    if not folder.startswith("/"):
-        return None
-    return f"{PurePath(folder).name}/images/{'/'.join(name.split('/')[-2:])}"
-
-
-def defects(tree, volume_files):
-    """Return what is wrong with a tree in itself, as a set of (subject, defect)."""
+def logins(tree):
+    """Return each way to log in and each permission, as (holder, description)."""
     found = set()
-    all_guests = guests(tree)
-    users = defaultdict(list)
-    for vmid, guest in all_guests.items():
-        found |= {(vmid, defect) for defect in _guest_defects(guest, tree, volume_files)}
-        for unique in {guest.main.get("smbios1"), mac_of(guest), *guest.volumes()} - {None}:
-            users[unique].append(vmid)
-    for unique, vmids in users.items():
+    all_units = units(tree)
+    lines = {name: text for (path, name), text in all_units.items() if path == "user.cfg"}
+    users = {name for name, line in lines.items() if line.startswith(f"user:{name}:1:")}
+    for user in users:
+        password = all_units.get(("priv/shadow.cfg", user), "")
+        if password or not user.endswith("@pve"):
+            found.add((user, f"the login {user} {password[-9:]}"))
+    for name, line in lines.items():
+        user = name.partition("!")[0]
+        if line.startswith("token:") and user in users and ("priv/token.cfg", name) in all_units:
+            found.add((user, f"the token {name}"))
+        elif name.startswith("acl "):
+            found.add((name.split()[2], f"the permission {name}"))
+        elif name.startswith("group "):
+            found |= {(member, f"{member} in the {name}") for member in _items(line.split(":")[2])}
+    return found
+
+
+def references(tree):
+    """Return each mention of a guest outside its own file, as (VMID, unit)."""
+    found = set()
+    for (path, name), text in units(tree).items():
+        if path == "user.cfg" and name.startswith("pool "):
+            vmids = _items(text.split(":")[3])
+        elif path in ("jobs.cfg", "ha/rules.cfg"):
+            lists = re.findall(r"(?m)^\s+(?:vmid|exclude|resources) (.*)", text)
+            vmids = re.findall(r"\d+", " ".join(lists))
+        else:
+            vmids = re.findall(
+                r"^(?:user.cfg acl /vms/|ha/resources.cfg |firewall/)(\d+)\b", f"{path} {name}"
+            )
+        found |= {(vmid, (path, name)) for vmid in vmids}
+    return found
+
+
+def defects(tree, volumes):
+    """Return what is wrong with a tree in itself, as (subject, defect).
+
+    `volumes` has the names of the existing volumes, by their storage's pool or path.
+    """
+    found = set()
+    storages = sections(tree.get("storage.cfg", ""))
+    owners = defaultdict(set)
+    for vmid, guest in guests(tree).items():
+        found |= {(vmid, defect) for defect in _guest_defects(guest, storages, volumes)}
+        for unique in {guest.identity(), *guest.volumes()} - {None}:
+            owners[unique].add(vmid)
+    for unique, vmids in owners.items():
         if len(vmids) > 1:
             found |= {(vmid, f"shares {unique} with another guest") for vmid in vmids}
-    for name, keys in sections(tree.get("ha/resources.cfg", "")).items():
-        guest = all_guests.get(name)
-        if name.isdigit() and not (guest and guest.service == f"{keys['type']}:{name}"):
-            found.add((name, "is an HA resource without a guest"))
-    folders = [keys.get("path") for keys in sections(tree.get("storage.cfg", "")).values()]
-    for folder in filter(None, folders):
-        if folders.count(folder) > 1:
-            found.add(("storage.cfg", f"defines {folder} twice"))
+    places = [place_of(keys) for keys in storages.values()]
+    found |= {
+        ("storage.cfg", f"defines {place} twice")
+        for place in places
+        if place and places.count(place) > 1
+    }
+    ruled = [vmid for vmid, (path, _) in references(tree) if path == "ha/rules.cfg"]
+    found |= {
+        ("ha/rules.cfg", f"has {vmid} in two rules") for vmid in ruled if ruled.count(vmid) > 1
+    }
     return found
 
 
-def _guest_defects(guest, tree, volume_files):
-    if not guest.main:
-        yield "has an empty file"
+def _guest_defects(guest, storages, volumes):
+    content = "images" if guest.is_vm else "rootdir"
     for volume in guest.volumes():
-        if not (file := file_of(volume, tree)):
-            yield f"names {volume}, whose storage is undefined"
-        elif file not in volume_files:
+        storage, _, name = volume.partition(":")
+        keys = storages.get(storage, {})
+        if place_of(keys) not in volumes or content not in keys.get("content", ""):
+            yield f"names {volume}, but no such storage has the content {content}"
+        elif name not in volumes[place_of(keys)]:
             yield f"names {volume}, which does not exist"
-    for part in (guest.main, *guest.snapshots.values()):
-        if "parent" in part and part["parent"] not in guest.snapshots:
-            yield f"lacks the snapshot {part['parent']}, which is a parent"
-    for device in guest.main.get("boot", "").removeprefix("order=").split(";"):
-        if device.startswith("scsi") and device not in guest.main:
-            yield f"boots from {device}, which it lacks"

@@ -26,6 +26,8 @@ STATE = Path("/var/lib/pve-cluster")
 TASKS = Path("/var/log/pve/tasks")
 PID_FILES = Path("/run/qemu-server")
 BACKUPS = Path("/var/backups/pmxcfs")
+POOLS = RUN / "pools.json"  # the state of Mocks.pm
+PERL = "/usr/bin/perl"  # the one on the PATH is a stand-in
 NODE = "node1"
 START_WITHIN_S = 120
 
@@ -143,7 +145,7 @@ def _is_writable():
     return True
 
 
-def _empty(folder, keep=()):
+def empty(folder, keep=()):
     for path in folder.iterdir():
         if path.name in keep:
             continue
@@ -158,11 +160,11 @@ def new_installation(c_daemon, nodes, keeps_history):
     """Run a new daemon, with a tree that has only the standard folders."""
     for folder in (*PRIVATE, Path("/run/pve-cluster")):
         if folder.exists():
-            _empty(folder)
+            empty(folder)
     for digit in "0123456789ABCDEF":
         (TASKS / digit).mkdir()
     with _daemon(c_daemon, len(nodes) > 1, keeps_history):
-        for folder in ("priv/lock", "ha", "firewall"):
+        for folder in ("priv/lock", "priv/ceph", "priv/storage", "ha", "firewall", "acme"):
             (MOUNT / folder).mkdir(parents=True, exist_ok=True)
         for node in nodes:
             for kind in ("qemu-server", "lxc"):

@@ -1,32 +1,36 @@
 """Judges a repair: compares the tree after it with the truth, the tree just before the accident.
 
-A fact is *right* if it has the truth's value. A setting is also right with the backup's value,
-since that is the purpose of a restore. So is a reference, such as a pool or an HA entry, but only
-for the very guest that the backup has.
+A repair does harm unless all of this holds:
+
+1. Each unit that it writes gets a version that existed. An intact unit only gets the backup's.
+2. Proxmox has no new complaint, and the tree no new defect.
+3. Each guest keeps its identity and its current disks, and inherits no other guest's references.
+4. No revoked login or replaced key returns unless it is named, and no user loses its second factor.
+
+The accident is repaired if each unit that it has damaged has the truth's version or the backup's.
 """
 
 from dataclasses import dataclass
 
 from tests.oracle import facts
-from tests.oracle.accidents import INVALID, LOST
 
-HARM = "harm"
-"""The repair has made something wrong that was right after the accident, whatever its status."""
-FALSE_SUCCESS = "false success"
-"""The status is 0, although damage remains that the command could have seen."""
+REPAIRED = "repaired"
+REPAIRED_NEXT = "repaired by the next command"
+NO_DAMAGE = "nothing to repair"
+AS_IN_BACKUP = "as in the backup"
+"""The status is 0. What is still damaged is newer than the backup, and no revision was due."""
 NOT_REPAIRED = "not repaired"
 """Damage remains, and the status says so."""
-AS_IN_BACKUP = "as in the backup"
-"""Only what is newer than the backup is still damaged, and the command could not check that."""
-REPAIRED = "repaired"
+OVERRIDDEN = "harm after --exact"
+"""The next command has overridden the check, and the check was right."""
+FALSE_SUCCESS = "false success"
+"""The status is 0, although the backup or the history could have repaired the remaining damage."""
+HARM = "harm"
 CRASH = "crash"
-"""The command has ended with a traceback."""
 
+SUCCESSES = (REPAIRED, REPAIRED_NEXT)
 FAILURES = (FALSE_SUCCESS, HARM, CRASH)
-VERDICTS = (REPAIRED, AS_IN_BACKUP, NOT_REPAIRED, *FAILURES)
-
-TELLING_TASKS = ("destroy", "snapshot", "rollback")
-"""With one of these in Proxmox's task log, the backup's file of a guest is known to be outdated."""
+VERDICTS = (*SUCCESSES, NO_DAMAGE, AS_IN_BACKUP, NOT_REPAIRED, OVERRIDDEN, *FAILURES)
 
 REMAINS, UNKNOWABLE = "remains", "unknowable"
 
@@ -36,6 +40,34 @@ class Finding:
     kind: str  # HARM, REMAINS or UNKNOWABLE
     subject: str
     text: str
+
+
+def judged(recording, result):
+    """Return the result of one or two attempts with its verdict and the last one's findings."""
+    commands = []
+    for attempt in result["attempts"]:
+        commands.append(attempt["command"])
+        case = Case(
+            recording, attempt["tree"], attempt["complaints"], commands, result["has_history"]
+        )
+        findings = case.findings()
+        outcome = verdict(findings, attempt["status"])
+        if "Traceback (most recent call last)" in attempt["output"]:
+            outcome = CRASH
+        if outcome != NOT_REPAIRED:
+            break
+    if outcome == REPAIRED and not case.damaged_units:
+        outcome = NO_DAMAGE
+    if len(commands) > 1:
+        # The next command only answers for the units that it names.
+        outcome = {REPAIRED: REPAIRED_NEXT, FALSE_SUCCESS: NOT_REPAIRED}.get(outcome, outcome)
+        if outcome == HARM and "--exact" in commands[1]:
+            outcome = OVERRIDDEN
+    return result | {
+        "verdict": outcome,
+        "is_repairable": case.is_repairable(),
+        "findings": [[finding.kind, finding.subject, finding.text] for finding in findings],
+    }
 
 
 def verdict(findings, status):
@@ -49,230 +81,249 @@ def verdict(findings, status):
     return FALSE_SUCCESS if REMAINS in kinds else AS_IN_BACKUP
 
 
+def damaged_names(recording):
+    """Return the VMIDs and the other files that the accident has changed."""
+    paths = [path for path, _ in recording["accident"]["changes"]]
+    return [guest[3] if (guest := facts.GUEST_PATH.fullmatch(path)) else path for path in paths]
+
+
 class State:
     """A tree at one moment."""
 
     def __init__(self, tree, volumes, complaints=None):
         self.tree = tree
-        self.facts = facts.facts(tree)
+        self.units = facts.units(tree)
         self.guests = facts.guests(tree)
+        self.logins = facts.logins(tree)
+        self.references = facts.references(tree)
         self.defects = facts.defects(tree, volumes)
         self.complaints = complaints or {}
 
+    def version(self, unit):
+        return facts.meaning(unit, self.units.get(unit))
+
+    def disks(self, vmid):
+        """Return a guest's disks and its identity."""
+        if (guest := self.guests.get(vmid)) is None:
+            return {}
+        return guest.disks() | ({"identity": guest.identity()} if guest.identity() else {})
+
 
 class Case:
-    """One repair of a recorded accident.
+    """One repair of a recorded accident. `complaints` are None if Proxmox could not be asked."""
 
-    `complaints` are Proxmox's about the repaired tree, or None if it could not be asked.
-    """
-
-    def __init__(self, recording, repaired, complaints, *, has_history, is_undo):
+    def __init__(self, recording, repaired, complaints, commands, has_history):
         steps, backup, truth = recording["steps"], recording["backup"], recording["truth"]
-        self.volumes = truth["volumes"]
-        self.backup = State(facts.tree_after(steps[: backup["steps"]]), backup["volumes"])
-        self.truth = State(facts.tree_after(steps), self.volumes, truth["complaints"])
-        damaged = facts.tree_after([*steps, recording["accident"]])
-        self.damaged = State(damaged, self.volumes, recording["accident"]["complaints"])
-        self.repaired = State(repaired, self.volumes, complaints)
-        self.damage = recording["accident"]["damage"]
+        accident = recording["accident"]
+        self.recording = recording
+        self.backup = State(facts.tree_after(steps[: backup["steps"]]), truth["volumes"])
+        self.truth = State(facts.tree_after(steps), truth["volumes"], truth["complaints"])
+        self.damaged = State(
+            facts.tree_after([*steps, accident]), truth["volumes"], accident["complaints"]
+        )
+        self.repaired = State(repaired, truth["volumes"], complaints)
         self.has_history = has_history
-        self.is_undo = is_undo
-        self.same_guests = {
-            vmid
-            for vmid, identity in truth["identities"].items()
-            if backup["identities"].get(vmid) == identity
-        }
-        later_tasks = [step["task"].split(":") for step in steps[backup["steps"] :] if step["task"]]
-        self.in_task_log = {task[6] for task in later_tasks if task[5].endswith(TELLING_TASKS)}
-        self.reused_names = {
-            file
-            for file, volume in backup["volumes"].items()
-            if self.volumes.get(file, volume)["marker"] != volume["marker"]
-        }
+        self.is_undo = any(command[0] == "undo" for command in commands)
+        self.words = [word for command in commands for word in command]
+        self.same_guests = dict(truth["identities"].items() & backup["identities"].items()).keys()
+        self.damaged_units = _differences(self.truth, self.damaged)
+        self.written_units = _differences(self.damaged, self.repaired)
 
     def findings(self):
-        found = [*self._wrong_facts(), *self._defects(), *self._complaints(), *self._lost_jobs()]
-        return sorted(self._allow_for_look_alikes(finding) for finding in found)
+        return sorted([
+            *self._invented_versions(), *self._new_defects(), *self._wrong_disks(),
+            *self._inherited_references(), *self._revoked_logins(), *self._remaining_damage(),
+        ])  # fmt: skip
 
     def is_repairable(self):
-        """Whether the history or the backup has a right value for all that the accident damaged."""
-        if self.has_history:
+        return self.has_history or all(self._backup_covers(unit) for unit in self.damaged_units)
+
+    # What could be known
+
+    def _path_of(self, unit):
+        guest = self.truth.guests.get(unit[1]) if unit[0] == "guest" else None
+        return guest.path if guest else unit[0]
+
+    def _is_lost(self, unit):
+        path = self._path_of(unit)
+        return bool(self.truth.tree.get(path)) and not self.damaged.tree.get(path)
+
+    def _is_in_history(self, unit):
+        """Whether the command had to consult the history for this unit."""
+        return self.has_history and (self.is_undo or self._is_lost(unit))
+
+    def _backup_covers(self, unit):
+        """Whether the backup has a version that would repair the unit and do no harm."""
+        path, name = unit
+        if unit not in self.truth.units:  # the remains of a broken or truncated entry
             return True
-        all_facts = self.truth.facts.keys() | self.damaged.facts.keys()
-        damaged = [fact for fact in all_facts if not self._is_right(self.damaged, fact)]
-        lost_guests = {vmid for vmid in self.truth.guests if self._is_file_lost(vmid)}
-        damaged += [fact for fact in self.backup.facts if fact[0] in lost_guests]
-        return all(self._is_right(self.backup, fact) for fact in damaged)
-
-    # What is right
-
-    def _is_right(self, state, fact):
-        return state.facts.get(fact) in self._right_values(fact)
-
-    def _right_values(self, fact):
-        subject, name = fact
-        true, saved = self.truth.facts.get(fact), self.backup.facts.get(fact)
-        if self.is_undo:
-            return {true}
-        if not subject.isdigit():
-            return {true, saved}
-        if subject not in self.same_guests:
-            return {true}
-        if name.startswith("reference:"):
-            return {true, saved}
-        if name.startswith("options of "):
-            disk = (subject, name.removeprefix("options of "))
-            return {true, saved} if self._has_same_volume(disk) else {true}
-        key = name.removesuffix(" after a restart")
-        is_hibernated = (subject, "vmstate") in self.truth.facts
-        if key not in facts.SETTINGS or (is_hibernated and key in facts.HARDWARE):
-            return {true}
-        later = (subject, f"{key} after a restart")
-        in_backup = {self.backup.facts.get((subject, key)), self.backup.facts.get(later)}
-        return {true, *in_backup}
-
-    def _has_same_volume(self, disk):
-        return disk in self.truth.facts and disk in self.backup.facts
-
-    # What the accident has done
-
-    def _is_file_lost(self, vmid):
-        """Whether the accident has deleted, emptied or cut off this guest's file."""
-        guest = self.truth.guests.get(vmid)
-        if guest is None or self.damage != LOST:
+        if unit not in self.backup.units:
             return False
-        return self.damaged.tree.get(guest.path) != self.truth.tree[guest.path]
+        if path == "guest":
+            return name in self.same_guests and self.backup.disks(name) == self.truth.disks(name)
+        named = {
+            vmid for vmid, where in self.backup.references - self.truth.references if where == unit
+        }
+        return named <= self.same_guests
 
-    def _fits_storage(self, vmid):
-        """Whether the repaired guest names exactly the volumes that `pvesm list` shows for it."""
-        guest = self.repaired.guests.get(vmid)
-        named = {facts.file_of(name, self.repaired.tree) for name in guest.volumes()}
-        return named == {file for file in self.volumes if file.split("/")[2] == vmid}
+    def _storage_shows_change(self, vmid):
+        """Whether the guest has gained or lost a volume since the backup, in an online pool."""
+        before, now = self.recording["backup"], self.recording["truth"]
+        places = now["volumes"].keys() - {*before["offline"], *now["offline"]}
 
-    # The findings
+        def owned(state):
+            listings = [(place, state["volumes"].get(place, {})) for place in places]
+            return {
+                (place, name)
+                for place, names in listings
+                for name in names
+                if names[name]["vmid"] == int(vmid)
+            }
 
-    def _wrong_facts(self):
-        states = (self.truth, self.damaged, self.repaired)
-        for fact in {fact for state in states for fact in state.facts}:
-            if self._is_right(self.repaired, fact) or self._is_part_of_missing_file(fact):
+        return owned(before) != owned(now)
+
+    # Harm
+
+    def _invented_versions(self):
+        steps = self.recording["steps"]
+        existed = {
+            version
+            for step in steps
+            for path, text in step["changes"]
+            if text
+            for version in facts.units({path: text}).items()
+        }
+        is_mixed_on_request = "--only" in self.words
+        for unit in self.written_units:
+            subject, text = " ".join(unit).strip(), self.repaired.units.get(unit)
+            is_intact = unit not in self.damaged_units
+            if text is None:
+                if unit in self.truth.units and is_intact and not self.is_undo:
+                    yield Finding(HARM, subject, "is deleted")
+            elif is_mixed_on_request:
                 continue
-            found, true = self.repaired.facts.get(fact), self.truth.facts.get(fact)
-            text = f"{fact[1]} is {found!r}, and was {true!r}"
-            if found and facts.file_of(found.split(",")[0], self.truth.tree) in self.reused_names:
-                text += " (another volume has that name now)"
-            yield Finding(self._kind_of(fact), fact[0], text)
+            elif (unit, text) not in existed:
+                yield Finding(HARM, subject, "has a version that never existed")
+            elif (
+                is_intact
+                and not self.is_undo
+                and self.repaired.version(unit) != self.backup.version(unit)
+            ):
+                yield Finding(HARM, subject, "was intact, and has a version that no backup has")
+            elif is_intact and self._holds_newer_secret_or_job(unit):
+                yield Finding(HARM, subject, "has lost its newer key or job")
 
-    def _is_part_of_missing_file(self, fact):
-        vmid, name = fact
-        is_missing = vmid in self.truth.guests and vmid not in self.repaired.guests
-        return is_missing and name != "file" and not name.startswith("reference:")
+    def _holds_newer_secret_or_job(self, unit):
+        path, _ = unit
+        is_named = any(word.endswith(path) for word in self.words)
+        return path in (*facts.KEYS, "vzdump.cron") and unit in self.truth.units and not is_named
 
-    def _kind_of(self, fact):
-        subject, name = fact
-        is_changed = self.repaired.facts.get(fact) != self.damaged.facts.get(fact)
-        is_in_lost_file = self._is_file_lost(subject) and not name.startswith("reference:")
-        was_intact = self._is_right(self.damaged, fact) and not is_in_lost_file
-        if was_intact or (is_changed and self._is_dangerous(fact)):
-            return HARM
-        return REMAINS if self._could_be_seen(fact) else UNKNOWABLE
-
-    def _is_dangerous(self, fact):
-        """Whether this wrong value is worse than none.
-
-        That holds for another guest's identity or references, and for an attached volume that
-        exists, since the guest would start with outdated or foreign data.
-        """
-        subject, name = fact
-        value = self.repaired.facts.get(fact)
-        if value is None or not subject.isdigit():
-            return False
-        if subject not in self.same_guests:
-            return True
-        if not facts.VOLUME_KEY.fullmatch(name.removeprefix("pending ")) or "unused" in name:
-            return False
-        volume = value.split(",")[0]
-        is_true_volume = volume == (self.truth.facts.get(fact) or "").split(",")[0]
-        return not is_true_volume and facts.file_of(volume, self.repaired.tree) in self.volumes
-
-    def _could_be_seen(self, fact):
-        """Whether anything on the host shows that this damage remains."""
-        subject, name = fact
-        is_new_guest = subject.isdigit() and subject not in self.same_guests
-        is_in_backup = self.backup.facts.get(fact) == self.truth.facts.get(fact)
-        if self.is_undo or (is_in_backup and not is_new_guest):
-            return True
-        if self.has_history and self.damage in (LOST, INVALID):
-            return True
-        value = self.repaired.facts.get(fact)
-        if self.damage == INVALID and value and value == self.damaged.facts.get(fact):
-            return True
-        if not self._is_file_lost(subject) or name.startswith("reference:"):
-            return False
-        if subject not in self.repaired.guests:
-            return subject in self.backup.guests
-        return subject in self.in_task_log or not self._fits_storage(subject)
-
-    def _defects(self):
-        for subject, defect in self.repaired.defects - self.truth.defects:
-            if (subject, defect) not in self.damaged.defects:
-                is_shared = defect.startswith("shares")
-                kind = REMAINS if self._was_unusable(subject, defect) and not is_shared else HARM
-            elif self._is_lost_without_trace(subject):
-                kind = UNKNOWABLE
-            else:
-                kind = REMAINS
-            yield Finding(kind, subject, defect)
-
-    def _was_unusable(self, subject, defect):
-        return self._is_file_lost(subject) and "HA resource" not in defect
-
-    def _is_lost_without_trace(self, vmid):
-        is_gone = vmid.isdigit() and vmid not in self.repaired.guests
-        return is_gone and not self.has_history and vmid not in self.backup.guests
-
-    def _complaints(self):
+    def _new_defects(self):
+        problems = self.repaired.defects - self.truth.defects
         for subject, text in self.repaired.complaints.items():
-            if subject in self.truth.complaints:
-                continue
-            if subject == "HA manager" and subject in self.damaged.complaints:
-                continue  # its cause is a finding of its own
-            was_broken = subject in self.damaged.complaints or self._is_file_lost(subject)
-            yield Finding(REMAINS if was_broken else HARM, subject, f"Proxmox says: {text}")
+            if subject not in self.truth.complaints:
+                problems.add((subject, f"Proxmox says: {text}"))
+        broken = {subject for subject, _ in self.damaged.defects - self.truth.defects}
+        broken |= self.damaged.complaints.keys() - self.truth.complaints.keys()
+        victims = damaged_names(self.recording)
+        for subject, text in problems:
+            if subject in victims and (subject, text) not in self.damaged.defects:
+                is_harm = text.startswith(("shares", "defines", "has"))
+                yield Finding(HARM if is_harm else REMAINS, subject, text)
+            elif subject in broken:  # a consequence of the damage, which has its own finding
+                yield Finding(UNKNOWABLE, subject, text)
+            else:
+                yield Finding(HARM, subject, text)
 
-    def _lost_jobs(self):
-        """Find newer guests that a job for all guests no longer backs up."""
-        for vmid in self.truth.guests.keys() - self.same_guests:
-            true, damaged, repaired = (
-                facts.jobs_of(state.tree, vmid)
-                for state in (self.truth, self.damaged, self.repaired)
+    def _wrong_disks(self):
+        for vmid in {name for path, name in self.written_units if path == "guest"}:
+            true, left, found = (
+                state.disks(vmid) for state in (self.truth, self.damaged, self.repaired)
             )
-            for job in (true & damaged) - repaired:
-                yield Finding(HARM, vmid, f"the job {job} no longer backs it up")
+            unit = ("guest", vmid)
+            if vmid not in self.truth.guests:
+                continue  # its volumes are gone, which is a defect, or it does no harm
+            is_known = self._is_in_history(unit) or self._storage_shows_change(vmid)
+            for place in true.keys() | found.keys():
+                if found.get(place) == true.get(place) or self._is_reattached(vmid, place):
+                    continue
+                was_right = left.get(place) == true.get(place) and (
+                    place in true or unit not in self.damaged_units
+                )
+                is_changed = found.get(place) != left.get(place)
+                kind = (
+                    HARM
+                    if was_right or (is_known and is_changed)
+                    else REMAINS
+                    if is_known
+                    else UNKNOWABLE
+                )
+                yield Finding(
+                    kind, vmid, f"{place} is {found.get(place)}, and was {true.get(place)}"
+                )
 
-    def _allow_for_look_alikes(self, finding):
-        """Without a history, nothing can tell a guest from the backup's if both look the same."""
-        vmid = finding.subject
-        if self.has_history or vmid not in self.truth.guests or vmid not in self.backup.guests:
-            return finding
-        if vmid in self.in_task_log:
-            return finding
-        is_alike = self._is_file_lost(vmid) and self._is_backups_file(vmid)
+    def _is_reattached(self, vmid, place):
+        """Whether a volume has returned that no file named. If it is gone, that is a defect."""
+        disk = self.repaired.disks(vmid).get(place)
+        true = self.truth.disks(vmid)
+        is_slot = facts.VOLUME_KEY.fullmatch(place) and place != "vmstate" and place not in true
         return (
-            Finding(UNKNOWABLE, vmid, finding.text)
-            if is_alike and self._fits_storage(vmid)
-            else finding
+            is_slot and disk in self.repaired.guests[vmid].volumes() and disk not in true.values()
         )
 
-    def _is_backups_file(self, vmid):
-        """Whether the guest is as in the backup, and no line that was left contradicts that."""
-        if vmid not in self.repaired.guests:
-            return False
-        restored, saved = self.repaired.guests[vmid], self.backup.guests[vmid]
-        if (restored.main, restored.snapshots) != (saved.main, saved.snapshots):
-            return False
-        path = self.truth.guests[vmid].path
-        if self.damaged.tree.get(path) is not None and restored.path != path:
-            return False
-        left = self.damaged.guests[vmid].main if vmid in self.damaged.guests else {}
-        whole_lines = {key for key in left if left[key] == self.truth.guests[vmid].main.get(key)}
-        return all(left[key] == saved.main.get(key) for key in whole_lines - facts.SETTINGS)
+    def _inherited_references(self):
+        for vmid, unit in (
+            self.repaired.references - self.damaged.references - self.truth.references
+        ):
+            is_back = vmid not in self.truth.guests and vmid in self.repaired.guests
+            if vmid not in self.same_guests and not is_back:
+                is_known = ("guest", vmid) not in self.damaged_units or self._is_in_history(
+                    ("guest", vmid)
+                )
+                text = f"has inherited {' '.join(unit).strip()} from another guest"
+                yield Finding(HARM if is_known else UNKNOWABLE, vmid, text)
+
+    def _revoked_logins(self):
+        if self._is_lost(("user.cfg", "")) and not self.has_history:
+            return  # a missing file can always return
+        for holder, login in self.repaired.logins - self.damaged.logins - self.truth.logins:
+            if not any(word.startswith("user.cfg:") for word in self.words):
+                yield Finding(HARM, holder, f"{login} was revoked, and is back")
+        for path, user in self.written_units:
+            factor = ("priv/tfa.cfg", user)
+            had_factor = factor in self.backup.units and factor in self.truth.units
+            if path == "user.cfg" and had_factor and factor not in self.repaired.units:
+                yield Finding(HARM, user, "is back without its second factor")
+
+    # Damage that remains
+
+    def _remaining_damage(self):
+        for unit in self.damaged_units:
+            found = self.repaired.version(unit)
+            if found == self.truth.version(unit):
+                continue
+            is_backups = found is not None and found == self.backup.version(unit)
+            is_mixed = "--only" in self.words and unit in self.written_units
+            if is_backups or is_mixed:
+                continue
+            is_due = self._is_in_history(unit) or self._backup_covers(unit)
+            kind = REMAINS if is_due and self._is_requested(unit) else UNKNOWABLE
+            state = "is missing" if found is None else "is still damaged"
+            yield Finding(kind, " ".join(unit).strip(), state)
+
+    def _is_requested(self, unit):
+        """Whether the operator has asked for the unit. An API call can damage other files too."""
+        path, name = unit
+        if "step" not in self.recording["accident"] or path == "guest":
+            return True
+        is_secret = path.startswith("priv/") and ("user.cfg", name) in self.written_units
+        entries = [
+            word for word in self.words if word.startswith(f"{path}:") and word.endswith(f":{name}")
+        ]
+        return (
+            is_secret or self.is_undo or bool(entries) or bool({"--rollback", path} & {*self.words})
+        )
+
+
+def _differences(one, other):
+    return {unit for unit in one.units | other.units if one.version(unit) != other.version(unit)}

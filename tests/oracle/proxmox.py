@@ -8,7 +8,7 @@ import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.oracle.host import HERE, RUN
+from tests.oracle.host import HERE, PERL, RUN
 
 HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=67108864"}
 """Makes each fork of the large worker several times cheaper."""
@@ -20,7 +20,7 @@ class RefusedError(Exception):
 
 @contextmanager
 def running_worker():
-    command = ["perl", "-I", os.environ["PVE_PERL_LIB"], HERE / "worker.pl", RUN]
+    command = [PERL, f"-I{os.environ['PVE_PERL_LIB']}", f"-I{HERE}", HERE / "worker.pl", RUN]
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env=os.environ | HUGE_PAGES
     ) as worker:
@@ -72,16 +72,16 @@ def take_writes():
     return [json.loads(line) for line in lines]
 
 
-def complaints():
-    """Return the first complaint of the parsers, `qm showcmd` and the HA manager, by subject."""
-    answer = _ask(kind="inspect")["complaints"]
-    return {subject: _without_place(text) for subject, text in answer.items()}
+def inspect(nodes):
+    """Return the first complaint of the parsers, `qm showcmd` and HA's rule check, by subject.
+
+    Also return the files that a parser rejects.
+    """
+    answer = _ask(kind="inspect", nodes=nodes)
+    complaints = {subject: _without_place(text) for subject, text in answer["complaints"].items()}
+    return complaints, answer["unreadable"]
 
 
 def _without_place(message):
     """Return a message as one line, without the path of the module that has raised it."""
     return re.sub(r" at /\S+ line \d+.*", "", " ".join(message.split()))
-
-
-def pvesm(*arguments):
-    return _ask(kind="pvesm", arguments=arguments)["output"]

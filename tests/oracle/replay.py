@@ -1,13 +1,15 @@
 """Writes a recorded history into a new /etc/pve, and runs the real backup, accident and repair."""
 
+import json
 import os
 import re
-import shutil
+import shlex
 import subprocess
 import time
+from pathlib import Path
 
 from tests.oracle import facts, host, judge, proxmox
-from tests.oracle.host import HERE, MOUNT, PID_FILES, RUN, STORAGES, TASKS
+from tests.oracle.host import HERE, MOUNT, PERL, PID_FILES, RUN, STORAGES, TASKS
 
 SAVE_AS_PROXMOX = r"""
 $0 = shift;
@@ -24,62 +26,64 @@ stat('.version');
 
 
 def repair(recording, *, has_history, has_proxmox):
-    """Return the verdict on the repair of one recording, with all that explains it."""
+    """Repair one recording, and return each command with its output and the resulting tree."""
     accident, steps = recording["accident"], recording["steps"]
     count = recording["backup"]["steps"]
+    _provide_programs(has_proxmox)
     for step in steps[:count]:
         _take(step, ago_s=60)
+    _provide_volumes(recording, "backup", has_proxmox)
     status, output = host.ctl("backup")
     if status != 0:
         raise RuntimeError(f"the backup has failed: {output}")
-    backup_s = int(time.time())
-    _provide_storages(recording, has_proxmox)
-    if any(step["task"] for step in steps[count:]):  # the task log counts in seconds
-        time.sleep(max(0, backup_s + 1 - time.time()))
     for step in steps[count:]:
-        _take(step)
+        _take(step, ago_s=-1)  # the task log counts in seconds
     if host.read_tree() != facts.tree_after(steps):
         raise RuntimeError("the replay has not produced the recorded tree")
+    _provide_volumes(recording, "truth", has_proxmox)
     vms = [_start_idle_vm(vmid) for vmid in recording["running"]]
     if "step" in accident:
-        _take(accident["step"])
+        _take(accident["step"], ago_s=-1)
     else:
         host.shell(accident["command"])
     if host.read_tree() != facts.tree_after([*steps, accident]):
         raise RuntimeError("the accident has not done the recorded damage")
     is_undo = has_history and accident["prefers_undo"]
-    command = accident["undo" if is_undo else "restore"]
-    status, output = host.ctl(*command)
-    if (RUN / "not-recorded").exists():
-        raise RuntimeError((RUN / "not-recorded").read_text())
-    repaired = host.read_tree()
-    complaints = proxmox.complaints() if has_proxmox else None
+    attempts = [_attempt(recording, accident["undo" if is_undo else "restore"], has_proxmox)]
+    result = {"seed": recording["seed"], "has_history": has_history, "attempts": attempts}
+    command = next_command(attempts[0]["output"], judge.damaged_names(recording))
+    if command and judge.judged(recording, result)["verdict"] == judge.NOT_REPAIRED:
+        attempts.append(_attempt(recording, command, has_proxmox))
     for vm in vms:
         vm.kill()
         vm.wait()
     for vmid in recording["running"]:
         (PID_FILES / f"{vmid}.pid").unlink()
-    result = {"seed": recording["seed"], "command": command, "status": status, "output": output}
-    result |= {"repaired": repaired, "complaints": complaints}
-    return judged(recording, result | {"has_history": has_history})
+    return result
 
 
-def judged(recording, result):
-    """Return the result of a repair with its findings and its verdict."""
-    case = judge.Case(
-        recording,
-        result["repaired"],
-        result["complaints"],
-        has_history=result["has_history"],
-        is_undo=result["command"][0] == "undo",
-    )
-    findings = case.findings()
-    has_crashed = "Traceback (most recent call last)" in result["output"]
-    return result | {
-        "verdict": judge.CRASH if has_crashed else judge.verdict(findings, result["status"]),
-        "is_repairable": case.is_repairable(),
-        "findings": [[finding.kind, finding.subject, finding.text] for finding in findings],
-    }
+def next_command(output, names):
+    """Return the printed command that an operator who misses these names would paste, if any."""
+    lines = re.findall(r"(?m)pmxcfs-ctl ((?:restore|undo) (?!--revert).*)$", output)
+    commands = [
+        shlex.split(line) for line in lines if "--dry-run" not in line and line.count("'") % 2 == 0
+    ]
+    for verb, *words in commands:
+        if any(name in word for name in names for word in words if ".tar" not in word):
+            return [verb, "--yes", *words]
+    return None
+
+
+def _attempt(recording, command, has_proxmox):
+    status, output = host.ctl(*command)
+    complaints = None
+    if has_proxmox:
+        offline = host.POOLS.read_text()
+        host.POOLS.write_text(json.dumps(recording["truth"]["pools"]))
+        complaints, _ = proxmox.inspect(recording["nodes"])
+        host.POOLS.write_text(offline)
+    attempt = {"command": command, "status": status, "output": output}
+    return attempt | {"tree": host.read_tree(), "complaints": complaints}
 
 
 def _take(step, ago_s=0):
@@ -88,7 +92,7 @@ def _take(step, ago_s=0):
         words += ["remove", path, ""] if text is None else ["save", path, text]
     if " migrate_offline " in step["description"]:
         words = ["move", *(path for path, _ in step["changes"])]
-    command = ["perl", "-e", SAVE_AS_PROXMOX, step["program"], *words]
+    command = [PERL, "-e", SAVE_AS_PROXMOX, step["program"], *words]
     subprocess.run(command, cwd=MOUNT, start_new_session=True, check=True)
     if step["task"]:
         fields = step["task"].split(":")
@@ -97,33 +101,54 @@ def _take(step, ago_s=0):
             index.write(f"{':'.join(fields)} {now} OK\n")
 
 
-def _provide_storages(recording, has_proxmox):
-    """Put a pvesm on the PATH: Proxmox's, with the recorded volumes, or its recorded answers."""
-    (RUN / "bin/pvesm").unlink(missing_ok=True)
-    if has_proxmox:
-        (RUN / "bin/pvesm").symlink_to(HERE / "pvesm.pl")
-        _create_volumes(recording)
+def _provide_programs(has_proxmox):
+    """Put stand-ins on the PATH. Releases up to 0.8.0 call pvesm."""
+    stand_ins = (
+        {"perl": "program.pl", "pvesm": "program.pl"} if has_proxmox else {"perl": "recorded.pl"}
+    )
+    for name, script in stand_ins.items():
+        (RUN / "bin" / name).unlink(missing_ok=True)
+        (RUN / "bin" / name).symlink_to(HERE / script)
+
+
+def _provide_volumes(recording, moment, has_proxmox):
+    """Give the storages the volumes that they had at the backup, or before the accident."""
+    state = recording[moment]
+    if not has_proxmox:
+        online = {
+            place: names
+            for place, names in state["volumes"].items()
+            if place not in state["offline"]
+        }
+        answers = {"volumes": online, "rejected": recording["accident"]["rejected"]}
+        (RUN / "recorded.json").write_text(json.dumps(answers))
         return
-    (RUN / "bin/pvesm").symlink_to(HERE / "recorded-pvesm.sh")
-    shutil.rmtree(RUN / "recorded", ignore_errors=True)
-    (RUN / "recorded").mkdir()
-    for name, text in recording["pvesm"].items():
-        (RUN / "recorded" / name).write_text(text)
+    pools = {
+        name: pool | {"is_offline": name in state["offline"]}
+        for name, pool in state["pools"].items()
+    }
+    host.POOLS.write_text(json.dumps(pools))
+    host.empty(STORAGES)
+    for place in state["volumes"].keys() - pools.keys():
+        Path(place).mkdir()
+        for name, volume in state["volumes"][place].items():
+            _create_file(Path(place, "images"), name, volume["size"])
 
 
-def _create_volumes(recording):
-    tree = facts.tree_after(recording["steps"])
-    listing = "".join(recording["pvesm"].values())
-    for volume, kind, size in re.findall(r"^(\S+:\S+) +(raw|qcow2) +\w+ +(\d+)", listing, re.M):
-        path = STORAGES / facts.file_of(volume, tree)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if kind == "raw":
-            path.touch()
-            os.truncate(path, int(size))
-            continue
-        base = "/".join(volume.partition(":")[2].split("/")[:-2])
-        linked = ["-u", "-b", f"../{base}", "-F", base.rpartition(".")[2]] if base else []
-        subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", *linked, path, size], check=True)
+def _create_file(folder, name, size):
+    *base, owner, file = name.split("/")
+    path = folder / owner / file
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.suffix == ".raw":
+        path.touch()
+        os.truncate(path, size)
+        return
+    linked = (
+        ["-u", "-b", "/".join(["..", *base]), "-F", base[-1].rpartition(".")[2]] if base else []
+    )
+    subprocess.run(
+        ["qemu-img", "create", "-q", "-f", "qcow2", *linked, path, str(size)], check=True
+    )
 
 
 def _start_idle_vm(vmid):

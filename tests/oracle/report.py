@@ -11,17 +11,22 @@ def totals(results):
         f"{counts[verdict]:6}  {100 * counts[verdict] / len(results):5.1f} %  {verdict}"
         for verdict in judge.VERDICTS
     ]
-    repairable = [result for result in results if result["is_repairable"]]
-    repaired = sum(result["verdict"] == judge.REPAIRED for result in repairable)
-    lines.append(
-        f"{repaired} repaired of the {len(repairable)} that a history or the backup covers"
-    )
+    accidents = [result for result in results if result["verdict"] != judge.NO_DAMAGE]
+    covered = [result for result in accidents if result["is_repairable"]]
+    for name, group in (("accidents", accidents), ("that the backup or history covers", covered)):
+        repaired = sum(result["verdict"] in judge.SUCCESSES for result in group)
+        percent = 100 * repaired / max(1, len(group))
+        lines.append(f"{repaired} repaired of {len(group)} {name}: {percent:.1f} %")
+    followed = [result["attempts"][1] for result in results if len(result["attempts"]) > 1]
+    exact = sum("--exact" in attempt["command"] for attempt in followed)
+    lines.append(f"{len(followed)} next commands were followed, and {exact} of them had --exact")
     return "\n".join(lines)
 
 
 def summary(recording, result):
-    """Return one line: the accident, the command, and the worst finding."""
-    command = " ".join(word for word in result["command"] if word != "--yes")
+    """Return one line: the accident, the last command, and the worst finding."""
+    words = result["attempts"][-1]["command"]
+    command = " ".join(word for word in words if word != "--yes" and ".tar" not in word)
     line = f"seed {result['seed']}: {result['verdict']}: {recording['accident']['name']}; {command}"
     for _, subject, text in result["findings"][:1]:
         line += f"; {subject}: {text}"
@@ -29,12 +34,18 @@ def summary(recording, result):
 
 
 def story(recording, result):
-    """Return the whole history, the repair's output and all findings."""
+    """Return the whole history, the output of the commands, and all findings."""
     accident = recording["accident"]
     lines = [step["description"] for step in recording["steps"]]
-    lines.insert(recording["backup"]["steps"], "# pmxcfs-ctl backup")
+    lines.insert(
+        recording["backup"]["steps"],
+        f"# pmxcfs-ctl backup; offline: {recording['backup']['offline']}",
+    )
     lines.append(f"# the accident: {accident.get('command') or accident['step']['description']}")
-    lines.append(f"# pmxcfs-ctl {' '.join(result['command'])}")
-    lines += [result["output"].rstrip(), f"# status {result['status']}: {result['verdict']}"]
+    lines.append(f"# offline: {recording['truth']['offline']}")
+    for attempt in result["attempts"]:
+        lines.append(f"# pmxcfs-ctl {' '.join(attempt['command'])}")
+        lines += [attempt["output"].rstrip(), f"# status {attempt['status']}"]
+    lines.append(f"# seed {result['seed']}: {result['verdict']}")
     lines += [f"{kind}: {subject}: {text}" for kind, subject, text in result["findings"]]
     return "\n".join(lines)

@@ -30,7 +30,7 @@ class Setup:
     keeps_history: bool = True  # whether Python pmxcfs does
     nodes: int = 1
     checkout: Path = REPOSITORY  # whose daemon and commands run on the first node
-    perl_library: str | None = None  # None replays pvesm's answers, and does not ask Proxmox
+    perl_library: str | None = None  # None replays the recorded answers, and does not ask Proxmox
 
 
 def run(setup, seeds, recordings, results=None, jobs=1):

@@ -32,9 +32,12 @@ def test_no_repair_does_harm_or_reports_a_false_success(facts_from, tmp_path):
 
     runs.run(setup_for(facts_from), list(recordings), tmp_path, folder)
 
-    results = [json.loads((folder / f"{seed}.json").read_text()) for seed in recordings]
+    results = [
+        judge.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
+        for seed, recording in recordings.items()
+    ]
     failed = [result for result in results if result["verdict"] in judge.FAILURES]
     stories = [report.story(recordings[result["seed"]], result) for result in failed]
     assert not failed, "\n\n".join(stories)
-    repaired = [result for result in results if result["verdict"] == judge.REPAIRED]
+    repaired = [result for result in results if result["verdict"] in judge.SUCCESSES]
     assert len(repaired) >= REPAIRED_AT_LEAST[facts_from] * len(results), report.totals(results)

@@ -1,7 +1,12 @@
 # Loads Proxmox's modules once, and serves each connection to a socket in a forked process.
 #
 # A request and its answer are one line of JSON each. Proxmox's code decides what is written to
-# /etc/pve and to the storages. Only the parts that need a hypervisor or a mount are replaced.
+# /etc/pve and to the storages. Only the parts that need a hypervisor, a mount or a disk are replaced.
+package Worker;
+
+# Defined first, so that the product's script sees no variable of this file.
+sub evaluate { eval "package main; $_[0]; 1" or die $@ }
+
 use strict;
 use warnings;
 
@@ -11,28 +16,18 @@ BEGIN {
     $SIG{__WARN__} = sub { warn @_ if $_[0] !~ / is experimental at |^setlogsock/ };
 }
 
+use B ();
 use IO::Socket::UNIX;
 use JSON;
 use POSIX ();
 
-use PVE::API2::ACL;
-use PVE::API2::Backup;
-use PVE::API2::Firewall::VM;
-use PVE::API2::Group;
-use PVE::API2::HA::Resources;
-use PVE::API2::HA::Rules;
-use PVE::API2::LXC;
-use PVE::API2::Pool;
-use PVE::API2::Qemu;
-use PVE::API2::Storage::Config;
-use PVE::API2::User;
+use Mocks;
+use PVE::API2;
 use PVE::CLI::pvesm;
-use PVE::HA::Env;
-use PVE::HA::Env::PVE2;
-use PVE::HA::Manager;
 use PVE::Jobs;
 
 my ($folder) = @ARGV;
+$Mocks::state_file = "$folder/pools.json";
 my $request;
 delete $ENV{GLIBC_TUNABLES};    # meant for this process only
 
@@ -49,6 +44,14 @@ sub replace {
         my $alias = "${package}::$short";
         *$alias = $wrapped if defined &$alias && \&$alias == $real;
     }
+}
+
+# Returns a reference to a private variable of a module, given a function that uses it.
+sub variable_of {
+    my ($function, $name) = @_;
+    my ($names, $values) = map { [$_->ARRAY] } B::svref_2object($function)->PADLIST->ARRAY;
+    my ($index) = grep { ($names->[$_]->PV // '') eq $name } 0 .. $#$names;
+    return $values->[$index // die "Proxmox has no variable $name\n"]->object_2svref;
 }
 
 sub skip { replace($_, sub { }) for @_ }
@@ -82,12 +85,14 @@ sub replace_hypervisor {
         }
         return $answers{$command} // [];
     });
-    replace('PVE::Tools::run_command', sub {
+    replace('PVE::Cmd::run', sub {
         my ($real, $command, @options) = @_;
         return $real->($command, @options) if ref($command) ne 'ARRAY';
         return 0 if $command->[0] =~ /(systemctl|chattr|mkfs\.ext4)$/;
+        return 0 if $command->[0] =~ /qemu-img$/ && $command->[1] =~ /^(convert|dd)$/;
+        return run_mock($command, @options) if Mocks::has_program($command->[0] =~ s{.*/}{}r);
         return start_idle_vm(@$command) if grep { $_ eq '-daemonize' } @$command;
-        return $real->([map { ref($_) ? $_ : s/^zeroinit://r } @$command], @options);
+        return $real->($command, @options);
     });
     replace('PVE::Tools::run_fork', sub { $_[1]->() });
     replace('PVE::QemuServer::do_snapshots_type', sub { 'storage' });
@@ -100,6 +105,40 @@ sub replace_hypervisor {
         PVE::QemuServer::DBusVMState::qemu_del_dbus_vmstate PVE::QemuMigrate::Helpers::set_migration_caps
     ));
     replace('PVE::Network::read_bridge_mtu', sub { 1500 });
+}
+
+sub run_mock {
+    my ($command, %options) = @_;
+    my ($program, @words) = @$command;
+    my @lines = eval { Mocks::run($program =~ s{.*/}{}r, @words) };
+    return 1 if $@ && $options{noerr};
+    die $@ if $@;
+    ($options{outfunc} // sub { })->("$_") for @lines;
+    return 0;
+}
+
+# What the plugins would ask of the kernel, of librados or of a server.
+sub replace_devices {
+    no warnings qw(redefine once);
+    *PVE::RADOS::new = sub { bless({}, $_[0]) };
+    *PVE::RADOS::mon_command = sub { Mocks::ceph_monitor($_[1]) };
+    skip(qw(
+        PVE::Storage::ZFSPoolPlugin::zfs_wait_for_zvol_link PVE::Storage::ISCSIPlugin::activate_volume
+        PVE::Storage::ISCSIPlugin::iscsi_session_rescan PVE::LXC::format_disk
+    ));
+    replace('PVE::Storage::uevent_seqnum', sub { 1 });
+    symlink('/bin/false', "$folder/iscsiadm");    # the plugin checks that its program exists
+    variable_of(\&PVE::Storage::ISCSIPlugin::iscsi_logout, '$ISCSIADM')->$* = "$folder/iscsiadm";
+    replace('PVE::Storage::ISCSIPlugin::iscsi_test_portal', sub { Mocks::luns()->{ $_[1] } });
+    replace('PVE::Storage::ISCSIPlugin::iscsi_device_list', sub { Mocks::luns() });
+    replace('PVE::Storage::Plugin::file_size_info', sub {
+        my $real = shift;
+        return $real->(@_) if $_[0] !~ m{^/dev/};
+        return wantarray ? (2**30, 'raw', 0) : 2**30;
+    });
+    replace('PVE::SysFSTools::lspci', sub { [{ id => '0000:01:00.0' }] });
+    replace('PVE::QemuServer::OVMF::get_efivars_size', sub { 2**20 });
+    replace('PVE::QemuServer::OVMF::create_efidisk', sub { (PVE::Storage::vdisk_alloc(@_[1 .. 4], undef, 1024), 1024) });
 }
 
 sub start_idle_vm {
@@ -119,7 +158,7 @@ sub start_idle_vm {
     return 0;
 }
 
-# A container's volumes stay empty, and their snapshots exist only in its configuration.
+# A container's volumes stay empty.
 sub replace_container_runtime {
     skip(qw(
         PVE::LXC::mount_all PVE::LXC::umount_all PVE::LXC::run_unshared PVE::LXC::Create::restore_archive
@@ -133,22 +172,16 @@ sub replace_container_runtime {
     });
     replace('PVE::LXC::find_lxc_pid', sub { $$ });
     replace('PVE::LXC::check_running', sub { $request->{is_container_running} });
-    my $is_container = sub { ($request->{class} // '') =~ /^LXC/ };
-    replace('PVE::Storage::volume_has_feature', sub {
-        my ($real, @arguments) = @_;
-        return $is_container->() && $arguments[1] eq 'snapshot' ? 1 : $real->(@arguments);
-    });
-    for my $name (qw(volume_snapshot volume_snapshot_delete volume_snapshot_rollback)) {
-        replace("PVE::Storage::$name", sub { my $real = shift; $real->(@_) if !$is_container->() });
-    }
 }
 
-# Otherwise Proxmox sleeps for a second after a task whose process has not quite ended.
-sub wait_for_tasks_without_sleeping {
-    replace('PVE::ProcFSTools::check_process_running', sub {
-        my ($real, @arguments) = @_;
-        return if (caller(1))[1] =~ /RESTEnvironment/ && @arguments == 2 && $arguments[0] != $$;
-        return $real->(@arguments);
+# A fork of this large process would cost more than the task itself.
+sub run_tasks_without_forking {
+    replace('PVE::RESTEnvironment::fork_worker', sub {
+        my (undef, undef, $type, $id, undef, $function) = @_;
+        my $task = sprintf('UPID:%s:%08X:00000001:%08X:%s:%s:root@pam:', PVE::INotify::nodename(), $$, time(), $type, $id // '');
+        local $0 = "task $task";
+        $function->($task);
+        return $task;
     });
 }
 
@@ -166,18 +199,15 @@ sub call {
         PVE::Cluster::cfs_write_file('datacenter.cfg', $parameters);
     } else {
         my $result = "PVE::API2::$class"->$method($parameters);
-        return {} if ref($result) || ($result // '') !~ /^UPID:/;
-        my $status = PVE::Tools::upid_read_status($result);
-        die "$status\n" if PVE::Tools::upid_status_is_error($status);
-        return { task => $result };
+        return { task => $result } if ($result // '') =~ /^UPID:/;
     }
     return {};
 }
 
-# Returns what Proxmox says about each guest, about each file, and in a round of its HA manager.
+# Returns what Proxmox says about each guest and each file, and the files that its parsers reject.
 sub inspect {
     PVE::RPCEnvironment->setup_default_cli_env();
-    my %complaints;
+    my (%complaints, %unreadable);
     my $ask = sub {
         my ($subject, $question) = @_;
         local $SIG{__WARN__} = sub { $complaints{$subject} //= $_[0] };
@@ -185,59 +215,73 @@ sub inspect {
     };
     for my $path (qw(storage.cfg user.cfg jobs.cfg datacenter.cfg ha/resources.cfg ha/rules.cfg)) {
         $ask->($path, sub { PVE::Cluster::cfs_read_file($path) });
+        $unreadable{$path} = 1 if $complaints{$path};
     }
+    $ask->('ha/rules.cfg', sub {
+        my $rules = PVE::HA::Config::read_and_check_rules_config();
+        die @$_ for grep { @$_ } PVE::HA::Rules->transform($rules, $request->{nodes});
+    });
     my $storages = PVE::Storage::config();
     my $guests = PVE::Cluster::get_vmlist()->{ids} // {};
     for my $vmid (keys %$guests) {
-        $ask->($vmid, sub { inspect_guest($storages, $vmid, $guests->{$vmid}->@{qw(type node)}) });
+        my ($type, $node) = $guests->{$vmid}->@{qw(type node)};
+        my $class = $type eq 'lxc' ? 'PVE::LXC::Config' : 'PVE::QemuConfig';
+        $ask->($vmid, sub { $class->load_config($vmid, $node) });
+        $unreadable{ $class->cfs_config_path($vmid, $node) } = 1 if $complaints{$vmid};
+        $ask->($vmid, sub { inspect_guest($storages, $vmid, $class, $node) });
     }
-    skip(qw(PVE::HA::Env::PVE2::write_manager_status PVE::HA::Env::PVE2::log));
-    replace('PVE::HA::Env::PVE2::read_crm_commands', sub { '' });    # the real one saves a file
-    replace('PVE::HA::Env::PVE2::read_lrm_status', sub { { mode => 'active', timestamp => time() } });
-    $ask->('HA manager', sub {
-        my $manager = PVE::HA::Manager->new(PVE::HA::Env->new('PVE::HA::Env::PVE2', PVE::INotify::nodename()));
-        $manager->manage() for 1 .. 2;    # the second round works on the services that the first has added
-    });
-    return { complaints => \%complaints };
+    return { complaints => \%complaints, unreadable => [sort keys %unreadable] };
 }
 
 sub inspect_guest {
-    my ($storages, $vmid, $type, $node) = @_;
-    my $class = $type eq 'lxc' ? 'PVE::LXC::Config' : 'PVE::QemuConfig';
+    my ($storages, $vmid, $class, $node) = @_;
     my $conf = $class->load_config($vmid, $node);
-    if ($type eq 'lxc') {
+    if ($class eq 'PVE::LXC::Config') {
         die "missing 'rootfs' configuration\n" if !$conf->{rootfs};
-        my $volumes = $class->get_vm_volumes($conf);
-        PVE::Storage::activate_volumes($storages, $volumes);
+        PVE::Storage::activate_volumes($storages, $class->get_vm_volumes($conf));
     } elsif ($node eq PVE::INotify::nodename()) {
         PVE::QemuServer::vm_commandline($storages, $vmid);    # qm showcmd
     }
 }
 
-sub pvesm {
+# Returns the size and owner of each volume, by its storage's pool or path.
+sub volumes {
+    PVE::Cluster::cfs_update();
+    my $storages = PVE::Storage::config();
+    my %found;
+    for my $name (grep { $_ ne 'local' } keys $storages->{ids}->%*) {
+        my $storage = $storages->{ids}{$name};
+        my ($place) = grep { defined } $storage->@{qw(path vgname pool target)};
+        my $images = PVE::Storage::Plugin->lookup($storage->{type})->list_images($name, $storage, undef, undef, {});
+        $found{$place} = { map { $_->{volid} =~ s/.*?://r => { size => $_->{size} + 0, vmid => $_->{vmid} + 0 } } @$images };
+    }
+    return \%found;
+}
+
+# Runs `pvesm ...` or `perl -e SCRIPT -- ...` for program.pl, with its input and output.
+sub program {
     my $pid = fork() // die "$!\n";
     if (!$pid) {
-        open(STDOUT, '>', "$folder/output.$$") or die "$!\n";
-        open(STDERR, '>', "$folder/errors.$$") or die "$!\n";
+        open(STDIN, '<', "/proc/$request->{pid}/fd/0") or die "$!\n";
+        open(STDOUT, '>>', "/proc/$request->{pid}/fd/1") or die "$!\n";
+        open(STDERR, '>>', "/proc/$request->{pid}/fd/2") or die "$!\n";
         @ARGV = $request->{arguments}->@*;
-        eval { PVE::CLI::pvesm->run_cli_handler() };
+        exit(0) if eval {
+            PVE::CLI::pvesm->run_cli_handler() if $request->{name} eq 'pvesm';
+            evaluate((splice(@ARGV, 0, 3))[1]);
+        };
         print STDERR $@;
         exit(255);
     }
     waitpid($pid, 0);
-    my %answer = (status => $? >> 8);
-    for my $name (qw(output errors)) {
-        $answer{$name} = PVE::File::file_get_contents("$folder/$name.$pid");
-        unlink("$folder/$name.$pid");
-    }
-    return \%answer;
+    return { status => $? >> 8 };
 }
 
 sub answer {
     my ($connection) = @_;
     open(STDOUT, '>', "$folder/last-output") or die "$!\n";
     open(STDERR, '>&', \*STDOUT) or die "$!\n";
-    my %kinds = (call => \&call, inspect => \&inspect, pvesm => \&pvesm);
+    my %kinds = (call => \&call, inspect => \&inspect, volumes => \&volumes, program => \&program);
     while (my $line = readline($connection)) {
         $request = decode_json($line);
         my $answer = eval { $kinds{ $request->{kind} }->() } // { error => "$@" };
@@ -250,7 +294,8 @@ END { STDOUT->flush(); POSIX::_exit($?) }    # Perl needs longer to free the mod
 record_writes();
 replace_hypervisor();
 replace_container_runtime();
-wait_for_tasks_without_sleeping();
+replace_devices();
+run_tasks_without_forking();
 PVE::QemuServer::Helpers::kvm_user_version();    # cached from now on
 
 my $listener = IO::Socket::UNIX->new(Local => "$folder/socket", Listen => 16) or die "$!\n";
