@@ -51,15 +51,33 @@ suite_test() {
     in_parallel 3 loadgroup "${wrapper[@]}" "$BIN/pytest" "${tiers[@]}" "${folders[@]}"
 }
 
+# pytest's own folder contains the user's name, which can make the paths of sockets too long.
+use_scratch() {
+    scratch=$(mktemp -d /tmp/pmxcfs-XXXXXX)
+    trap '"${wrapper[@]}" chmod -Rf u+rwX "$scratch" || true; "${wrapper[@]}" rm -rf --one-file-system "$scratch"' EXIT
+    needs+=(-rfE --left-out=build/left-out.txt "--basetemp=$scratch/t")
+}
+
+# An ordinary user for whom the lab works is root in a user namespace, as on the lab's nodes.
+suite_test-as-user() {
+    wrapper=(unshare --map-root-user --map-auto --fork --kill-child --pid --mount-proc --uts --ipc --net sh -ec '
+        mount -t tmpfs -o mode=755 tmpfs /run && mkdir -m 1777 /run/lock
+        mount -t tmpfs tmpfs /dev/shm
+        PATH=$PATH:/usr/sbin:/sbin
+        ip link set lo up
+        "$@" || exit  # the shell stays, to reap orphaned daemons
+    ' sh)
+    use_scratch
+    # The default folders of labs, and of a pytest that a test runs, belong to the host's root.
+    PMXCFS_LAB_STATE=$scratch/labs PYTEST_DEBUG_TEMPROOT=$scratch suite_test
+}
+
 suite_test-unprivileged() {
-    needs=('--require=corosync,rrdcached' -rfE --left-out=build/left-out.txt)
+    needs=('--require=corosync,rrdcached')
     # In a user namespace, the tests that only give files to other users can run. Without SYS_ADMIN, no others try.
     local as_root=(unshare --map-root-user --map-auto setpriv '--bounding-set=-sys_admin')
     if [ "$(id -u)" != 0 ] && unshare --user true 2>/dev/null && "${as_root[@]}" true 2>/dev/null; then wrapper=("${as_root[@]}"); fi
-    # pytest's own folder contains the user's name, which can make the paths of sockets too long.
-    scratch=$(mktemp -d /tmp/pmxcfs-XXXXXX)
-    trap '"${wrapper[@]}" chmod -Rf u+rwX "$scratch" || true; "${wrapper[@]}" rm -rf --one-file-system "$scratch"' EXIT
-    needs+=("--basetemp=$scratch/t")
+    use_scratch
     suite_test
 }
 

@@ -10,6 +10,9 @@ REASON=${place#* }
 [ "${place%% *}" != container ] || exec lab/container/test.sh "$REASON" "$@"
 dependencies/ownership.sh check
 dependencies/setup.sh
-[ "$place" != host ] || exec ci/suite.sh test "$@"
+if [ "$place" = host ]; then
+    [ "$(id -u)" != 0 ] || exec ci/suite.sh test "$@"
+    exec ci/suite.sh test-as-user "$@"
+fi
 announce 'the tests that mount a file system or start a cluster are skipped'
 exec ci/suite.sh test-unprivileged "$@"

@@ -168,7 +168,7 @@ if [ "$WHAT" = lab ]; then
     if [ -z "$obstacle" ] && has_native_labs; then choose host; fi
 fi
 
-[ "$WHAT" = lab ] || is_root || obstacle=not-root
+[ "$WHAT" = lab ] || is_root || [ -z "$(setup_obstacle all)" ] || obstacle=not-root
 [ -n "$obstacle" ] || find_kernel_obstacle
 if [ -z "$obstacle" ]; then
     # On other systems than Debian, nothing is installed if an engine will do.

@@ -49,9 +49,14 @@ def _is_root():
     return os.geteuid() == 0
 
 
+def _is_host_root():
+    """Whether this is root outside a user namespace, in which some privileges have no effect."""
+    return _is_root() and Path("/proc/self/uid_map").read_text().split() == ["0", "0", "4294967295"]
+
+
 @cache
 def _creates_namespaces():
-    """Whether this is the root of a real machine. A plain container's lacks these rights."""
+    """Whether this root may create namespaces and mounts. That of a plain container may not."""
     if not _is_root() or any(container.missing_privileges()) or container.is_pivot_root_refused():
         return False
     attempt = ["unshare", "--fork", "--pid", "--mount-proc", "--net", "true"]
@@ -97,7 +102,7 @@ def _has_real_time():
 def _mounts(kind):
     """Whether a file system of this kind can be created in a file and mounted."""
     has_tools = shutil.which(f"mkfs.{kind}") and Path("/dev/loop-control").exists()
-    if not (has_tools and _creates_namespaces()):
+    if not (has_tools and _is_host_root() and _creates_namespaces()):
         return False
     is_loaded = kind in Path("/proc/filesystems").read_text().split()
     return is_loaded or any(Path("/lib/modules", os.uname().release).glob(f"kernel/fs/{kind}"))
@@ -118,6 +123,8 @@ def _is_set(variable):
 
 PROBES = {
     "root": _is_root,
+    # Device files, immutable files, and overlays of the host's /etc
+    "host-root": _is_host_root,
     "namespaces": _creates_namespaces,
     "fuse": _mounts_fuse,
     "corosync": _has_corosync,

@@ -178,7 +178,7 @@ def test_root_at_the_path_of_the_github_workflow(root):
 @on_each_release
 def test_user_with_sudo(sudo_user):
     assert "so the lab runs in" not in type_demo(sudo_user)
-    assert_passes_without_mounts(run_with_advice(sudo_user, MAKE_TEST))
+    assert_passes_with_mounts(run_with_advice(sudo_user, MAKE_TEST))
     install_plugin(sudo_user, FROM_WHEEL)
     assert_example_passes(sudo_user)
 
@@ -210,7 +210,8 @@ def test_user_after_sudo_make(request, release, kind):
     user.run(UP)  # no advice is needed
     follow(user, [*GREETING, DOWN])
     user.run("sudo make test ARGS='-k test_merge.py'")
-    assert_passes_without_mounts(user.run(MAKE_TEST_WITHOUT_COMPUTATION))
+    check = assert_passes_with_mounts if kind == "sudo_user" else assert_passes_without_mounts
+    check(user.run(MAKE_TEST_WITHOUT_COMPUTATION))
     user.run("make clean")
 
 

@@ -10,6 +10,7 @@ from tests.support.repetition import name_of
 
 PRIVILEGES = {
     "root": "root",
+    "host-root": "the host's root",
     "namespaces": "namespaces",
     "fuse": "FUSE mounts",
     "mlock": "locked memory",
@@ -19,7 +20,7 @@ PRIVILEGES = {
 }
 """The capabilities that are privileges, in the words of that line."""
 
-OF_NESTED_KERNEL = {"root", "namespaces", "fuse", "mlock"}
+OF_NESTED_KERNEL = {"root", "host-root", "namespaces", "fuse", "mlock"}
 
 
 def pytest_addoption(parser):

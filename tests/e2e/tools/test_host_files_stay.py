@@ -11,6 +11,7 @@ CHANGED = "/etc/fstab /etc/network/interfaces /etc/default/grub /etc/hosts"
 REMOVED = "/etc/crypttab /etc/modprobe.d/vfio.conf"
 
 
+@pytest.mark.needs("host-root")
 def test_a_restored_host_keeps_its_own_fstab_network_and_boot_options(make_lab):
     lab = make_lab(1, options=Options(sample=True))
     cook = Cook(lab)

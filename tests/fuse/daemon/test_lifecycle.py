@@ -153,6 +153,7 @@ def test_a_mount_point_that_is_not_empty_is_refused(new_daemon):
 
 
 @pytest.mark.tier("quick")
+@pytest.mark.needs("host-root")
 def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemon, tmp_path):
     """Any program that writes during a daemon restart creates such files."""
     own_etc = """
@@ -178,6 +179,7 @@ def test_files_written_to_unmounted_etc_pve_are_moved_aside_and_logged(new_daemo
 
 
 @pytest.mark.tier("quick")
+@pytest.mark.needs("host-root")
 def test_etc_pve_is_an_ordinary_directory_after_a_stop(new_daemon, tmp_path):
     """Repair scripts change its mode and remove it. Earlier releases left it immutable."""
     own_etc = """

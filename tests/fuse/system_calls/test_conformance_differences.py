@@ -209,10 +209,12 @@ DIFFERENCES = {
     ),
     "a write across the limit is refused": _a_write_across_the_limit_is_refused,
 }
+MARKS = {_there_are_only_files_and_directories: pytest.mark.needs("host-root")}  # for devices
 
 
 @pytest.mark.parametrize(
-    "difference", [pytest.param(check, id=name) for name, check in DIFFERENCES.items()]
+    "difference",
+    [pytest.param(each, id=name, marks=MARKS.get(each, ())) for name, each in DIFFERENCES.items()],
 )
 def test_a_difference_from_posix_is_as_documented(
     place,

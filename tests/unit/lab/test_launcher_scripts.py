@@ -136,6 +136,21 @@ def test_a_fallback_quotes_the_error_that_caused_it(checkout, failing, error, re
 
 
 @pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    ("unshare", "suite"), [("true", "test-as-user"), ("false", "test-unprivileged")]
+)
+def test_make_test_mounts_for_a_user_if_the_lab_can(checkout, unshare, suite):
+    install(checkout, unshare=unshare, ip="")
+    (checkout / "ci").mkdir()
+    shutil.copy(REPOSITORY / "ci/test.sh", checkout / "ci")
+    for name in ("ci/suite.sh", "lab/fuse-device.sh", "dependencies/setup.sh"):
+        (checkout / name).write_text('#!/bin/sh\nprintf %s "$*"\n')
+        (checkout / name).chmod(0o755)
+    subprocess.run(["chown", "-R", str(USER), checkout], check=True)
+    assert run(checkout, "make test", USER, SKIP_APT="1", PMXCFS_LAB_CONTAINER="no").stdout == suite
+
+
+@pytest.mark.needs("root")
 def test_a_user_outside_the_group_of_the_engine_is_told_to_join_it(checkout):
     denied = "echo permission denied >&2; false"
     install(checkout, docker=denied, podman=denied, unshare="false")
