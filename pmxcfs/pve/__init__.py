@@ -2,11 +2,10 @@
 
 - ``files`` is the table: each kind of file, with its role, format, locks and references.
 - ``sections`` and ``guest_config`` parse the two main formats. ``guests`` reads single settings.
-- ``guest_settings`` lists a guest's plain settings.
-- ``guest_damage`` and ``section_damage`` find what is intact in a damaged file.
+- ``guest_keys`` compares and copies the keys of two versions.
 - ``storages`` says where a storage keeps its volumes, and whether a guest can use it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.
-- ``kept_on_rollback`` decides what stays of a file when it goes back to an older content.
+- ``kept_on_rollback`` decides what stays of a file when a whole host is restored.
 
 The table will always be behind Proxmox VE. So a file without a row is never edited, and below
 ``priv`` it counts as a secret.

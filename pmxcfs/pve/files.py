@@ -66,9 +66,6 @@ class Kind(NamedTuple):
         pools: the fields that name a pool.
         ha_resources: the fields that name an HA resource.
         secrets: the fields that are a secret, or belong to one.
-        plain: the fields that a restore may change, because they describe nothing outside
-            /etc/pve. ``N`` stands for a number. A guest's are listed in ``guest_settings``.
-        selection: the fields that together select the guests of a job or a rule.
         mention: a pattern for references to ``NODE`` that only the owner can change.
         claims: what no two sections may have.
         independent: the fields of one section or user that a merge may take from different sides.
@@ -94,8 +91,6 @@ class Kind(NamedTuple):
     pools: str = ""
     ha_resources: str = ""
     secrets: str = ""
-    plain: str = ""
-    selection: str = ""
     mention: str = ""
     claims: Claim | None = None
     independent: str = ""
@@ -143,45 +138,30 @@ TABLE: Final = (
          "/run/lock/lxc/pve-config-*.lock"),
     Kind("virtual-guest/used-guest-ids", "GuestID", _STATE, Syntax.ID_RANGES, "file"),
     Kind("virtual-guest/cpu-models.conf", "QemuServer::CPUConfig", _SETTING, _SECTIONS, "file",
-         "CPU model", prefix="custom-",
-         plain="flags guest-phys-bits hidden hv-vendor-id level phys-bits reported-model"),
+         "CPU model", prefix="custom-"),
     Kind("virtual-guest/profiles.cfg", "Cluster", _SETTING, _SECTIONS, "file"),
     Kind("mapping/pci.cfg", "Mapping::PCI", _SETTING, _SECTIONS, "file", "PCI mapping",
-         nodes="map.node", plain="description live-migration-capable mdev"),
+         nodes="map.node"),
     Kind("mapping/usb.cfg", "Mapping::USB", _SETTING, _SECTIONS, "file", "USB mapping",
-         nodes="map.node", plain="description"),
+         nodes="map.node"),
     Kind("mapping/directory.cfg", "Mapping::Dir", _SETTING, _SECTIONS, "file", "directory mapping",
-         nodes="map.node", plain="description"),
+         nodes="map.node"),
     # The cluster and its nodes
     Kind("cluster-id", "Cluster", _IDENTITY),
     Kind("corosync.conf", "Corosync", _IDENTITY, locks="file", mention=r"_addr:\s*NODE"),
     Kind("datacenter.cfg", "DataCenterConfig", _SETTING, Syntax.OPTIONS, "file",
-         suboptions=r"(migration)_unsecure",
-         # Registered security keys only work with the values of u2f and webauthn.
-         plain="bwlimit consent-text console crs description email_from fencing ha keyboard "
-         "language location mac_prefix max_workers migration migration_unsecure next-id notify "
-         "registered-tags replication tag-style user-tag-access"),
+         suboptions=r"(migration)_unsecure"),
     Kind("nodes/*/config", "NodeConfig", _SETTING, Syntax.OPTIONS, "/run/lock/pvenode.lock",
-         mention=r"^acme.*[ =;]NODE\.", suboptions=r"(acme)domain\d+",
-         plain="acme acmedomainN ballooning-target description location startall-onboot-delay "
-         "wakeonlan"),
+         mention=r"^acme.*[ =;]NODE\.", suboptions=r"(acme)domain\d+"),
     Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file",
-         secrets="token otel-headers",
-         plain="api-path-prefix disable influxdbproto max-body-size mtu otel-compression "
-         "otel-max-body-size otel-path otel-protocol otel-resource-attributes otel-timeout "
-         "otel-verify-ssl path proto timeout verify-certificate"),
+         secrets="token otel-headers"),
     Kind("priv/metricserver/*", "Status::InfluxDB", _SECRET, locks="file-status_cfg"),
-    Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", mention=r"hostname=NODE",
-         plain="author comment disable from-address invert-match mailto mailto-user "
-         "match-calendar match-field match-severity target"),
+    Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", mention=r"hostname=NODE"),
     Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
     # Storage and jobs
     Kind("storage.cfg", "Storage::Plugin", _SETTING, _SECTIONS, "file", "storage",
          named_by="storage fleecing.storage", nodes="nodes",
          secrets="username fingerprint encryption-key master-pubkey",
-         plain="bwlimit content create-base-path create-subdirs disable format fuse krbd "
-         "max-protected-backups maxfiles mkdir nocow nodes nowritecache options preallocation "
-         "prune-backups saferemove saferemove-stepsize saferemove_throughput smbversion sparse",
          independent="content nodes disable shared bwlimit format preallocation prune-backups "
          "max-protected-backups sparse krbd fuse nocow nowritecache tagged_only is_mountpoint "
          "mkdir+create-base-path+create-subdirs options+smbversion "
@@ -198,14 +178,9 @@ TABLE: Final = (
     Kind("multipath-overrides.conf", "Multipath::Config", locks="file"),
     Kind("replication.cfg", "ReplicationConfig", _SETTING, _SECTIONS, "file",
          nodes="source target", guests="id", claims=Claim(PLACEMENT_OF_GUEST, r"^\w+: *(\d+)-"),
-         plain="comment disable rate schedule", independent="comment disable rate schedule"),
+         independent="comment disable rate schedule"),
     Kind("jobs.cfg", "Jobs", _SETTING, _SECTIONS, "file", nodes="node", guests="vmid exclude",
-         storages="storage fleecing.storage", pools="pool", selection="all exclude pool vmid",
-         plain="bwlimit comment compress dumpdir enable-new enabled exclude-path fleecing ionice "
-         "lockwait mailnotification mailto maxfiles mode node notes-template notification-mode "
-         "pbs-change-detection-mode performance pigz protected prune-backups quiet remove "
-         "remove-vanished repeat-missed schedule scope script stdexcludes stop stopwait storage "
-         "tmpdir zstd",
+         storages="storage fleecing.storage", pools="pool",
          independent="comment enabled schedule repeat-missed mode bwlimit ionice fleecing "
          "performance notes-template vmid+all+exclude+pool+node compress+pigz+zstd "
          "mailto+mailnotification+notification-mode "
@@ -216,14 +191,13 @@ TABLE: Final = (
     Kind("priv/jobs/*", "Jobs::RealmSync", _STATE, locks="domain-realm-sync"),
     # HA
     Kind("ha/resources.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA resource",
-         guests="id", plain="comment failback group max_relocate max_restart state",
+         guests="id",
          independent="comment state group failback max_restart max_relocate"),
     Kind("ha/groups.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA group",
-         named_by="group", nodes="nodes", plain="comment nodes nofailback restricted",
+         named_by="group", nodes="nodes",
          independent="comment nofailback nodes+restricted"),
     Kind("ha/rules.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, nodes="nodes",
-         guests="resources", ha_resources="resources", selection="resources",
-         plain="affinity comment disable nodes strict",
+         guests="resources", ha_resources="resources",
          claims=Claim(RULES_OF_GUEST, r"^[ \t]+resources[ \t]+(.*\S)")),
     Kind("ha/fence.cfg", "HA::Config", locks=HA_LOCK, mention=r"\bnode=NODE"),
     Kind("ha/manager_status ha/crm_commands nodes/*/lrm_status", "HA::Config", _RUNTIME,
@@ -233,8 +207,6 @@ TABLE: Final = (
          mention=r"^acl:\d:/nodes/NODE",
          independent="enable expire firstname lastname email comment keys"),
     Kind("domains.cfg", "Auth::Plugin", _SETTING, _SECTIONS, "file", "realm", secrets="client-key",
-         plain="autocreate case-sensitive comment default filter group_classes group_filter "
-         "group_name_attr prompt scopes sync-defaults-options sync_attributes user_classes",
          claims=Claim("the realm that is the", r"^[ \t]+(default)[ \t]+1")),
     Kind("priv/realm/*.pw priv/ldap/*.pw", "Auth::LDAP", _SECRET, locks="file-domains_cfg",
          owner="realm"),
@@ -262,28 +234,20 @@ TABLE: Final = (
     # SDN. Its changes wait until they are applied, together with whatever else is pending.
     Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
          named_by="zone",
-         plain="advertise-subnets bridge bridge-disable-mac-learning controller dhcp "
-         "disable-arp-nd-suppression dns dnszone exitnodes exitnodes-local-routing "
-         "exitnodes-primary fabric mtu nodes peers reversedns rt-import tag vlan-protocol "
-         "vrf-vxlan vxlan-port",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
          "dns+reversedns+dnszone"),
     Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet",
-         plain="alias isolate-ports tag vlanaware",
          claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)")),
     Kind("sdn/controllers.cfg", "Network::SDN::Controllers", _SETTING, _SECTIONS, f"{_SDN} file",
-         "controller", mention=r"^\s+nodes?\s(.*[,; ])?NODE",
-         plain="asn bgp-multipath-as-path-relax ebgp ebgp-multihop fabric isis-domain "
-         "isis-ifaces isis-net loopback peers"),
+         "controller", mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
     Kind("sdn/ipams.cfg", "Network::SDN::Ipams", _SETTING, _SECTIONS, _SDN, "IPAM",
          secrets="token"),
     Kind("sdn/dns.cfg", "Network::SDN::Dns", _SETTING, _SECTIONS, _SDN, "DNS server",
-         secrets="key", plain="reversemaskv6 ttl"),
+         secrets="key"),
     Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN,
          mention=r"^\w+_node:.*_NODE"),
-    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN,
-         plain="dhcp-dns-server dnszoneprefix snat"),
+    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN),
     Kind("sdn/route-maps.cfg sdn/prefix-lists.cfg", "Cluster", _SETTING, _SECTIONS, _SDN),
     Kind("priv/wg-keys.cfg", "Cluster", _SECRET, locks=_SDN),
     Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN),

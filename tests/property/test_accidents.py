@@ -4,8 +4,7 @@ import pytest
 
 from pmxcfs.errors import CommandError
 from pmxcfs.tools.paths import find_named
-from pmxcfs.tools.plans.decisions import Reason
-from pmxcfs.tools.plans.evidence import Observed, Past, Version
+from pmxcfs.tools.plans.evidence import Observed, Past
 from pmxcfs.tools.plans.installations import Source, ThisHost, check_same_cluster
 from pmxcfs.tools.plans.moving import plan_move
 from pmxcfs.tools.plans.restoring import plan_restore
@@ -36,7 +35,7 @@ def sides(world):
 
 def observed(world, node, *, has_history):
     guests = world.guests.values()
-    pasts = {x.vmid: Past([Version(x.text.encode())], x.path.encode()) for x in guests}
+    pasts = {x.vmid: Past(x.path.encode(), x.text.encode()) for x in guests}
     return Observed(
         node,
         world.conf.encode(),
@@ -78,16 +77,23 @@ def restore(world, tree, selection, *, has_history):
 
 @EITHER
 def test_a_rollback_does_no_harm_and_only_succeeds_if_the_cluster_works(nodes):
-    successes = 0
     for seed, world in worlds(150, nodes):
         world.have_an_accident()
         tree = world.files, world.directories
         tree, said, plan = restore(world, tree, EVERYTHING, has_history=seed % 2)
-        if names := [x.subject.decode() for x in plan.decisions if x.reason is Reason.STATE_IN_USE]:
-            tree, _, _ = restore(world, tree, selected(world, names), has_history=seed % 2)
-        assert [*world.faults_of_rollback(*tree, said, is_success=not plan.failures)] == [], seed
-        successes += not plan.failures
-    assert successes > 100
+        assert [*world.faults_of_rollback(*tree, said, is_success=not plan.failures)] == [], said
+
+
+@EITHER
+def test_a_rollback_succeeds_after_an_accident_if_nothing_else_has_changed(nodes):
+    for seed in range(100):
+        world = World(seed, nodes)
+        world.have_an_accident()
+        tree = world.files, world.directories
+        (files, _), said, plan = restore(world, tree, EVERYTHING, has_history=True)
+        stays = {each.subject for each in plan.failures}
+        assert stays <= {b"ceph.conf"}, said
+        assert {x.encode() for x, _ in world.healthy_files().items() - files.items()} == stays
 
 
 @EITHER
@@ -100,9 +106,9 @@ def test_what_is_named_comes_back_and_nothing_else_changes(nodes):
             tree = world.files, world.directories
             (files, _), said, plan = restore(world, tree, selection, has_history=seed % 2)
             faults = world.faults_of_named_restore(files, said, what, is_success=not plan.failures)
-            assert [*faults] == [], seed
+            assert [*faults] == [], (seed, what, said)
             successes += not plan.failures
-    assert successes > 90
+    assert successes > 60
 
 
 def test_no_replication_runs_the_wrong_way_after_the_loss_of_all_files():

@@ -42,7 +42,14 @@ def results(seed):
 def test_proxmox_reads_every_section_without_a_warning():
     plugin = "vendor: san\n\tportal san\n\n"  # which is not installed
     trees = [files for seed in range(30) for files in results(seed)]
-    texts = sorted({(path, files[path].replace(plugin, "")) for files in trees for path in PARSED})
+    texts = sorted(
+        {
+            (path, files[path].replace(plugin, ""))
+            for files in trees
+            for path in PARSED
+            if path in files
+        }
+    )
     perl = ["perl", "-I", os.environ["PVE_PERL_LIB"], "-e", COUNT_SECTIONS]
     ended = subprocess.run(perl, input=json.dumps(texts), capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr

@@ -46,9 +46,9 @@ def refusal(cluster, node, command):
 
 def test_a_rollback_is_refused_until_ha_is_disarmed(cluster):
     guests = cluster.guests()
-    cluster.run("node1", "echo old >/etc/pve/notes")
+    cluster.run("node1", "echo old >/etc/pve/vzdump.conf")
     cluster.run("node1", "pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before.db")
-    cluster.run("node1", "echo new >/etc/pve/notes")
+    cluster.run("node1", "echo new >/etc/pve/vzdump.conf")
     for option in ("--whole-cluster", "--rejoin", "--last-node"):
         command = ROLL_BACK.replace("--whole-cluster", option)
         assert "HA is armed" in refusal(cluster, "node1", command)
@@ -56,7 +56,7 @@ def test_a_rollback_is_refused_until_ha_is_disarmed(cluster):
 
     type_steps(cluster, recipe_named("recovery.md", "Disarm HA instead").steps)
     cluster.run("node1", ROLL_BACK)
-    cluster.run("node2", "grep old /etc/pve/notes")
+    cluster.run("node2", "grep old /etc/pve/vzdump.conf")
     cluster.run("node1", f"{EDIT} --yes")
     assert "Stop its services" in refusal(cluster, "node1", command)
     cluster.run("node3", "systemctl stop pve-cluster")

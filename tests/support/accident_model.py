@@ -230,7 +230,7 @@ class World:
             yield f"a file is not restored: {what}"
         if is_success and "typo" in "".join(files.values()):
             yield "the damage stays"
-        if not is_success and not self._has_excuse(named):
+        if not is_success and not self._has_excuse(named, what):
             yield "the restore fails without a reason"
 
     def faults_of_way_back(self, files):
@@ -244,18 +244,17 @@ class World:
         yield from self.faults_of_keys(files)
         yield from self._faults_of_storages(files)
         for name in self.revoked:
-            if name in files["user.cfg"] and not re.search(f"work again.*{name}", said):
-                yield f"a revoked login returns without a word: {name}"
+            if name in files["user.cfg"] and self.files.get("user.cfg"):
+                yield f"a revoked login returns: {name}"
         for guest in self.guests.values():
             yield from self._faults_of_guest(guest, files, said, is_success)
-        if is_success:
-            if files.get("corosync.conf", "") != self.conf or self.backup_directories - directories:
-                yield "the cluster would not work after a restart"
-            if any(f": {name}\n" not in files["storage.cfg"] for name in ("rbd", "tank", "pbs")):
-                yield "a storage is not restored"
-            if files["ceph.conf"] != CEPH:
-                yield "ceph.conf stays damaged"
-        elif not self._has_excuse(self.guests.values()):
+        if files.get("corosync.conf", "") != self.conf or self.backup_directories - directories:
+            yield "the cluster would not work after a restart"
+        if any(f": {name}\n" not in files["storage.cfg"] for name in ("rbd", "tank", "pbs")):
+            yield "a storage is not restored"
+        if is_success and files["ceph.conf"] != CEPH:
+            yield "ceph.conf stays damaged"
+        if not is_success and not self._has_excuse(self.guests.values()):
             yield "the rollback fails without a reason"
 
     def faults_of_takeover(self, files, said, dead, heir):
@@ -300,12 +299,17 @@ class World:
         text, was_intact = files.get(path, ""), self.files.get(guest.path) == guest.text
         if path and path != guest.path and (guest.is_running or not is_doubted):
             yield f"a guest can run twice, or is away from its disks: {vmid}"
-        job = re.search(rf"local: {vmid}-0\n(\t.*\n)*", files["replication.cfg"])
+        job = re.search(rf"local: {vmid}-0\n(\t.*\n)*", files.get("replication.cfg", ""))
         if path and path != guest.path and job and "disable" not in job[0]:
             yield f"replication overwrites the newest data: {vmid}"
         is_right = guest.uid in text and f"{guest.volume}," in text
-        is_promised = is_success and guest.uid in old
+        is_placed = guest.path in self.files or not guest.is_running
+        is_last_revision = guest.path not in self.files and text == guest.text
+        is_claimed = is_success and not is_last_revision
+        is_promised = guest.uid in old and (is_claimed or (self._fits(guest) and is_placed))
         is_written = text != self.files.get(guest.path, "")
+        if is_written and text not in (guest.text, old.removeprefix("lock: backup\n")):
+            yield f"a guest has a version that never existed: {vmid}"
         if not is_right and (was_intact or ((is_promised or is_written) and not is_doubted)):
             yield f"a guest has lost its disks or its identity: {vmid}"
         if is_promised and (re.search("memory.*\n", old)[0] not in text or "lock:" in text):
@@ -330,17 +334,25 @@ class World:
             if guest.storage in before - after and guest.volume in files.get(guest.path, ""):
                 yield f"a guest has lost its storage: {guest.vmid}"
 
-    def _has_excuse(self, guests):
-        """Whether a damaged guest runs without its file, or the backup lacks what was lost."""
-        if self.appended and "usb" not in self.files.get("storage.cfg", ""):
+    def _fits(self, guest):
+        """Whether the backup's version describes a guest's present disks and snapshots."""
+        old = self.backup.get(_path_of(guest.vmid, self.backup), "")
+        return old.partition("meta:")[2] == guest.text.partition("meta:")[2]
+
+    def _has_excuse(self, guests, what=""):
+        """Whether something that was asked for must stay, or the backup lacks what was lost."""
+        if self.appended and what in ("", "storage.cfg"):  # Proxmox VE cannot read it
             return True
-        old = "".join(self.backup.values())
+        sensitive = (*self.keys, "ceph.conf", "priv/token.cfg", "user.cfg", "replication.cfg")
+        for path in (each for each in sensitive if what in ("", each)):
+            if self.files.get(path) != self.backup.get(path) and path in self.backup:
+                return True
+        if what in ("", "storage.cfg") and self._fingerprint() not in self.backup["storage.cfg"]:
+            return True
         return any(
             (x.is_running and x.path not in self.files)
-            or x.uid not in old
-            or f"{x.volume}," not in old
+            or (not self._fits(x) and (_path_of(x.vmid, self.backup) or x.path not in self.files))
             for x in guests
-            if self.files.get(x.path) != x.text
         )
 
     def _can_run(self, guest, node):
@@ -376,6 +388,8 @@ def _path_of(vmid, files):
 
 
 def _faults_of_replication(files):
-    for vmid, target in re.findall(r"local: (\d+)-0\n\ttarget (.*)", files["replication.cfg"]):
+    for vmid, target in re.findall(
+        r"local: (\d+)-0\n\ttarget (.*)", files.get("replication.cfg", "")
+    ):
         if f"/{target}/" in (_path_of(vmid, files) or ""):
             yield f"a guest is replicated to its own node: {vmid}"

@@ -3,12 +3,12 @@
 A command gathers facts, runs its guards, and gets a plan from a function in ``plans``. The rest is
 shared::
 
-    show -> ask -> keep a restore point -> lock -> plan again -> write -> fsync -> verify -> report
+    show -> ask -> keep a restore point -> plan again -> lock -> write -> fsync -> verify -> report
 
 ``procedure.carry_out`` is that whole line. ``dialogue`` shows and asks, and ``run.execute`` goes
-from the lock to the verification. ``undo``, ``merge`` and ``cluster``, which report in their own
-ways, call these two directly. For a plan that replaces the database, ``replacement`` takes the
-place of ``run``.
+from the second plan to the verification. ``undo``, ``merge`` and ``cluster``, which report in their
+own ways, call these two directly. For a plan that replaces the database, ``replacement`` takes
+the place of ``run``.
 
 A plan is always made from the present state, so an interrupted command resumes without a record.
 

@@ -3,7 +3,7 @@
 import os
 import shlex
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +28,7 @@ class Wording:
     done: str
     advice: str = ""
     """How to get what has stayed."""
+    next_commands: Sequence[str] = ()
     shows_difference: bool = False
     shows_whole_difference: bool = False
     repeats_revert: bool = False
@@ -82,6 +83,9 @@ def carry_out(
         dialogue.show_difference(plan, is_whole=wording.shows_whole_difference)
     dialogue.show(plan, plan.steps)
     dialogue.result["stayed"] = stayed(plan.decisions)
+    if wording.noun == "restore":
+        dialogue.result["next"] = [*wording.next_commands]
+    more = ["To do more:", *wording.next_commands] if wording.next_commands else []
     is_agreed = dialogue.agrees(wording.question)
     if is_agreed:
         method.prepare(plan, dialogue)
@@ -92,9 +96,11 @@ def carry_out(
         state = "would not be complete" if dialogue.is_dry_run else f"is not complete ({made} made)"
         lines = [f"the {wording.noun} {state}:", *(line for _, line in lines_of(plan.failures))]
         lines.append(_last_line(plan, wording, dialogue, is_done=False))
-        raise CommandError("\n  ".join(filter(None, lines)))
+        raise CommandError("\n  ".join(filter(None, [*lines, *more])))
     if last_line := _last_line(plan, wording, dialogue, is_done=is_agreed):
         dialogue.say(last_line)
+    for line in more:
+        dialogue.say(line)
 
 
 def _last_line(plan: Plan, wording: Wording, dialogue: Dialogue, *, is_done: bool) -> str:

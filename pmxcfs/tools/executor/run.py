@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pmxcfs.errors import CommandError
-from pmxcfs.pve.files import HA_LOCK, Role, kind_of
+from pmxcfs.pve.files import HA_LOCK, Role, kind_of, locks_of
 from pmxcfs.tools.executor.locks import Locks, is_brief, locks_for
 from pmxcfs.tools.output import notes, printable
 from pmxcfs.tools.plans import wording
@@ -21,8 +21,13 @@ from pmxcfs.tree.guests import parse_guest_path
 LOCK_WAIT_S = 10.0
 """How long to wait for a lock. Proxmox VE uses the same timeout."""
 
-HOLD_S_MAX = 5.0
-"""After this time all locks are released between two changes, so that none can expire."""
+HOLD_S_MAX = 0.5
+"""After this time all locks are released between two changes, so that other programs get them."""
+
+READ_UNDER_LOCKS_MAX = 100
+"""More files than this are read back after the locks are released."""
+
+_OUTDATED = "the files have changed since the plan: run the command again"
 
 
 class OutdatedPlanError(CommandError):
@@ -35,7 +40,7 @@ class Job:
 
     Attributes:
         name: the process name, by which the history and the locks know the command.
-        plan_again: runs the guards, and plans from the present facts.
+        plan_again: runs the guards, and plans from the present facts. No lock is held meanwhile.
         remaining: plans once more at the end. What is then left to do is a failure.
         goes_on: whether to make a change although others have failed. Without it, the first
             failure ends the command.
@@ -52,22 +57,25 @@ class Job:
 
 
 def execute(plan: Plan, job: Job, mount: Mount) -> dict[Change, str]:
-    """Lock, plan again, write, fsync and verify. Raise CommandError if any of that fails.
+    """Plan again, lock, write, fsync and verify. Raise CommandError if any of that fails.
 
     A job that ``goes_on`` instead gets the changes that have failed, each with the reason.
     """
     locks = Locks(mount, job.lock_wait_s or LOCK_WAIT_S)
     try:
         with _running_as(job.name, locks):
-            _lock(plan, job, locks)
+            _lock(plan, job, locks, _await_locks)
             if job.plan_again and not _is_as_agreed(job.plan_again(), plan):
-                raise OutdatedPlanError(
-                    "the files have changed since the plan: run the command again"
-                )
+                raise OutdatedPlanError(_OUTDATED)
+            _lock(plan, job, locks, _take_locks)
+            if job.plan_again and not job.goes_on and _has_changed(plan, mount):
+                raise OutdatedPlanError(_OUTDATED)
             failures = _write_all(plan, job, mount, locks)
             written = [each for each in plan.changes if each not in failures]
             if written and job.settle():
                 _sync(mount)
+            if len(written) > READ_UNDER_LOCKS_MAX:
+                locks.release()
             lost = (each for each in written if not _has_lasted(each, mount))
             failures |= dict.fromkeys(lost, "it was written, but has changed again")
     except OSError as error:
@@ -88,24 +96,37 @@ def _require_done(rest: Plan, agreed: Plan) -> None:
         raise _unfinished(f"this is still to do: {'; '.join(todo[:5])}")
 
 
-def _lock(plan: Plan, job: Job, locks: Locks) -> None:
+def _lock(plan: Plan, job: Job, locks: Locks, step: Callable[[Plan, Locks], None]) -> None:
     try:
-        _take_locks(plan, locks)
+        step(plan, locks)
     except OSError:
         if not job.goes_on:  # otherwise it fails file by file
             raise
 
 
-def _take_locks(plan: Plan, locks: Locks) -> None:
-    """Take a plan's locks. The brief ones are only awaited, and taken again for each write."""
+def _await_locks(plan: Plan, locks: Locks) -> None:
+    """Wait until each of a plan's locks is free. Its holder may be changing the facts."""
     locks.free_abandoned()
     names = {name for change in plan.changes for name in locks_for(change)}
     if any(parse_guest_path(each.source or b"") for each in plan.changes):
         names.add(HA_LOCK)  # its holder may be adding one of these guests to HA
-    for name in filter(is_brief, sorted(names)):
+    for name in sorted(names):
         locks.take([name])
         locks.release()
-    locks.take([name for name in names if not is_brief(name)])
+
+
+def _take_locks(plan: Plan, locks: Locks) -> None:
+    """Take a plan's locks. The brief ones are taken for each write."""
+    locks.take({name for each in plan.changes for name in locks_for(each) if not is_brief(name)})
+
+
+def _has_changed(plan: Plan, mount: Mount) -> bool:
+    """Whether a file whose lock is held differs from the one that was planned for."""
+    return any(
+        mount.read(each.source or each.path) != each.before and not _is_made(each, mount)
+        for each in plan.changes
+        if not all(map(is_brief, locks_of(each.path)))
+    )
 
 
 def _is_as_agreed(new: Plan, agreed: Plan) -> bool:

@@ -1,19 +1,26 @@
 """Resolves the arguments BACKUP and WHAT of ``restore``."""
 
 import difflib
+import os
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.pve import users
+from pmxcfs.pve.entries import entries_of, has_entries
+from pmxcfs.pve.files import Syntax, kind_of
+from pmxcfs.pve.needs import USERS
 from pmxcfs.tools.database import backup_lookup
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.output import format_time, path_argument, printable
 from pmxcfs.tools.paths import find_typed
+from pmxcfs.tools.plans.decisions import Entry
 from pmxcfs.tools.plans.installations import Source
 from pmxcfs.tools.plans.selection import EVERYTHING, Selection
+from pmxcfs.tools.plans.wording import listed
 
 LATEST = Path("latest")
 WHAT_SUFFIXES = (".cfg", ".conf", ".fw", ".key", ".pem", ".txt")
@@ -28,6 +35,7 @@ def backup_named(path: Path, dialogue: Dialogue) -> Path:
         dialogue.say(f"the latest backup is {archive.path}, made on {format_time(archive.time_s)}")
         return archive.path
     is_like_what = path.name.isdecimal() or path.suffix in WHAT_SUFFIXES
+    is_like_what = is_like_what or Path(str(path).partition(":")[0]).suffix in WHAT_SUFFIXES
     if is_like_what and (is_in_mount or not path.exists()):
         raise CommandError(
             f"{path} is not a backup. The first argument must be the backup: pmxcfs-ctl restore "
@@ -36,17 +44,79 @@ def backup_named(path: Path, dialogue: Dialogue) -> Path:
     return path
 
 
-def selection_of(names: Sequence[str], source: Source, *, is_exact: bool = False) -> Selection:
-    """Find what the operator has typed in a backup. Fail if that lacks any of it."""
+def selection_of(
+    names: Sequence[str],
+    source: Source,
+    *,
+    is_exact: bool = False,
+    keys: Sequence[str] = (),
+    later_guests: Collection[bytes] = (),
+) -> Selection:
+    """Find what the operator has typed in a backup, or among ``later_guests``, or else fail."""
     if not names:
         return EVERYTHING
-    paths = {*source.snapshot.files, *source.snapshot.directories}
+    files = source.snapshot.files
+    paths = {*files, *source.snapshot.directories, *later_guests}
     found = {name: find_typed(name, paths, MOUNTPOINT) for name in names}
-    if missing := [name for name in found if not found[name]]:
+    entries = {name: _entries_named(name, source) for name in names if not found[name]}
+    if missing := [name for name in entries if not entries[name]]:
         raise CommandError("\n".join(_where_else(name, source) for name in missing))
     scopes = {path for each in found.values() for path in each}
     literal = {path for name in found if not set(name) & set("*?[") for path in found[name]}
-    return Selection(frozenset(scopes), frozenset(literal & source.snapshot.files.keys()), is_exact)
+    named = frozenset(entry for each in entries.values() for entry in each)
+    if keys:
+        _require_keys(scopes, named)
+    return Selection(
+        frozenset(scopes),
+        frozenset(literal - source.snapshot.directories),
+        is_exact,
+        named,
+        (*keys,),
+    )
+
+
+def keys_of(text: str | None) -> list[str]:
+    """Parse the value of ``--only``."""
+    keys = [each.strip() for each in (text or "").split(",")]
+    if text is not None and not all(re.fullmatch(r"[\w.-]+", each) for each in keys):
+        raise CommandError("--only takes a list of keys, such as memory,cores")
+    return [] if text is None else keys
+
+
+def _require_keys(scopes: set[bytes], entries: frozenset[Entry]) -> None:
+    others = [x for x in scopes if kind_of(x).syntax not in (Syntax.GUEST, Syntax.OPTIONS)]
+    others += (x.path for x in entries if kind_of(x.path).syntax is not Syntax.SECTIONS)
+    if others:
+        raise CommandError(
+            f"--only cannot be used for {printable(min(others)) or MOUNTPOINT}. Name guests, "
+            "datacenter.cfg, a node's config, or sections such as storage.cfg:pbs"
+        )
+
+
+def _entries_named(name: str, source: Source) -> list[Entry]:
+    """Resolve FILE:ENTRY. ``group:G`` includes its members, and ``acl:/vms/100`` all roles."""
+    typed, has_entry, wanted = name.partition(":")
+    files = source.snapshot.files
+    paths = find_typed(typed, files.keys(), MOUNTPOINT) if has_entry else []
+    if len(paths) != 1 or paths[0] not in files:
+        return []
+    path = paths[0]
+    entries = entries_of(path, files[path])
+    word = os.fsencode(wanted)
+    if kind_of(path).syntax is Syntax.SECTIONS and word not in entries:
+        word = word.partition(b":")[2].strip() or word  # with its type, as in vm:100
+    found = [each for each in entries if each == word or each.startswith(word + b":")]
+    if path == USERS and word.startswith(b"pool:"):
+        pools = users.pools_in(files[path]).items()
+        found += (b"pool-of:%d" % vmid for vmid, pool in pools if b"pool:" + pool == word)
+    if not found:
+        known = listed([printable(each) for each in entries])
+        is_named = has_entries(path) and kind_of(path).syntax is not Syntax.CRON
+        raise CommandError(
+            f"the backup's {printable(path)} has no entry {shlex.quote(wanted)}. "
+            + (f"It has {known or 'none'}" if is_named else "Name the whole file")
+        )
+    return [Entry(path, each) for each in found]
 
 
 def _where_else(name: str, source: Source) -> str:

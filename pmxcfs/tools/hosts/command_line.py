@@ -21,7 +21,7 @@ from pmxcfs.tree.guests import parse_guest_path
 AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
 
-_KEYS_OF_FAILURE = ("decisions", "kept", "undo")
+_KEYS_OF_FAILURE = ("decisions", "kept", "next", "undo")
 
 
 @contextmanager

@@ -11,7 +11,6 @@ from pmxcfs.conf.parser import Host, version_of
 from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
-from pmxcfs.pve.answers import ListVolumes
 from pmxcfs.tools.database import catalog, guests
 from pmxcfs.tools.database.archives import HOST_FILES, KEY
 from pmxcfs.tools.database.backups import open_backup
@@ -66,6 +65,7 @@ def read_source(path: Path, node: str | None) -> Source:
         path_argument(path),
         is_own=archive is not None and archive.is_own,
         time_s=archive.time_s if archive else None,
+        volumes=backup.volumes,
     )
 
 
@@ -132,9 +132,7 @@ def is_rejoining() -> bool:
     return len(running.versions_of_nodes()) > 1 and not running.version()
 
 
-def observe(
-    here: ThisHost, source: Source, mount: Mount, list_volumes: ListVolumes, *, is_ha_armed: bool
-) -> Observed:
+def observe(here: ThisHost, source: Source, mount: Mount, *, is_ha_armed: bool) -> Observed:
     """Return what a rollback can see of the cluster from this host."""
     is_in_use = version_of(here.conf) == max(running.versions_of_nodes().values(), default=None)
     observed = Observed(
@@ -142,9 +140,7 @@ def observe(
         conf=here.conf if is_in_use else b"",
         running_here=guests_running_here(),
         running=GuestActivity(mount.text).reported_running(),
-        tasks=_tasks_since(source, mount),
-        list_volumes=list_volumes,
-        has_all_tasks=here.is_standalone and task_log.reaches_back_to(source.time_s or 0),
+        tasks={} if source.is_single_file else _tasks_since(source, mount),
         is_standalone=here.is_standalone,
         is_ha_armed=is_ha_armed,
     )
@@ -173,7 +169,11 @@ def _with_history(observed: Observed, source: Source) -> Observed:
     with suppress(CommandError), open_history(STATE_DIR) as (history, is_current):
         if is_current:
             timeline = Timeline(history.revisions(), cache(history.content), history.begins_ms)
-            guests, files = pasts_in(timeline, source.snapshot.files, root.version)
+            if source.is_single_file:  # its age is unknown, so no VMID counts as used again
+                guests, files = pasts_in(timeline, 0, 0)
+                guests = {vmid: replace(past, created=0) for vmid, past in guests.items()}
+                return replace(observed, guests=guests, files=files)
+            guests, files = pasts_in(timeline, root.version, root.mtime)
             backup_ms = ((source.time_s or root.mtime) + 1) * 1000
             has_gap = any(each.version > root.version for each in timeline.gaps)
             is_whole = history.begins_ms <= backup_ms and not has_gap

@@ -21,12 +21,17 @@ def restore(
         Path,
         typer.Argument(
             metavar="BACKUP",
-            help='An archive, any other backup that pmxcfs-db can read, or "latest".',
+            help=(
+                'An archive, any other backup that pmxcfs-db can read, "latest", or a saved copy '
+                "of one file."
+            ),
         ),
     ],
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[WHAT]...", help="Restore only these files, directories or VMIDs."),
+        typer.Argument(
+            metavar="[WHAT]...", help="Restore only these files, directories, VMIDs or FILE:ENTRY."
+        ),
     ] = None,
     rejoins: Annotated[
         bool, typer.Option("--rejoin", help="Replace a dead node of a running cluster.")
@@ -50,9 +55,15 @@ def restore(
         bool,
         typer.Option(
             "--exact",
-            help="Restore WHAT completely, including disk references, snapshots and credentials.",
+            help="Write the backup's version of WHAT even if disks, snapshots or entries are lost.",
         ),
     ] = False,
+    only: Annotated[
+        str | None,
+        typer.Option(
+            "--only", metavar="KEYS", help="Take only these keys of WHAT, such as memory,cores."
+        ),
+    ] = None,
     reverts: Annotated[
         bool,
         typer.Option("--revert", help="BACKUP is a restore point created by restore or move-node."),
@@ -88,18 +99,18 @@ def restore(
 ) -> None:
     """Restore files, guests or this host from a backup.
 
-    With WHAT, only those files, directories or guests are restored. No service restarts, and HA can
-    stay enabled. A guest is found by its VMID, whichever node it was on. The backup does not
-    contain guest disks. "latest" is this host's most recent backup. To list the others, run
-    pmxcfs-ctl backup --list.
+    With WHAT, only those files, directories, guests or entries are restored. No service restarts,
+    and HA can stay enabled. A guest is found by its VMID, whichever node it was on. The backup does
+    not contain guest disks. "latest" is this host's most recent backup. To list them all, use the
+    command pmxcfs-ctl backup --list.
 
     With --rollback, all files are restored in the same way. Guests and files that were created
     after the backup are kept.
 
-    In both cases, the restore starts from the newest good version of each file, and takes only
-    plain settings from the backup, such as memory, names and networks. Disks, snapshots, pending
-    changes, credentials and unknown keys keep their current values, and the plan lists them. To
-    restore the whole old file instead, use --exact.
+    In both cases, each guest, entry or file gets the backup's whole version, or stays as it is. It
+    stays if that version would drop a newer disk or snapshot, or break a reference. A lost file can
+    also return from the history. A revoked login or a replaced key only returns if you name it. If
+    anything stays, the exit status is 1, and the output has the command that would do more.
 
     If you give neither WHAT nor --rollback, the whole host is restored, as after a disk failure:
     /etc/pve and corosync's key and configuration are replaced, and both services restart. The host
@@ -113,22 +124,30 @@ def restore(
     Examples:
       pmxcfs-ctl restore latest 201
       pmxcfs-ctl restore latest storage.cfg /etc/pve/firewall
+      pmxcfs-ctl restore latest storage.cfg:pbs user.cfg:ann@pve
+      pmxcfs-ctl restore --only memory,cores latest 100
+      pmxcfs-ctl restore /root/storage.cfg.bak
       pmxcfs-ctl restore --rollback --dry-run latest
       pmxcfs-ctl restore pmxcfs-pve1-20260105T020000Z.tar.gz
       pmxcfs-ctl restore --last-node /mnt/dead-disk
     """
-    from pmxcfs.tools.hosts import guards, restore_kinds
-    from pmxcfs.tools.hosts.arguments import backup_named
+    from pmxcfs.tools.hosts import guards, restore_kinds, rolling_back
+    from pmxcfs.tools.hosts.arguments import backup_named, keys_of
     from pmxcfs.tools.hosts.observing import read_source
+    from pmxcfs.tools.hosts.saved_file import read_saved_file
 
     if names and any((rejoins, is_last_node, reverts, address, reinstalled)):
         raise typer.BadParameter(
             "use it without --rejoin, --last-node, --revert, --address and --reinstalled",
             param_hint="WHAT",
         )
-    if is_exact and not names:
+    if is_exact and only is not None:
+        raise typer.BadParameter("use only one of --exact and --only")
+    is_for_host = any((rejoins, is_last_node, reverts, address, reinstalled))
+    saved = None if is_for_host or rolls_back else read_saved_file(path)
+    if (is_exact or only is not None) and not (names or saved):
         raise typer.BadParameter(
-            "name the files or guests to restore exactly", param_hint="--exact"
+            "name the files or guests to restore", param_hint="--exact" if is_exact else "--only"
         )
     if reverts and any((rejoins, is_last_node, rolls_back, node, address, reinstalled)):
         raise typer.BadParameter(
@@ -142,13 +161,20 @@ def restore(
         if reverts:
             restore_kinds.revert(path, dialogue)
             return
+        keys = keys_of(only)
+        if saved:
+            dialogue.result["backup"] = str(path)
+            rolling_back.roll_back_to_file(
+                path, saved, names or (), dialogue, is_exact=is_exact, keys=keys
+            )
+            return
         path = backup_named(path, dialogue)
         dialogue.result["backup"] = str(path)
         if not names:
             guards.refuse_active_ha(host.status(), keeps_its_state=rolls_back)
         if names or rolls_back:
-            restore_kinds.roll_back(
-                read_source(path, node), names or (), dialogue, is_exact=is_exact
+            rolling_back.roll_back(
+                read_source(path, node), names or (), dialogue, is_exact=is_exact, keys=keys
             )
         elif rejoins:
             restore_kinds.rejoin(read_source(path, node), dialogue)

@@ -1,8 +1,7 @@
-"""The kinds of restore. Each gathers facts, runs its guards, gets a plan, and hands it over."""
+"""The restore of a host, and the revert. Each gathers facts, runs its guards, and gets a plan."""
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -21,13 +20,11 @@ from pmxcfs.tools.executor.procedure import (
 )
 from pmxcfs.tools.executor.run import Job
 from pmxcfs.tools.hosts import guards, observing
-from pmxcfs.tools.hosts.arguments import selection_of
 from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans import restoring, reverting
 from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.installations import (
     Source,
-    check_same_cluster,
     conf_of,
     lists_several_nodes,
 )
@@ -36,63 +33,15 @@ from pmxcfs.tools.plans.plan import (
     Files,
     Plan,
 )
-from pmxcfs.tools.plans.rollback import plan_rollback
-from pmxcfs.tools.plans.selection import Selection
 from pmxcfs.tools.plans.wording import advice_after_restore
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
-from pmxcfs.tools.system.volumes import VolumeLister
 
 
-def roll_back(
-    source: Source, names: Sequence[str], dialogue: Dialogue, *, is_exact: bool = False
-) -> None:
-    """Write a backup's files to the running host or cluster: those that are named, or else all."""
-    selection = selection_of(names, source, is_exact=is_exact)
-    mount = Mount(MOUNTPOINT)
-    list_volumes = VolumeLister(status_of(RUN_DIR)["node"], mount.text(b"storage.cfg"))
-
-    def make_plan(selection: Selection = selection) -> Plan:
-        status = status_of(RUN_DIR)
-        guards.require_writable(status)
-        if selection.is_everything:
-            guards.refuse_active_ha(status, keeps_its_state=True)
-        here = observing.host_by_mount(status["node"], mount)
-        unchecked = check_same_cluster(here, source, is_partial=not selection.is_everything)
-        observed = observing.observe(
-            here, source, mount, list_volumes, is_ha_armed=guards.is_ha_armed(status)
-        )
-        plan = plan_rollback(here.snapshot, source.snapshot, observed, selection)
-        guards.refuse_giving_away(plan, here.name)
-        if is_exact:
-            unchecked += guards.check_idle(status, plan, mount.text)
-        plan.decisions[:0] = [*unchecked, *source.notes]
-        return plan
-
-    plan = make_plan()
-    # That a named file has nothing left to restore is only suspicious before the restore.
-    remaining = partial(make_plan, replace(selection, named=frozenset()))
-    method = WhileRunning(Job(RESTORE_NAME, make_plan, remaining), mount, keep_restore_point)
-    carry_out(plan, method, _rollback_wording(plan, source, names, is_exact=is_exact), dialogue)
-
-
-def _rollback_wording(
-    plan: Plan, source: Source, names: Sequence[str], *, is_exact: bool
-) -> Wording:
-    advice = advice_after_restore(plan, source.argument, is_named=bool(names))
-    if not names:
-        subject = "the cluster" if source.conf else host_name()
-        return Wording("restore", _question(), f"{subject} is restored", advice)
-    subject = join_words([f"guest {name}" if name.isdecimal() else name for name in names])
-    done = f"{subject} {'is' if len(names) == 1 else 'are'} restored"
-    return Wording(
-        "restore", _question(), done, advice, shows_difference=True, shows_whole_difference=is_exact
-    )
-
-
-def _question() -> str:
+def question() -> str:
+    """Return the question before a change through the mount."""
     is_cluster = status_of(RUN_DIR)["mode"] == "cluster"
     return "Change this on all nodes?" if is_cluster else f"Change this on {host_name()}?"
 
@@ -119,7 +68,7 @@ def _revert_changes(changes: list[Change], origin: Files, dialogue: Dialogue) ->
         return plan
 
     method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
-    wording = Wording("revert", _question(), "the change is reverted")
+    wording = Wording("revert", question(), "the change is reverted")
     carry_out(make_plan(), method, wording, dialogue)
 
 
@@ -210,7 +159,7 @@ def _replace_host(
         keeps_restore_point = False
         plan.decisions.append(Kind.NOTE.of(None, Reason.NO_RESTORE_POINT))
     method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_restore_point)
-    question = " ".join([*conditions, f"Restore {host_name()}?"])
+    asked = " ".join([*conditions, f"Restore {host_name()}?"])
     carry_out(
-        plan, method, Wording("restore", question, f"{host_name()} is restored", advice), dialogue
+        plan, method, Wording("restore", asked, f"{host_name()} is restored", advice), dialogue
     )

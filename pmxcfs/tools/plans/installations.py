@@ -8,6 +8,7 @@ from typing import NamedTuple
 from pmxcfs.conf.cluster_identity import cluster_of
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
+from pmxcfs.pve.answers import RecordedVolumes
 from pmxcfs.pve.files import ROOT_CERTIFICATE, ROOT_KEY, WEB_KEY
 from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
@@ -72,6 +73,8 @@ class Source:
         warnings: what it lacks.
         argument: how to name it in a command.
         is_own: whether it is an archive that this machine has made.
+        is_single_file: whether it consists of the present files and one saved copy.
+        volumes: what the storages had when it was made, if it has recorded that.
         time_s: when it was made, if it is one of our archives.
     """
 
@@ -83,6 +86,8 @@ class Source:
     argument: str = "BACKUP"
     is_own: bool = False
     time_s: int | None = None
+    is_single_file: bool = False
+    volumes: RecordedVolumes | None = None
 
     @property
     def notes(self) -> list[Decision]:

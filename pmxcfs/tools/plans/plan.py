@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from pmxcfs.pve.files import Role, kind_of
-from pmxcfs.tools.plans.decisions import Decision, Kind
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
 from pmxcfs.tree.tree import Tree
@@ -70,6 +70,19 @@ class Outcome(NamedTuple):
     decisions: Sequence[Decision]
 
 
+class NextStep(NamedTuple):
+    """A command that would do more for one unit.
+
+    Attributes:
+        options: those with which ``restore`` is to be repeated for the unit.
+        undo_before: for an ``undo`` instead, the revision numbers that all give the wanted state.
+    """
+
+    subject: int | bytes | Entry
+    options: tuple[str, ...] = ()
+    undo_before: range | None = None
+
+
 @dataclass(slots=True)
 class Replacement:
     """The database and the corosync files that a host gets while its services are stopped.
@@ -106,6 +119,7 @@ class Plan:
     changes: list[Change] = field(default_factory=list)
     decisions: list[Decision] = field(default_factory=list)
     replacement: Replacement | None = None
+    next_steps: list[NextStep] = field(default_factory=list)
 
     @property
     def steps(self) -> list[Decision | Change]:

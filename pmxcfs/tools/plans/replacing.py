@@ -1,19 +1,16 @@
 """Decides what stays when a backup replaces a host's whole tree, and says what is lost."""
 
-from collections.abc import Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator
 
 from pmxcfs.pve.files import HA_RESOURCES, Role, Syntax, kind_of, pair_of
-from pmxcfs.pve.guest_config import Asset, assets_of
-from pmxcfs.pve.guests import are_different, storage_of, switches_volume, without_backup_lock
+from pmxcfs.pve.guests import guest_of, is_same_guest, without_backup_lock
 from pmxcfs.pve.kept_on_rollback import rolled_back
 from pmxcfs.pve.references import managed_guests
 from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
-from pmxcfs.tools.plans.rollback_files import note_what_stays
+from pmxcfs.tools.plans.result_check import Context, check_result
 from pmxcfs.tree.paths import CLUSTER_ID
 
 
@@ -33,8 +30,20 @@ def adapt_backup(present: Snapshot, backup: Snapshot, *, is_same_installation: b
         if content != in_backup:
             plan.changes.append(Change(path, in_backup, content))
             if path != CLUSTER_ID:
-                plan.decisions.append(note_what_stays(path))
+                plan.decisions.append(_note_what_stays(path))
     return plan
+
+
+def _note_what_stays(path: bytes) -> Decision:
+    """Say why a file does not get exactly the backup's content."""
+    kind = kind_of(path)
+    if kind.role is Role.STATE and kind.syntax is Syntax.TEXT:  # people edit it, and mistype
+        return Kind.KEPT.of(path, Reason.STATE_IN_USE)
+    if kind.role is not Role.SETTING:
+        return Kind.KEPT.of(path, Reason.SECRET_IN_USE)
+    if kind.secrets:
+        return Kind.KEPT.of(path, Reason.CREDENTIALS_STAY)
+    return Kind.NOTE.of(path, Reason.UID_STAYS)
 
 
 def _may_stay(path: bytes, backup: Snapshot, *, is_same_installation: bool) -> bool:
@@ -69,7 +78,7 @@ def keep_storage_keys(present: Snapshot, kept: Snapshot, *, is_same_installation
         is_key = kind_of(path).role is Role.SECRET and kind_of(path).owner
         if is_key and current != earlier and (earlier is None or is_same_installation):
             plan.changes.append(Change(path, earlier, current))
-            plan.decisions.append(note_what_stays(path))
+            plan.decisions.append(_note_what_stays(path))
     return plan
 
 
@@ -77,11 +86,12 @@ def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, Decision]:
     """Return the guests that must not run during the replacement, each with the reason."""
     at_risk = {}
     for vmid, current, restored in _guests_in_both(present, wanted):
-        if are_different(restored, current):
+        if is_same_guest(restored, current) is False:
             at_risk[vmid] = Kind.WARNING.of(vmid, Reason.REPLACED_BY_ANOTHER)
-        elif switches_volume(storage_of(restored), storage_of(current)):
-            old = _disks_only_in(restored, current)
-            new = _disks_only_in(current, restored)
+            continue
+        old = _disks_only_in(restored, current)
+        new = _disks_only_in(current, restored)
+        if old and new:
             at_risk[vmid] = Kind.WARNING.of(vmid, Reason.SWITCHES_VOLUME, old=old, new=new)
     return at_risk
 
@@ -89,8 +99,7 @@ def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, Decision]:
 def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> list[Decision]:
     """Return what a replacement means. It is meant to replace all, so harm is only shown."""
     differences = list(_differences(present, wanted))
-    guests = {vmid: present.files[path] for vmid, path in places_of(present.files).items()}
-    context = Context(deleted=partial(_is_dropped, guests), origin=wanted.files)
+    context = Context(origin=wanted.files)
     decisions = effects_of(differences)
     decisions += check_result(present.files, wanted.files, context)
     decisions += guests_at_risk(present, wanted).values()
@@ -102,12 +111,6 @@ def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> list[D
     for node in sorted({node_of(path) for path in places_of(wanted.files).values()} - {me}):
         decisions.append(Kind.NOTE.of(node, Reason.GUESTS_STAY_ON_NODE))
     return decisions
-
-
-def _is_dropped(guests: Mapping[int, bytes], vmid: int, asset: Asset) -> bool:
-    """Whether a guest's present file has disks, and no longer names a volume or a snapshot."""
-    assets = assets_of(guests.get(vmid, b""))
-    return bool(assets) and asset not in assets
 
 
 def _differences(present: Snapshot, wanted: Snapshot) -> Iterator[Change]:
@@ -133,6 +136,6 @@ def _guests_in_both(present: Snapshot, wanted: Snapshot) -> Iterator[tuple[int, 
 
 
 def _disks_only_in(config: bytes, other: bytes) -> str:
-    storage = storage_of(config)
-    volumes = storage.attached - storage_of(other).attached
-    return join_words([str(storage.disks[volume]) for volume in sorted(volumes)])
+    guest = guest_of(config)
+    volumes = sorted(guest.attached - guest_of(other).attached)
+    return join_words([str(guest.disks[volume]) for volume in volumes]) if volumes else ""

@@ -1,243 +1,233 @@
-"""Decides what a restore does with one guest.
+"""The guests of a restore: where each one belongs, and which versions it may get.
 
-A guest gets its newest good version, with the plain settings of the backup. Whether the result fits
-the rest of /etc/pve is not decided here, but by ``result_check``.
+Whether a version fits the storages and the other files is not decided here, but by the check.
 """
 
-import re
 from collections.abc import Iterator
-from dataclasses import replace
+from functools import cached_property
 from typing import Final
 
-from pmxcfs.pve import guest_damage, guest_settings
-from pmxcfs.pve.guest_config import Line, blocks_of, volumes_in
-from pmxcfs.pve.guests import identity_marks, size_bytes, size_of, with_uid_of, without_backup_lock
-from pmxcfs.tools.output import printable
+from pmxcfs.pve import references
+from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION
+from pmxcfs.pve.guest_config import volume_name
+from pmxcfs.pve.guest_keys import with_keys_of
+from pmxcfs.pve.guests import (
+    Asset,
+    AssetKind,
+    guest_of,
+    is_same_guest,
+    size_bytes,
+    uid_of,
+    with_uid_of,
+    without_backup_lock,
+)
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
-from pmxcfs.tools.plans.evidence import STORAGE_TASKS
-from pmxcfs.tools.plans.guest_leftovers import differences, remaining_damage
-from pmxcfs.tools.plans.guest_versions import Identity
-from pmxcfs.tools.plans.plan import Outcome, node_of, on_node
-from pmxcfs.tools.plans.restored_guests import Guest
+from pmxcfs.tools.plans.evidence import PLACEHOLDER_LOCKS, Past
+from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.plan import node_of, on_node
+from pmxcfs.tools.plans.selection import Scene, Unit
 
-SIZE_TOLERANCE_BYTES: Final = 8 << 20
-"""Storages round a volume's size up, LVM to extents of 4 MiB."""
+DESTROYING_TASKS: Final = frozenset({"qmdestroy", "vzdestroy"})
+CREATING_TASKS: Final = frozenset({"qmcreate", "vzcreate"})
 
-
-def restore_guest(guest: Guest, *, is_named: bool) -> Outcome:
-    """Return the content that a guest gets, and the decisions about it."""
-    if guest.current is None and not guest.in_backup and not _was_lost(guest):
-        return Outcome(None, [])
-    if not guest.newest.is_certain and "resize" in guest.tasks:
-        guest = _with_present_sizes(guest)
-    if obstacles := [*_obstacles(guest)]:
-        return Outcome(None, obstacles)
-    newest = guest.newest.text
-    if newest != guest.current:
-        newest = without_backup_lock(newest)
-    content, decisions = _with_settings(guest, newest, is_named=is_named)
-    decisions += remaining_damage(guest, content, is_named=is_named)
-    if content == guest.current:
-        return Outcome(None, decisions)
-    return Outcome(content, [*_origin(guest), *_caveats(guest, content), *decisions])
+_SUSPENDED: Final = Asset(AssetKind.LOCK, "suspended")
 
 
-def restore_guest_exactly(guest: Guest, *, is_named: bool) -> Outcome:
-    """Return the backup's file for a guest, unless that would replace a later guest."""
-    if not guest.backup_path:
-        return restore_guest(guest, is_named=is_named)
-    content = with_uid_of(guest.newest.text, guest.in_backup)
-    if guest.current in (content, guest.in_backup):
-        return Outcome(None, [])
-    if guest.identity is Identity.OTHER:
-        return Outcome(None, [Kind.IMPOSSIBLE.of(guest.vmid, Reason.ANOTHER_GUEST)])
-    if lock := _lock_of(guest.current or b"", but="suspended"):
-        return Outcome(None, [Kind.IMPOSSIBLE.of(guest.vmid, Reason.LOCKED, [lock])])
-    if obstacles := [*_risks_of_a_second_start(guest)]:
-        return Outcome(None, obstacles)
-    warnings = [] if guest.newest.is_certain else [*_disproofs(guest, content)]
-    decisions = [each.as_kind(Kind.WARNING) for each in warnings]
-    return Outcome(content, [*decisions, *_caveats(guest, content)])
+class Guests:
+    """The guests that have a file now, in the backup or in the history."""
 
+    def __init__(self, scene: Scene) -> None:
+        self._scene = scene
+        self._observed = scene.observed
+        present = scene.present.files
+        self._jobs = references.replication_jobs(present.get(REPLICATION, b""))
+        self._ha_services = references.ha_services(present.get(HA_STATUS, b""))
+        self._managed = references.managed_guests(present.get(HA_RESOURCES, b""))
+        if scene.selection.covers(HA_RESOURCES):
+            self._managed |= references.managed_guests(scene.backup.files.get(HA_RESOURCES, b""))
 
-def _was_lost(guest: Guest) -> bool:
-    """Whether a guest that was created after the backup has lost its file by accident."""
-    is_placeholder = _lock_of(guest.newest.text) in ("clone", "create", "destroyed")
-    was_removed_on_purpose = guest.is_destroyed or _has_lost_all_volumes(guest)
-    return bool(guest.newest.text) and not was_removed_on_purpose and not is_placeholder
+    @cached_property
+    def vmids(self) -> list[int]:
+        """All that have a path."""
+        recorded = (vmid for vmid, past in self._observed.guests.items() if past.previous)
+        return sorted({*self._scene.places, *self._scene.backup_places, *recorded})
 
+    def units(self, inventory: Inventory) -> Iterator[Unit]:
+        """Yield the selected guests that differ from the backup, or are lost."""
+        for vmid in self.selected:
+            unit = Unit(vmid, self.path_of(vmid), self._wanted(vmid), self._last_revision(vmid))
+            if unit.version is None or self.current(vmid) in (unit.version, self.in_backup(vmid)):
+                continue
+            if unit.wanted is not None:
+                unit.reject(*self._objections_to_backup(vmid, inventory))
+            if unit.version is not None and (risks := [*self._risks_of_writing(vmid)]):
+                unit = Unit(vmid, unit.path, None, None, risks)
+            yield unit
 
-def _has_lost_all_volumes(guest: Guest) -> bool:
-    """Whether the volumes were deleted or renamed too, as by a script that renumbers a guest."""
-    volumes = volumes_in(blocks_of(guest.newest.text))
-    return {guest.place.inventory.has(guest.node, each) for each in volumes} == {False}
+    @cached_property
+    def selected(self) -> list[int]:
+        """Those that the operator has asked for."""
+        return [*filter(self._is_selected, self.vmids)]
 
+    def _is_selected(self, vmid: int) -> bool:
+        """A directory means the guests that belong there now, wherever the backup has them."""
+        selection = self._scene.selection
+        backup_path = self._scene.backup_places.get(vmid)
+        return backup_path in selection.scopes or selection.covers(self.path_of(vmid))
 
-def _with_present_sizes(guest: Guest) -> Guest:
-    """Take the sizes of enlarged disks from the storages, as ``qm rescan`` does."""
-    text = guest.newest.text
-    for line in blocks_of(text)[0].lines:
-        is_resizable = line.volumes and not line.key.startswith(("efidisk", "tpmstate"))
-        if is_resizable and (old_size := _size_in(line)):
-            present_bytes = guest.place.inventory.size_bytes(guest.node, line.source)
-            if not present_bytes:
-                return guest
-            if present_bytes > size_bytes(old_size):
-                old, new = (f"size={x}".encode() for x in (old_size, size_of(present_bytes)))
-                text = text.replace(line.text, line.text.replace(old, new), 1)
-    tasks = [each for each in guest.tasks if each != "resize"]
-    return replace(guest, newest=replace(guest.newest, text=text), tasks=tasks)
+    def current(self, vmid: int) -> bytes:
+        """Return a guest's present file; nothing if it has none."""
+        return self._scene.present.files.get(self._scene.places.get(vmid, b""), b"")
 
+    def newest(self, vmid: int) -> bytes:
+        """Return a guest's present file or, if that is lost, its last revision."""
+        return self.current(vmid) if self.current(vmid).strip() else self.past(vmid).previous
 
-def _size_in(line: Line) -> str:
-    found = re.search(r"(?:^|,)size=([^,]+)", line.value)
-    return found[1] if found else ""
+    def in_backup(self, vmid: int) -> bytes | None:
+        """Return the backup's file of a guest, unless that is missing or empty."""
+        return self._scene.backup.files.get(self._scene.backup_places.get(vmid, b"")) or None
 
+    def past(self, vmid: int) -> Past:
+        """Return what the history knows of a guest."""
+        return self._observed.guests.get(vmid, Past())
 
-def _obstacles(guest: Guest) -> Iterator[Decision]:
-    """Yield the reasons why nothing may be written for a guest."""
-    vmid = guest.vmid
-    newest = guest.newest
-    was_emptied = guest.backup_path and guest.current != guest.in_backup and not newest.text
-    if newest.text == guest.current and not was_emptied:
-        return
-    if guest.is_destroyed and (volumes_in(blocks_of(guest.in_backup)) or not newest.text):
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.DESTROYED)
-    elif lock := _lock_of(guest.current or b"", but="suspended"):
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])
-    elif guest_damage.has_merged_sections(newest.text) and newest.text != guest.in_backup:
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.STILL_DAMAGED, ["snaptime"])
-    elif guest.identity is Identity.DOUBTFUL:
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)
-    elif guest.identity is Identity.OTHER and not newest.is_certain:
-        reason = Reason.LOST_AS_ANOTHER if guest.backup_path else Reason.NO_VERSION
-        yield Kind.IMPOSSIBLE.of(vmid, reason)
-    elif risks := [*_risks_of_a_second_start(guest)]:
-        yield from risks
-    elif not newest.is_certain:
-        yield from _disproofs(guest, newest.text)
-    elif guest.current is None and _has_lost_all_volumes(guest):
-        yield Kind.IMPOSSIBLE.of(vmid, Reason.ALL_VOLUMES_GONE)
-    elif not newest.has_history and _gains_volumes(guest):
-        # The backup's volume may be the outdated source of a move, whose target is then left over.
-        yield from _unnamed_volumes(guest, newest.text)
+    def path_of(self, vmid: int) -> bytes:
+        """Return the path at which a guest's file is, or to which it would return."""
+        if path := self._scene.places.get(vmid):
+            return path
+        path = self.past(vmid).path or self._scene.backup_places[vmid]
+        node = self.known_node(vmid)
+        return on_node(path, node) if node else path
 
+    def known_node(self, vmid: int) -> str:
+        """Return a guest's node; nothing if only the backup shows it."""
+        if vmid in self._scene.places:
+            return node_of(self._scene.places[vmid])
+        if vmid in self._observed.running_here:
+            return self._observed.node
+        if last_path := self.past(vmid).path:
+            return node_of(last_path)
+        if vmid in self._ha_services:
+            node, _state = self._ha_services[vmid]
+            return node
+        origin = node_of(self._scene.backup_places[vmid])
+        if self._scene.nodes == {origin}:
+            return origin
+        # A job that still has the backup's source proves nothing: it may have been restored.
+        sources = references.nodes_in(self._jobs.get(vmid, []), "source") - {origin}
+        if len(sources) == 1 and vmid not in self._observed.running:
+            return sources.pop()
+        return ""
 
-def _unnamed_volumes(guest: Guest, text: bytes) -> Iterator[Decision]:
-    if unnamed := guest.place.inventory.unnamed(guest.node, guest.vmid, text):
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_UNNAMED, unnamed)
+    def is_running(self, vmid: int) -> bool:
+        """Whether a guest is known to run on any node."""
+        return vmid in self._observed.running or vmid in self._observed.running_here
 
+    def is_replaced(self, vmid: int) -> bool:
+        """Whether the type, the history or the task log shows that a VMID was used again."""
+        old_path, path = self._scene.backup_places[vmid], self.path_of(vmid)
+        if old_path != path and on_node(old_path, "") != on_node(path, ""):
+            return True
+        tasks = self._observed.tasks.get(vmid, ())
+        was_created = self.past(vmid).created or CREATING_TASKS & {*tasks}
+        was_destroyed = DESTROYING_TASKS & {*(tasks if vmid in self._scene.places else tasks[:-1])}
+        if not (was_created or was_destroyed):
+            return False
+        # It may have been restored from its vzdump backup. A MAC address alone does not show that.
+        in_backup = self.in_backup(vmid) or b""
+        has_identity = uid_of(in_backup) or "smbios1" in guest_of(in_backup).settings
+        return not (has_identity and is_same_guest(in_backup, self.newest(vmid)))
 
-def _gains_volumes(guest: Guest) -> bool:
-    before, after = (volumes_in(blocks_of(x)) for x in (guest.current or b"", guest.newest.text))
-    return bool(after - before)
+    def removed_by_last_change(self, vmid: int, inventory: Inventory) -> list[str]:
+        """Return the newer snapshots and volumes that a file has just lost, although they exist.
 
-
-def _risks_of_a_second_start(guest: Guest) -> Iterator[Decision]:
-    if guest.is_node_known:
-        return
-    if guest.is_running:
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.RUNS_ELSEWHERE)
-    elif guest.is_under_ha:
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.UNDER_HA_WITHOUT_NODE)
-
-
-def _disproofs(guest: Guest, text: bytes) -> Iterator[Decision]:
-    """Yield what shows that the backup's disks and snapshots are outdated."""
-    inventory = guest.place.inventory
-    if lock := _lock_of(text, but="suspended"):
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.UNFINISHED_IN_BACKUP, [lock])
-    if tasks := sorted(STORAGE_TASKS.intersection(guest.tasks)):
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.TASK_SINCE_BACKUP, tasks)
-    yield from _unnamed_volumes(guest, text)
-    resized = []
-    for line in blocks_of(text)[0].lines:
-        if line.volumes:
-            sizes = size_bytes(_size_in(line)), inventory.size_bytes(guest.node, line.source)
-            if all(sizes) and max(sizes) - min(sizes) > SIZE_TOLERANCE_BYTES:
-                resized.append(line.source)
-    if resized:
-        yield Kind.IMPOSSIBLE.of(guest.vmid, Reason.VOLUME_RESIZED, resized)
-
-
-def _with_settings(guest: Guest, newest: bytes, *, is_named: bool) -> tuple[bytes, list[Decision]]:
-    """Give the newest version the backup's plain settings, if it is the same guest and idle."""
-    vmid = guest.vmid
-    if not guest.backup_path:
-        return newest, []
-    is_of_other_type = on_node(guest.backup_path, guest.node) != guest.target
-    is_same = newest == guest.in_backup or identity_marks(newest) & identity_marks(guest.in_backup)
-    if is_of_other_type and is_same:
-        path = printable(on_node(guest.backup_path, guest.node))
-        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.WRONG_DIRECTORY, path=path)]
-    if newest == guest.in_backup:
-        return newest, []
-    if guest.identity is Identity.OTHER:
-        # An edit of more than plain settings is how the later guest has replaced the earlier one.
-        edited = guest.newest.edited_keys
-        is_edited = edited and all(map(guest_settings.is_plain, edited))
-        is_failure = is_edited or (is_named and newest == guest.current)
-        return newest, [
-            (Kind.IMPOSSIBLE if is_failure else Kind.KEPT).of(vmid, Reason.ANOTHER_GUEST)
+        No storage lists snapshots, but Proxmox VE locks a guest while it deletes one.
+        """
+        text = self.past(vmid).previous
+        if not text or not self.current(vmid).strip() or self._scene.selection.is_exact:
+            return []
+        previous, current = guest_of(text), guest_of(self.current(vmid))
+        if previous.assets == current.assets or previous.lock:
+            return []
+        in_backup = guest_of(self.in_backup(vmid) or b"")
+        node = node_of(self.path_of(vmid))
+        volumes = previous.volumes - current.volumes - in_backup.volumes
+        assets = previous.assets - current.assets - in_backup.assets
+        return [
+            *sorted(each for each in volumes if inventory.has(node, each)),
+            *sorted(str(each) for each in assets if each.kind is AssetKind.SNAPSHOT),
         ]
-    if guest.identity is Identity.DOUBTFUL:
-        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.IDENTITY_DIFFERS)]
-    restored = guest_settings.with_plain_settings(
-        newest,
-        guest.in_backup,
-        is_vm=b"/qemu-server/" in guest.target,
-        is_on_same_node=guest.node == node_of(guest.backup_path),
-    )
-    lock = _lock_of(newest)
-    old_lock = _lock_of(guest.in_backup)
-    if restored == newest:
-        return newest, [*differences(guest, newest)]
-    if lock == "suspended":
-        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.HIBERNATED)]
-    if lock:
-        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])]
-    if old_lock in ("clone", "create", "destroyed"):
-        return newest, [Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [old_lock])]
-    return restored, [*differences(guest, restored)]
 
+    def _is_destroyed(self, vmid: int) -> bool:
+        if vmid in self._scene.places:
+            return False
+        last_task = {*self._observed.tasks.get(vmid, ())[-1:]}
+        lock = guest_of(self.past(vmid).previous).lock
+        return bool(DESTROYING_TASKS & last_task) or lock in PLACEHOLDER_LOCKS
 
-def _origin(guest: Guest) -> Iterator[Decision]:
-    """Say from where the parts come that are neither present nor plain settings."""
-    vmid = guest.vmid
-    newest = guest.newest
-    if newest.text == guest.current:
-        return
-    if not newest.is_certain:
-        yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
-    elif newest.returning_disks:
-        yield Kind.EFFECT.of(vmid, Reason.DISKS_RETURN, newest.returning_disks)
-        if not newest.has_history:  # a newer volume may have the name of a deleted one
-            yield Kind.UNCHECKED.of(vmid, Reason.FROM_BACKUP_ONLY)
-    elif newest.has_history:
-        yield Kind.EFFECT.of(vmid, Reason.FROM_HISTORY)
-    else:
-        yield Kind.EFFECT.of(vmid, Reason.LINES_REPAIRED)
+    def _wanted(self, vmid: int) -> bytes | None:
+        """A backup job that was running has long ended, so its lock does not return."""
+        selection = self._scene.selection
+        in_backup = self.in_backup(vmid)
+        if in_backup is None:
+            return None
+        if selection.keys:
+            return with_keys_of(self.newest(vmid), in_backup, selection.keys)
+        if selection.is_exact:
+            in_backup = with_uid_of(self.newest(vmid), in_backup)
+        return without_backup_lock(in_backup)
 
+    def _last_revision(self, vmid: int) -> bytes | None:
+        if self.current(vmid).strip() or self._is_destroyed(vmid):
+            return None
+        return without_backup_lock(self.past(vmid).previous) or None
 
-def _caveats(guest: Guest, content: bytes) -> Iterator[Decision]:
-    """Yield what the operator has to know before a guest's file is written."""
-    vmid = guest.vmid
-    origin = node_of(guest.backup_path or guest.target)
-    if not guest.is_node_known:
-        yield Kind.UNCHECKED.of(vmid, Reason.MAY_HAVE_MIGRATED, node=origin)
-    elif guest.current is None and guest.node != origin:
-        yield Kind.EFFECT.of(vmid, Reason.HAS_MIGRATED, old=origin, new=guest.node)
-    trusted = {each.name for each in guest.newest.trusted}
-    volumes = volumes_in(blocks_of(content)) - trusted
-    if any(guest.place.inventory.has(guest.node, each) is None for each in volumes):
-        yield Kind.UNCHECKED.of(vmid, Reason.STORAGE_NOT_ASKED)
-    if lock := _lock_of(content):
-        yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
-    if guest.is_running and (content != guest.newest.text or not guest.newest.is_certain):
-        yield Kind.EFFECT.of(vmid, Reason.IS_RUNNING)
+    def _objections_to_backup(self, vmid: int, inventory: Inventory) -> Iterator[Decision]:
+        selection = self._scene.selection
+        in_backup = guest_of(self.in_backup(vmid) or b"")
+        if self.is_replaced(vmid):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.ANOTHER_GUEST)
+        elif selection.keys and not self.newest(vmid):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.NOTHING_TO_MIX)
+        elif selection.is_exact:
+            return
+        elif self._is_destroyed(vmid) and in_backup.volumes:
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.DESTROYED)
+        elif _SUSPENDED in guest_of(self.current(vmid)).assets and not self._has_slept_since(vmid):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.HIBERNATED)
+        elif in_backup.lock in PLACEHOLDER_LOCKS:
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [str(in_backup.lock)])
+        elif not selection.keys and (removed := self.removed_by_last_change(vmid, inventory)):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+        elif resized := [*self._resized_volumes(vmid, inventory)]:
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.VOLUME_RESIZED, resized)
 
+    def _has_slept_since(self, vmid: int) -> bool:
+        """Whether the backup has a guest's present hibernation. The next one reuses its volume."""
+        is_here = node_of(self.path_of(vmid)) == self._observed.node
+        was_hibernated = _SUSPENDED in guest_of(self.in_backup(vmid) or b"").assets
+        return is_here and was_hibernated and not self._observed.tasks.get(vmid)
 
-def _lock_of(text: bytes, *, but: str = "") -> str:
-    whole_lines = text[: text.rfind(b"\n") + 1]  # a truncated file may end within the lock's name
-    lock = blocks_of(whole_lines)[0].value("lock")
-    return "" if lock == but else lock
+    def _resized_volumes(self, vmid: int, inventory: Inventory) -> Iterator[str]:
+        """A container's vzdump backup with too small a size cannot be restored."""
+        wanted = guest_of(self._wanted(vmid) or b"").disks
+        for volume, disk in guest_of(self.newest(vmid)).disks.items():
+            old = wanted.get(volume)
+            if old and old.size and disk.size and size_bytes(old.size) < size_bytes(disk.size):
+                listing = inventory.listing(node_of(self.path_of(vmid)), disk.storage) or {}
+                found = listing.get(volume_name(volume))
+                if not found or found.size_bytes != size_bytes(old.size):
+                    yield volume
+
+    def _risks_of_writing(self, vmid: int) -> Iterator[Decision]:
+        """Yield the reasons why a guest gets no version at all: a task, or a second start."""
+        current = self.current(vmid)
+        lock = guest_of(current[: current.rfind(b"\n") + 1]).lock  # a cut line names no lock
+        if lock:
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])
+        elif self.known_node(vmid):
+            return
+        elif self.is_running(vmid):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.RUNS_ELSEWHERE)
+        elif self._observed.is_ha_armed and vmid in self._managed:
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.UNDER_HA_WITHOUT_NODE)

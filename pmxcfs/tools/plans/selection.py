@@ -1,36 +1,34 @@
-"""The part of a backup that the operator has asked for, and what belongs to it elsewhere."""
+"""What a restore is asked for, the facts that it has, and the units that it decides on."""
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final
 
-from pmxcfs.pve import references
-from pmxcfs.pve.files import HA_RESOURCES, Syntax, kind_of, owner_of
-from pmxcfs.pve.sections import by_name, sections_of
-from pmxcfs.tools.output import printable
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
-from pmxcfs.tools.plans.plan import Change, Files
-from pmxcfs.tools.plans.user_entries import entries_in, guest_of
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import is_within
+from pmxcfs.conf.parser import settings_of
+from pmxcfs.tools.plans.decisions import Decision, Entry
+from pmxcfs.tools.plans.evidence import Observed
+from pmxcfs.tools.plans.plan import Files, Snapshot, parents_of, places_of
+from pmxcfs.tree.paths import COROSYNC_CONF
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Paths of the backup.
+    """The operator's request.
 
     Attributes:
         scopes: the files and directories to restore.
-        named: those files that were named one by one. A key or a state file only replaces the
-            present one if it is named.
-        is_exact: whether whole files go back, and not only their plain settings.
+        named: those files that were named one by one.
+        entries: the entries that were named. Their files are not among the scopes.
+        keys: take only these keys from the backup.
+        is_exact: write the backup's files although the check objects.
     """
 
     scopes: frozenset[bytes]
     named: frozenset[bytes] = frozenset()
     is_exact: bool = False
+    entries: frozenset[Entry] = frozenset()
+    keys: tuple[str, ...] = ()
 
     @property
     def is_everything(self) -> bool:
@@ -39,78 +37,76 @@ class Selection:
 
     def covers(self, path: bytes) -> bool:
         """Whether a path is one of the scopes, or below one."""
-        return any(is_within(path, scope) for scope in self.scopes)
+        if self.is_everything or path in self.scopes:
+            return True
+        return not self.scopes.isdisjoint(parents_of([path]))
 
 
 EVERYTHING: Final = Selection(frozenset({b""}))
 
 
-def surroundings_of(
-    changes: Sequence[Change], backup: Files, result: Files, same_guests: AbstractSet[int]
-) -> Iterator[Decision]:
-    """Yield what the restored guests and storages had beyond their own files."""
-    had = _belongings(backup)
-    has = _belongings(result)
-    for change in changes:
-        guest = parse_guest_path(change.path)
-        if guest is None or guest.vmid not in same_guests:
-            continue
-        for path in sorted(had[guest.vmid] - has[guest.vmid]):
-            yield Kind.NOTE.of(guest.vmid, Reason.ALSO_HAD, path=printable(path))
-        if change.before is None:
-            for path in sorted(has[guest.vmid]):
-                yield Kind.NOTE.of(guest.vmid, Reason.STILL_HAS, path=printable(path))
-    yield from _missing_keys(changes, backup, result)
+@dataclass(frozen=True)
+class Scene:
+    """The facts from which a restore is planned."""
+
+    present: Snapshot
+    backup: Snapshot
+    observed: Observed
+    selection: Selection
+
+    @cached_property
+    def places(self) -> Mapping[int, bytes]:
+        """The present path of each guest."""
+        return places_of(self.present.files)
+
+    @cached_property
+    def backup_places(self) -> Mapping[int, bytes]:
+        """The path of each guest in the backup."""
+        return places_of(self.backup.files)
+
+    @cached_property
+    def nodes(self) -> set[str]:
+        """The cluster's nodes, or this single host."""
+        if self.observed.is_standalone:
+            return {self.observed.node}
+        return members_of(self.present.files) or members_of({COROSYNC_CONF: self.observed.conf})
+
+    def is_lost(self, path: bytes) -> bool:
+        """Whether a file is missing or empty."""
+        return not self.present.files.get(path, b"").strip()
 
 
-def effects_on_ha(changes: Sequence[Change], present: Files, result: Files) -> Iterator[Decision]:
-    """Yield what an armed HA does as soon as the files are written."""
-    before = references.managed_guests(present.get(HA_RESOURCES, b""))
-    after = references.managed_guests(result.get(HA_RESOURCES, b""))
-    created = (parse_guest_path(each.path) for each in changes if each.before is None)
-    returning = {guest.vmid for guest in created if guest}
-    for vmid, state in sorted(after.items()):
-        if vmid in returning or state != before.get(vmid):
-            yield Kind.EFFECT.of(vmid, Reason.HA_ACTS, state=printable(state))
-    for change in changes:
-        if change.path.startswith(b"ha/") and kind_of(change.path).nodes:
-            yield Kind.EFFECT.of(change.path, Reason.HA_MAY_MIGRATE)
+@dataclass(slots=True)
+class Unit:
+    """A guest, an entry or a whole file that differs from the backup, or is lost.
+
+    Attributes:
+        wanted: the backup's version, until there is an objection to it.
+        last: the last revision of a lost unit, which it gets if it does not get the backup's.
+        objections: why it does not get a version.
+    """
+
+    subject: int | bytes | Entry
+    path: bytes
+    wanted: bytes | None
+    last: bytes | None = None
+    objections: list[Decision] = field(default_factory=list)
+
+    @property
+    def version(self) -> bytes | None:
+        """The version that it gets; None if it stays as it is."""
+        return self.last if self.wanted is None else self.wanted
+
+    def reject(self, *objections: Decision) -> None:
+        """Go on to the next version, if there is any objection to this one."""
+        if not objections:
+            return
+        self.objections += objections
+        if self.wanted is None or self.wanted == self.last:
+            self.last = None
+        self.wanted = None
 
 
-def guest_owning(path: bytes) -> int | None:
-    """Return the guest to which a whole file belongs, such as its firewall."""
-    what, name = owner_of(path) or ("", b"")
-    return int(name) if what == "guest" and name.isdigit() else None
-
-
-def _belongings(files: Files) -> defaultdict[int, set[bytes]]:
-    """Return the files, besides its configuration, that have entries for each guest."""
-    found: defaultdict[int, set[bytes]] = defaultdict(set)
-    for path, content in files.items():
-        for vmid in filter(None, _guests_in(path, content)):
-            found[vmid].add(path)
-    return found
-
-
-def _guests_in(path: bytes, content: bytes) -> Iterator[int | None]:
-    kind = kind_of(path)
-    yield guest_owning(path)
-    if kind.guests:
-        for section in sections_of(content):
-            yield from references.guests_named(path, section)
-    elif kind.syntax is Syntax.USERS:
-        yield from map(guest_of, entries_in(content).values())
-
-
-def _missing_keys(changes: Sequence[Change], backup: Files, result: Files) -> Iterator[Decision]:
-    """Yield the lost passwords and keys of the storages and realms that are written."""
-    defined = {
-        (kind_of(change.path).defines, name): change.path
-        for change in changes
-        if kind_of(change.path).defines
-        for name in by_name(change.texts[1])
-    }
-    for path in sorted(backup.keys() - result.keys()):
-        if (owner := owner_of(path)) and owner in defined:
-            entry = Entry(defined[owner], owner[1])
-            yield Kind.NOTE.of(entry, Reason.ALSO_HAD, path=printable(path))
+def members_of(files: Files) -> set[str]:
+    """Return the nodes in a tree's corosync.conf."""
+    return {host.name for host in settings_of(files.get(COROSYNC_CONF, b"")).hosts}

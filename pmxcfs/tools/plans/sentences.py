@@ -68,15 +68,23 @@ _OF_ANY_PLAN: Final[dict[Enum, str]] = {
 }
 
 _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
-    Reason.FROM_HISTORY: (
-        "lost or damaged, and restored from the last good version in the history: {subjects}"
-    ),
+    Reason.FROM_HISTORY: "lost, and restored from the last revision in the history: {subjects}",
     Reason.FROM_BACKUP_ONLY: (
-        "whether the disks, snapshots or pending changes of {subjects} have changed since the "
-        "backup, which is the only known version. A configuration does not bring deleted disks back"
+        "whether {subjects} had changed since the backup, which is the only known version. Any "
+        "such change is lost. A configuration does not bring deleted disks back"
     ),
-    Reason.LINES_REPAIRED: "truncated or unparsable lines are repaired in {subjects}",
-    Reason.DISKS_RETURN: "lost disk lines that return: {subjects}",
+    Reason.NEWER_PARTS_LOST: (
+        "the last change also affected parts that are newer than the backup, and which only the "
+        "history has: {subjects}"
+    ),
+    Reason.VOLUME_RESIZED: "disks were enlarged after the backup: {subjects}",
+    Reason.NOT_IN_BACKUP: "the backup has no version of {subjects}",
+    Reason.NO_SUCH_KEY: "neither the present files nor the backup's have the key {subjects}",
+    Reason.OVERRIDDEN_BY_PENDING: (
+        "pending changes stay, and will override the backup's settings at the next start: "
+        "{subjects}. To drop one, run qm set VMID --revert KEY, or pct set VMID --revert KEY"
+    ),
+    Reason.NOTHING_TO_MIX: "--only needs a present version, and there is none of {subjects}",
     Reason.RETURNS_LOCKED: "guests that return with a lock: {vmids}",
     Reason.HAS_MIGRATED: "on {old} in the backup, but last seen on {new}: {subjects}",
     Reason.MAY_HAVE_MIGRATED: (
@@ -94,37 +102,8 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
         "whether qm or pct is changing {subjects} on {node} at the same time, which could "
         "overwrite the restore. A guest's lock only works on its own node"
     ),
-    Reason.STORAGE_NOT_ASKED: (
-        "whether the storages still have the volumes of {subjects}, since pvesm list gave no answer"
-    ),
-    Reason.STORAGE_STATE_STAYS: (
-        "disks, snapshots and pending changes stay as they are, and differ from the backup: "
-        "{subjects}"
-    ),
-    Reason.NOT_PLAIN: (
-        "only plain settings are restored, so these differences from the backup stay: {subjects}"
-    ),
-    Reason.OVERRIDDEN_BY_PENDING: (
-        "pending changes stay, and will override the backup's settings at the next start: "
-        "{subjects}. To drop one, run qm set VMID --revert KEY, or pct set VMID --revert KEY"
-    ),
-    Reason.EDITED_BY_HAND: (
-        "these keys seem to have been edited by hand, but stay because they are not plain "
-        "settings: {subjects}"
-    ),
-    Reason.WRONG_DIRECTORY: (
-        "the file of {subject} is in the directory of the other guest type: move it to {path}"
-    ),
     Reason.ANOTHER_GUEST: (
         "the VMID was reused, so nothing in the backup applies to the present guest: {subjects}"
-    ),
-    Reason.IDENTITY_DIFFERS: (
-        "the UUID or the MAC addresses differ from the backup's, so this may be another guest with "
-        "the same VMID: {subjects}"
-    ),
-    Reason.LOST_AS_ANOTHER: (
-        "the VMID was reused after the backup, and no good version of the later guest is known: "
-        "{subjects}. Restore it from a vzdump backup"
     ),
     Reason.DESTROYED: (
         "destroyed after the backup, including the disks: {subjects}. Restore such a guest from "
@@ -141,40 +120,7 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.UNFINISHED_IN_BACKUP: (
         "the backup was made during a task, and has no complete configuration: {subjects}"
     ),
-    Reason.TASK_SINCE_BACKUP: (
-        "a task has changed disks or snapshots since the backup, and no newer version of the file "
-        "is known: {subjects}"
-    ),
-    Reason.VOLUME_UNNAMED: (
-        "the storages have volumes that the configuration does not name: {subjects}. Once the "
-        "guest has a file, qm rescan or pct rescan adds such volumes as unused disks"
-    ),
-    Reason.VOLUME_RESIZED: (
-        "a volume does not have the size that the backup gives, so it was resized or replaced: "
-        "{subjects}"
-    ),
-    Reason.VOLUME_MISSING: "the configuration names volumes that the storages lack: {subjects}",
-    Reason.ALL_VOLUMES_GONE: (
-        "the storages have none of the volumes of {subjects}. Check that they are mounted. "
-        "Otherwise the guest was renumbered or deleted by hand"
-    ),
-    Reason.DISK_LINE_LOST: (
-        "a disk is missing, and it is unknown whether the volume was deleted or only its line: "
-        "{subjects}. Check with pvesm list STORAGE --vmid VMID"
-    ),
-    Reason.HOST_PATH_LOST: (
-        "a bind mount or a passthrough disk of the backup is missing, and nothing shows whether it "
-        "was removed on purpose: {subjects}"
-    ),
-    Reason.SNAPSHOT_LOST: (
-        "the section of a snapshot is missing, although no task has deleted that snapshot: "
-        "{subjects}"
-    ),
-    Reason.STAYS_IN_SNAPSHOT: (
-        "a snapshot that is newer than the backup keeps settings that are reverted in the guest: "
-        "{subjects}. If an edit of the whole file has changed them, correct the snapshot by hand"
-    ),
-    Reason.STILL_DAMAGED: "damage that no known version can repair: {subjects}",
+    Reason.STILL_DAMAGED: "Proxmox VE cannot read some lines, which stay: {subjects}",
     Reason.RUNS_ELSEWHERE: (
         "running on another node, and could be started twice after a return to the wrong one: "
         "{subjects}. Run this command on the node where it runs"
@@ -201,8 +147,19 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
     ),
     Reason.IS_DIRECTORY: "{subject} is a directory now: move it away",
     Reason.WRITTEN_BY_SERVICE: "{subject} is never restored, since its own service writes it",
-    Reason.OWNER_DIFFERS: (
-        "left out, since the guest is gone or its VMID belongs to another guest now: {subjects}"
+    Reason.GUEST_IS_GONE: "left out, since the guest does not return: {subjects}",
+    Reason.SENSITIVE: (
+        "logins, permissions, keys and unknown files only go back if you name them: {subjects}"
+    ),
+    Reason.MAY_BE_EDITED_JOB: (
+        "{subject} has newer lines, which may be edited versions of the jobs that it lacks"
+    ),
+    Reason.MAY_OVERWRITE_REPLICA: (
+        "replication would start, and could overwrite the newer copy: {subjects}. Name the job "
+        "once its guest is on the node with the newest data"
+    ),
+    Reason.JOB_HAS_MIGRATED: (
+        "the guest has migrated from {old} to {new}, so the backup's job does not fit: {subjects}"
     ),
     Reason.OTHER_HALF_RENEWED: (
         "the backup's {subject} does not fit {half}, the other half of its pair. Name both files, "
@@ -212,57 +169,23 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
     Reason.STATE_IN_USE: "{subject} keeps what it has now, since it is state that is in use",
     Reason.CREDENTIALS_STAY: "the present credentials and their servers stay: {subjects}",
     Reason.UID_STAYS: "the present uid stays: {subjects}",
-    Reason.STATE_RETURNS: "{subject} returns without what was added since the backup",
     Reason.REPLACED_ON_REQUEST: (
         "whether anything needs the present {subject}, which is {what}. It is only replaced "
         "because you have named it"
     ),
     Reason.NEWER_FILE: "files that are not in the backup stay: {subjects}",
     Reason.NEWER_ENTRY: "entries that are not in the backup stay: {subjects}",
-    Reason.NEWER_ENTRIES_UNKNOWN: (
-        "whether {subjects} had changed since the backup, which is the only known version"
-    ),
-    Reason.UNPARSABLE_TEXT: "lines that Proxmox VE cannot parse are removed from {subjects}",
     Reason.ORPHANED_RESOURCE: (
         "an HA resource has no guest, which stops Proxmox's HA manager from recovering any guest: "
         "{subjects}. Restore the guest, or remove the resource with ha-manager remove"
-    ),
-    Reason.LOCATION_DIFFERS: (
-        "a storage has another type or location than in the backup, and only you can know which "
-        "one has the current data: {subjects}"
-    ),
-    Reason.REFERENCE_STAYS: (
-        "the backup's entries for {subjects} are left out of {path}, since the guest is gone or "
-        "its VMID belongs to another guest now"
-    ),
-    Reason.JOB_LEFT_OUT: (
-        "a lost job or rule is left out, because its guests are gone, or their VMIDs belong to "
-        "other guests now: {subjects}. Create it again if other guests need it"
-    ),
-    Reason.SELECTION_STAYS: (
-        "a job keeps its selection of guests, since the backup's would add or drop a newer guest: "
-        "{subjects}"
-    ),
-    Reason.REPLICATION_DISABLED: (
-        "the replication job {subject} is disabled afterwards. Once guest {guest} is on the node "
-        "with its newest data, run pvesr enable {subject}"
     ),
     Reason.REPLICA_UNKNOWN: (
         "which node has the newest data of the replicated {subjects}. Before you start or "
         "replicate a guest, compare zfs list -t snapshot -o name,creation,written on its nodes"
     ),
     Reason.ALSO_HAD: "the backup has more for {subjects} in {path}",
-    Reason.STILL_HAS: "{path} still has entries for {subjects}",
     Reason.HA_ACTS: "HA is armed, and brings {subjects} to the state {state} at once",
     Reason.HA_MAY_MIGRATE: "HA is armed, and may migrate guests at once to follow {subjects}",
-    Reason.CHECK_POLICIES: (
-        "{subjects} came to the present node after the backup: afterwards, check that the "
-        "settings in {files} still fit"
-    ),
-    Reason.NAMES_FORMER_NODE: (
-        "restored files may name {subject}, which is not a node any more. If it was renamed, run "
-        "pmxcfs-ctl move-node --rename {subject} NEW there afterwards"
-    ),
 }
 
 _ADD_HOST: Final = f"If that host has been restored, join it: see {Recipe.ADD_HOST}"
@@ -395,16 +318,9 @@ SENTENCES: Final[Mapping[Enum, str]] = (
 )
 
 KEPT_PARTS: Final[Mapping[Enum, str]] = {
-    Reason.STORAGE_STATE_STAYS: "the disks and snapshots of {}",
-    Reason.NOT_PLAIN: "parts of {}",
-    Reason.ANOTHER_GUEST: "the later {}",
-    Reason.VOLUME_UNNAMED: "the disks and snapshots of {}",
-    Reason.VOLUME_MISSING: "the disks and snapshots of {}",
     Reason.SECRET_IN_USE: "the keys and state in use",
     Reason.CREDENTIALS_STAY: "the credentials in {}",
     Reason.NEWER_ENTRY: "newer entries",
-    Reason.REFERENCE_STAYS: "the entries for {}",
-    Reason.SELECTION_STAYS: "the guests of {}",
-    Reason.REPLICATION_DISABLED: "the disabled replication job {}",
+    Reason.SENSITIVE: "its permissions",
 }
 """How the last line names what stays, if that is only a part of the subject."""

@@ -13,7 +13,7 @@ from typing import Final
 from pmxcfs.tools.diff import difference, unified
 from pmxcfs.tools.output import guest_counts, join_words, plural, printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, NextStep, Plan
 from pmxcfs.tools.plans.sentences import KEPT_PARTS, SENTENCES
 from pmxcfs.tools.plans.sentences_undo import ADVICE
 from pmxcfs.tools.plans.undo.reasons import Advice
@@ -31,26 +31,6 @@ PREFIXES: Final = {
     Kind.KEPT: "note: ",
     Kind.NOTE: "note: ",
 }
-
-_LEFT_BY_DEFAULT: Final = frozenset(
-    {
-        Reason.ALL_VOLUMES_GONE,
-        Reason.CREDENTIALS_STAY,
-        Reason.DISK_LINE_LOST,
-        Reason.EDITED_BY_HAND,
-        Reason.HOST_PATH_LOST,
-        Reason.IDENTITY_DIFFERS,
-        Reason.LOCATION_DIFFERS,
-        Reason.NEWER_ENTRY,
-        Reason.NOT_PLAIN,
-        Reason.SNAPSHOT_LOST,
-        Reason.STILL_DAMAGED,
-        Reason.TASK_SINCE_BACKUP,
-        Reason.VOLUME_RESIZED,
-        Reason.VOLUME_UNNAMED,
-    }
-)
-"""The reasons that ``restore --exact`` overrides."""
 
 
 def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
@@ -126,37 +106,45 @@ def summary_of_stayed(decisions: Iterable[Decision]) -> str:
 
 
 def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
-    """Say how to get what a restore has left. No command names a key, since people paste it."""
-    reasons = {each.reason for each in plan.decisions}
-    restore = f"pmxcfs-ctl restore {backup}"
-    sentences = []
-    if names := _arguments_for(plan, {Reason.STATE_IN_USE, Reason.MAY_BE_IN_DIRECTORY}):
-        sentences.append(f"If {listed(names)} is damaged, name it: {restore} {shlex.join(names)}")
-    if names := _arguments_for(plan, _LEFT_BY_DEFAULT):
-        what = shlex.join(names) if len(names) <= ITEMS_MAX else "WHAT"
-        sentences.append(
-            "To see what the backup's whole files would change: pmxcfs-ctl restore --exact "
-            f"--dry-run {backup} {what}"
+    """Say how to get what a restore has left, where its next steps do not."""
+    if plan.next_steps:
+        return ""
+    if names := _arguments_for(plan, {Reason.STATE_IN_USE}):
+        restore = f"pmxcfs-ctl restore {backup} {shlex.join(names)}"
+        return f"If {listed(names)} is damaged, name it: {restore}"
+    if any(each.reason is Reason.SECRET_IN_USE for each in plan.of_kind(Kind.KEPT)):
+        return f"If one of those files is damaged, name it: pmxcfs-ctl restore {backup} FILE"
+    if is_named and (newer := _arguments_for(plan, {Reason.NEWER_FILE})):
+        return f"The backup lacks {listed(newer)}: remove it, if that is the damage"
+    if is_named and not (plan.changes or plan.failures):
+        return "If this backup has the damage too, choose an older one: pmxcfs-ctl backup --list"
+    return ""
+
+
+def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
+    """Return the command lines for a restore's next steps. One line serves all that it can."""
+    undos: dict[int, list[str]] = {}
+    for step in sorted(steps, key=lambda each: each.undo_before[-1] if each.undo_before else 0):
+        if step.undo_before:
+            number = next((x for x in undos if x in step.undo_before), step.undo_before[-1])
+            undos.setdefault(number, []).append(f"/etc/pve/{_argument(step.subject)}")
+    restores: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+    for step in dict.fromkeys(steps):
+        if not step.undo_before:
+            restores[step.options].append(_argument(step.subject))
+    lines = [f"undo --before {number} {shlex.join(paths)}" for number, paths in undos.items()]
+    for options in sorted(restores, key=lambda each: ("--dry-run" in each, "--exact" in each)):
+        lines.append(
+            f"{shlex.join(['restore', *options])} {backup} {shlex.join(restores[options])}"
         )
-    elif reasons & {Reason.SECRET_IN_USE} and not sentences:
-        sentences.append(f"If one of those files is damaged, name it: {restore} FILE")
-    elif (plan.failures or plan.of_kind(Kind.KEPT)) and not sentences:
-        sentences.append(f"To read the old files: pmxcfs-db extract {backup} DIR")
-    if not is_named:
-        return ". ".join(sentences)
-    if newer := _arguments_for(plan, {Reason.NEWER_FILE}):
-        sentences.append(f"The backup lacks {listed(newer)}: remove it, if that is the damage")
-    elif not (plan.changes or plan.failures or plan.of_kind(Kind.KEPT)):
-        sentences.append(
-            "If this backup has the damage too, choose an older one: pmxcfs-ctl backup --list"
-        )
-    related = {dict(x.facts)["path"] for x in plan.decisions if x.reason is Reason.ALSO_HAD}
-    if related and not plan.failures:
-        paths = shlex.join(sorted(related)) if len(related) <= ITEMS_MAX else "FILE..."
-        sentences.append(
-            f"Other files have lost entries that belonged to it. To restore them: {restore} {paths}"
-        )
-    return ". ".join(sentences)
+    return [f"pmxcfs-ctl {line}" for line in lines]
+
+
+def _argument(subject: int | bytes | Entry) -> str:
+    """Return a unit as the operator would type it."""
+    if isinstance(subject, Entry):
+        return printable(b":".join(subject))
+    return str(subject) if isinstance(subject, int) else printable(subject)
 
 
 def name_of(subject: Subject) -> str:

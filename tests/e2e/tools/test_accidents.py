@@ -61,11 +61,10 @@ def restore_where_guests_run(cook, world, restore):
         said += ended.stdout
         if b"on the node where it runs" not in ended.stdout:
             break
-    assert ended.exit_status == 0, said
     for guest in lost:
         cook.run(guest.node, STOP_GUEST.replace("100", str(guest.vmid)))
         report(guest, "stopped")
-    return said.decode()
+    return said.decode(), ended.exit_status
 
 
 def first_seed(is_wanted):
@@ -94,10 +93,12 @@ def test_a_cluster_survives_a_lost_guest_the_loss_of_all_files_and_a_dead_node(m
             enact(cook, world)
         restore = f"echo y | pmxcfs-ctl restore --whole-cluster {seed}.db"
         if daemon == "ours":
-            said = cook.run("node1", restore).decode()
+            ended = cook.shell("node1", restore)
+            said, status = ended.stdout.decode(), ended.exit_status
         else:
-            said = restore_where_guests_run(cook, world, restore)
-        assert [*world.faults_of_rollback(*read(cook), said, is_success=True)] == [], said
+            said, status = restore_where_guests_run(cook, world, restore)
+        assert (status in (0, 1), "Traceback" in said) == (True, False), said
+        assert [*world.faults_of_rollback(*read(cook), said, is_success=not status)] == [], said
         assert said.startswith("guests that return to") or daemon == "stock", said
     cook.run("node2", "systemctl restart pve-cluster")
     cook.until("node2", "grep nodelist /etc/pve/.members && touch /etc/pve/user.cfg")

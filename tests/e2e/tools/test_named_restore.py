@@ -48,10 +48,19 @@ def test_a_single_host_gets_a_guest_back_and_rolls_back_gently(make_lab, daemon)
     enact(cook, world)
     plan = run("pmxcfs-ctl restore --dry-run latest")
     assert ("restore --rollback" in plan, "nightly backup is off" in plan) == (True, True)
-    said = run("pmxcfs-ctl restore --rollback --yes latest")
-    assert re.match(r"node1 is restored, except for .*ceph\.conf", said.splitlines()[-1]), said
-    assert "-typo" in run(advice_in(said))
-    assert [*world.faults_of_rollback(*read(cook), said, is_success=True)] == [], said
+    said = refusal(cook, "node1", "pmxcfs-ctl restore --rollback --yes latest")
+    assert re.search(r"(?s)To do more:.*pmxcfs-ctl restore .*ceph\.conf", said), said
+    assert [*world.faults_of_rollback(*read(cook), said, is_success=False)] == [], said
+    assert "-typo" in run("pmxcfs-ctl restore --yes latest ceph.conf")
+
+    run("cd /etc/pve; cp storage.cfg storage.cfg.bak; sed -i '/^rbd:/,/^$/d' storage.cfg")
+    run("pmxcfs-ctl restore --yes /etc/pve/storage.cfg.bak storage.cfg:rbd")
+    run("cd /etc/pve; cmp storage.cfg storage.cfg.bak")
+
+    # A guest that is newer than the backup is only in the history.
+    run("cd /etc/pve; echo 'rootfs: thin:vm-202-disk-0' >lxc/202.conf; sleep 1; rm lxc/202.conf")
+    cook.shell("node1", "pmxcfs-ctl restore --yes latest nodes/node1")
+    assert ("nodes/node1/lxc/202.conf" in read(cook)[0]) == (daemon == "ours")
     assert run(DAEMON_PID) == pid
     print(plan, said)
     lab.down()

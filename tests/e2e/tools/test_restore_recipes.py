@@ -86,8 +86,11 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
     cook.carry_out(recipe_named("backup.md", "Bring a node back into its cluster"))
     cook.until("node3", ARE_BACK)
 
-    cook.run("node1", "echo 'scsi1: ceph:vm-100-disk-1,size=8G' >>/etc/pve/qemu-server/100.conf")
-    cook.run("node1", "rm /etc/pve/lxc/201.conf && : >/etc/pve/user.cfg")
+    cook.run(
+        "node1", "cd /etc/pve; echo 'scsi1: ceph:vm-100-disk-1,size=8G' >>qemu-server/100.conf"
+    )
+    cook.run("node1", "cd /etc/pve; echo 'memory: 16' >>qemu-server/100.conf")
+    cook.run("node1", "cd /etc/pve; rm lxc/201.conf; echo 'user:root@pam:1:0::::::' >user.cfg")
     cook.carry_out(recipe_named("backup.md", "Read the plan"))
     cook.until("node2", f"{ARE_BACK} && grep disk-1 nodes/node1/qemu-server/100.conf")
 

@@ -67,6 +67,7 @@ class Context:
             something there do so on purpose.
         last: the last revision of each file that is missing or empty, by its last path.
         read: lets Proxmox's parsers read files; None if the caller does not ask them.
+        replaced: the VMIDs that are known to have passed to another guest, whatever the files say.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
             it drops or adds has then happened, unless a storage shows otherwise.
     """
@@ -76,6 +77,7 @@ class Context:
     origin: Files = field(default_factory=dict)
     last: Files = field(default_factory=dict)
     read: Callable[[Files], Verdicts] | None = None
+    replaced: AbstractSet[int] = frozenset()
     is_newer: bool = False
 
 
@@ -109,6 +111,8 @@ class Comparison:
 
     def is_another_guest(self, vmid: int) -> bool:
         """Whether a VMID has passed to another guest since the plan's content was written."""
+        if vmid in self.context.replaced:
+            return True
         return is_same_guest(self.origin.guest(vmid), self.after.guest(vmid)) is False
 
     def is_later_guest(self, vmid: int) -> bool:

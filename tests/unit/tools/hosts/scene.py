@@ -1,15 +1,20 @@
-"""A single host with two storages, on which the tests plan restores."""
+"""A single host with a few storages, on which the tests plan restores."""
 
 from pmxcfs.pve.answers import Volume
-from pmxcfs.tools.plans.evidence import Observed, Past, Version, Writer
+from pmxcfs.tools.hosts.arguments import selection_of
+from pmxcfs.tools.plans.evidence import Observed, Past
+from pmxcfs.tools.plans.installations import Source
+from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.result_check import Context
 from pmxcfs.tools.plans.rollback import plan_rollback
-from pmxcfs.tools.plans.selection import EVERYTHING, Selection
+from pmxcfs.tools.plans.wording import next_commands
+from pmxcfs.tree.tree import Tree
 from tests.support.scenes.plans import applied, snapshot
 
 VM, CT = "nodes/pve/qemu-server/100.conf", "nodes/pve/lxc/100.conf"
-STORAGES = "zfspool: tank\n\tpool tank\n\nlvmthin: thin\n\tthinpool data\n\tvgname pve\n"
+TANK = "zfspool: tank\n\tpool tank\n\n"
+STORAGES = f"{TANK}lvmthin: thin\n\tthinpool data\n\tvgname pve\n"
 DISK = "tank:vm-100-disk-0"
-GIB = 1 << 30
 
 
 def vm(*, sections="", **settings):
@@ -37,29 +42,44 @@ def another_vm(vmid=100, **settings):
     return vm(**identity | settings)
 
 
-def past(path, *texts, last=Writer.HAND, **facts):
-    """Return a history in which Proxmox VE has written all versions but the last."""
-    versions = [Version(text.encode(), Writer.PROXMOX) for text in texts]
-    return Past([*versions[:-1], versions[-1]._replace(writer=last)], path.encode(), **facts)
+def past(path, previous, **facts):
+    """Return a history in which revision 7 has replaced a file's previous content."""
+    return Past(path.encode(), previous.encode(), **{"changed": 7} | facts)
 
 
-def restored(present, backup, *names, volumes=None, is_exact=False, **facts):
-    """Plan a restore, check that it leaves nothing to do, and return the files and the plan.
-
-    ``volumes`` has the size of each volume on the storages. Without it, they give no answer.
-    """
+def lister(volumes, offline=()):
+    def owner(volume):
+        return int(volume.split("-")[1]) if "-disk-" in volume else None
 
     def list_volumes(_node, storage):
-        if volumes is None:
-            return None
         own = [each for each in volumes if each.startswith(f"{storage.decode()}:")]
-        return {each: Volume(int(each.split("-")[1]), volumes[each]) for each in own}
+        return None if storage.decode() in offline else {x: Volume(owner(x)) for x in own}
 
-    before, old = (snapshot({"storage.cfg": STORAGES} | files) for files in (present, backup))
-    scopes = frozenset(name.encode() for name in names)
-    selection = Selection(scopes, scopes - old.directories, is_exact) if names else EVERYTHING
-    observed = Observed("pve", list_volumes=list_volumes, is_standalone=True, **facts)
-    plan = plan_rollback(before, old, observed, selection)
+    return None if volumes is None else list_volumes
+
+
+def restored(present, backup, *names, volumes=None, recorded=None, offline=(), **options):
+    """Plan a restore, check that a second one changes nothing, and return the files and the plan.
+
+    ``volumes`` are those on the storages, and ``recorded`` those that the backup lists. Without
+    them, the host has no Proxmox VE. A file that is None is missing.
+    """
+    trees = ({"storage.cfg": STORAGES} | files for files in (present, backup))
+    before, old = (snapshot({x: y for x, y in each.items() if y is not None}) for each in trees)
+    choices = {
+        key: options.pop(key) for key in ("is_exact", "keys", "later_guests") if key in options
+    }
+    selection = selection_of(names, Source(Tree.new(), old, b"", {}, []), **choices)
+    inventory = Inventory(lister(volumes, offline), "pve", lister(recorded))
+    context = Context(inventory, read=options.pop("read", None))
+    observed = Observed("pve", is_standalone=True, **options)
+    plan = plan_rollback(before, old, observed, selection, context)
     files, directories = applied(before, plan.changes)
-    assert plan_rollback(snapshot(files, directories), old, observed, selection).changes == []
+    again = plan_rollback(snapshot(files, directories), old, observed, selection, context)
+    assert again.changes == []
     return files, plan
+
+
+def advised(plan):
+    """Return the next commands of a plan, without the program's name."""
+    return [each.removeprefix("pmxcfs-ctl ") for each in next_commands(plan.next_steps, "B")]

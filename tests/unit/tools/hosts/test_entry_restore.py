@@ -1,200 +1,278 @@
-"""Storages, jobs, HA and users get their plain settings back, and references follow the guest."""
+"""An entry gets a whole version, newer ones stay, and sensitive ones only return by name."""
+
+import json
+import shlex
 
 import pytest
 
-from pmxcfs.tools.plans.evidence import Writer
+from pmxcfs.errors import CommandError
 from tests.support.scenes.plans import reasons, said_by
-from tests.unit.tools.hosts.scene import DISK, STORAGES, VM, another_vm, past, restored, vm
+from tests.unit.tools.hosts.scene import (
+    CT,
+    DISK,
+    STORAGES,
+    TANK,
+    VM,
+    advised,
+    another_vm,
+    past,
+    restored,
+    vm,
+)
 
-HA, USERS, JOBS = "ha/resources.cfg", "user.cfg", "jobs.cfg"
-NEWER = {"nodes/pve/qemu-server/101.conf": another_vm(101)}
-NAS = "\nnfs: nas\n\texport /x\n\tserver nas\n"
+PBS = "pbs: pbs\n\tdatastore d\n\tserver s\n\tusername a@pbs\n\n"
+USB = "dir: usb\n\tpath /usb\n\n"
+ROOT = "user:root@pam:1:0::::::\n"
+ANN = "user:ann@pve:1:0:::::x:\ntoken:ann@pve!ci:0:1::\n"
+LOGINS = {
+    "user.cfg": f"{ANN}{ROOT}group:ops:ann@pve::\nacl:1:/:ann@pve:Administrator:\n",
+    "priv/shadow.cfg": "ann:$5$hash:\n",
+    "priv/token.cfg": "ann@pve!ci secret\n",
+    "priv/tfa.cfg": json.dumps({"users": {"ann@pve": {"totp": [1]}}}),
+}
+WITHOUT_ANN = {
+    "user.cfg": f"{ROOT}group:ops:::\n",
+    "priv/shadow.cfg": "",
+    "priv/token.cfg": "",
+    "priv/tfa.cfg": '{"users": {}}',
+}
 
 
-def job(**settings):
-    return "vzdump: nightly\n" + "".join(f"\t{key} {x}\n" for key, x in settings.items())
+def test_a_matcher_goes_back_whole():
+    old = "matcher: m\n\tmatch-field exact:type=vzdump\n\tmatch-severity error\n\tmode any\n"
+    present = {"notifications.cfg": "matcher: m\n\tmatch-severity error\n\tmode all\n"}
+    files, plan = restored(present, {"notifications.cfg": old}, "notifications.cfg")
+    assert (files["notifications.cfg"], plan.failures) == (old, [])
 
 
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_no_ha_resource_returns_without_its_guest(is_exact):
-    backup = {VM: vm(), HA: "vm: 100\n\tstate started\n"}
-    files, plan = restored({HA: ""}, backup, HA, is_exact=is_exact)
-    assert files[HA] == ""
-    assert plan.failures
-
-
-def test_a_guest_that_is_refused_gets_no_ha_resource():
-    files, _ = restored({HA: ""}, {VM: vm(), HA: "vm: 100\n"}, volumes={})
-    assert (VM in files, files[HA]) == (False, "")
-
-
-def test_a_later_guest_with_the_same_vmid_neither_gains_nor_loses_anything():
-    users = "user:ann@pve:1:0::::::\nuser:bob@pve:1:0::::::\n\n"
+def test_a_later_guest_gets_nothing_that_was_made_for_its_vmid():
+    job = "vzdump: job\n\tall 1\n"
     backup = {
         VM: vm(),
-        USERS: f"{users}pool:anns::100::\n\nacl:1:/vms/100:ann@pve:PVEVMUser:\n",
-        JOBS: job(all=1, exclude=100),
-        HA: "vm: 100\n",
-        "firewall/100.fw": "[RULES]\nIN ACCEPT\n",
+        "user.cfg": f"{ROOT}pool:p::100::\nacl:1:/vms/100:root@pam:NoAccess:\n",
+        "jobs.cfg": f"{job}\texclude 100\n",
+        "firewall/100.fw": "[RULES]\n",
+        "ha/resources.cfg": "vm: 100\n",
     }
+    present = {VM: another_vm(), "user.cfg": f"{ROOT}pool:p::::\n", "jobs.cfg": job}
+    files, plan = restored(present | {"ha/resources.cfg": "", "firewall/cluster.fw": ""}, backup)
+    assert (plan.changes, bool(plan.failures)) == ([], True)
+    assert files[VM] == another_vm()
+
+
+def test_a_later_guest_gets_nothing_from_the_last_revision_of_an_emptied_file():
+    history = {b"ha/resources.cfg": past("ha/resources.cfg", "vm: 100\n", changed=3)}
+    facts = {"files": history, "guests": {100: past(VM, "", created=5)}}
+    assert restored({VM: another_vm(), "ha/resources.cfg": ""}, {}, **facts)[1].changes == []
+
+
+def test_a_storage_keeps_the_content_type_that_a_newer_container_needs():
+    old = TANK.replace("\n\n", "\n\tcontent images\n")
     present = {
-        VM: another_vm(),
-        USERS: f"{users}pool:anns::::\n\nacl:1:/vms/100:bob@pve:PVEVMAdmin:\n",
-        JOBS: job(all=1),
-        HA: "",
+        "storage.cfg": old.replace("images", "images,rootdir"),
+        CT: "rootfs: tank:subvol-100-disk-0\n",
     }
+    _, plan = restored(present, {"storage.cfg": old}, "storage.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"storage_taken"})
+
+
+def test_a_guest_does_not_end_up_in_two_node_affinity_rules():
+    other = "nodes/pve/qemu-server/101.conf"
+    common = {VM: vm(), other: another_vm(101), "ha/resources.cfg": "vm: 100\n\nvm: 101\n"}
+    rule = "node-affinity: {}\n\tnodes pve\n\tresources {}\n\n".format
+    present = common | {"ha/rules.cfg": rule("a", "vm:101") + rule("b", "vm:100")}
+    _, plan = restored(present, common | {"ha/rules.cfg": rule("a", "vm:100,vm:101")})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"rules_conflict"})
+
+
+@pytest.mark.parametrize("names", [[], ["user.cfg"], ["user.cfg", "priv"]])
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("token:ann@pve!ci:0:1::\n", "", "ann@pve!ci"),
+        ("ann@pve:1:0", "ann@pve:0:0", "ann@pve"),
+        ("ann@pve:1:0", "ann@pve:1:5", "ann@pve"),
+        ("ops:ann@pve:", "ops::", "group:ops:ann@pve"),
+        ("acl:1:/:ann@pve:Administrator:\n", "", "acl:/:ann@pve:Administrator"),
+    ],
+)
+def test_revoked_access_only_returns_by_name(old, new, name, names):
+    present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace(old, new)}
+    if "!" in name:
+        present["priv/token.cfg"] = ""
+    _, plan = restored(present, LOGINS, *names)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"sensitive"})
+    assert advised(plan) == [shlex.join(["restore", "B", f"user.cfg:{name}"])]
+    files, plan = restored(present, LOGINS, f"user.cfg:{name}")
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_revoked_token_stays_revoked_if_the_history_has_the_lost_file():
+    last = LOGINS["user.cfg"].replace("token:ann@pve!ci:0:1::\n", "")
+    history = {b"user.cfg": past("user.cfg", last)}
+    files, _ = restored(LOGINS | {"user.cfg": ""}, LOGINS, files=history)
+    assert files["user.cfg"] == last
+
+
+def test_the_secret_of_the_last_token_does_not_return_from_the_history():
+    history = {b"priv/token.cfg": past("priv/token.cfg", LOGINS["priv/token.cfg"])}
+    _, plan = restored(WITHOUT_ANN, WITHOUT_ANN | {"priv/token.cfg": None}, files=history)
+    assert (plan.changes, "history" in said_by(plan)) == ([], False)
+
+
+def test_a_deleted_user_returns_whole_with_the_printed_command():
+    _, plan = restored(WITHOUT_ANN, LOGINS, "user.cfg")
+    assert plan.changes == []
+    [command] = advised(plan)
+    files, plan = restored(WITHOUT_ANN, LOGINS, *shlex.split(command)[2:])
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_named_user_returns_with_its_secrets_and_its_permissions_are_offered():
+    files, plan = restored(WITHOUT_ANN, LOGINS, "user.cfg:ann@pve")
+    assert files["user.cfg"].split() == [ROOT.strip(), *ANN.split(), "group:ops:ann@pve::"]
+    assert all(files[path] == LOGINS[path] for path in LOGINS if path != "user.cfg")
+    assert advised(plan) == ["restore B user.cfg:acl:/:ann@pve:Administrator"]
+
+
+@pytest.mark.parametrize("options", [{"is_exact": True}, {}])
+def test_no_user_returns_without_its_second_factor(options):
+    present = WITHOUT_ANN | ({} if options else {"user.cfg": None})
+    files, _ = restored(present, LOGINS, "user.cfg", **options)
+    assert (files["user.cfg"], files["priv/tfa.cfg"]) == (
+        LOGINS["user.cfg"],
+        LOGINS["priv/tfa.cfg"],
+    )
+
+
+def test_all_logins_return_after_the_loss_of_all_files():
+    files, plan = restored({}, LOGINS)
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_rotated_key_and_a_newer_job_stay():
+    job = "0 2 * * * root vzdump --all 1\n"
+    backup = {"certs/app.key": "old", "vzdump.cron": job}
+    present = {"certs/app.key": "new", "vzdump.cron": job + job.replace("2", "3")}
     _, plan = restored(present, backup)
-    assert plan.failures == []
-    assert [each.path for each in plan.changes] == [b"firewall"]
+    assert (plan.changes, advised(plan)) == ([], ["restore B certs/app.key"])
+    assert restored(present, backup, "certs/app.key")[0]["certs/app.key"] == "old"
+
+
+def test_a_lost_key_returns_as_it_was_last_and_a_removed_draft_does_not():
+    history = {x.encode(): past(x, "new") for x in ("certs/app.key", "storage.cfg.bak")}
+    files, plan = restored({}, {"certs/app.key": "old"}, files=history)
+    assert (files, plan.failures) == ({"storage.cfg": STORAGES, "certs/app.key": "new"}, [])
+
+
+def test_an_edited_job_of_vzdump_cron_does_not_run_twice():
+    job = "0 2 * * * root vzdump --all 1\n"
+    _, plan = restored({"vzdump.cron": job.replace("2", "3")}, {"vzdump.cron": job})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"may_be_edited_job"})
+
+
+def test_one_entry_returns_with_its_password_and_no_other_changes():
+    pruned = USB.replace("\n\n", "\n\tprune-backups keep-last=9\n\n")
+    backup = {"storage.cfg": USB + PBS, "priv/storage/pbs.pw": "hush"}
+    files, plan = restored({"storage.cfg": pruned}, backup, "storage.cfg:pbs")
+    assert (files, plan.failures) == (backup | {"storage.cfg": pruned + PBS}, [])
+
+
+def test_an_entry_that_the_backup_lacks_is_an_error_that_lists_the_others():
+    with pytest.raises(CommandError, match=r"no entry tnak\. It has tank and thin"):
+        restored({}, {}, "storage.cfg:tnak")
+
+
+def test_an_ha_resource_can_be_named_with_its_type():
+    backup = {VM: vm(), "ha/resources.cfg": "vm: 100\n"}
+    assert restored({VM: vm()}, backup, "ha/resources.cfg:vm:100")[0].items() >= backup.items()
+
+
+def test_only_takes_single_keys_of_an_entry():
+    present = {"storage.cfg": "dir: usb\n\tpath /usb\n\tdisable 1\n\tshared 1\n"}
+    files, _ = restored(present, {"storage.cfg": USB}, "storage.cfg:usb", keys=["disable"])
+    assert files["storage.cfg"] == "dir: usb\n\tpath /usb\n\tshared 1\n"
 
 
 @pytest.mark.parametrize(
-    ("present", "backup", "wanted"),
+    ("path", "old", "new", "name"),
     [
-        (job(vmid="101"), job(vmid="100"), job(vmid="100,101")),
-        (job(all=1, exclude="100,101"), job(all=1), job(all=1, exclude="101")),
-        (job(all=1), job(vmid="100"), job(all=1)),
-        (job(schedule="1:00", vmid="101,100"), job(vmid="100"), job(vmid="101,100")),
-        ("", job(vmid="100,102"), job(vmid="100")),
+        ("storage.cfg", PBS, PBS.replace("a@", "b@"), "storage.cfg:pbs"),
+        ("datacenter.cfg", "keyboard: de\n", "webauthn: id=a\n", "datacenter.cfg"),
     ],
 )
-def test_a_job_only_gains_or_loses_guests_that_the_backup_knows(present, backup, wanted):
-    files, _ = restored({VM: vm(), JOBS: present, **NEWER}, {VM: vm(), JOBS: backup})
-    assert files[JOBS] == wanted
-
-
-def test_a_lost_job_whose_only_vmid_was_reused_is_a_failure():
-    _, plan = restored({VM: another_vm()}, {VM: vm(), JOBS: job(vmid=100)})
-    assert reasons(plan.failures) == {"job_left_out"}
-
-
-def test_an_unknown_field_of_a_storage_stays():
-    backup = f"{STORAGES}\tapi_key revoked\n\tbwlimit 1\n"
-    present = f"{STORAGES}\tapi_key renewed\n\tbwlimit 2\n"
-    files, plan = restored({"storage.cfg": present}, {"storage.cfg": backup}, "storage.cfg")
-    assert files["storage.cfg"] == present.replace("bwlimit 2", "bwlimit 1")
-    assert "thin in storage.cfg (api_key)" in said_by(plan)
-
-
-def test_a_renamed_storage_is_not_defined_twice():
-    present = {
-        "storage.cfg": STORAGES.replace(": tank", ": fast"),
-        VM: vm().replace("tank", "fast"),
-    }
-    _, plan = restored(present, {VM: vm()})
-    assert (plan.changes, reasons(plan.failures)) == ([], {"duplicate_storage"})
+def test_a_credential_is_only_replaced_by_name(path, old, new, name):
+    _, plan = restored({path: new}, {path: old})
+    assert (plan.changes, advised(plan)) == ([], [f"restore B {name}"])
+    assert restored({path: new}, {path: old}, name)[0][path] == old
 
 
 @pytest.mark.parametrize(
-    "damaged",
+    ("old", "new"),
     [
-        "",
-        STORAGES[:20],
-        STORAGES[:-4],
-        STORAGES.replace("\n\n", "\n"),
-        STORAGES.replace("\t", ""),
-        STORAGES.replace("zfspool:", "zfspool"),
-        STORAGES.replace("zfspool:", "zfspol:"),
-        STORAGES.replace(": tank", ": tnak"),
-        STORAGES.replace("\tpool tank\n", ""),
-        STORAGES.replace("\tpool", "\tpol"),
-        STORAGES.replace("pool tank", "pool tnak"),
-        f"{STORAGES}oops\n",
+        ("zfspool: ", "zfspool "),
+        ("\tpool", "\tpol"),
+        ("\tpool", "pool"),
+        ("tank\n\n", "tank\n"),
+        ("lvmthin", "x\nlvmthin"),
+        ("data\n\tvgname pve\n", "da"),
+        ("\n", "\r\n"),
     ],
 )
-def test_a_broken_storage_cfg_is_repaired_in_one_command(damaged):
-    volumes = {} if "pool tnak" in damaged else {DISK: 0}
-    files, plan = restored({"storage.cfg": damaged, VM: vm()}, {VM: vm()}, volumes=volumes)
-    assert (files["storage.cfg"], plan.failures) == (STORAGES, [])
+def test_a_broken_storage_cfg_is_repaired_in_one_command_and_keeps_a_newer_entry(old, new):
+    for newer in ("", USB):
+        present = {VM: vm(), "storage.cfg": newer + STORAGES.replace(old, new)}
+        files, plan = restored(present, {VM: vm()}, "storage.cfg")
+        sections, wanted = (
+            x.strip().split("\n\n") for x in (files["storage.cfg"], newer + STORAGES)
+        )
+        assert (sorted(sections), plan.failures) == (sorted(wanted), [])
 
 
-@pytest.mark.parametrize(
-    ("volumes", "failures"), [({DISK: 0}, set()), (None, {"location_differs"})]
-)
-def test_a_storage_does_not_go_back_to_a_location_that_may_be_outdated(volumes, failures):
-    present = {"storage.cfg": STORAGES.replace("pool tank", "pool newer"), VM: vm()}
-    _, plan = restored(present, {VM: vm()}, volumes=volumes)
-    assert (plan.changes, reasons(plan.failures)) == ([], failures)
+@pytest.mark.parametrize("newer", [USB.replace(":", ""), "zfspool: new\npool tank\n\n"])
+def test_a_broken_entry_that_no_version_has_stays_and_is_a_failure(newer):
+    present = {"storage.cfg": newer + STORAGES}
+    _, plan = restored(present, {}, "storage.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"still_damaged"})
 
 
-def test_a_newer_storage_returns_from_the_history_and_is_missed_without_one():
-    present = {"storage.cfg": "", VM: vm(scsi0="nas:100/vm-100-disk-0.raw")}
-    history = {b"storage.cfg": past("storage.cfg", STORAGES, STORAGES + NAS, "")}
-    files, plan = restored(present, {VM: vm()}, "storage.cfg", files=history)
-    assert (files["storage.cfg"], plan.failures) == (STORAGES + NAS, [])
-    files, plan = restored(present, {VM: vm()}, "storage.cfg")
+@pytest.mark.parametrize("lost", [None, ""])
+def test_a_lost_file_starts_from_its_last_revision(lost):
+    history = {b"storage.cfg": past("storage.cfg", USB + TANK.replace("\n\n", "\n\tsparse 1\n\n"))}
+    files, plan = restored({"storage.cfg": lost}, {}, "storage.cfg", files=history)
+    assert (files["storage.cfg"], plan.failures) == (USB + STORAGES, [])
+    assert "history: usb in storage.cfg" in said_by(plan)
+
+
+def test_a_guest_that_still_lacks_its_storage_is_a_failure():
+    present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": ""}
+    files, plan = restored(present, {}, "storage.cfg")
     assert (files["storage.cfg"], reasons(plan.failures)) == (STORAGES, {"storage_unavailable"})
 
 
-@pytest.mark.parametrize("old", ["\t", ":"])
-def test_a_newer_storage_survives_a_lost_indentation_or_colon(old):
-    good = f"{STORAGES}\nzfspool: fast\n\tpool fast\n"
-    files, plan = restored({"storage.cfg": good.replace(old, "")}, {})
-    assert (files["storage.cfg"], plan.failures) == (good, [])
+def test_newer_entries_that_the_same_accident_took_are_left_to_undo():
+    history = {b"storage.cfg": past("storage.cfg", f"{STORAGES}\n{USB}")}
+    files, plan = restored({"storage.cfg": TANK}, {}, files=history)
+    assert files["storage.cfg"] == STORAGES
+    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
 
 
-@pytest.mark.parametrize(
-    ("path", "old", "newer"),
-    [
-        ("storage.cfg", STORAGES, NAS.replace("nfs: ", "nfs;;")),
-        (USERS, "user:ann@pve:1:0::::::\n", "acl;1:/vms/101:ann@pve:PVEVMUser:\n"),
-    ],
-)
-def test_a_broken_entry_that_no_version_has_stays_and_is_a_failure(path, old, newer):
-    files, plan = restored({path: old + newer}, {path: old})
-    assert (newer in files[path], reasons(plan.failures)) == (True, {"still_damaged"})
+def test_a_storage_does_not_go_back_to_a_location_that_is_outdated():
+    present = {VM: vm(), "storage.cfg": STORAGES.replace("pool tank", "pool new")}
+    _, plan = restored(present, {VM: vm()}, volumes=[DISK])
+    assert (plan.changes, reasons(plan.failures)) == ([], {"storage_moves"})
 
 
-def test_a_typo_in_a_newer_storage_is_repaired_from_the_history_or_is_a_failure():
-    damaged = STORAGES + NAS.replace("server", "sevrer")
-    history = {b"storage.cfg": past("storage.cfg", STORAGES, STORAGES + NAS, damaged)}
-    assert restored({"storage.cfg": damaged}, {}, files=history)[0]["storage.cfg"] == STORAGES + NAS
-    assert reasons(restored({"storage.cfg": damaged}, {})[1].failures) == {"still_damaged"}
+def test_a_job_does_not_drop_a_newer_guest():
+    job = "vzdump: job\n\tvmid 100\n"
+    present = {VM: vm(), "nodes/pve/lxc/101.conf": "cores: 1\n", "jobs.cfg": f"{job[:-1]},101\n"}
+    _, plan = restored(present, {VM: vm(), "jobs.cfg": job})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"newer_guest_dropped"})
 
 
-def test_a_resource_that_is_cut_off_is_a_failure():
-    _, plan = restored({VM: vm(), HA: "vm: 100\n\nct: 1"}, {VM: vm(), HA: "vm: 100\n"})
-    assert reasons(plan.failures) == {"orphaned_resource", "still_damaged"}
-
-
-@pytest.mark.parametrize("last", ["pool:", "pool:lab:", "pool:lab::100"])
-def test_a_line_of_user_cfg_that_is_cut_off_defines_nothing(last):
-    old = "user:ann@pve:1:0::::::\n"
-    assert restored({"user.cfg": old + last}, {"user.cfg": old})[0]["user.cfg"] == old
-
-
-def test_a_job_that_is_cut_off_within_a_key_is_a_failure():
-    _, plan = restored({JOBS: f"{job(enabled=1).rstrip()}\n\tv"}, {JOBS: job(all=1, enabled=1)})
-    assert reasons(plan.failures) == {"still_damaged"}
-
-
-def test_a_newer_entry_that_proxmox_has_removed_does_not_return():
-    versions = (job(all=1), f"{job(all=1)}\nvzdump: other\n\tall 1\n", job(all=1, enabled=0))
-    history = {JOBS.encode(): past(JOBS, *versions, last=Writer.PROXMOX)}
-    assert restored({JOBS: versions[2]}, {JOBS: versions[0]}, files=history)[0][JOBS] == versions[0]
-
-
-def test_an_emptied_user_cfg_gets_the_newer_users_and_their_permissions_from_the_history():
-    old = "user:ann@pve:1:0::::::\n"
-    newer = f"{old}user:bob@pve:1:0::::::\n\n\n\n\nacl:1:/vms/101:bob@pve:PVEVMUser:\n"
-    history = {USERS.encode(): past(USERS, old, newer, "")}
-    assert restored({USERS: "", **NEWER}, {USERS: old}, files=history)[0][USERS] == newer
-
-
-def test_a_permission_that_was_granted_since_is_removed_and_named():
-    old = "user:ann@pve:1:0::::::\n"
-    files, plan = restored({USERS: f"{old}acl:1:/:ann@pve:Administrator:\n"}, {USERS: old})
-    assert files[USERS] == old
-    assert "permissions that are removed: role Administrator of ann@pve on /" in said_by(plan)
-
-
-def test_the_options_of_the_datacenter_go_back_except_for_unknown_ones():
-    present, backup = (f"keyboard: {x}\nvendor: {x}\n" for x in ("fr", "de"))
-    files, _ = restored({"datacenter.cfg": f"{present}oops\n"}, {"datacenter.cfg": backup})
-    assert files["datacenter.cfg"] == "keyboard: de\nvendor: fr\n"
-
-
-def test_a_newer_security_group_stays_in_the_clusters_firewall():
-    path, group = "firewall/cluster.fw", "\n[group web] # newer\n\nIN HTTP(ACCEPT)\n"
-    present, backup = (f"[OPTIONS]\n\nenable: {x}\n" for x in "01")
-    assert restored({path: present + group}, {path: backup})[0][path] == backup + group
+def test_the_clusters_firewall_keeps_a_newer_group_that_a_guest_uses():
+    old = {VM: vm(), "firewall/cluster.fw": "[OPTIONS]\nenable: 1\n"}
+    present = old | {"firewall/cluster.fw": "[OPTIONS]\nenable: 0\n\n[group web]\nIN ACCEPT\n"}
+    assert restored(present, old)[0].items() >= old.items()
+    _, plan = restored(present | {"firewall/100.fw": "[RULES]\nGROUP web\n"}, old)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"still_needed"})

@@ -8,7 +8,7 @@ from pmxcfs.tools.plans.evidence import Observed
 from pmxcfs.tools.plans.plan import Change
 from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import Selection
-from pmxcfs.tools.plans.wording import advice_after_restore, difference_of
+from pmxcfs.tools.plans.wording import difference_of, next_commands
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot
 
@@ -26,7 +26,7 @@ def restored(files, backup, *names, **facts):
 
 
 def advice(plan):
-    return advice_after_restore(plan, "B", is_named=True)
+    return "\n".join(next_commands(plan.next_steps, "B"))
 
 
 @pytest.mark.parametrize("command", ["cp", "mv"])
@@ -56,15 +56,10 @@ def test_the_plan_names_what_else_a_guest_had():
         assert text in said_by(plan)
 
 
-def test_the_plan_names_the_lost_key_of_a_storage():
-    _, plan = restored({}, {"storage.cfg": "pbs: pbs\n", KEY: "key"}, "storage.cfg")
-    assert advice(plan).endswith(f"restore B {KEY}")
-
-
 @pytest.mark.parametrize(("name", "text"), [("priv", "new"), (KEY, "old")])
 def test_a_key_is_only_replaced_if_it_is_named_itself(name, text):
     files, plan = restored({KEY: "new"}, {KEY: "old"}, name)
-    assert (files[KEY], KEY in advice(plan)) == (text, False)
+    assert (files[KEY], KEY in advice(plan)) == (text, text == "new")
 
 
 @pytest.mark.parametrize(
@@ -94,16 +89,14 @@ def test_a_replicated_guest_returns_to_the_source_of_its_job():
     assert restored(present, {GUEST: ROOT}, GUEST, running={100})[1].changes == []
 
 
-def test_a_job_only_returns_enabled_if_the_node_of_its_guest_is_known():
+def test_a_job_only_returns_unnamed_if_the_node_of_its_guest_is_known():
     backup = {GUEST: ROOT, "replication.cfg": "local: 100-0\n\ttarget b\n\tsource a\n"}
     for facts in ({"running_here": {100}}, {"has_whole_history": True}):
         assert backup.items() <= restored({GUEST: ROOT}, backup, *backup, **facts)[0].items()
     for present in ({}, {GUEST: ROOT}):  # an earlier run may have restored the guest
         files, plan = restored(present, backup, *backup)
-        assert (
-            "\tdisable 1" in files["replication.cfg"],
-            "pvesr enable 100-0" in said_by(plan),
-        ) == (True, True)
+        assert ("replication.cfg" in files, "overwrite the newer" in said_by(plan)) == (False, True)
+        assert advice(plan).endswith("restore B replication.cfg:100-0")
     assert "newest data" in said_by(restored({}, backup, GUEST)[1])
 
 

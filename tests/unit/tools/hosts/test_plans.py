@@ -85,11 +85,7 @@ def test_a_rollback_after_a_move_takes_no_storage_or_replica_from_a_guest():
     present = moved("node2", is_rename=False)[0] | {"ha/groups.cfg": ""}
     files, plan = rolled_back(present, FILES | {"corosync.conf": corosync_conf(["old"])})
     assert all(files[path] == present[path] for path in ("storage.cfg", "replication.cfg"))
-    for text in (
-        "no longer be available to guest 101",
-        "settings in ha/groups.cfg",
-        "--rename old NEW",
-    ):
+    for text in ("no longer be available to guest 101", "the backup's job does not fit"):
         assert text in said_by(plan)
 
 
@@ -109,7 +105,7 @@ def test_a_rollback_keeps_keys_and_leaves_guests_on_their_nodes_and_disks():
 @pytest.mark.parametrize(
     ("present", "backup", "said"),
     [
-        ({GUEST: DISK}, {GUEST: DISK + SECOND}, "disk_line_lost"),
+        ({GUEST: DISK + SECOND}, {GUEST: DISK}, "asset_lost"),
         ({GUEST: "lock: migrate\n"}, {GUEST: "cores: 2\n"}, "locked"),
         ({GUEST: "cores: 2\n"}, {GUEST: "lock: create\n"}, "unfinished_in_backup"),
         ({"corosync.conf": ""}, {}, "conf_lost"),
@@ -129,9 +125,9 @@ def test_a_renumbered_guest_does_not_return_beside_itself(text):
     assert (GUEST in files, "guest 200" in said_by(plan), len(plan.failures)) == (False, True, 1)
 
 
-def test_a_guest_keeps_its_uid_and_is_not_locked_by_a_backup_job_that_has_ended():
-    files, _ = rolled_back({GUEST: f"cores: 2\n{UID}"}, {GUEST: "cores: 1\nlock: backup\n"})
-    assert files[GUEST] == f"cores: 1\n{UID}"
+def test_a_guest_is_not_locked_by_a_backup_job_that_has_ended():
+    files, _ = rolled_back({GUEST: "cores: 2\n"}, {GUEST: "cores: 1\nlock: backup\n"})
+    assert files[GUEST] == "cores: 1\n"
 
 
 @pytest.mark.parametrize(("is_same", "text"), [(True, "new"), (False, "old")])
@@ -161,12 +157,11 @@ def test_new_credentials_stay_with_their_new_server():
     assert rolled_back(now, old)[0]["storage.cfg"] == now["storage.cfg"]
 
 
-def test_a_lifted_expiry_is_named_and_a_newer_guest_stays_in_its_pool():
-    old = {"user.cfg": "user:cy@pve:1:0::::::\npool:p::99::\n"}
-    files, plan = rolled_back({GUEST: "", "user.cfg": "user:cy@pve:1:9::\npool:p::100::\n"}, old)
-    assert "will work again if expired: cy@pve" in said_by(plan)
-    assert files["user.cfg"].split() == ["user:cy@pve:1:0::::::", "pool:p::100::"]
-    assert rolled_back(files, old)[0] == files
+def test_a_newer_guest_stays_in_its_pool():
+    files, _ = rolled_back(
+        {GUEST: "", "user.cfg": "pool:p::100::\n"}, {"user.cfg": "pool:p:old:::\n"}
+    )
+    assert files["user.cfg"] == "pool:p:old:100::\n"
 
 
 @pytest.mark.parametrize("nodes", ["a", "a,b", ""])
@@ -219,7 +214,10 @@ def test_a_lost_guest_returns_to_the_node_that_ha_has_recorded():
 
 def test_a_reused_vmid_does_not_inherit_an_ha_entry():
     backup = {GUEST: UID, "ha/resources.cfg": "ct: 100\n"}
-    assert rolled_back({GUEST: f"meta: uid={'b' * 20}\n"}, backup)[0]["ha/resources.cfg"] == ""
+    assert rolled_back({GUEST: f"meta: uid={'b' * 20}\n"}, backup)[0].keys() == {
+        GUEST,
+        "corosync.conf",
+    }
 
 
 def test_a_guest_does_not_get_back_a_disk_that_it_has_given_away():

@@ -70,7 +70,7 @@ def write_tree(files, database):
 def run(tmp_path, monkeypatch):
     """Return a function that gives a command's output, its error, and whether it changed files."""
     mount, database, conf = tmp_path / "pve", tmp_path / "config.db", tmp_path / "corosync.conf"
-    import_module("pmxcfs.tools.hosts.restore_kinds")
+    import_module("pmxcfs.tools.hosts.rolling_back")
 
     def contents():
         return {path: path.read_bytes() for path in mount.rglob("*") if path.is_file()}
@@ -241,11 +241,20 @@ def test_a_command_that_leaves_a_guest_behind_claims_no_success(run, line, files
     assert not any(claim in output for claim in ("is restored", "has taken over"))
 
 
-def test_the_last_line_says_what_has_stayed_and_how_to_get_it(run):
-    files = {OWN: "typo\nrootfs: a:1,size=9G\n", "ceph.conf": "typo"}
-    last = run(WHOLE, Host(files=files, backup={"ceph.conf": "old"}))[0].splitlines()[-1]
-    assert "restored, except for the disks and snapshots of guest 100; ceph.conf." in last
-    assert last.endswith("pmxcfs-ctl restore BACKUP ceph.conf")
+def test_the_last_lines_are_the_commands_that_would_do_more(run):
+    files = {OWN: "cores: 8\nrootfs: a:1\nmp0: a:2\n", "ceph.conf": "typo"}
+    host = Host(files=files, backup={"ceph.conf": "old"})
+    commands = ["pmxcfs-ctl restore --only cores BACKUP 100", "pmxcfs-ctl restore BACKUP ceph.conf"]
+    result = json.loads(run(f"{WHOLE} --json", host)[0].splitlines()[-1])
+    assert result["error"]["sentence"].split("\n  ")[-3:] == ["To do more:", *commands]
+    assert result["next"] == commands
+
+
+@pytest.mark.parametrize("what", ["", "100", "--only cores 100"])
+def test_a_saved_file_serves_as_the_backup(run, tmp_path, what):
+    (tmp_path / "100.conf.bak").write_text("cores: 2\nrootfs: a:1\n")
+    assert run(f"restore 100.conf.bak {what}", Host())[1:] == ("", True)
+    assert (tmp_path / "pve" / OWN).read_text() == "cores: 2\nrootfs: a:1\n"
 
 
 def test_json_has_the_decisions_as_records(run):
