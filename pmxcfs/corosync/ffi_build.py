@@ -180,6 +180,7 @@ extern struct pmxcfs_relay pmxcfs_relay;
 enum pmxcfs_turn pmxcfs_relay_run(int epoll, int timeout_ms);
 enum pmxcfs_turn pmxcfs_relay_answer(void);
 bool pmxcfs_relay_heartbeat(void);
+void pmxcfs_siphash(const uint8_t *key, const uint8_t *data, size_t size, uint8_t *hash);
 int32_t pmxcfs_relay_take(qb_ipcs_connection_t *, void *, size_t);
 """
 

@@ -22,7 +22,11 @@ PREPARED_AT: Final = 8 * (HIT_COUNTERS + TOPICS)
 each topic, and from this offset on the prepared response."""
 
 REQUEST: Final = struct.Struct("=II16s")
-"""The header of a request: size of the body, 1, and a ``CLIENT``."""
+"""The header of a request: size of the body, its kind, and a ``CLIENT``."""
+
+HASHED_REQUEST: Final = 2
+"""The kind of a request of which the proxy would only keep a keyed hash. Others have the kind 1, as
+do all that an earlier proxy sends. An earlier daemon treats both kinds alike."""
 
 CLIENT: Final = struct.Struct("=iIII")
 """The fields of ``protocol.Client``."""

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from pmxcfs.ipc.channel import CLIENT, REQUEST, RESPONSE
+from pmxcfs.ipc.channel import CLIENT, HASHED_REQUEST, REQUEST, RESPONSE
 from pmxcfs.ipc.chunks import as_only_chunk
 from pmxcfs.ipc.freshness import topic_of
 from pmxcfs.ipc.protocol import Client
@@ -103,24 +103,24 @@ class DaemonChannel:
         """Work on the first frame; return true if there is nothing to do until more is read."""
         if len(self._received) < _HEADER_BYTES:
             return True
-        size_bytes, is_request, client = REQUEST.unpack_from(self._received)
+        size_bytes, kind, client = REQUEST.unpack_from(self._received)
         end: int = _HEADER_BYTES + size_bytes
         if len(self._received) < end:
             return True
-        if not is_request:
+        if not kind:
             self._on_heartbeat()
-        elif self._unsent or not self._respond(client, self._received[_HEADER_BYTES:end]):
+        elif self._unsent or not self._respond(kind, client, self._received[_HEADER_BYTES:end]):
             return False
         self._received = self._received[end:]
         return not self._received
 
-    def _respond(self, packed_client: bytes, request: bytes) -> bool:
+    def _respond(self, kind: int, packed_client: bytes, request: bytes) -> bool:
         if packed_client != self._packed_client:
             self._packed_client, self._client = packed_client, Client(*CLIENT.unpack(packed_client))
         response = self._answer(self._client, request)
         if response is None:
             return False
-        topic = topic_of(request, response)
+        topic = topic_of(request, response, is_hashed=kind == HASHED_REQUEST)
         response = as_only_chunk(response, self._client.buffer_bytes)
         self.send(RESPONSE.pack(len(response), topic, self._page.versions[topic]) + response)
         return True

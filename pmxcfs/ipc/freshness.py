@@ -52,6 +52,7 @@ _FIRST_NAME: Final = 6
 
 _GET_FILE: Final = int(RequestId.GET_FILE)
 _GET_STATUS: Final = int(RequestId.GET_STATUS)
+_VERIFY_TOKEN: Final = int(RequestId.VERIFY_TOKEN)
 
 _TOPIC_OF_REQUEST: Final[dict[int, int]] = {
     RequestId.GET_VERSION: _VERSIONS,
@@ -69,15 +70,21 @@ _TOPIC_OF_STATUS_FILE: Final = {
 }
 
 
-def topic_of(request: bytes, response: bytes) -> int:
+def topic_of(request: bytes, response: bytes, *, is_hashed: bool) -> int:
     """Return what the response to a request depends on.
 
     It is NO_TOPIC if the request changes something, involves a secret, or depends on the time. So
     it is for a failure, unless that says that something does not exist.
+
+    Args:
+        is_hashed: whether the proxy would keep only a hash of the request. It may then repeat that
+            a token is valid. Wrong tokens are not cached, since anybody could fill the cache.
     """
     if len(request) > REQUEST_BYTES_MAX or protocol.errno_in(response) not in (0, ENOENT):
         return NO_TOPIC
     number = protocol.request_number(request) & ~protocol.CHUNKED
+    if number == _VERIFY_TOKEN and is_hashed and not protocol.errno_in(response):
+        return _topic_of_name(split(protocol.TOKENS)[1])
     if number == _GET_FILE:
         path = protocol.decode_text(protocol.decode_request(request))
         return NO_TOPIC if _PRIVATE in path else _topic_of_name(split(path)[1])

@@ -39,7 +39,6 @@ UNKNOWN_REQUESTS_MAX = 16
 """How many numbers of unknown requests are logged, and remembered for the status report."""
 
 VMID_MIN = 100
-TOKENS = b"priv/token.cfg"
 
 Handler = Callable[[Client, bytes], bytes]
 
@@ -168,7 +167,7 @@ class Handlers:
 
     def _verify_token(self, client: Client, payload: bytes) -> bytes:
         token = protocol.decode_token(payload)
-        lines = (self._content(TOKENS) or b"").split(b"\n")
+        lines = (self._content(protocol.TOKENS) or b"").split(b"\n")
         if not sum(compare_digest(line, token) for line in lines):
             raise OperationError(ENOENT)
         return b""

@@ -25,6 +25,9 @@ CHUNKED: Final = 1 << 30
 RESPONSE_BYTES_MAX = 32 * 1024 * 1024
 """The limit of a response in chunks."""
 
+TOKENS: Final = b"priv/token.cfg"
+"""The file that has a line for each valid API token."""
+
 NAME_BYTES: Final = 256
 _U32 = struct.Struct("<I")
 _LOG_HEADER = struct.Struct("<BBB")

@@ -11,14 +11,17 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
+#include <sys/random.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
-enum { GET_VERSION = 1, CHUNKED = 1 << 30, GET_CHUNK = 1 << 16 };
+enum { GET_VERSION = 1, VERIFY_TOKEN = 12, CHUNKED = 1 << 30, GET_CHUNK = 1 << 16 };
+enum { PLAIN_REQUEST = 1, HASHED_REQUEST = 2 };
+enum { REQUEST_HEADER_BYTES = 16, RESPONSE_HEADER_BYTES = 24, HASH_BYTES = 16 };
 enum { BUCKETS = 4096, HASHED_BYTES_MAX = 512 };
 enum { CACHE_BYTES_MAX = 16 << 20, RESPONSE_BYTES_MAX = CACHE_BYTES_MAX / 4 };
 
-struct request_header { uint32_t size, is_request; struct pmxcfs_caller caller; };
+struct request_header { uint32_t size, kind; struct pmxcfs_caller caller; };
 struct response_header { uint32_t size, topic; uint64_t version; };
 
 /* A request with its response. The header and the request are contiguous: they are the frame. */
@@ -41,14 +44,18 @@ static void *allocate(size_t size)
     return memory;
 }
 
-/* Free the exchange that was not cached. It may contain a secret. */
+/* Free an exchange that was not cached. It may contain a secret. */
+static void wipe(struct exchange *each)
+{
+    explicit_bzero(each->request, each->header.size);
+    if (each->response != NULL) explicit_bzero(each->response, each->stamp.size);
+    free(each->response);
+    free(each);
+}
+
 static void wipe_current(void)
 {
-    if (current == NULL) return;
-    explicit_bzero(current->request, current->header.size);
-    if (current->response != NULL) explicit_bzero(current->response, current->stamp.size);
-    free(current->response);
-    free(current);
+    if (current != NULL) wipe(current);
     current = NULL;
 }
 
@@ -59,7 +66,93 @@ static uint32_t id_of(const char *message, uint32_t size)
     return id;
 }
 
+/* SipHash-2-4 with a result of 128 bits. A library for this one function would add megabytes of
+   locked memory. Source: Aumasson and Bernstein, "SipHash: a fast short-input PRF". */
+
+static uint64_t rotated(uint64_t word, int bits)
+{
+    return word << bits | word >> (64 - bits);
+}
+
+static uint64_t little_endian(const uint8_t *bytes, size_t count)
+{
+    uint64_t word = 0;
+    while (count--) word = word << 8 | bytes[count];
+    return word;
+}
+
+static void sip_rounds(uint64_t v[4], int count)
+{
+    while (count--) {
+        v[0] += v[1]; v[1] = rotated(v[1], 13) ^ v[0]; v[0] = rotated(v[0], 32);
+        v[2] += v[3]; v[3] = rotated(v[3], 16) ^ v[2];
+        v[0] += v[3]; v[3] = rotated(v[3], 21) ^ v[0];
+        v[2] += v[1]; v[1] = rotated(v[1], 17) ^ v[2]; v[2] = rotated(v[2], 32);
+    }
+}
+
+static void sip_absorb(uint64_t v[4], uint64_t word)
+{
+    v[3] ^= word;
+    sip_rounds(v, 2);
+    v[0] ^= word;
+}
+
+static void sip_squeeze(uint64_t v[4], uint8_t *out)
+{
+    sip_rounds(v, 4);
+    uint64_t word = v[0] ^ v[1] ^ v[2] ^ v[3];
+    for (int at = 0; at < 8; at++) out[at] = word >> 8 * at;
+}
+
+/* The key and the hash have 16 bytes each. */
+static void pmxcfs_siphash(const uint8_t *key, const uint8_t *data, size_t size, uint8_t *hash)
+{
+    uint64_t k0 = little_endian(key, 8), k1 = little_endian(key + 8, 8);
+    uint64_t v[4] = {k0 ^ 0x736f6d6570736575, k1 ^ 0x646f72616e646f6d ^ 0xee,
+                     k0 ^ 0x6c7967656e657261, k1 ^ 0x7465646279746573};
+    size_t at = 0;
+    for (; at + 8 <= size; at += 8) sip_absorb(v, little_endian(data + at, 8));
+    sip_absorb(v, little_endian(data + at, size - at) | (uint64_t)size << 56);
+    v[2] ^= 0xee;
+    sip_squeeze(v, hash);
+    v[1] ^= 0xdd;
+    sip_squeeze(v, hash + 8);
+    explicit_bzero(v, sizeof v);  /* the rounds can be reversed */
+}
+
 /* The cache */
+
+static bool is_request_for(const struct exchange *each, uint32_t id)
+{
+    return (id_of(each->request, each->header.size) & ~CHUNKED) == id;
+}
+
+/* Return a stand-in for a request that contains a token. It has the request's id, followed by a
+   hash of the whole request, with a key that is random in each process. */
+static struct exchange *hashed(const struct exchange *each)
+{
+    static uint8_t key[16];
+    static bool has_key;
+    if (!has_key && getrandom(key, sizeof key, 0) != sizeof key) _exit(EIO);
+    has_key = true;
+    uint32_t id = id_of(each->request, each->header.size);
+    struct exchange *copy = allocate(sizeof *copy + sizeof id + HASH_BYTES);
+    *copy = (struct exchange){.header = each->header};
+    copy->header.size = sizeof id + HASH_BYTES;
+    memcpy(copy->request, &id, sizeof id);
+    pmxcfs_siphash(key, (const uint8_t *)each->request, each->header.size,
+                   (uint8_t *)copy->request + sizeof id);
+    return copy;
+}
+
+/* Unlike that of memcmp, the time does not show where the bytes differ. */
+static bool are_equal(const char *one, const char *other, uint32_t size)
+{
+    volatile char difference = 0;
+    for (uint32_t at = 0; at < size; at++) difference |= one[at] ^ other[at];
+    return difference == 0;
+}
 
 /* This load cannot overtake the request: libqb commits a chunk with a release store of its magic
    word, and qb_rb_chunk_peek reads that with an acquire load. Responses return in the same way,
@@ -98,7 +191,9 @@ static bool is_same(const struct exchange *one, const struct exchange *other)
     return one->header.size == other->header.size &&
            one->header.caller.gid == other->header.caller.gid &&
            one->header.caller.buffer_bytes == other->header.caller.buffer_bytes &&
-           memcmp(one->request, other->request, one->header.size) == 0;
+           (one->header.kind == HASHED_REQUEST
+                ? are_equal(one->request, other->request, one->header.size)
+                : memcmp(one->request, other->request, one->header.size) == 0);
 }
 
 /* Return the fresh response to a request, if any. Stale ones on the way are freed. */
@@ -129,8 +224,8 @@ static void keep_current(struct exchange **bucket)
 
 static bool is_get_version(const struct exchange *each)
 {
-    static const uint32_t request[] = {GET_VERSION, 0, 16, 0};  /* the id and the size, padded */
-    return each->header.size == sizeof request && !memcmp(each->request, request, sizeof request);
+    return is_request_for(each, GET_VERSION) && each->header.size == REQUEST_HEADER_BYTES &&
+           id_of(each->request + 8, 4) == REQUEST_HEADER_BYTES;  /* the size that it states */
 }
 
 /* Fill in the response to a request from the shared page; return false if none there is fresh. */
@@ -141,11 +236,20 @@ static bool take_prepared(struct exchange *each)
     each->stamp.version = __atomic_load_n(&prepared->version, __ATOMIC_ACQUIRE);
     each->stamp.topic = __atomic_load_n(&prepared->topic, __ATOMIC_RELAXED);
     uint32_t size = __atomic_load_n(&prepared->size, __ATOMIC_RELAXED);
-    if (each->stamp.version == 0 || size > pmxcfs_relay.prepared_bytes_max ||
-        size > each->header.caller.buffer_bytes || !is_fresh(each))
+    /* A chunk's header also has flags and an index. See chunks.py. */
+    static const uint32_t only_chunk[] = {4, 0, 0, 0};
+    uint32_t added = id_of(each->request, each->header.size) & CHUNKED ? sizeof only_chunk : 0;
+    if (each->stamp.version == 0 || size < RESPONSE_HEADER_BYTES ||
+        size > pmxcfs_relay.prepared_bytes_max || size + added > each->header.caller.buffer_bytes ||
+        !is_fresh(each))
         return false;
-    char *copy = allocate(size);
-    memcpy(copy, prepared->response, size);
+    char *copy = allocate(size + added);
+    memcpy(copy, prepared->response, RESPONSE_HEADER_BYTES);
+    memcpy(copy + RESPONSE_HEADER_BYTES, only_chunk, added);
+    memcpy(copy + RESPONSE_HEADER_BYTES + added, prepared->response + RESPONSE_HEADER_BYTES,
+           size - RESPONSE_HEADER_BYTES);
+    size += added;
+    memcpy(copy + 8, &size, sizeof size);
     /* If any byte of the copy is from a later response, the next load sees a later version. */
     __atomic_thread_fence(__ATOMIC_SEQ_CST);
     if (!is_fresh(each)) {
@@ -185,9 +289,10 @@ static bool receive_header(struct response_header *header)
     return transfer(header, sizeof *header, false) && (header->size || pmxcfs_relay_heartbeat());
 }
 
-static bool ask_daemon(struct exchange *each)
+/* Send the request of ``asked``, and store the response in ``each``. */
+static bool ask_daemon(struct exchange *asked, struct exchange *each)
 {
-    if (!transfer(&each->header, sizeof each->header + each->header.size, true)) return false;
+    if (!transfer(&asked->header, sizeof asked->header + asked->header.size, true)) return false;
     while (each->stamp.size == 0)
         if (!receive_header(&each->stamp)) return false;
     each->response = allocate(each->stamp.size);
@@ -204,7 +309,7 @@ static int32_t pmxcfs_relay_take(qb_ipcs_connection_t *connection, void *data, s
     if (size < sizeof(struct qb_ipc_request_header) || size > caller.buffer_bytes) size = 0;
     wipe_current();
     current = allocate(sizeof *current + size);
-    *current = (struct exchange){.header = {size, true, caller}};
+    *current = (struct exchange){.header = {size, PLAIN_REQUEST, caller}};
     memcpy(current->request, data, size);
     /* The id and the size are each padded with four bytes, which clients do not initialise. */
     for (size_t at = 4; size && at < 16; at += 8) memset(current->request + at, 0, 4);
@@ -221,18 +326,24 @@ static enum pmxcfs_turn hand_over(enum pmxcfs_turn turn, const char *data, uint3
 /* Answer the request that was just taken. */
 static enum pmxcfs_turn pmxcfs_relay_answer(void)
 {
+    /* From here on, ``current`` contains no token. ``original`` is only sent to the daemon. */
+    struct exchange *original = current;
+    if (is_request_for(original, VERIFY_TOKEN)) {
+        original->header.kind = HASHED_REQUEST;
+        current = hashed(original);
+    }
     struct exchange **bucket = bucket_of(current), *each = find(bucket, current);
-    if (each == NULL && take_prepared(current)) {
+    bool is_hit = each != NULL, is_answered = true;
+    if (!is_hit) {
         each = current;
+        is_hit = take_prepared(each);
+        is_answered = is_hit || ask_daemon(original, each);
+    }
+    if (original != current) wipe(original);
+    if (!is_answered) return PMXCFS_DAEMON_GONE;
+    if (is_hit) pmxcfs_relay.page->hits[(uint8_t)id_of(each->request, each->header.size)]++;
+    if (each == current && each->stamp.topic && bytes_of(each) <= RESPONSE_BYTES_MAX)
         keep_current(bucket);
-    }
-    if (each != NULL) {
-        pmxcfs_relay.page->hits[(uint8_t)id_of(each->request, each->header.size)]++;
-    } else {
-        each = current;
-        if (!ask_daemon(each)) return PMXCFS_DAEMON_GONE;
-        if (each->stamp.topic && bytes_of(each) <= RESPONSE_BYTES_MAX) keep_current(bucket);
-    }
     qb_ipcs_connection_t *connection = pmxcfs_relay.clients[pmxcfs_relay.fd].connection;
     if (id_of(each->response, each->stamp.size) & CHUNKED ||
         qb_ipcs_response_send(connection, each->response, each->stamp.size) < 0)
@@ -252,8 +363,11 @@ static enum pmxcfs_turn serve_event(int fd, int events)
         return PMXCFS_CLIENT_GONE;
     if (current == NULL) return PMXCFS_SERVED;
     uint32_t id = id_of(current->request, current->header.size);
-    if (client->has_chunks || id == (GET_CHUNK | CHUNKED))
+    /* Python cannot wipe its copy, so of any other request it only gets the id. */
+    if (id == (GET_CHUNK | CHUNKED))
         return hand_over(PMXCFS_CHUNK_REQUEST, current->request, current->header.size);
+    if (client->has_chunks)
+        return hand_over(PMXCFS_CHUNK_REQUEST, current->request, id ? sizeof id : 0);
     return pmxcfs_relay_answer();
 }
 

@@ -4,7 +4,7 @@ import os
 import struct
 import subprocess
 from contextlib import closing
-from errno import EMSGSIZE
+from errno import EMSGSIZE, ENOENT
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -16,12 +16,13 @@ import trio
 from pmxcfs_lab.ipc_client import HEADER, IpcConnection
 
 from pmxcfs import virtual_files
+from pmxcfs._corosync import ffi, lib
 from pmxcfs.ids import Member
 from pmxcfs.ipc import shared_page
 from pmxcfs.ipc.channel import PREPARED_AT
-from pmxcfs.ipc.freshness import Freshness, PreparedVersion
+from pmxcfs.ipc.freshness import Freshness, PreparedVersion, topic_of
 from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.ipc.protocol import CHUNKED, Client, RequestId, errno_in
+from pmxcfs.ipc.protocol import CHUNKED, Client, RequestId, encode_response, errno_in
 from pmxcfs.ipc.proxy_supervisor import IpcService
 from pmxcfs.node.driver import Wiring
 from pmxcfs.node.status_driver import StatusDriver
@@ -41,6 +42,7 @@ PROCESS = virtual_files.Process(1, NOW_S)
 FOLDERS = [b"d", b"e", b"priv/lock/a"]
 GUESTS = [b"nodes/a/lxc/100.conf", b"nodes/b/lxc/100.conf", b"nodes/a/lxc/101.conf"]
 FILES = [*GUESTS, b"nodes/a//lxc/100.conf", b"user.cfg", b"/user.cfg/", b"d/f", b"e/f", b"d"]
+FILES += [b"priv/token.cfg", b"/priv//token.cfg"]
 KEYS = [b"kv/one", b"tasklist", b"nodeip"]
 
 
@@ -60,7 +62,8 @@ STATUS_FILES = {
 }
 QUESTIONS = [
     *STATUS_FILES.values(),
-    *map(file, FILES),
+    *map(file, FILES[:-2]),
+    *((RequestId.VERIFY_TOKEN, b"name: %d\0" % number) for number in range(3)),
     *(value(key, node) for key in KEYS[:2] for node in (b"", b"b")),
     (RequestId.GET_GUEST_PROPERTY, struct.pack("<I", 100) + b"name\0"),
     (RequestId.GET_GUEST_PROPERTIES, bytes(4) + b"\1name\0"),
@@ -110,7 +113,7 @@ class Node(Scene):
         return errno_in(response), response[24:]
 
     def change_tree(self, chance):
-        path, text = chance.choice(FILES), b"name: %d\n" % chance.randrange(1000)
+        path, text = chance.choice(FILES), b"name: %d\n" % chance.randrange(3)
         folder, other = chance.sample(FOLDERS, 2)
         choices = [Create(path), Write(path, 0, text), Delete(path), Write(path, 0, b"", True)]
         choices += [Rename(path, chance.choice(FILES)), Rename(folder, other)]
@@ -181,6 +184,7 @@ async def test_no_response_is_stale_after_random_changes(node, seed):
 
 
 VERSION = STATUS_FILES[b".version"]
+ONLY_CHUNK = struct.pack("<I12x", 4)
 
 
 async def test_the_versions_are_answered_without_the_daemon_soon_after_each_change(node):
@@ -189,7 +193,9 @@ async def test_the_versions_are_answered_without_the_daemon_soon_after_each_chan
         chance.choice([node.change_tree, node.change_another_thing])(chance)
         node.freshness.update()
         node.pass_time()
-        assert await node.ask(VERSION) == [node.truth(*VERSION)], step
+        errno, text = node.truth(*VERSION)
+        answers = await node.ask(VERSION, (RequestId.GET_VERSION | CHUNKED, b""))
+        assert answers == [(errno, text), (errno, ONLY_CHUNK + text)], step
     assert node.asked == []
 
 
@@ -285,7 +291,7 @@ async def test_a_response_in_one_chunk_is_cached_until_it_changes(node):
     question = RequestId.GET_FILE | CHUNKED, b"user.cfg\0"
     for text in (b"name: other\n", b"name: third\n"):
         node.deliver(Write(b"user.cfg", 0, text))
-        assert await node.ask(question, question) == [(0, struct.pack("<I12x", 4) + text)] * 2
+        assert await node.ask(question, question) == [(0, ONLY_CHUNK + text)] * 2
     assert len(node.asked) == 2
 
 
@@ -297,7 +303,6 @@ async def test_secrets_and_writes_always_reach_the_daemon_and_leave_no_trace(nod
         (RequestId.SET_STATUS, b"kv/one".ljust(257, b"\0")),
         (RequestId.LOG, b"\6\2\2i\0t\0text\0"),
         (RequestId.GET_METRICS, b""),
-        (RequestId.VERIFY_TOKEN, secret + b"\0"),
         file(b"//priv/token.cfg"),
         file(b"nodes/a/priv/key"),
     ]
@@ -306,6 +311,36 @@ async def test_secrets_and_writes_always_reach_the_daemon_and_leave_no_trace(nod
     assert len(node.asked) == 1 + len(questions)
     memory = private_memory_of(node.proxy.pid)
     assert (public in memory, secret[16:] in memory) == (True, False)
+
+
+async def test_only_a_valid_token_is_cached_and_the_proxy_keeps_no_part_of_it(node):
+    secret = os.urandom(18).hex().encode()
+    await node.make("priv/token.cfg", b"a@pve!t " + secret)
+    await node.make("large", bytes(500_000))
+    valid, wrong = (b"a@pve!t %s\0" % each for each in (secret, secret[:-1] + b"x"))
+    for number in (RequestId.VERIFY_TOKEN, RequestId.VERIFY_TOKEN | CHUNKED):
+        node.asked.clear()
+        answers = await node.ask(*3 * [(number, valid), (number, wrong)])
+        assert ([errno for errno, _ in answers], len(node.asked)) == (3 * [0, ENOENT], 4)
+    with closing(IpcConnection(NAME.encode(), 100_000)) as node.client:
+        unfinished = RequestId.GET_FILE | CHUNKED, b"large\0"
+        assert (await node.ask(unfinished, (RequestId.VERIFY_TOKEN, valid)))[1] == (0, b"")
+    memory = private_memory_of(node.proxy.pid)
+    assert not any(secret[at : at + 12] in memory for at in range(0, 25, 4))
+
+
+def test_an_earlier_proxy_which_would_keep_the_token_may_not_cache_it():
+    request = HEADER.pack(RequestId.VERIFY_TOKEN, HEADER.size + 2) + b"t\0"
+    valid = encode_response(RequestId.VERIFY_TOKEN)
+    assert topic_of(request, valid, is_hashed=False) == shared_page.NO_TOPIC
+
+
+@pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 63, 64, 300])
+def test_the_keyed_hash_is_the_siphash_of_openssl(size):
+    key, data, result = Random(1).randbytes(16), Random(size).randbytes(size), bytearray(16)
+    lib.pmxcfs_siphash(key, data, size, ffi.from_buffer("uint8_t[]", result))
+    command = ["openssl", "mac", "-binary", "-macopt", f"hexkey:{key.hex()}", "SIPHASH"]
+    assert result == subprocess.check_output(command, input=data)
 
 
 def private_memory_of(pid):
