@@ -107,7 +107,7 @@ class Reason(StrEnum):
 _EXPLANATIONS: Final = {
     Reason.MISSING: "it does not exist",
     Reason.UNREADABLE: "it cannot be read: {detail}",
-    Reason.SPECIAL: "it is a device, a socket or a named pipe",
+    Reason.SPECIAL: "it is a device or a named pipe",
     Reason.TOO_LARGE: f"it is larger than {FILE_BYTES_MAX // MIB} MiB, the limit for one file",
     Reason.FULL: (
         f"the host files have reached their limit of {TOTAL_BYTES_MAX // MIB} MiB or {PATHS_MAX} "
@@ -378,7 +378,7 @@ class _Collector:
         elif stat.S_ISDIR(state.st_mode):
             self._store(path, place, FileType.DIRECTORY, b"", state)
             return self._children(path, place, is_identity=is_identity)
-        else:
+        elif not stat.S_ISSOCK(state.st_mode):  # a socket's program creates it at each start
             self._skip(Skipped(path, Reason.SPECIAL))
         return []
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import stat
 import tarfile
 from pathlib import Path
 
@@ -159,6 +160,11 @@ def test_an_incomplete_backup_still_enables_the_timer(host):
     too_large(host)
     host.back_up("--enable", "--keep", "7", status=1)
     assert (calls, Settings.load().keep) == (["enable"], 7)
+
+
+def test_a_socket_does_not_make_a_backup_incomplete(host):
+    os.mknod(host.root / "srv/data/agent", stat.S_IFSOCK)
+    host.back_up(status=0)
 
 
 def test_an_unreadable_default_path_can_be_excluded(host):
