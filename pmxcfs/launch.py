@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from pmxcfs.errors import NO_THREAD, ExitStatus, is_thread_limit_error
 from pmxcfs.options import Options, parse
-from pmxcfs.process import boost
+from pmxcfs.process import boost, unused_modules
 from pmxcfs.process.memory import return_large_memory
 
 
@@ -44,7 +44,8 @@ def _run(options: Options, notify_ready: Callable[[], None]) -> ExitStatus:
     gc.disable()  # objects created during startup are never freed
     return_large_memory()
     # Imported after the fork, so that --help and usage errors stay fast.
-    from pmxcfs import daemon
+    with unused_modules.left_out():
+        from pmxcfs import daemon
     from pmxcfs.process import logging
 
     # Print a traceback if the daemon crashes, or is aborted by a signal because it hangs.

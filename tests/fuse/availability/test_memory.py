@@ -7,6 +7,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.tools.system.client import ask
 from tests.fuse.service import Service
 from tests.support.daemon_tools import connect, proxy_of
 
@@ -45,6 +46,12 @@ def test_all_code_is_resident_and_no_page_can_be_evicted(service):
         assert [each["name"] for each in code if each["resident"] != each["size"]] == []
         # Unused pages, such as most of each thread's stack, take no memory.
         assert sum(int(each["resident"]) for each in mappings) < 160 * 1024
+
+
+def test_the_daemon_serves_metrics_without_loading_tls(service):
+    service.start("-l")
+    assert "pmxcfs_" in ask(service.run_dir, "metrics")["metrics"]
+    assert "libssl" not in Path(f"/proc/{service.pid}/maps").read_text()
 
 
 def test_without_the_capability_the_daemon_says_so_and_outgrows_its_limit(new_daemon):
