@@ -42,6 +42,7 @@ COMPILED = """
     loop/coroutines loop/direct loop/event_loop loop/threads
     node/committer node/driver node/fsync node/identity_check node/orphaned_locks node/pacer
     node/ping node/status_driver node/timer node/vmid_conflicts node/commit_first
+    node/confirmations
     process/boost process/counters process/files process/procfs
     replication/claims replication/core replication/events replication/monitor replication/replica
     replication/reverted_files replication/startup_wait replication/state_machine

@@ -305,7 +305,7 @@ def _database(components: Components) -> Families:
     storage = components.storage
     yield histogram(
         "pmxcfs_database_commit_duration_seconds",
-        "Time to commit a batch of changes to the spool in memory.",
+        "Time to commit a batch to the spool, or a standalone node's save to the database.",
         storage.commit_durations,
     )
     yield histogram(

@@ -258,11 +258,12 @@ class HistoryStore:
     def close(self) -> None:
         """Close history.db.
 
-        On a full disk the WAL checkpoint is skipped, since it could cause SIGBUS on btrfs.
+        On a full or failed disk the WAL checkpoint is skipped, since it could cause SIGBUS.
         """
-        has_space = self._has_free_space()
-        if has_space:
-            with suppress(*WRITE_ERRORS):  # in ``close``, apsw would hold the GIL during the syncs
+        has_space = False
+        with suppress(*WRITE_ERRORS):
+            has_space = self._has_free_space()
+            if has_space:  # in ``close``, apsw would hold the GIL during the syncs
                 self._execute("PRAGMA wal_checkpoint").fetchall()
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, not has_space)
         self._connection.close(True)

@@ -1,28 +1,15 @@
-"""Makes a save wait for the disk if this node would have its only copy.
+"""Keeps a save that only this node could store from being applied before the disk takes it.
 
-**The rule.** A save is acknowledged only if one of these is true:
+``committer.py`` has the rule for acknowledging. This module makes sure that a refused save has
+also changed nothing:
 
-- another member of the group receives it,
-- the database's *reserve*, which is really allocated, has room for it,
-- its commit has succeeded.
-
-No prediction of free space counts. Nor does a reserve on a file system that has failed: unless a
-commit is recent or pending, a save first waits briefly for a *probe*, a small real write.
-
-Locks and HA's status are not saves: a reboot may lose them, and a renewal must not wait for a disk.
-The release of a lock passes even on a full disk.
-
-A save that is refused should also have changed nothing. So without a member or a reserve, it waits
-here before it is applied:
-
-- A standalone node commits it first, and applies it afterwards. Later changes wait behind it.
+- A standalone node commits a save first, and applies it afterwards.
 - A cluster node cannot, since another node may join before corosync delivers the message. It
   commits all earlier changes, and sends the save if a trial allocation of its size succeeds, or as
-  soon as another member has joined.
-  ``committer.py`` then holds the answer until the commit, also if the last member has left
-  meanwhile, or until a new member has received the tree.
+  soon as another member could store it.
 
-Without a reserve every save takes this path, so it is a direct job (``loop/direct.py``).
+Locks and HA's status pass the waiting saves. On a standalone node every save takes this path, so
+it is a direct job (``loop/direct.py``).
 """
 
 from collections.abc import Awaitable, Callable
@@ -42,7 +29,7 @@ from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.database import log_bytes_for
 from pmxcfs.storage.disk_space import FREE_BYTES_MIN
 from pmxcfs.storage.writer import Writer
-from pmxcfs.tree.entry import inverse_of
+from pmxcfs.tree.entry import Change, inverse_of
 from pmxcfs.tree.operations import Delete, Operation, Rename, Write
 from pmxcfs.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.tree.tree import Tree
@@ -75,12 +62,12 @@ class CommitFirst:
         self._storage = storage
         self._clock = clock
         self._has_work: Future[None] = Future()
-        self._is_storing = self._is_timer_set = False
+        self._is_timer_set = False
         self._running: tuple[CallbackScheduler, Perform] | None = None
 
     def submit(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         """Apply, refuse or queue a standalone node's change. The storage has the effects."""
-        if not (self.waiting or self._is_storing) and self._may_apply(operation):
+        if self._may_apply(operation):
             return self._apply(ticket, operation, now_s)
         if refusal := self._replica.gate.admit(ticket, operation, now_s, True):
             return [Answer(ticket, -refusal)]
@@ -118,16 +105,9 @@ class CommitFirst:
             if not self.waiting:
                 self._has_work = Future()
                 await self._has_work
-                continue
-            if self._storage.needs_probe:
-                await self._storage.probe_reserve()
-                self._pass_waiting(perform)
-            if self.waiting:
-                await self._storage.extend_reserve(CHANGE_BYTES_MAX)
-                self._pass_waiting(perform)
-            if self.waiting and self._replica.is_standalone:
+            elif self._replica.is_standalone:
                 await self._store_first(perform)
-            elif self.waiting:
+            else:
                 await self._send_first_if_it_fits(perform)
 
     def _end(self) -> None:
@@ -144,48 +124,33 @@ class CommitFirst:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        if self.waiting and self._running is not None and not self._is_timer_set:
+        is_needed = self.waiting and not self._replica.is_standalone
+        if is_needed and self._running is not None and not self._is_timer_set:
             self._is_timer_set = True
             self._running[0].call_later(RECHECK_S, self._on_timer)
 
     def _on_timer(self) -> None:
-        """While the disk stalls the job, a member may join, or the probe may become overdue."""
+        """While the disk stalls the job, a member may join."""
         self._is_timer_set = False
-        if self._running is not None and not self._is_storing:
-            self._pass_waiting(self._running[1])
+        while self._running and self.waiting and self._may_send(next(iter(self.waiting.values()))):
+            self._running[1](self._apply_first)
         self._set_timer()
-
-    def _pass_waiting(self, perform: Perform) -> None:
-        while self.waiting and self._may_pass(next(iter(self.waiting.values()))):
-            perform(self._apply_first)
-
-    @property
-    def _has_reserve(self) -> bool:
-        return self._storage.has_reserved(CHANGE_BYTES_MAX) and not self._storage.needs_probe
-
-    def _may_pass(self, operation: Operation) -> bool:
-        if self._replica.is_standalone:
-            return self._may_apply(operation)
-        return self._may_send(operation)
 
     def _may_apply(self, operation: Operation) -> bool:
         """Whether a standalone node may apply and acknowledge a change before its commit."""
-        storage = self._storage
-        if not self._has_reserve and _is_save(operation):
+        if _is_save(operation):
             return False
+        storage = self._storage
         storage.pending.check_spool()
-        is_spooled = storage.pending.spool.try_to_reserve(_message_bytes(operation))
+        is_spooled = storage.pending.spool.try_to_allocate(_message_bytes(operation))
         return (is_spooled and storage.can_write_behind) or is_lock_release(operation)
 
     def _may_send(self, operation: Operation) -> bool:
         """Whether a cluster node's change can go to the gate without a trial of the disk."""
         replica = self._replica
-        return (
-            not replica.is_alone
-            or self._has_reserve
-            or not _is_save(operation)
-            or replica.refusal is not None
-        )
+        if replica.has_python_peer or replica.refusal is not None or not _is_save(operation):
+            return True
+        return not replica.is_alone and not self._storage.progress.is_stalled
 
     def _apply(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         effects = self._replica.submit(ticket, operation, now_s)
@@ -203,33 +168,36 @@ class CommitFirst:
         if errno is None or self.waiting.pop(ticket, None) is None:
             return
         if errno:
-            perform(partial(self._finish, ticket, operation, self._clock(), errno))
+            perform(partial(_failure, ticket, errno))
         else:
             perform(partial(self._apply, ticket, operation, self._clock()))
 
     async def _store_first(self, perform: Perform) -> None:
-        replica = self._replica
-        now_s = self._clock()
         ticket, operation = next(iter(self.waiting.items()))
-        errno = replica.gate.admit(ticket, operation, now_s, False)
-        operation = replica.resolve_expiry(operation, now_s)
-        changes = () if errno else replica.memdb.preview(operation, LOCAL_NODE_ID, now_s)
-        if changes:
-            room_bytes = 0
-            if _begins_save(operation, replica.memdb.tree):
-                room_bytes = log_bytes_for(changes) + SMALL_SAVE_BYTES
-            self._is_storing = True
-            store = partial(self._storage.store_ahead, changes, room_bytes)
-            outcome = await self._try(operation, store)
-            self._is_storing = False
-            if outcome is None:
+        errno: int | None = self._replica.gate.admit(ticket, operation, self._clock(), False)
+        if not errno:
+            errno = await self._try(operation, partial(self._store, ticket, operation, perform))
+        if errno and self.waiting.pop(ticket, None) is not None:
+            perform(partial(_failure, ticket, errno))
+
+    async def _store(self, ticket: Ticket, requested: Operation, perform: Perform) -> None:
+        """Commit a change, and then apply it and answer; raise StorageError."""
+        replica, storage = self._replica, self._storage
+        await storage.catch_up()
+        async with storage.database_lock:
+            if ticket not in self.waiting:
                 return
-            errno = outcome
+            now_s = self._clock()
+            operation = replica.resolve_expiry(requested, now_s)
+            changes = replica.memdb.preview(operation, LOCAL_NODE_ID, now_s)
+            is_exact = not changes or await storage.store_ahead(
+                changes, _room_bytes(operation, changes, replica.memdb.tree)
+            )
         if self.waiting.pop(ticket, None) is not None:
-            perform(partial(self._finish, ticket, operation, now_s, errno))
-        elif not errno:  # the disk was so late that the call has failed meanwhile
-            self._storage.commit([Commit(inverse_of(changes))])
-            self._storage.request_commit()
+            perform(partial(self._finish, ticket, operation, now_s, is_exact))
+        elif is_exact:  # the disk was so late that the call has failed meanwhile
+            storage.commit([Commit(inverse_of(changes))])
+            storage.request_commit()
 
     async def _try(
         self, operation: Operation, use_disk: Callable[[], Awaitable[None]]
@@ -251,12 +219,19 @@ class CommitFirst:
             return 0
         return EIO
 
-    def _finish(self, ticket: Ticket, operation: Operation, now_s: int, errno: int) -> list[Effect]:
-        if errno:
-            return [Answer(ticket, -errno)]
+    def _finish(
+        self, ticket: Ticket, operation: Operation, now_s: int, is_exact: bool
+    ) -> list[Effect]:
+        """Apply a stored change. If others have passed it, it is stored again with its version."""
         effects = self._replica.send(operation, now_s, ticket)
-        self._storage.commit([each for each in effects if not isinstance(each, Commit)])
+        self._storage.commit(
+            [each for each in effects if not (is_exact and isinstance(each, Commit))]
+        )
         return effects
+
+
+def _failure(ticket: Ticket, errno: int) -> list[Effect]:
+    return [Answer(ticket, -errno)]
 
 
 def _is_save(operation: Operation) -> bool:
@@ -280,6 +255,11 @@ def _begins_save(operation: Operation, tree: Tree) -> bool:
     if isinstance(operation, Rename):
         return is_temporary_file(operation.target) or tree.find(operation.target) is None
     return isinstance(operation, Delete)
+
+
+def _room_bytes(operation: Operation, changes: tuple[Change, ...], tree: Tree) -> int:
+    """Return the room that a change needs for itself and the rest of its save; 0 if it has none."""
+    return log_bytes_for(changes) + SMALL_SAVE_BYTES if _begins_save(operation, tree) else 0
 
 
 def _log_bytes(operation: Operation, tree: Tree) -> int:

@@ -203,6 +203,21 @@ class ChangesDropped(Effect):
 
 
 @value(frozen=True, slots=True)
+class CommitRequested(Effect):
+    """Commit all changes so far, and confirm that to another member."""
+
+    requester: Member
+    number: int
+
+
+@value(frozen=True, slots=True)
+class CommitConfirmed(Effect):
+    """Another member's database has all changes that preceded our request with this number."""
+
+    number: int
+
+
+@value(frozen=True, slots=True)
 class Loss:
     """Metadata for merging a diverged local tree that was replaced by the leader's tree.
 

@@ -17,13 +17,12 @@ it would exceed a limit of the tree            ENOSPC or EFBIG
 it moves a directory that has or gets entries  ENOTEMPTY
 =============================================  ==================================================
 
-A save of which this node would have the only copy may first wait for the disk
-(``node/commit_first.py``).
+A save that only this node could store first waits for the disk (``node/commit_first.py``).
 Every member applies a change that was sent. Its caller can then still wait:
 
 - for corosync to accept the message (``corosync/sender.py``), and to deliver it (``monitor.py``),
 - for another round of the token, if it takes a lock or a VMID (``claims.py``),
-- for the database, if a crash or a reboot could lose the change (``node/committer.py``),
+- for this node's or another member's database (``node/committer.py``),
 - for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
 
 Before the gate, the mount orders the writes to one file (``fuse/in_flight.py``), and validates a

@@ -164,10 +164,9 @@ class Replica:
         return len(self._core.members.all) == 1
 
     @property
-    def shares_tree(self) -> bool:
-        """Whether this node is in sync, and another member has received its tree."""
-        members = self._core.members
-        return self.mode is Mode.SYNCED and len(members.synced) > 1
+    def has_python_peer(self) -> bool:
+        """Whether another member is no C daemon, and so may confirm a commit."""
+        return len(self._core.members.all) > 1 + len(self.gate.pace.c_members)
 
     @property
     def awaiting(self) -> frozenset[Member]:

@@ -20,6 +20,8 @@ from pmxcfs.replication.divergence.lineage import encode_lineage
 from pmxcfs.replication.events import (
     Application,
     Commit,
+    CommitConfirmed,
+    CommitRequested,
     Comparison,
     Delivery,
     DropCommonTrees,
@@ -207,7 +209,7 @@ class TreeApplication(Application):
         """Return an ECHO message: its delivery proves that all nodes got our earlier messages."""
         self._echoed = (self._chain.era, self.memdb.tree.root.version)
         self._has_unannounced_copy = False
-        return _extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
+        return extension(wire.MessageType.ECHO, wire.encode_echo(*self._echoed), now_s)
 
     @property
     def is_echo_due(self) -> bool:
@@ -239,13 +241,13 @@ class TreeApplication(Application):
         self._has_announced_waiting = is_waiting
         if len(self.members) < 2:
             return []
-        return [_extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
+        return [extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
     def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         """Process a message type that the C daemon does not know; ignore a malformed message.
 
-        The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only)
-        and ECHO (confirms that earlier messages have arrived).
+        The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only),
+        ECHO (confirms that earlier messages have arrived), COMMIT_REQUEST and COMMITTED.
         """
         self.extension_senders.add(sender)
         past = self.past
@@ -266,7 +268,19 @@ class TreeApplication(Application):
             if era == chain.era and self.is_quorate:
                 past.absences.confirm(version)
                 return self.claims.answer((era, version), self.memdb.tree)
+        elif kind in (wire.MessageType.COMMIT_REQUEST, wire.MessageType.COMMITTED):
+            return () if sender == self.me else self._on_commit_message(kind, payload)
         return ()
+
+    def _on_commit_message(self, kind: int, payload: bytes) -> Sequence[Effect]:
+        try:
+            requester, number = wire.decode_commit_request(payload)
+        except ProtocolError:
+            return ()
+        if kind == wire.MessageType.COMMITTED:
+            return [CommitConfirmed(number)] if requester == self.me else ()
+        has_applied_all = self._chain.is_open and not self.unapplied.is_in_doubt
+        return [CommitRequested(requester, number)] if has_applied_all else ()
 
     def state(self) -> bytes:
         """Return the tree's encoded index (a digest per entry), which the members compare."""
@@ -415,7 +429,7 @@ class TreeApplication(Application):
             self.leader = next(iter(members))
         elif self.past is not None and self.past.lineage.eras:
             lineage = encode_lineage(self.past.lineage)
-            effects.append(_extension(wire.MessageType.LINEAGE, lineage, now_s))
+            effects.append(extension(wire.MessageType.LINEAGE, lineage, now_s))
         return effects
 
     def on_agreed(self, now_s: int) -> Sequence[Effect]:
@@ -460,7 +474,8 @@ def _with_zeros(operation: Operation, tree: Tree) -> Operation:
     return operation
 
 
-def _extension(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:
+def extension(kind: wire.MessageType, payload: bytes, now_s: int) -> Multicast:
+    """Return the effect that sends a message which C daemons ignore."""
     return Multicast(wire.encode_extension(kind, TREE_PROTOCOL_VERSION, now_s, payload))
 
 

@@ -17,8 +17,8 @@ place         file                     has a change                 survives
 **Writing** (``writer.py``). ``commit`` appends to the spool and the backlog (``pending.py``). When
 ``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread, and lets the spool drop
 it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
-behind that this node must refuse changes. A save of which this node has the only copy waits for
-its commit, unless the reserve has room for it (``node/commit_first.py``). A stop that cannot commit
+behind that this node must refuse changes. ``node/committer.py`` says which answers wait for
+a commit. A stop that cannot commit
 copies the spool to the disk (``unstored.py``).
 Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 ``database.py`` names the files that work in the thread.

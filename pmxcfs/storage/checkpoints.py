@@ -12,9 +12,10 @@ A commit between two steps makes the checkpoint begin again. After three such at
 4 MiB of log, commits wait for it instead, unless the daemon is stopping. A checkpoint waits for no
 reader, and does not lock other programs out while it syncs.
 
-**The log takes at most half of a disk's last blocks**, since other programs and ``config.db`` need
-some too. That holds for its *reserve*, which is allocated in advance, and for its growth. Only a
-commit that fits in no other way gets more.
+**The log keeps its blocks,** like the C daemon's, which is never truncated. So small changes and HA
+go on when the disk fills. Nothing is acknowledged because of those blocks. Beyond them, the log
+takes at most half of a disk's last blocks, since other programs and ``config.db`` need some too.
+Only a commit that fits in no other way gets more.
 """
 
 import os
@@ -24,13 +25,14 @@ from pathlib import Path
 
 import apsw
 
-from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, TemporaryStorageError
 from pmxcfs.storage.connection import Connection
 from pmxcfs.storage.disk_space import check_free_space, free_bytes, free_bytes_for_root
 from pmxcfs.storage.open_files import OpenFiles, wal_bytes
 from pmxcfs.storage.schema import Row
 
-RESERVED_BYTES = 8 * 1024 * 1024
+KEPT_BYTES = 4 * 1024 * 1024
+"""The size that the C daemon's log reaches, and keeps."""
 
 SHORT_LOG_BYTES = 128 * 1024
 """How far the log grows on a disk that reports no free space. It may still have a little."""
@@ -45,14 +47,10 @@ class Checkpoints:
 
     Args:
         check: raises StorageError if the files were removed or replaced.
-
-    Attributes:
-        is_log_reused: whether the next commit overwrites the log, and so first syncs its header.
     """
 
     def __init__(self, connection: Connection, files: OpenFiles, check: Callable[[], None]) -> None:
         self.path = connection.path
-        self.is_log_reused = False
         self._connection = connection
         self._files = files
         self._check = check
@@ -60,48 +58,28 @@ class Checkpoints:
         self._commits = 0
         self._version_at_begin: Row = ()
         self._has_unsynced_copy = False
-        self._reserved_bytes: int | None = None
-        self._extension_bytes = 0
+        self._kept_bytes: int | None = None
 
     def note_commit(self) -> None:
         """Record that this process has added to the log."""
         self._commits += 1
-        self.is_log_reused = False
 
     # The log's space.
 
-    def reserve(self) -> None:
-        """Allocate as much of the reserve as the disk can spare, now and after each checkpoint."""
-        self._reserved_bytes = self._files.reserve(RESERVED_BYTES + self._extension_bytes)
-
-    def extend_reserve(self, size_bytes: int) -> None:
-        """Try to allocate twice this much beyond the log's end, so that a burst rarely waits."""
-        wanted_bytes = self._connection.log_bytes + 2 * size_bytes
-        self._extension_bytes = max(self._extension_bytes, wanted_bytes)
-        with suppress(OSError, StorageError):  # the next commit reports a database that has failed
-            self._check()
-            self.reserve()
-            self._files.note_write()  # or the next check would parse the log for others' writes
-
-    def probe_reserve(self) -> None:
-        """Stop counting on the reserve until the next commit, unless its file can be written."""
-        if not self._files.probe_log():
-            self._reserved_bytes = 0
-
-    def limit_extension(self, size_bytes: int) -> None:
-        """After a checkpoint, keep only the extension that pending changes still need."""
-        self._extension_bytes = min(self._extension_bytes, size_bytes)
-
     @property
-    def has_reserve(self) -> bool:
-        """Whether any of the reserve is allocated."""
-        return bool(self._reserved_bytes)
+    def keeps_blocks(self) -> bool:
+        """Whether ``keep_blocks`` was called."""
+        return self._kept_bytes is not None
+
+    def keep_blocks(self) -> None:
+        """Try to allocate the beginning of the log, now and after each checkpoint."""
+        self._kept_bytes = KEPT_BYTES if self._files.allocate_log(KEPT_BYTES) else 0
 
     @property
     def room_bytes(self) -> int:
-        """How much of the reserve is unused."""
+        """How much of the log's kept blocks is unused."""
         used_bytes = self._connection.log_bytes * 33 // 32  # each page has a header
-        return max(0, (self._reserved_bytes or 0) - used_bytes)
+        return max(0, (self._kept_bytes or 0) - used_bytes)
 
     def make_room(self, size_bytes: int) -> bool:
         """Checkpoint if the log should not grow by this much. Raise what ``run`` does.
@@ -128,7 +106,7 @@ class Checkpoints:
                 check_free_space(self.path.parent, size_bytes - self.room_bytes)
 
     def try_to_allocate(self, size_bytes: int) -> None:
-        """Raise FullDiskError unless the reserve and a trial allocation have this much room."""
+        """Raise FullDiskError unless the log and a trial allocation have this much room."""
         with suppress(TemporaryStorageError):  # the log may be able to grow instead
             self.make_room(size_bytes)
         if size_bytes > self.room_bytes:
@@ -154,10 +132,9 @@ class Checkpoints:
         """
         connection = self._connection
         self._prepare_copy()
-        # A truncation gives up the reserve for an instant, in which a full disk would take it.
-        size_bytes = wal_bytes(self.path)
-        reserved_bytes = self._reserved_bytes or 0
-        is_kept = size_bytes <= reserved_bytes and free_bytes(self.path.parent) < reserved_bytes
+        # On a disk that is nearly full, the log would not get its blocks back after a truncation.
+        is_kept = free_bytes(self.path.parent) < (self._kept_bytes or 0)
+        is_kept &= wal_bytes(self.path) <= 2 * KEPT_BYTES
         mode = apsw.SQLITE_CHECKPOINT_RESTART if is_kept else apsw.SQLITE_CHECKPOINT_TRUNCATE
         try:
             with connection.storage_errors():
@@ -165,7 +142,6 @@ class Checkpoints:
                 with connection.without_waiting():  # a reader must not delay the next commit
                     connection.sqlite.wal_checkpoint(mode=mode)
             connection.log_bytes = 0
-            self.is_log_reused = is_kept and size_bytes > 0
         finally:
             self._note_copy()
 
@@ -245,8 +221,8 @@ class Checkpoints:
             check_free_space(self.path.parent, growth_bytes)
 
     def _note_copy(self) -> None:
-        if self._reserved_bytes is not None:
-            self.reserve()
+        if self.keeps_blocks:
+            self.keep_blocks()
         with self._connection.storage_errors():
             self._files.note_write(is_checkpoint=True)
 

@@ -74,7 +74,10 @@ class Connection:
 
     def prepare_write(self, size_bytes: int = 0) -> None:
         """Check that it is safe to try a write, and reopen the database if it is read-only."""
-        guard_against_sigbus(self.path, size_bytes)
+        try:
+            guard_against_sigbus(self.path, size_bytes)
+        except OSError as error:
+            raise StorageError(f"the database's disk has failed: {error}") from error
         if self.is_writable:
             return
         check_free_space(self.path.parent)

@@ -148,7 +148,7 @@ class Database(Table):
         try:
             attempt(is_prepared=is_prepared)
         except FullDiskError:
-            if not (self._files.give_back_reserve() or self._try_to_free_log()):
+            if not self._try_to_free_log():
                 raise
             try:
                 attempt()
@@ -193,8 +193,8 @@ class Database(Table):
 
     def _note_write(self) -> None:
         with self.connection.storage_errors():
-            if self._is_of_daemon:
-                self.checkpoints.reserve()
+            if self._is_of_daemon and not self.checkpoints.keeps_blocks:
+                self.checkpoints.keep_blocks()
             self._files.note_write()
 
     def _try_to_free_log(self) -> bool:
@@ -236,8 +236,8 @@ class Database(Table):
             self.connection.prepare_write()
             if not self._is_pristine:
                 self._notice_edits()
-            if not wal_bytes(self.path):  # its truncation has freed the reserve
-                self.checkpoints.reserve()
+            if not wal_bytes(self.path):  # its truncation has freed its blocks
+                self.checkpoints.keep_blocks()
             self._save_lost_log()
 
     def _check_pages(self) -> None:

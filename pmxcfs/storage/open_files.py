@@ -10,7 +10,7 @@ from pathlib import Path
 from pmxcfs.errors import FullDiskError, ReplacedDatabaseError, StorageError
 from pmxcfs.process.files import sync
 from pmxcfs.storage import wal
-from pmxcfs.storage.disk_space import Reserve
+from pmxcfs.storage.disk_space import allocate, free_bytes, may_crash_when_full
 from pmxcfs.storage.schema import storage_error_class
 
 
@@ -30,7 +30,6 @@ class OpenFiles:
         self._log_path = Path(f"{path}-wal")
         self._log: FileIO | None = None
         self._checkpoint_log: FileIO | None = None  # a descriptor reports a failed write only once
-        self._reserve: Reserve | None = None
         self._has_synced_name = False
         self._stamps = [_stamp(self.main), None]
         self.note_write()
@@ -41,7 +40,6 @@ class OpenFiles:
             with suppress(FileNotFoundError):  # a read-only connection creates none
                 self._log = FileIO(self._log_path, "r+")
                 self._checkpoint_log = FileIO(self._log_path)
-                self._reserve = Reserve(self._log.fileno())
         if is_checkpoint:
             self._stamps[0] = _stamp(self.main)
         self._stamps[1] = _stamp(self._log)
@@ -87,26 +85,15 @@ class OpenFiles:
         in_file = wal.mark_in_open(self.main)  # afterwards, since another program may checkpoint
         return in_file == mark or (in_file in marks and marks[-1] == mark)
 
-    def reserve(self, size_bytes_max: int) -> int:
-        """Try to allocate disk space for the beginning of the log; return how much it has."""
-        return 0 if self._reserve is None else self._reserve.grow(size_bytes_max)
-
-    def probe_log(self) -> bool:
-        """Write the log's inode; return false if the file system no longer takes writes.
-
-        Setting the same mode is a real write that needs no space, and keeps the file's mtime.
-        """
-        if self._log is None:
+    def allocate_log(self, size_bytes: int) -> bool:
+        """Try to allocate the beginning of the log; return whether it has that many blocks."""
+        directory = self._path.parent
+        if self._log is None or may_crash_when_full(directory):  # a full disk is not written then
             return False
-        try:
-            os.fchmod(self._log.fileno(), stat.S_IMODE(os.fstat(self._log.fileno()).st_mode))
-        except OSError as error:
-            return storage_error_class(error) is FullDiskError  # that is what the reserve is for
-        return True
-
-    def give_back_reserve(self) -> bool:
-        """Free a part of that space, if a commit may need it elsewhere; return whether any."""
-        return self._reserve is not None and self._reserve.give_back()
+        descriptor = self._log.fileno()
+        if free_bytes(directory) >= 2 * size_bytes:
+            allocate(descriptor, 0, size_bytes)
+        return 512 * os.fstat(descriptor).st_blocks >= size_bytes
 
     @property
     def is_log_empty(self) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.storage.backlog import Backlog
 from pmxcfs.storage.spool import Mark, Spool
-from pmxcfs.tree.entry import Change
+from pmxcfs.tree.entry import Change, inverse_of
 from pmxcfs.tree.state import Memdb
 
 QUEUE_MAX, QUEUE_BYTES_MAX = 256, 48 * 1024 * 1024
@@ -89,22 +89,31 @@ class Pending:
             self._rewrite_spool()
 
     def chain_ahead(self, changes: tuple[Change, ...]) -> list[Backlog]:
-        """Return the chain for changes that bypass the queue, which must be empty."""
-        [last] = self._queue
+        """Seal the queue, and return its chain, extended by changes that bypass the spool."""
+        if len(self._queue) > self.sealed + 1 or self._queue[-1].coalesced():
+            self.seal()
+        *sealed, last = self._queue
         backlog = Backlog(last.mark, last.root, last.fingerprint)
         backlog.add([Commit(changes)])
-        return [backlog, self._successor_of(backlog)]
+        return [*sealed, backlog, self._successor_of(backlog)]
 
-    def continue_at(self, successor: Backlog) -> None:
-        """Record that the result of ``chain_ahead`` is committed."""
-        assert not self.size_bytes, "no change may be made while another is stored ahead"
+    def continue_at(self, successor: Backlog, changes: tuple[Change, ...]) -> bool:
+        """Record that the result of ``chain_ahead`` is committed; return whether nothing follows.
+
+        What was added meanwhile continues the tree without ``changes``, so these are reverted.
+        """
+        later = [effect for each in self._queue[self.sealed :] for effect in each.coalesced()]
         self._queue = [successor]
-        if self.spool.error is not None:  # the run directory may have room again
+        self.sealed = 0
+        if later:
+            successor.add([Commit(inverse_of(changes)), *later])
+        if later or self.spool.error is not None:  # the run directory may have room again
             self.note_committed(0)
         elif not self._awaits_spool:
             # Most likely the next change is stored ahead too, so a new spool is made on demand.
             self.spool.close(is_needed=False)
             self._awaits_spool = True
+        return not later
 
     def check_spool(self) -> None:
         """Rewrite the spool if it has grown too much, or was removed."""

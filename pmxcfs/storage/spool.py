@@ -109,7 +109,7 @@ class Spool:
         self.is_intact = False
         return True
 
-    def try_to_reserve(self, size_bytes: int) -> bool:
+    def try_to_allocate(self, size_bytes: int) -> bool:
         """Allocate room for a message; return whether the spool will take it."""
         size_bytes += _OVERHEAD_BYTES
         if self.is_intact and self._size_bytes + size_bytes > self._allocated_bytes:

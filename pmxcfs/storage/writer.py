@@ -46,12 +46,6 @@ START_WAIT_S = 0.5
 On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 """
 
-IDLE_S = 0.05
-"""After this long without a write, the disk is probed before a save relies on the reserve."""
-
-PROBE_WAIT_S = 1.0
-"""How long a save waits for that probe. A disk that is only stalled still has its reserve."""
-
 
 class Writer:
     """Takes the replica's effects without blocking, and stores them.
@@ -67,7 +61,7 @@ class Writer:
         stop_error: why ``stop`` could not write or sync the database.
         may_sync_at_stop: whether ``stop`` syncs. Otherwise it leaves the files as a kill would.
         may_defer: returns whether locks and HA's status may wait for a later commit.
-        commit_durations: how long it took to spool each batch of changes.
+        commit_durations: how long it took to spool each batch of changes, or to store it ahead.
         durations: how long each checkpoint took.
     """
 
@@ -103,8 +97,6 @@ class Writer:
         self._waiters: list[Future[None]] = []
         self._has_tried = trio.Event()
         self._is_running = self._has_ended = False
-        self._last_write_s = -inf
-        self._probe_deadline_s = inf
         self._update_alarm = Alarm(self._update_due_s, monotonic)
         self._maintenance_alarm = Alarm(self._maintenance_due_s, monotonic)
         self._on_progress: Callable[[], None] = lambda: None
@@ -141,44 +133,10 @@ class Writer:
         """Whether the disk has not turned out to be full, and the spool could be replayed."""
         return not self.database.is_edited and not isinstance(self.progress.trouble, FullDiskError)
 
-    def has_reserved(self, size_bytes: int) -> bool:
-        """Whether the disk has allocated room for all pending changes, and for this much more.
-
-        During a stop that does not count, since a reboot may soon delete the spool.
-        """
-        checkpoints = self.database.checkpoints
-        return (
-            2 * self.pending.size_bytes + size_bytes < checkpoints.room_bytes
-            and not checkpoints.is_log_reused  # the next commit has to wait for a sync
-            and not self._schedule.is_stopping
-            and self.can_write_behind
-        )
-
     @property
-    def needs_probe(self) -> bool:
-        """Whether the file system could have failed unnoticed: no commit is recent or pending."""
-        return (
-            self.progress.stored == self.progress.added
-            and self._last_write_s + IDLE_S < monotonic() < self._probe_deadline_s
-            and self.database.checkpoints.has_reserve
-        )
-
-    async def probe_reserve(self) -> None:
-        """Check that the reserve can still be written. Otherwise it no longer counts."""
-        self._probe_deadline_s = monotonic() + PROBE_WAIT_S
-        try:
-            await self._database_lane.call_with_lock(self.database.checkpoints.probe_reserve)
-        finally:
-            self._probe_deadline_s = inf
-            self._last_write_s = monotonic()
-
-    async def extend_reserve(self, size_bytes: int) -> None:
-        """Try to allocate what ``has_reserved`` needs, until the pending changes are stored."""
-        checkpoints = self.database.checkpoints
-        async with self._database_lane.lock:  # the first commit allocates the usual reserve
-            needed_bytes = 2 * self.pending.size_bytes + size_bytes
-            if checkpoints.has_reserve and checkpoints.room_bytes <= needed_bytes:
-                await self._database_lane.call(partial(checkpoints.extend_reserve, needed_bytes))
+    def database_lock(self) -> FairLock:
+        """The lock that a caller of ``store_ahead`` holds."""
+        return self._database_lane.lock
 
     async def try_to_allocate(self, size_bytes: int) -> None:
         """Commit all changes, and briefly allocate room for another; raise StorageError if not."""
@@ -265,36 +223,51 @@ class Writer:
         self._waiters.append(waiter)
         await waiter
 
-    async def store_ahead(self, changes: tuple[Change, ...], room_bytes: int = 0) -> None:
-        """Commit changes that the tree does not have yet. Make no other change meanwhile.
+    async def catch_up(self) -> None:
+        """Wait for the commits and the checkpoint that are due; raise StorageError."""
+        if self.progress.stored < self.progress.added:
+            self.awaited = self.request_commit()
+            await self.flush()
+        while self._is_checkpoint_urgent:
+            await self._wait_for_progress()
+
+    async def store_ahead(self, changes: tuple[Change, ...], room_bytes: int = 0) -> bool:
+        """Commit changes that the tree does not have yet, after ``catch_up``.
 
         The disk counts as full if the log can neither take ``room_bytes``, nor be emptied.
 
+        Returns:
+            False if other changes were made meanwhile. They have taken the versions of these, so
+            the next transaction reverts these, unless they are added again at once.
+
         Raises:
-            StorageError: nothing was stored, and nothing will be.
+            StorageError: the changes were not stored, and never will be.
         """
-        self.awaited = self.request_commit()
-        await self.flush()
-        while self._is_checkpoint_urgent:
-            await self._wait_for_progress()
-        async with self._database_lane.lock:
-            chain = self.pending.chain_ahead(changes)
-            self.progress.add()
-            self.awaited = self.progress.added
-            self._schedule.note_change(monotonic(), may_wait=False)
-            try:
-                await self._database_lane.call(partial(self._write_with_room, chain, room_bytes))
-            except TemporaryStorageError:
-                # The batch stays as an empty transaction. It shows whether the database takes any.
-                self.request_commit()
-                raise
-            except StorageError as error:
-                self._fail(error)
-                raise
-            self._schedule.note_sealed()
-            self.pending.continue_at(chain[0])
-            self._note_stored(self.progress.take())
-            self._wake()
+        pending, progress = self.pending, self.progress
+        began_ns = perf_counter_ns()
+        self._schedule.note_change(monotonic(), may_wait=False)
+        self._schedule.note_sealed()
+        progress.add()
+        self.awaited = batch = progress.take()
+        chain = pending.chain_ahead(changes)
+        try:
+            await self._database_lane.call(partial(self._write_with_room, chain, room_bytes))
+        except TemporaryStorageError:
+            pending.note_committed(pending.sealed + 2 - len(chain))
+            progress.add()  # even an empty transaction shows whether the database takes any
+            self.request_commit()
+            raise
+        except StorageError as error:
+            self._fail(error)
+            raise
+        self.commit_durations.note(perf_counter_ns() - began_ns)
+        progress.note_stored(batch)
+        is_exact = pending.continue_at(chain[0], changes)
+        if not is_exact:
+            progress.add()
+            self.request_commit()
+        self._wake()
+        return is_exact
 
     def _write_with_room(self, chain: list[Backlog], room_bytes: int) -> None:
         self.database.checkpoints.require_room(room_bytes)
@@ -488,11 +461,7 @@ class Writer:
             await self._database_lane.call(partial(self._write, chain))
         finally:
             pending.note_committed(pending.sealed + 1 - len(chain))
-        self._note_stored(self.progress.taken)
-
-    def _note_stored(self, batch: int) -> None:
-        self.progress.note_stored(batch)
-        self._last_write_s = monotonic()
+        self.progress.note_stored(self.progress.taken)
 
     def _write(self, chain: list[Backlog]) -> None:
         """Commit each backlog but the last, their successor, and remove it from the list."""
@@ -551,7 +520,6 @@ class Writer:
         if self.pending.sealed:
             raise InterruptedCheckpointError("a commit has yet to be retried")
         self._schedule.note_checkpoint()
-        self.database.checkpoints.limit_extension(2 * self.pending.size_bytes)
         self._wake()
         await self._sync_lane.call(self.database.checkpoints.sync)
         self.durations.note(perf_counter_ns() - began_ns)

@@ -31,8 +31,7 @@ class SmallDisk:
 class StallingDisk:
     """A new ext4 file system that can be frozen. No signal ends a call that waits for it.
 
-    The lab's simulated disk cannot reserve space, so a single host would not acknowledge saves
-    during its stall. Call ``resume`` before the machine stops.
+    Call ``resume`` before the machine stops.
     """
 
     def __init__(self, machine, file):

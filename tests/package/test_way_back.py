@@ -18,10 +18,14 @@ pytestmark = pytest.mark.needs("root", "fuse")
 
 APT = "apt-get -q -y --allow-downgrades --no-install-recommends"
 REMOVE, DOWNGRADE = f"{APT} remove pmxcfs", f"{APT} install /root/earlier.deb"
-WRITE = "for i in 1 2 3 4 5; do seq $i 4000 >/etc/pve/f$i && sync /etc/pve/f$i || exit; done"
+WRITE = (
+    "mkdir -p /etc/pve/ha; "
+    "for i in 1 2 3 4 5; do seq $i 4000 >/etc/pve/f$i && sync /etc/pve/f$i || exit; done"
+)
 COMPARE = "for i in 1 2 3 4 5; do seq $i 4000 | cmp - /etc/pve/f$i || exit; done"
 LARGE = "seq 140000"  # config.db has to grow for it
-SAVE = "dd of=/etc/pve/late bs=1M iflag=fullblock"
+STATUS = "/etc/pve/ha/manager_status"  # unlike a save, it is acknowledged before its commit
+SAVE = f"dd of={STATUS} bs=1M iflag=fullblock"
 LOCK = "import sqlite3, sys, time; c = sqlite3.connect(sys.argv[1]); c.execute('BEGIN IMMEDIATE')"
 
 
@@ -135,7 +139,7 @@ def test_a_stall_that_begins_with_the_stop_loses_nothing(host, disk, release, ac
         add_earlier(host, release, action)
     host.run(WRITE)
     wait = "touch /run/stopping; until [ -e /run/stalled ]; do sleep 0.05; done"
-    at_next_stop(host, f"{wait}; echo acknowledged >/etc/pve/late")
+    at_next_stop(host, f"{wait}; echo acknowledged >{STATUS}")
     with ThreadPoolExecutor() as threads:
         change = threads.submit(host.run, REMOVE if action == "remove" else DOWNGRADE)
         try:
@@ -147,7 +151,7 @@ def test_a_stall_that_begins_with_the_stop_loses_nothing(host, disk, release, ac
             disk.resume()
     change.result()
     host.until("systemctl is-active pve-cluster")
-    assert stored_files(host)["late"] == b"acknowledged\n"
+    assert stored_files(host)["manager_status"] == b"acknowledged\n"
     assert_is_stored(host)
     if action == "remove":
         assert_c_daemon_is_restored(host)
@@ -158,7 +162,7 @@ def test_our_daemon_returns_if_the_disk_fills_up_during_its_stop(host):
     host.run(WRITE)
     at_next_stop(host, f"{SmallDisk.FILL}; {LARGE} | {SAVE}; {SmallDisk.FILL}")
     assert "config.db lacks the last changes" in refusal_of(host, REMOVE)
-    host.run(f"{COMPARE} && {LARGE} | cmp - /etc/pve/late")
+    host.run(f"{COMPARE} && {LARGE} | cmp - {STATUS}")
     assert "WAS STOPPED" in host.run(f"systemctl stop pve-cluster && ! {REMOVE} 2>&1")
     host.run(COMPARE)
 
@@ -166,9 +170,10 @@ def test_our_daemon_returns_if_the_disk_fills_up_during_its_stop(host):
 def test_removal_stops_while_another_program_locks_the_database(host):
     program = f"{LOCK}; open('/run/locked', 'w'); time.sleep(1000)"
     python = "/usr/lib/pmxcfs/bin/python"
+    host.run(WRITE)
     host.run(f'systemd-run -q -u locker {python} -c "{program}" {DATA}/config.db')
     host.until("test -e /run/locked")
-    host.run(WRITE.replace("sync", "test -s"))  # fsync would wait for the lock
+    host.run(f"echo unstored >{STATUS}")
     refusal_of(host, REMOVE)
     host.run(f"{COMPARE} && systemctl stop locker")
 
@@ -212,9 +217,10 @@ def test_an_upgrade_waits_for_a_slow_but_orderly_stop(host):
         "time.sleep(36)"
     )
     python = "/usr/lib/pmxcfs/bin/python"
+    host.run(WRITE)
     host.run(f'systemd-run -q -u locker {python} -c "{program}" {DATA}/config.db')
     host.until("test -e /run/locked")
-    host.run(WRITE.replace("sync", "test -s"))  # fsync would wait for the lock
+    host.run(f"echo unstored >{STATUS}")
     said = host.run("dpkg-reconfigure pmxcfs 2>&1")
     assert "now serves /etc/pve" in said, said
     assert "KILL" not in host.run("journalctl -b -u pve-cluster")

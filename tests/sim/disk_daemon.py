@@ -265,17 +265,23 @@ class Daemon:
 
     async def _store_ahead(self):
         """Store a change before it is applied. If that fails, no start may ever serve it."""
-        memdb, operation = self._stored.memdb, self._operation()
-        before, changes = state_of(memdb.tree), memdb.preview(operation, 1, self._time_s)
-        if not changes:
-            return
-        number, self._is_storing_ahead = self._begins(), True
+        storage, memdb, operation = self._stored.storage, self._stored.memdb, self._operation()
+        self._is_storing_ahead = True
         with suppress(TemporaryStorageError):
-            await self._stored.storage.store_ahead(changes)
+            await storage.catch_up()
+            async with storage.database_lock:
+                before, changes = state_of(memdb.tree), memdb.preview(operation, 1, self._time_s)
+                if changes:
+                    await self._store_and_apply(operation, changes, before)
+        self._is_storing_ahead = False
+
+    async def _store_and_apply(self, operation, changes, before):
+        memdb, number = self._stored.memdb, self._begins()
+        with suppress(TemporaryStorageError):
+            assert await self._stored.storage.store_ahead(changes)
             assert state_of(memdb.tree) == before
             assert memdb.apply(operation, 1, self._time_s, self._time_s).changes == changes
             self._past.states[number] = state_of(memdb.tree)
-        self._is_storing_ahead = False
         self._changed_s = max(self._changed_s, trio.current_time())
         self._has(number)
 

@@ -388,7 +388,7 @@ def run(seed):
         patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
         patch.object(schema, "ThreadPoolExecutor", lambda _: _InlineExecutor()),
         patch.object(schedule, "LOG_BYTES_MAX", 16 * SMALL_BYTES),
-        patch.object(checkpoints, "RESERVED_BYTES", 4 * SMALL_BYTES),
+        patch.object(checkpoints, "KEPT_BYTES", 4 * SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),
     ):
         world = World(seed, Path(directory))

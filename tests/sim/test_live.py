@@ -1,15 +1,28 @@
 """Healthy nodes renew their locks while others stay broken, and the check finds planted bugs."""
 
+from itertools import product
+
 import pytest
 
 from tests.sim import live_soak, runner
 from tests.sim.live.cluster import run_script
-from tests.sim.planted.live import BUGS, SCRIPTS
+from tests.sim.planted.live import BUGS, SCRIPTS, outage
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_healthy_nodes_renew_in_time(name):
     assert all(run_script(*SCRIPTS[name]))
+
+
+OTHERS = (None, "hang", "never-starts", "full", "stalled", "failed")
+
+
+@pytest.mark.tier("ci")
+@pytest.mark.parametrize("is_series", [False, True], ids=["after a pause", "in a series"])
+@pytest.mark.parametrize("own", [None, "full", "stalled", "locked", "failed"])
+@pytest.mark.parametrize(("node_count", "others"), [(1, None), *product((2, 3), OTHERS)])
+def test_no_acknowledged_save_is_lost_when_all_hosts_are_reset(node_count, others, own, is_series):
+    run_script(node_count, outage(node_count, own, others, is_series=is_series))
 
 
 def test_healthy_nodes_renew_in_time_under_random_faults():

@@ -19,13 +19,13 @@ class Disk:
     Attributes:
         commits: the changes of each batch.
         is_stalled: whether answers have to wait, as with a full run directory and a stalled disk.
-        has_reserve: whether room is allocated for all changes.
+        is_slow: whether a requested commit only ends with ``catch_up``.
     """
 
     def __init__(self):
         self.commits = []
         self.is_stalled = False
-        self.has_reserve = True
+        self.is_slow = False
         self.awaited = 0
         self.spool_error = None
         self.progress = DiskProgress()
@@ -38,11 +38,9 @@ class Disk:
                 self.progress.add()
                 self.awaited = self.progress.added
 
-    def has_reserved(self, size_bytes):
-        return self.has_reserve
-
     def request_commit(self):
-        self.progress.add()
+        if self.is_slow:
+            self.progress.add()
         return self.progress.added
 
     def catch_up(self):

@@ -228,7 +228,7 @@ def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
 
 def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab):
     with renewing(lab) as clients:
-        for node in lab.plan.names:
+        for node in others(lab, "node3"):
             Active(lab).inject(DiskStall(node))
         clients.wait()
         save(lab, "node2", "acknowledged")

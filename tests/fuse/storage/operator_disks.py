@@ -35,7 +35,7 @@ LOCKS = MOUNTPOINT / "priv/lock"
 FILE_SYSTEMS = ("ext4", "unreserved", "btrfs")
 LARGE_BYTES = 16 * 1024
 SAVES_MAX = 400
-"""No reserve takes this many saves."""
+"""No write-ahead log takes this many saves."""
 
 PROGRAMS = {
     "cp": 'cp "$1" "$2"',
@@ -55,7 +55,7 @@ _MKDIR_LOCK = f"mkdir {LOCKS}/model && {{ echo locked; read -r; rmdir {LOCKS}/mo
 STORIES = {
     "cp on a full btrfs": "disks btrfs, fill, save cp a 300, kill, free",
     "a lock while the disk fills": "disks unreserved, lock, fill, exhaust rename a 30000, unlock",
-    "the end of the reserve": "disks ext4, fill, exhaust cp a 900000, save vim b 900000, reboot",
+    "the end of the log's blocks": "disks ext4, fill, exhaust cp a 900000, save vim b 900000, reboot",
     "small saves to the end": "disks ext4, fill, exhaust shell a 300, save vim b 300, reboot",
     "a nearly full btrfs": "disks btrfs, save cp a 30000, fill 8000, save vim a 300, "
     "free, fill 11500, save cp b 950000",
@@ -64,7 +64,7 @@ STORIES = {
     "forced quorum": "disks ext4, cluster expected-1, fill, exhaust rename a 900000, reboot",
     "one of two nodes": "disks btrfs, cluster two-node, fill, save cp a 300, lock, reboot",
     "a reboot before a slow sync of config.db.past": "disks ext4, cluster one-member, "
-    "restart 60, save cp a 300, reboot",
+    "restart 12, save cp a 300, reboot",
     "a reboot with slow syncs": "disks ext4, slow 15, save cp a 300, reboot",
     "a reboot during a checkpoint": "disks ext4, save cp a 300, slow 15, pause 9, "
     "save shell b 300, reboot",

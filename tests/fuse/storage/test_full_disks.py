@@ -196,17 +196,20 @@ def test_small_changes_work_on_a_nearly_full_disk_and_leave_its_last_blocks(kind
 
 
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[2:3], indirect=True)
-def test_a_save_is_stored_on_a_full_xfs_although_a_copy_shares_all_blocks(disk, daemon):
+def test_a_full_xfs_on_which_a_copy_shares_all_blocks_loses_no_save(disk, daemon):
     subprocess.run(["sync", daemon.mountpoint / "recent"], check=True)
     (disk.path / "copy").mkdir()
     files = daemon.state_dir.glob("config.db*")
     subprocess.run(["cp", "--reflink=always", *files, disk.path / "copy"], check=True)
     disk.fill()
-    (daemon.mountpoint / "old").write_text("new")
+    text = "old"
+    with contextlib.suppress(OSError):
+        (daemon.mountpoint / "old").write_text("new")
+        text = "new"
     assert daemon.stop() == 0
     shutil.rmtree(daemon.run_dir)
     daemon.start("-l")
-    assert files_of(daemon) == {"old": "new", "recent": "recent"}
+    assert files_of(daemon) == {"old": text, "recent": "recent"}
 
 
 @pytest.mark.needs("ext4")
@@ -225,17 +228,17 @@ def test_saves_use_the_blocks_of_root_without_early_checkpoints(disk, new_daemon
 
 
 @pytest.mark.parametrize("disk", ON_LOOP_DEVICES[::2], indirect=True)
-def test_the_reserve_outlasts_checkpoints_on_a_full_disk(disk, daemon):
+def test_the_log_keeps_its_blocks_on_a_full_disk_like_that_of_the_c_daemon(disk, daemon):
     file, log = daemon.mountpoint / "old", daemon.state_dir / "config.db-wal"
     for each in (file, daemon.mountpoint / "spare"):
         each.write_bytes(bytes(100_000))
     assert daemon.stop() == 0
     daemon.start("-l")
     (daemon.mountpoint / "spare").unlink()  # the database need not grow then
-    eventually(lambda: 512 * log.stat().st_blocks >= 8 * 2**20)
+    eventually(lambda: 512 * log.stat().st_blocks >= 4 * 2**20)
     disk.fill()
     with file.open("r+b", buffering=0) as opened:
-        for _ in range(120):  # more than the reserve
+        for _ in range(120):  # more than the log has room for
             os.pwrite(opened.fileno(), os.urandom(100_000), 0)
             os.fsync(opened.fileno())
-    assert 512 * log.stat().st_blocks >= 8 * 2**20
+    assert 512 * log.stat().st_blocks >= 4 * 2**20

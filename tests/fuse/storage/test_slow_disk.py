@@ -12,6 +12,7 @@ import pytest
 
 from bench.content import Content, make_database
 from bench.slow_disk import SlowDisk
+from pmxcfs.storage.schedule import QUIET_S
 from tests.support.daemon import Daemon
 from tests.support.daemon_tools import connect
 
@@ -64,9 +65,8 @@ def longest_s(tmp_path_factory):
         disk.take(SYNC_MS)
         for other in others:
             other.start()
-        for number in range(5):  # enough for a checkpoint
-            (daemon.mountpoint / f"large{number}").write_bytes(bytes(900_000))
-        time.sleep(PAUSE_S)
+        (daemon.mountpoint / "large").write_bytes(bytes(900_000))
+        time.sleep(QUIET_S + PAUSE_S)  # a checkpoint has begun
         longest["change"] = seconds_of(lambda: file.write_text("new"))
         time.sleep(PAUSE_S)
         longest["fsync"] = seconds_of(lambda: sync(daemon.mountpoint / ".debug"))

@@ -11,6 +11,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from pmxcfs.tree.operations import Create, Mkdir, Write
+from tests.support.crashed_state import crash_after, options_for
 from tests.support.polling import until
 
 _SHORTENED = """
@@ -28,13 +30,17 @@ UNMOUNTS_AT_ONCE = (sys.executable, "-c", _SHORTENED.format(60))
 
 
 @contextmanager
-def unstored_save(daemon):
-    """Acknowledge a save that a lock keeps from the database."""
-    with closing(sqlite3.connect(daemon.state_dir / "config.db", timeout=30)) as other:
-        with (daemon.mountpoint / "early").open("w") as file:
-            os.fsync(file.fileno())  # the reserve exists now
+def unstored_save(daemon, **options):
+    """Start a daemon that recovers a save from its spool, which a lock keeps from the database."""
+    database = daemon.state_dir / "config.db"
+    daemon.state_dir.mkdir(0o750, exist_ok=True)
+    locks = Mkdir(b"priv"), Mkdir(b"priv/lock")
+    crash_after(database, Create(b"last"), Write(b"last", 0, b"last"), brought=locks)
+    shutil.move(options_for(daemon.state_dir).run_dir, daemon.run_dir)
+    with closing(sqlite3.connect(database, timeout=30)) as other:
         other.execute("BEGIN IMMEDIATE")
-        (daemon.mountpoint / "last").write_text("last")
+        daemon.start("-l", **options)
+        assert (daemon.mountpoint / "last").read_text() == "last"
         yield
 
 
@@ -59,8 +65,7 @@ def logs_beside(daemon):
 
 def test_the_last_commit_follows_the_unmount(new_daemon):
     daemon = new_daemon()
-    daemon.start("-l", through=UNMOUNTS_AT_ONCE)
-    with unstored_save(daemon):
+    with unstored_save(daemon, through=UNMOUNTS_AT_ONCE):
         os.kill(daemon.pid, signal.SIGTERM)
         until(lambda: not daemon.is_mounted)
         time.sleep(3)  # longer than the single attempts that follow the wait for the lock
@@ -75,8 +80,7 @@ def test_the_last_commit_follows_the_unmount(new_daemon):
 @pytest.mark.parametrize("is_rebooted", [True, False], ids=["reboot", "restart"])
 def test_saves_that_a_locked_database_has_not_taken_survive(new_daemon, is_rebooted):
     daemon = new_daemon()
-    daemon.start("-l", through=IMPATIENT)
-    with unstored_save(daemon):
+    with unstored_save(daemon, through=IMPATIENT):
         assert daemon.stop() == 0
     if is_rebooted:
         reboot(daemon)
@@ -88,7 +92,6 @@ def test_saves_that_a_locked_database_has_not_taken_survive(new_daemon, is_reboo
 
 def test_the_copy_is_made_before_a_service_manager_kills_the_waiting_daemon(new_daemon):
     daemon = new_daemon()
-    daemon.start("-l")
     with unstored_save(daemon):
         os.kill(daemon.pid, signal.SIGTERM)
         until(lambda: logs_beside(daemon) == ["config.db-redo"])
@@ -100,9 +103,8 @@ def test_the_copy_is_made_before_a_service_manager_kills_the_waiting_daemon(new_
 
 def test_a_loss_shows_in_the_log_the_exit_status_and_explain(new_daemon):
     daemon = new_daemon()
-    daemon.start("-l", through=IMPATIENT)
-    block_the_copy(daemon)
-    with unstored_save(daemon):
+    with unstored_save(daemon, through=IMPATIENT):
+        block_the_copy(daemon)
         assert daemon.stop() == 255
     assert "crit: cannot write the last changes" in daemon.log[-1]
     explained = explain(daemon)
@@ -118,11 +120,10 @@ def test_a_loss_shows_in_the_log_the_exit_status_and_explain(new_daemon):
 
 def test_explain_names_a_truncated_spool_as_the_cause_of_a_loss(new_daemon):
     daemon = new_daemon()
-    daemon.start("-l")
     with unstored_save(daemon):
         [spool] = daemon.run_dir.glob("config.db-spool-*")
         os.truncate(spool, 0)
-        (daemon.mountpoint / "later").write_text("later")
+        (daemon.mountpoint / "priv/lock/later").mkdir()
         daemon.stop(signal.SIGKILL)
     daemon.start("-l")
     explained = explain(daemon)
@@ -133,9 +134,8 @@ def test_explain_names_a_truncated_spool_as_the_cause_of_a_loss(new_daemon):
 
 def test_a_start_before_the_reboot_recovers_the_saves_and_reports_no_loss(new_daemon):
     daemon = new_daemon()
-    daemon.start("-l", through=IMPATIENT)
-    block_the_copy(daemon)
-    with unstored_save(daemon):
+    with unstored_save(daemon, through=IMPATIENT):
+        block_the_copy(daemon)
         assert daemon.stop() == 255
     daemon.start("-l")
     assert (daemon.mountpoint / "last").read_text() == "last"

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tools.system.client import ask
 from tests.fuse.calls import put, refusal
 from tests.support.daemon import Daemon
 from tests.support.polling import until
@@ -152,24 +153,29 @@ def rows(database):
 # A locked database
 
 
-def test_locked_database_does_not_delay_changes(daemon):
+def test_locked_database_delays_saves_but_neither_reads_nor_locks(daemon):
+    (daemon.mountpoint / "priv/lock").mkdir(parents=True)
     with locked(daemon.database):
-        start_s = time.monotonic()
-        (daemon.mountpoint / "new").write_text("new")
-        look_around(daemon, {"kept", "new"})
-        assert time.monotonic() - start_s < PROMPT_S
-        assert "new" not in rows(daemon.database)
-    until(lambda: "new" in rows(daemon.database), "the database has it")
+        saving = subprocess.Popen(["mkdir", daemon.mountpoint / "priv/late"])
+        until(
+            lambda: ask(daemon.run_dir, "status")["status"]["queue"]["behind_database"],
+            "the save waits",
+        )
+        look_around(daemon, {"kept"})
+        (daemon.mountpoint / "priv/lock/held").mkdir()
+        assert saving.poll() is None
+    assert saving.wait() == 0
+    assert "late" in rows(daemon.database)
     assert daemon.complaints == []
 
 
 def test_locked_database_does_not_block_shutdown(daemon):
+    (daemon.mountpoint / "priv/lock").mkdir(parents=True)
     with locked(daemon.database):
-        (daemon.mountpoint / "new").write_text("new")
+        (daemon.mountpoint / "priv/lock/held").mkdir()
         assert daemon.stop() == 0
-        assert daemon.said("the next start replays their copy")
     daemon.start("-l")
-    look_around(daemon, {"kept", "new"})
+    assert (daemon.mountpoint / "priv/lock/held").exists()
 
 
 def test_a_stop_serves_while_it_waits_but_only_acknowledges_stored_saves(new_daemon):
@@ -177,19 +183,18 @@ def test_a_stop_serves_while_it_waits_but_only_acknowledges_stored_saves(new_dae
     daemon.start("-l")
     (daemon.mountpoint / "kept").write_text("kept")
     (daemon.mountpoint / "priv/lock").mkdir(parents=True)
-    until(lambda: "lock" in rows(daemon.state_dir / "config.db"), "the database has it")
     with locked(daemon.state_dir / "config.db"):
-        (daemon.mountpoint / "new").write_text("new")
+        (daemon.mountpoint / "priv/lock/early").mkdir()
         os.kill(daemon.pid, signal.SIGTERM)
         until(lambda: any("serving until" in line for line in daemon.log), "it waits")
-        look_around(daemon, {"kept", "new"})
+        look_around(daemon, {"kept"})
         (daemon.mountpoint / "priv/lock/held").mkdir()
         saving = subprocess.Popen(["mkdir", daemon.mountpoint / "priv/late"])
         with pytest.raises(subprocess.TimeoutExpired):
             saving.wait(1)
     assert daemon.wait() == 0
     names = rows(daemon.state_dir / "config.db")
-    assert names >= {"kept", "new", "held"}
+    assert names >= {"kept", "early", "held"}
     assert ("late" in names) == (saving.wait() == 0)
 
 
@@ -249,7 +254,7 @@ def fill(disk):
     return filler
 
 
-def use_up_the_reserve(daemon):
+def use_up_the_log(daemon):
     """Add files until the daemon refuses all changes. No call may wait for the full disk."""
     for number in range(200):
         began_s = time.monotonic()
@@ -295,7 +300,7 @@ def test_a_refused_small_save_keeps_the_file_while_a_reader_holds_the_log(small_
 def test_a_full_disk_is_an_error_and_no_restart_is_needed(small_disk, daemon_on_small_disk):
     daemon = daemon_on_small_disk
     filler = fill(small_disk)
-    use_up_the_reserve(daemon)
+    use_up_the_log(daemon)
     assert (daemon.mountpoint / "kept").read_text() == "kept"
     assert refusal((daemon.mountpoint / "late").touch) == errno.EIO
     filler.unlink()
@@ -311,14 +316,14 @@ def test_a_caller_does_not_wait_for_a_full_disk(small_disk, new_daemon):
     daemon = new_daemon()
     daemon.start("-l")
     fill(small_disk)
-    use_up_the_reserve(daemon)
+    use_up_the_log(daemon)
 
 
 def test_a_full_disk_leaves_the_main_file_readable_alone(
     small_disk, daemon_on_small_disk, tmp_path
 ):
     fill(small_disk)
-    use_up_the_reserve(daemon_on_small_disk)
+    use_up_the_log(daemon_on_small_disk)
     assert rows(shutil.copy(daemon_on_small_disk.database, tmp_path / "copy.db")) <= {"kept"}
 
 
@@ -328,7 +333,7 @@ def test_a_change_is_retried_after_the_full_log_was_freed(small_disk, new_daemon
     file = daemon.mountpoint / "large"
     file.write_bytes(bytes(2**20))
     assert daemon.stop() == 0
-    os.truncate(filler := fill(small_disk), filler.stat().st_size - 5 * 2**20)
+    os.truncate(filler := fill(small_disk), filler.stat().st_size - 9 * 2**20)
     daemon.start("-l")
     fill(small_disk)
     for _ in range(30):  # far more than the log can take
@@ -342,7 +347,7 @@ def test_write_refused_by_full_disk_does_not_stay_in_the_page_cache(
     kept = os.open(daemon.mountpoint / "kept", os.O_RDWR)
     assert os.pread(kept, 10, 0) == b"kept"
     filler = fill(small_disk)
-    use_up_the_reserve(daemon)
+    use_up_the_log(daemon)
     for refused in (b"x" * 900_000, b"late"):  # one request each
         assert refusal(os.pwrite, kept, refused, 0) == errno.EIO
         assert os.pread(kept, 10, 0) == b"kept"
@@ -366,7 +371,7 @@ def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_
     for number in range(written):
         data = (daemon.mountpoint / f"f{number}").read_bytes()
         assert data == bytes([number % 256]) * 20_000
-    use_up_the_reserve(daemon)
+    use_up_the_log(daemon)
     (small_disk / "ballast").unlink()
     until(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
     before = {path.name: path.read_bytes() for path in daemon.mountpoint.glob("f*")}

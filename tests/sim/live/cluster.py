@@ -22,7 +22,7 @@ from pmxcfs.tree.tree import Tree
 from tests.sim.live.corosync import STARVED_BATCH, STARVED_PAUSE_S, TOKEN_S, Corosync, corosync_conf
 from tests.sim.live.disk import FAULTS
 from tests.sim.live.host import DEFECTS, EPOCH_S, Host, running_as, simulate
-from tests.sim.live.renewals import PERIOD_S, Renewer, file_of, lock_of
+from tests.sim.live.renewals import PERIOD_S, Renewer, file_of, lock_of, status_of
 from tests.support.crashed_state import IN_MEMORY
 
 FLOODED, SAVED = b"flooded", b"saved"
@@ -78,6 +78,8 @@ class Cluster:
         self.hosts = {
             each: Host(each, directory / str(each), self.corosync, entries) for each in node_ids
         }
+        for host in self.hosts.values():
+            host.hosts = [*self.hosts.values()]
         self.renewers = [Renewer(host, self.hosts) for host in self.hosts.values()]
         self._flooder, self._flood_began, self._acknowledged = None, trio.Event(), 0
         self._saved = b""
@@ -94,6 +96,7 @@ class Cluster:
             await trio.sleep(FLOOD_PERIOD_S)
             driver = self._flooder and self._flooder.driver
             if driver and driver.is_settled and not driver.replica.gate.pace.held:
+                self._flooder.saved_s = trio.current_time()
                 with running_as(self._flooder):
                     driver.begin(Write(FLOODED, 0, b"%d" % number), partial(note, number))
 
@@ -111,8 +114,10 @@ class Cluster:
                 self.corosync.split(())
             case ["force-quorum", node]:
                 self.corosync.force_quorum(int(node))
-            case ["reserve", node]:
-                self.hosts[int(node)].disk.has_reserve = True
+            case ["end-flood"]:
+                self._flooder = None
+            case ["reboot-all"]:
+                await self._reboot_all()
             case ["save", node, ("acknowledged" | "refused") as outcome]:
                 await self._save(self.hosts[int(node)], outcome)
             case ["shut-down", node]:
@@ -126,7 +131,7 @@ class Cluster:
                 raise ValueError(f"unknown action: {action}")
 
     async def _perform_on(self, host, verb):
-        if verb in FAULTS:
+        if verb in (*FAULTS, "failed"):
             host.disk.set_fault(verb)
         elif verb in DEFECTS:
             host.defect = verb
@@ -171,6 +176,19 @@ class Cluster:
             await host.save(SAVED, content)
             self._saved, outcome = content, "acknowledged"
         assert outcome == expected, f"the save on node {host.node_id} was {outcome}"
+
+    async def _reboot_all(self):
+        """Kill all daemons, empty their run directories, repair the disks, and start again."""
+        for host in self.hosts.values():
+            host.defect = "never-starts"
+            host.cut_power()
+            self.corosync.stop(host.node_id)
+        await trio.sleep(0.1)
+        for host in self.hosts.values():
+            host.disk.set_fault(None)
+        await trio.sleep(2)
+        for host in self.hosts.values():
+            await self.perform(f"boot {host.node_id}")
 
     async def _shut_down(self, host):
         host.defect = "never-starts"
@@ -223,9 +241,20 @@ class Cluster:
 def _first_tree(node_ids):
     memdb = Memdb(Tree.new(), EPOCH_S)
     conf = Create(COROSYNC_CONF), Write(COROSYNC_CONF, 0, corosync_conf(node_ids))
-    for operation in (*conf, Mkdir(b"priv"), Mkdir(b"priv/lock"), *map(Create, (FLOODED, SAVED))):
+    for operation in (
+        *conf,
+        Mkdir(b"priv"),
+        Mkdir(b"priv/lock"),
+        *map(Create, (FLOODED, SAVED)),
+        Mkdir(b"nodes"),
+    ):
         memdb.apply(operation, node_ids[0], EPOCH_S, EPOCH_S)
     for node_id in node_ids:
-        for operation in (Mkdir(lock_of(node_id)), Create(file_of(node_id))):
+        for operation in (
+            Mkdir(lock_of(node_id)),
+            Mkdir(b"nodes/node%d" % node_id),
+            Create(status_of(node_id)),
+            Create(file_of(node_id)),
+        ):
             memdb.apply(operation, node_id, EPOCH_S, EPOCH_S)
     return tuple(memdb.tree.entries())

@@ -19,7 +19,9 @@ TOKEN_S = 4.0
 STARVED_BATCH, STARVED_PAUSE_S = 2, 0.5
 """A daemon with little CPU time reads this many events of a connection, and then pauses."""
 
-EXTENSIONS = (MessageType.ECHO, MessageType.LINEAGE, MessageType.WAITING)
+
+def is_extension(data):
+    return int.from_bytes(data[:2], "little") > MessageType.VERIFY
 
 
 class Corosync:
@@ -205,7 +207,7 @@ class CpgConnection(Connection):
 
     def multicast_at_once(self, data):
         self._check()
-        if not (self._host.is_foreign and int.from_bytes(data[:2], "little") in EXTENSIONS):
+        if not (self._host.is_foreign and is_extension(data)):
             self._group.multicast(self.me, data)
         self._corosync.wake()
         return True
@@ -215,6 +217,8 @@ class CpgConnection(Connection):
 
     def _news(self):
         while self._group is not None and (event := self._group.deliver(self.me.node_id)):
+            if self._host.is_foreign and isinstance(event, Delivered) and is_extension(event.data):
+                continue  # a C daemon drops it without any work
             is_garbled = self._host.defect == "garbles" and isinstance(event, Delivered)
             yield Delivered(event.sender, b"") if is_garbled else event
 

@@ -1,25 +1,26 @@
-"""A state directory that can be stalled, slow, full or locked.
+"""A state directory that can be stalled, slow, full, locked or failed.
 
 The files are real. The system calls and database methods that reach them are intercepted.
 """
 
 import io
 import os
-from errno import ENOSPC
+from errno import EIO, ENOSPC
 from functools import wraps
 from pathlib import Path
 
 import trio
 
-from pmxcfs.errors import FullDiskError, TemporaryStorageError
+from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.storage.checkpoints import Checkpoints
 from pmxcfs.storage.database import Database
-from pmxcfs.storage.disk_space import Reserve
+from pmxcfs.storage.open_files import OpenFiles
 from pmxcfs.storage.table import Table
 
 SLOW_SYNC_S = 15.0
 FAULTS = ("stalled", "slow", "full", "locked")
+"""The faults from which a daemon recovers by itself. A disk can also have ``failed``."""
 
 _CALLS = {
     os: "open stat statvfs read write pwrite ftruncate posix_fallocate fchmod fsync fdatasync "
@@ -37,16 +38,15 @@ class Disk:
     """One node's disk.
 
     Attributes:
-        fault: one of ``FAULTS``, or None.
+        fault: one of ``FAULTS``, ``failed``, or None.
         commit_s: how long each transaction takes, even without a fault.
-        has_reserve: whether allocated blocks stay writable when it is full, unlike on btrfs.
         may_block: false while the daemon's event loop runs.
     """
 
     def __init__(self, directory):
         self.fault = None
         self.changed_s = self.commit_s = 0.0
-        self.may_block, self.has_reserve = True, False
+        self.may_block = True
         self._directory = str(directory)
         self._changed = trio.Event()
         self._syncs = 0
@@ -89,9 +89,12 @@ class Disk:
         assert self.may_block or not blocks, (
             f"the event loop waits for a {self.fault} disk: {name} of {Path(path).name}"
         )
+        if self.fault == "failed":
+            error = OSError(EIO, os.strerror(EIO))
+            raise StorageError(str(error)) if isinstance(target, _SQLITE) else error
         if self.fault == "locked" and isinstance(target, _SQLITE) and path.endswith(DATABASE_NAME):
             raise TemporaryStorageError("the database is locked")
-        if self.fault == "full" and name == "commit" and not self.has_reserve:
+        if self.fault == "full" and name == "commit":
             raise FullDiskError("the disk is full")
         if self.fault == "full" and _needs_space(name, target, arguments):
             raise OSError(ENOSPC, os.strerror(ENOSPC))
@@ -110,12 +113,7 @@ def intercept(patch, current_disk):
 
         return check_and_call
 
-    def grow_if_possible(reserve, size_bytes):
-        disk = current_disk()
-        return grow(reserve, size_bytes) if disk is not None and disk.has_reserve else 0
-
-    grow = Reserve.grow
-    patch.setattr(Reserve, "grow", grow_if_possible)
+    patch.setattr(OpenFiles, "allocate_log", lambda files, size_bytes: False)  # as on ZFS
     for owner, names in _CALLS.items():
         for name in names.split():
             patch.setattr(owner, name, checked(name, getattr(owner, name)))

@@ -7,7 +7,6 @@ import shutil
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from contextvars import ContextVar
-from dataclasses import replace
 from math import inf
 from types import SimpleNamespace
 
@@ -23,10 +22,10 @@ from pmxcfs.node.status_driver import StatusDriver
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.node.timer import Ticker
 from pmxcfs.options import Options
-from pmxcfs.replication.events import Commit
 from pmxcfs.replication.status_group import StatusNode
 from pmxcfs.status.state import ClusterStatus
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.disk_health import RECENT_S
 from pmxcfs.tree.operations import Write
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
@@ -58,6 +57,8 @@ class Host:
         guarded: the descriptors that a running membership guard has.
         started_s: when the daemon last started.
         woke_s: when its last hang ended.
+        saved_s: when it last made a save.
+        hosts: all hosts of its cluster.
     """
 
     def __init__(self, node_id, directory, corosync, entries):
@@ -72,7 +73,8 @@ class Host:
         self.member = Member(node_id, Pid(0))
         self.disk = Disk(self.options.state_dir)
         self.driver = self.defect = None
-        self.started_s = self.woke_s = -inf
+        self.started_s = self.woke_s = self.saved_s = -inf
+        self.hosts = [self]
         self.starved_s = inf
         self.is_foreign = False
         self.guarded = set()
@@ -83,7 +85,6 @@ class Host:
         self._stop = trio.Event()
         self._files_at_kill = self._last_tree = None
         self._has_lost_power = False
-        self._applied_alone = set()
         self._restore({})
         write_database(self.options.database, entries)
 
@@ -96,24 +97,20 @@ class Host:
         return self.starved_s < inf
 
     async def save(self, path, content):
-        """Overwrite a file, and check the rule for its acknowledgement.
+        """Overwrite a file. Unless it continues a series, a database must have it afterwards."""
+        is_first = trio.current_time() - self.saved_s > RECENT_S
+        try:
+            await self.driver.submit(Write(path, 0, content, truncate=True))
+        finally:
+            self.saved_s = trio.current_time()
+        assert not is_first or any(host.has_stored(path, content) for host in self.hosts), (
+            f"node {self.node_id} has acknowledged a save that no database has"
+        )
 
-        Another member must have received the save, or the disk must have it, or room for it.
-        """
-        ticket = self.driver.next_ticket
-        await self.driver.submit(Write(path, 0, content, truncate=True))
-        if ticket in self._applied_alone and not self.disk.has_reserve:
-            with closing(apsw.Connection(str(self.options.database))) as database:
-                query = "SELECT data FROM tree WHERE name = ?"
-                rows = database.execute(query, (path.decode(),)).fetchall()
-            assert rows == [(content,)], (
-                f"node {self.node_id} has acknowledged a save of which it has the only copy, "
-                "in memory"
-            )
-
-    def _note_commits(self, effects):
-        if self.driver is not None and len(self.driver.replica.members) == 1:
-            self._applied_alone |= {each.ticket for each in effects if isinstance(each, Commit)}
+    def has_stored(self, path, content):
+        with running_as(None), closing(apsw.Connection(str(self.options.database))) as database:
+            query = "SELECT data FROM tree WHERE name = ?"
+            return database.execute(query, (path.decode(),)).fetchall() == [(content,)]
 
     def stop(self):
         """Stop the daemon cleanly, unless it cannot stop in time."""
@@ -179,8 +176,7 @@ class Host:
         status = StatusDriver(StatusNode(ClusterStatus(name, ip=None, first_uid=1)), now_s)
         driver = node.driver
         wiring = _with_client(driver.replica, status.node.status)
-        cluster = node.connect(status, replace(wiring, on_commit=self._note_commits), None)
-        self._applied_alone = set()
+        cluster = node.connect(status, wiring, None)
         self.driver, self.started_s = driver, trio.current_time()
         assert self._last_tree in (None, self.tree), f"{name} has lost changes in a restart"
         self.disk.may_block, self._watchdog = False, trio.CancelScope()

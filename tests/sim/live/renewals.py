@@ -10,7 +10,7 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.node.timer import next_tick_s
-from pmxcfs.tree.operations import SetMtime
+from pmxcfs.tree.operations import SetMtime, Write
 from tests.sim.live.host import now_s
 
 PERIOD_S, RETRY_S = 10.0, 5.0
@@ -29,8 +29,12 @@ def lock_of(node_id):
     return b"priv/lock/ha_agent_node%d_lock" % node_id
 
 
+def status_of(node_id):
+    return b"nodes/node%d/lrm_status" % node_id
+
+
 def file_of(node_id):
-    return b"status%d" % node_id
+    return b"file%d" % node_id
 
 
 class Renewer:
@@ -52,12 +56,26 @@ class Renewer:
         self._pause.cancel()
 
     async def run(self):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_saving)
+            await self._keep_renewing()
+
+    async def _keep_saving(self):
+        """Another program saves a file, which may have to wait for the disk."""
+        while True:
+            await trio.sleep_until(next_tick_s(PERIOD_S))
+            await self._host.awake.wait()
+            await trio.lowlevel.checkpoint()  # a daemon that was killed in its hang ends here
+            with suppress(OperationError):
+                await self._host.save(file_of(self._host.node_id), b"%d" % now_s())
+
+    async def _keep_renewing(self):
         host, driver = self._host, self._host.driver
         while True:
             await host.awake.wait()
             with suppress(OperationError):
                 await self._renew(driver)
-                await host.save(file_of(host.node_id), b"%d" % now_s())
+                await driver.submit(Write(status_of(host.node_id), 0, b"%d" % now_s()))
             period_s = PERIOD_S if self._due_s is None else RETRY_S
             with trio.move_on_at(next_tick_s(period_s)) as self._pause:
                 await trio.sleep_forever()

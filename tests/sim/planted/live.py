@@ -5,10 +5,11 @@ from pmxcfs.corosync.group_member import CpgGroup
 from pmxcfs.node import cluster
 from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.node.committer import Committer
+from pmxcfs.node.confirmations import Confirmations
 from pmxcfs.node.driver import Driver
 from pmxcfs.replication.pace import Pace
-from pmxcfs.replication.replica import Replica
 from pmxcfs.status.state import ClusterMembers
+from pmxcfs.storage.disk_health import DiskProgress
 from pmxcfs.storage.spool import Spool
 from pmxcfs.storage.writer import Writer
 
@@ -16,6 +17,19 @@ ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
 ONLY_2_AND_3 = "never-starts 1, wait 3, starve 3, flood 2, wait 7, never-starts 2, repair 1"
 """Node 1 misses the changes of node 2, whose daemon then dies before node 3 has read them."""
 REFUSED = "full 1, save 1 refused, wait 11, shut-down 1, boot 1"
+
+
+def outage(node_count, own, others, *, is_series):
+    """Return a script in which the others and then node 1 fail, and all hosts are reset.
+
+    Node 1 saves all along, or else begins after its fault. No acknowledged save may be lost.
+    """
+    actions = ["flood 1", "wait 0.5", *["end-flood"] * (not is_series)]
+    actions += [f"{others} {node}" for node in range(2, node_count + 1) if others]
+    actions += ["wait 0.5", *[f"{own} 1"] * bool(own), "flood 1", "wait 1", "end-flood", "wait 0.1"]
+    return ", ".join([*actions, "reboot-all", "wait 12", "expect-flood 1"])
+
+
 SCRIPTS = {
     "full disk, and one member": (1, REFUSED),
     "full disk, and forced quorum": (
@@ -28,10 +42,9 @@ SCRIPTS = {
     ),
     "full disk, and the last daemon": (3, f"never-starts 3, never-starts 2, wait 3, {REFUSED}"),
     "full disk, and other members": (3, "full 1, save 1 acknowledged, shut-down 1, boot 1"),
-    "full disk with a reserve, and one member": (
-        1,
-        "reserve 1, wait 11, full 1, save 1 acknowledged, shut-down 1, boot 1",
-    ),
+    "stalled disk, and other members": (2, "stalled 1, wait 3, save 1 acknowledged, reboot-all"),
+    "full disk, and a frozen member": (2, outage(2, "full", "hang", is_series=False)),
+    "a series, and a frozen member": (2, outage(2, "failed", "hang", is_series=True)),
     "stalled disk, and one member": (1, "stalled 1, wait 3, save 1 refused, wait 31"),
     "stalled disk": (3, "stalled 3, wait 3, restart 2, wait 21, kill 3, wait 11"),
     "full disk": (3, f"full 3, {ROLLING}"),
@@ -43,10 +56,10 @@ SCRIPTS = {
     "killed during a stall": (3, "stalled 3, wait 3, kill 3, wait 1, restart 2, wait 21"),
     "writer beside a C daemon": (4, "foreign 4, wait 21, flood 1, wait 60, expect-writing 1"),
     "far behind": (3, "starve 1, flood 2, wait 20, restart 3, wait 31, restart 2, wait 5"),
-    "far behind, and alone with changes": (3, f"{ONLY_2_AND_3}, wait 70, expect-flood 1"),
+    "far behind, and alone with changes": (3, f"{ONLY_2_AND_3}, wait 100, expect-flood 1"),
     "two far behind, and alone with changes": (
         4,
-        f"starve 4, {ONLY_2_AND_3}, wait 70, expect-flood 1",
+        f"starve 4, {ONLY_2_AND_3}, wait 160, expect-flood 1",
     ),
 }
 """Node counts and scripts that pass without a planted bug."""
@@ -119,16 +132,21 @@ def count_no_change_of_quorum(patch):
     patch.setattr(ClusterMembers, "learn_quorum", learn_silently)
 
 
-def count_on_members_that_have_left(patch):
-    patch.setattr(Replica, "is_alone", False)
+def acknowledge_on_delivery(patch):
+    patch.setattr(Committer, "_note_change", lambda self, commit: False)
 
 
-def acknowledge_after_the_trial_allocation(patch):
-    patch.setattr(Committer, "_note_only_copies", lambda self, effects: None)
+def count_on_any_member(patch):
+    patch.setattr(Confirmations, "is_recent", property(lambda self: not self._replica.is_alone))
 
 
-def trust_the_free_space(patch):
-    patch.setattr(Writer, "has_reserved", lambda self, size_bytes: self.can_write_behind)
+def trust_an_idle_disk(patch):
+    count_on_any_member(patch)
+    patch.setattr(DiskProgress, "is_keeping_up", property(lambda self: self.trouble is None))
+
+
+def confirm_nothing(patch):
+    patch.setattr(Confirmations, "note_request", lambda self, request: None)
 
 
 def apply_a_save_that_does_not_fit(patch):
@@ -136,9 +154,10 @@ def apply_a_save_that_does_not_fit(patch):
 
 
 BUGS = [
-    (count_on_members_that_have_left, "full disk, and the last daemon", "the only copy"),
-    (acknowledge_after_the_trial_allocation, "full disk, and one member", "the only copy"),
-    (trust_the_free_space, "full disk, and one member", "the only copy"),
+    (acknowledge_on_delivery, "full disk, and one member", "no database has"),
+    (count_on_any_member, "a series, and a frozen member", "lacks acknowledged"),
+    (trust_an_idle_disk, "full disk, and a frozen member", "no database has|lacks acknowledged"),
+    (confirm_nothing, "stalled disk, and other members", "was refused"),
     (apply_a_save_that_does_not_fit, "stalled disk, and one member", "last acknowledged save"),
     (count_no_change_of_quorum, "flapping link", "changed without its counter"),
     (disconnect_the_pace, "writer beside a C daemon", "node 4 could not renew"),

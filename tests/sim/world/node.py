@@ -386,9 +386,9 @@ class Node:
             if isinstance(effect, MergeJob):
                 self.store_for_merge(effect)
 
-    def has_reserved(self, size_bytes):
-        """The simulated disk never runs out of room (the driver's storage interface)."""
-        return True
+    def request_commit(self):
+        """Each batch is committed at once (the driver's storage interface)."""
+        return self.progress.stored
 
     def store_changes(self, changes):
         """Make changes survive the process. A sick disk does not prevent that."""

@@ -144,13 +144,15 @@ def test_no_branch_of_the_commit_job_awaits_trio():
 def test_no_branch_of_the_job_that_commits_first_awaits_trio():
     source = WRITER.parents[1].joinpath("node/commit_first.py").read_text()
     waits = waits_of(source, ["_work"])
-    assert waits - {"self._has_work", "use_disk"} == {
-        "self._storage.probe_reserve",
-        "self._storage.extend_reserve",
+    assert waits == {"self._has_work", "use_disk"}
+    of_storage = {"storage.catch_up", "storage.database_lock", "storage.store_ahead"}
+    assert waits_of(source, ["_store"]) == of_storage
+    used = ["catch_up", "store_ahead", "try_to_allocate"]
+    assert waits_of(WRITER.read_text(), used) - {"self.call"} == {
+        "in_thread",
+        "waiter",
+        "self.lock",
     }
-    used = ["probe_reserve", "extend_reserve", "store_ahead", "try_to_allocate"]
-    locks = {"self.lock", "self._database_lane.lock"}
-    assert waits_of(WRITER.read_text(), used) - {"self.call"} == {"in_thread", "waiter", *locks}
 
 
 @pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.merge_jobs.finish_first()"])

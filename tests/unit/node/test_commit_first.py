@@ -1,4 +1,4 @@
-"""The only member of a cluster, without a reserve, tries its disk before it sends a save."""
+"""The only member of a cluster tries its disk before it sends a save."""
 
 from errno import EIO
 
@@ -20,17 +20,12 @@ from tests.unit.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
 class TriedDisk(Disk):
     """A disk on which each trial allocation waits for its outcome from the test."""
 
-    needs_probe = False
-
     def __init__(self):
         super().__init__()
         self.trial = Future()
 
     def commit(self, effects, is_spool_checked=False):
         super().commit(effects)
-
-    async def extend_reserve(self, size_bytes):
-        pass
 
     async def try_to_allocate(self, size_bytes):
         self.trial = Future()
@@ -42,11 +37,11 @@ class Scene:
     def __init__(self):
         self.disk, self.group, self.results = TriedDisk(), Outbox(), []
         self.driver = driver = clustered(self.disk, self.group)
-        driver.committer.commit_first = CommitFirst(driver.replica, self.disk, lambda: NOW_S)
         for path in (b"priv", b"priv/lock"):
             driver.begin(Mkdir(path), lambda result: None)
         self.deliver()
-        self.disk.has_reserve = False
+        driver.committer.commit_first = CommitFirst(driver.replica, self.disk, lambda: NOW_S)
+        self.disk.is_slow = True
 
     async def begin(self, operation):
         ticket = self.driver.begin(operation, self.results.append)

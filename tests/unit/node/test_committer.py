@@ -7,7 +7,10 @@ import pytest
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.errors import FullDiskError, OperationError
+from pmxcfs.node import confirmations
 from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.storage import disk_health
+from pmxcfs.storage.disk_health import RECENT_S
 from pmxcfs.tree.operations import Create, Delete, Mkdir
 from tests.support.fake_storage import Disk
 from tests.unit.node.scene import BROKEN, LOCKED, ME, OTHER, Outbox, clustered
@@ -59,7 +62,7 @@ def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_f
     for folder in (b"priv", b"priv/lock", b"nodes", b"nodes/node1", b"nodes/node1/lxc"):
         scene.driver.begin(Mkdir(folder), lambda result: None)
     scene.deliver()
-    scene.disk.has_reserve = False
+    scene.disk.is_slow = True
     scene.create(path)
     locks = []
     scene.driver.begin(Mkdir(b"priv/lock/a"), locks.append)
@@ -73,28 +76,132 @@ def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_f
     assert scene.results == [result]
 
 
-@pytest.mark.parametrize(("other_changes", "results"), [(0, [0]), (5, [])], ids=["wins", "loses"])
-def test_a_held_answer_is_released_once_a_new_member_has_the_save(scene, other_changes, results):
-    outbox = Outbox()
-    other = clustered(Disk(), outbox, me=OTHER)
-    for number in range(other_changes):
-        other.begin(Create(b"other%d" % number), lambda result: None)
-        other.feed([Delivered(OTHER, outbox.sent.pop(0))])
-    scene.disk.has_reserve = False
+class Pair:
+    """The node of a scene and another one, with slow disks and a clock that the test sets."""
+
+    def __init__(self, scene, monkeypatch):
+        self.now_s = 100.0
+        for module in (confirmations, disk_health):
+            monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
+        self.scene, self.outbox, self.disk = scene, Outbox(), Disk()
+        self.other = clustered(self.disk, self.outbox, me=OTHER)
+        self.receivers = [scene.driver, self.other]
+        scene.disk.is_slow = True
+
+    def join(self, *before):
+        """Let the other node join, in the same batch of events as these messages."""
+        self.disk.is_slow = True
+        change = ConfigurationChange((ME, OTHER), joined=(OTHER,))
+        self.scene.driver.feed([*[Delivered(ME, data) for data in before], change])
+        self.other.feed([replace(change, joined=(ME,))])
+        self.deliver()
+
+    def deliver(self):
+        ours, theirs = self.scene.group.sent, self.outbox.sent
+        while ours or theirs:
+            message = Delivered(ME, ours.pop(0)) if ours else Delivered(OTHER, theirs.pop(0))
+            for driver in self.receivers:
+                driver.feed([message])
+
+    def save(self, name):
+        """Return the save's results, which are empty while it waits."""
+        results = []
+        self.scene.driver.begin(Create(name), results.append)
+        self.deliver()
+        return results
+
+    def commit_there(self):
+        self.disk.catch_up()
+        self.other.follow_disk()
+        self.deliver()
+
+    def pass_time(self, seconds):
+        self.now_s += seconds
+        self.scene.driver.follow_disk()
+        self.deliver()
+
+
+@pytest.fixture
+def pair(scene, monkeypatch):
+    return Pair(scene, monkeypatch)
+
+
+@pytest.mark.parametrize("is_one_batch", [False, True])
+def test_a_lone_member_does_not_acknowledge_because_a_peer_joins(scene, pair, is_one_batch):
+    scene.recover()  # its own commits are recent
+    scene.driver.begin(Create(b"a"), scene.results.append)
+    if not is_one_batch:
+        scene.deliver()
+    pair.join(*[scene.group.sent.pop()] if is_one_batch else ())
+    pair.pass_time(1)
+    assert pair.other.replica.memdb.tree.find(b"a") is not None
+    assert scene.results == []
+    pair.commit_there()
+    assert scene.results == [0]
+
+
+def test_a_peer_whose_tree_has_won_cannot_confirm_an_earlier_save(scene, pair):
+    for number in range(5):
+        pair.other.begin(Create(b"other%d" % number), lambda result: None)
+        pair.other.feed([Delivered(OTHER, pair.outbox.sent.pop(0))])
     scene.create(b"a")
-    drivers = (scene.driver, other)
-    for driver, joined in zip(drivers, (OTHER, ME), strict=True):
-        driver.feed([ConfigurationChange((ME, OTHER), joined=(joined,))])
-    while scene.group.sent or outbox.sent:
-        sender, sent = (ME, scene.group.sent) if scene.group.sent else (OTHER, outbox.sent)
-        message = Delivered(sender, sent.pop(0))
-        for driver in drivers:
-            driver.feed([message])
-        assert not scene.results or other.replica.memdb.tree.find(b"a")
-    assert scene.driver.replica.shares_tree
-    assert scene.results == results
+    pair.join()
+    later = pair.save(b"later")
+    pair.commit_there()
+    assert (scene.results, later) == ([], [0])
     scene.recover()
     assert scene.results == [0]
+
+
+@pytest.mark.parametrize("where", ["here", "there"])
+def test_after_a_pause_a_save_waits_for_either_database(scene, pair, where):
+    pair.join()
+    results = pair.save(b"a")
+    assert results == []
+    scene.recover() if where == "here" else pair.commit_there()
+    assert results == [0]
+
+
+def test_a_full_disk_is_no_error_while_another_member_commits(scene, pair):
+    pair.join()
+    results = pair.save(b"a")
+    scene.disk.progress.note_failure(FullDiskError("the disk is full"))
+    scene.driver.follow_disk()
+    pair.commit_there()
+    assert results == [0]
+
+
+@pytest.mark.parametrize("fault", [None, "own disk", "full disk", "other disk", "frozen", "left"])
+def test_a_save_is_acknowledged_on_delivery_only_while_two_databases_keep_up(scene, pair, fault):
+    pair.join()
+    for number in range(8):
+        if number > 1 and fault == "frozen":
+            pair.receivers = [scene.driver]
+        pair.save(b"%d" % number)
+        if number < 2 or fault != "own disk":
+            scene.recover()
+        if number < 2 or fault != "other disk":
+            pair.commit_there()
+        pair.pass_time(RECENT_S / 3)
+    if fault == "full disk":
+        scene.disk.progress.note_failure(FullDiskError("the disk is full"))
+    elif fault == "left":
+        pair.receivers = [scene.driver]
+        scene.driver.feed([ConfigurationChange((ME,), left=(OTHER,))])
+    assert pair.save(b"last") == ([0] if fault is None else [])
+
+
+def test_a_confirmation_does_not_cover_a_later_save(pair):
+    pair.join()
+    first = pair.save(b"first")
+    batch = pair.disk.progress.take()
+    later = [pair.save(b"second"), pair.save(b"third")]
+    pair.disk.progress.note_stored(batch)
+    pair.other.follow_disk()
+    pair.deliver()
+    assert (first, later) == ([0], [[], []])
+    pair.commit_there()
+    assert later == [[0], [0]]
 
 
 def test_changes_fail_until_the_disk_works_again(scene):

@@ -11,8 +11,8 @@ import trio
 
 from pmxcfs.errors import OperationError
 from pmxcfs.ids import Member, NodeId, Pid
+from pmxcfs.node import confirmations, pacer
 from pmxcfs.node import driver as driver_module
-from pmxcfs.node import pacer
 from pmxcfs.node.driver import Driver, Wiring
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.replication import wire
@@ -25,25 +25,30 @@ from tests.support.simulated_threads import simulate_threads
 from tests.unit.node.scene import ME, NOW_S, OTHER
 
 THIRD = Member(NodeId(3), Pid(303))
-MEMBERS = (ME, OTHER, THIRD)
+CONFIRMER = Member(NodeId(4), Pid(404))
 SMALL, LARGE = Write(b"small", 0, b"x"), Write(b"large", 2**18, b"x")
 LOCK, STATUS = b"priv/lock/ha", b"ha/manager_status"
 
 
 class Scene:
-    """A node in a group of three, whose messages are delivered at once."""
+    """A node in a group whose messages are delivered, and whose saves are confirmed, at once."""
 
-    def __init__(self, stored, ours):
+    def __init__(self, stored, ours, members):
+        self.members = members
         self.commit_s = self.done = self.received = 0
         self.database, self.progress = stored.database, stored.storage.progress
         replica = Replica(stored.memdb, node_name="node1", standalone=False)
         self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
-        self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: ours)
+        self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: (*ours, CONFIRMER))
         self.driver.wiring = Wiring(self, pacer=self.pacer)
 
     def multicast(self, data):
         is_state = data[0] == wire.MessageType.STATE  # the others have the same tree
-        self.driver.feed([Delivered(each, data) for each in MEMBERS[: 1 + 2 * is_state]])
+        self.driver.feed([Delivered(each, data) for each in (self.members if is_state else [ME])])
+        if data[0] == wire.MessageType.COMMIT_REQUEST:
+            payload = wire.extension_payload(data)
+            reply = wire.encode_extension(wire.MessageType.COMMITTED, 1, NOW_S, payload)
+            self.driver.feed([Delivered(CONFIRMER, reply)])
 
     def multicast_all(self, messages):
         assert not list(messages)
@@ -83,19 +88,19 @@ class Scene:
 @pytest.fixture
 def running(monkeypatch, tmp_path):
     @asynccontextmanager
-    async def run(commit_s, ours=()):
-        for module in (pacer, driver_module, writer, disk_health):
+    async def run(commit_s, ours=(), members=(ME, OTHER, THIRD, CONFIRMER)):
+        for module in (pacer, driver_module, writer, disk_health, confirmations):
             monkeypatch.setattr(module, "monotonic", trio.current_time)
         (tmp_path / "state").mkdir()
         with open_storage(options_for(tmp_path / "state")) as stored:
-            scene = Scene(stored, ours)
+            scene = Scene(stored, ours, members)
             driver = scene.driver
             simulate_threads(monkeypatch.setattr, scene.in_thread)
             async with trio.open_nursery() as nursery:
                 await nursery.start(stored.storage.run, driver.follow_disk, pytest.fail)
                 nursery.start_soon(stored.storage.progress.watch, driver.end_overdue)
                 nursery.start_soon(scene.pacer.run, driver.release_paced)
-                joined = ConfigurationChange(MEMBERS, joined=MEMBERS)
+                joined = ConfigurationChange(members, joined=members)
                 driver.feed([Connected(ME), QuorumChanged(True), joined])
                 await scene.timed(*map(Mkdir, (b"ha", b"priv", b"priv/lock", LOCK)))
                 await scene.timed(*map(Create, (SMALL.path, LARGE.path, STATUS)))
@@ -171,9 +176,10 @@ async def test_a_burst_leaves_a_short_backlog_on_disks_that_have_become_slow(
             assert backlog_s < 1 + 5 * commit_s
 
 
+@pytest.mark.parametrize("is_confirmed", [True, False], ids=["confirmed", "only C daemons"])
 @pytest.mark.parametrize("size_bytes", [2**11, 2**16, 2**17])
 async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemon(
-    running, autojump_clock, size_bytes
+    running, autojump_clock, size_bytes, is_confirmed
 ):
     directory, programs, commit_s = trio.Lock(), 16, 0.3
 
@@ -187,7 +193,8 @@ async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemo
                 await scene.timed(Rename(path, SMALL.path))
                 await trio.sleep(0.001)
 
-    async with running(commit_s) as scene:
+    members = (ME, OTHER, THIRD, CONFIRMER) if is_confirmed else (ME, OTHER, THIRD)
+    async with running(commit_s, members=members) as scene:
         for number in range(programs):
             scene.start(keep_saving, b"new%d" % number)
         waits_s, until_s = [], trio.current_time() + 250 * commit_s
@@ -197,7 +204,8 @@ async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemo
             async with directory:
                 waits_s.append(trio.current_time() - began_s)
         assert max(waits_s) < 2 * programs * commit_s  # a create and a write of each
-        assert max(waits_s[10:]) < 3 * commit_s  # later, at most the three changes of a save
+        if is_confirmed:  # later, at most the three changes of a save
+            assert max(waits_s[10:]) < 3 * commit_s
 
 
 async def test_a_rename_does_not_overtake_a_held_write_to_its_target(running, autojump_clock):
@@ -214,6 +222,16 @@ async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
         waits_s = [await scene.timed(LARGE) for _ in range(20)]
         assert max(waits_s) <= 5
         assert max(waits_s[2:]) == pytest.approx(1)
+
+
+async def test_beside_only_c_daemons_a_save_waits_for_its_commit_but_ha_does_not(
+    running, autojump_clock
+):
+    async with running(2, members=(ME, OTHER, THIRD)) as scene:
+        assert await scene.timed(SMALL) == pytest.approx(2)
+        scene.start(scene.keep_writing, SMALL)
+        await trio.sleep(1)
+        assert await scene.timed(SetMtime(LOCK, NOW_S + 1), Write(STATUS, 0, b"x")) == 0
 
 
 @pytest.mark.parametrize("sender", [OTHER, THIRD], ids=["paced", "C"])

@@ -17,7 +17,8 @@ from pmxcfs.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage import schedule, spool, writer
-from pmxcfs.storage.database import write_database
+from pmxcfs.storage.database import read_database, write_database
+from pmxcfs.storage.disk_space import allocate
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import left_out_logs, spool_of
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Write
@@ -81,47 +82,85 @@ def locked(path):
     other.close()
 
 
-async def test_changes_are_written_to_the_database_in_batches(scene):
+LOCKS = Mkdir(b"priv"), Mkdir(b"priv/lock")
+
+
+async def test_a_save_awaits_its_commit_but_a_lock_does_not(scene):
     async with scene.running() as driver:
-        await driver.submit(Create(b"a"))
-        await driver.submit(Create(b"b"))
-        assert scene.saved() == set()
-    assert scene.saved() == {"a", "b"}
+        for operation in (
+            *LOCKS,
+            Mkdir(b"priv/lock/early"),
+            Create(b"a"),
+            Mkdir(b"priv/lock/held"),
+        ):
+            await driver.submit(operation)
+        assert scene.saved() == {"priv", "lock", "early", "a"}
+    assert scene.saved() == {"priv", "lock", "early", "a", "held"}
     assert [file.name for file in scene.path.parent.iterdir()] == ["config.db"]
 
 
-async def test_change_waits_for_the_database_if_the_spool_cannot_be_written(scene):
+async def test_a_lock_waits_for_the_database_if_the_spool_cannot_be_written(scene):
     path = spool_of(scene.path, options_for(scene.path.parent).run_dir)
     path.with_name(f"{path.name}.new").mkdir()
     async with scene.running() as driver:
-        for name in ("a", "b"):
-            await driver.submit(Create(name.encode()))
-            assert name in scene.saved()
+        for operation in (*LOCKS, Mkdir(b"priv/lock/a"), Mkdir(b"priv/lock/b")):
+            await driver.submit(operation)
+            assert operation.path.decode().rpartition("/")[2] in scene.saved()
 
 
-@pytest.fixture
-def no_reserve(monkeypatch):
-    """Make the disk behave like btrfs or ZFS, where nothing can be allocated in advance."""
-    monkeypatch.setattr("pmxcfs.storage.open_files.OpenFiles.reserve", lambda *_: 0)
+async def test_the_larger_reserve_of_an_earlier_release_is_freed(scene):
+    write_database(scene.path, Tree.new().entries())
+    log = scene.path.with_name("config.db-wal")
+    with log.open("wb") as file:
+        assert allocate(file.fileno(), 0, 32 * 2**20) == 0
+    async with scene.running():
+        assert 512 * log.stat().st_blocks < 5 * 2**20
 
 
-async def test_without_a_reserve_a_save_awaits_its_commit_but_a_lock_does_not(scene, no_reserve):
+@contextlib.asynccontextmanager
+async def stalled_save(scene, driver, operation, results, error=None):
+    """Begin a save whose commit lasts as long as the block, and yield its ticket."""
+    is_stalled, is_thawed = threading.Event(), threading.Event()
+    commit = scene.storage.database.commit
+
+    def stall(*arguments, **named):
+        is_stalled.set()
+        is_thawed.wait(WITHIN_S)
+        if error is not None:
+            raise error
+        commit(*arguments, **named)
+
+    with patch.object(scene.storage.database, "commit", stall):
+        ticket = driver.begin(operation, results.append)
+        await until_async(is_stalled.is_set)
+    try:
+        yield ticket
+    finally:
+        is_thawed.set()
+
+
+@pytest.mark.parametrize("end", ["stored", "full", "given up"])
+@pytest.mark.parametrize("has_earlier_lock", [False, True])
+async def test_locks_pass_a_save_that_waits_for_the_disk(scene, end, has_earlier_lock):
+    results = []
     async with scene.running() as driver:
-        for path in (b"priv", b"priv/lock", b"a", b"priv/lock/held"):
-            await driver.submit(Mkdir(path))
-        assert scene.saved() == {"priv", "lock", "a"}
+        for operation in (*LOCKS, *[Mkdir(b"priv/lock/early")] * has_earlier_lock):
+            await driver.submit(operation)
+        error = FullDiskError("it is full") if end == "full" else None
+        async with stalled_save(scene, driver, Create(b"a"), results, error) as ticket:
+            driver.begin(Mkdir(b"priv/lock/held"), results.append)
+            assert results == [0]
+            if end == "given up":
+                results.append(driver.give_up(ticket, Create(b"a")))
+        await until_async(lambda: len(results) == 2)
+        assert results[1] == (0 if end == "stored" else -errno.EIO)
+        await driver.submit(Create(b"next"))
+        served = set(driver.replica.memdb.tree.entries())
+        assert ("a" in scene.saved()) == (end == "stored")
+    assert set(read_database(scene.path)) == served
 
 
-async def test_a_burst_extends_the_reserve_instead_of_waiting_for_commits(scene):
-    async with scene.running() as driver:
-        for name in (b"%d" % number for number in range(12)):
-            await driver.submit(Create(name))
-            await driver.submit(Write(name, 0, bytes(2**20)))
-        assert scene.saved() == set()
-        assert 512 * scene.path.with_name("config.db-wal").stat().st_blocks > 24 * 2**20
-
-
-async def test_without_room_a_change_fails_until_the_database_is_writable(scene, no_reserve):
+async def test_a_save_fails_until_the_database_is_writable(scene):
     async with scene.running(disk_timeout_s=1.5) as driver:
         for path in (b"priv", b"priv/lock", b"priv/lock/held"):
             await driver.submit(Mkdir(path))
@@ -135,26 +174,13 @@ async def test_without_room_a_change_fails_until_the_database_is_writable(scene,
     assert scene.saved() == {"priv", "lock", "b"}
 
 
-async def test_a_commit_that_succeeds_after_its_call_has_failed_is_taken_back(
-    scene, no_reserve, monkeypatch
-):
-    is_stalled, is_thawed = threading.Event(), threading.Event()
-
-    def stall(*arguments, **named):
-        is_stalled.set()
-        is_thawed.wait(WITHIN_S)
-        commit(*arguments, **named)
-
+async def test_a_commit_that_succeeds_after_its_call_has_failed_is_taken_back(scene):
     async with scene.running() as driver:
-        commit = scene.storage.database.commit
-        monkeypatch.setattr(scene.storage.database, "commit", stall)
-        ticket = driver.begin(Create(b"late"), pytest.fail)
-        await until_async(is_stalled.is_set)
-        assert driver.replica.memdb.tree.find(b"late") is None
-        assert driver.give_up(ticket, Create(b"late")) == -errno.EIO
-        is_thawed.set()
+        async with stalled_save(scene, driver, Create(b"late"), results := []) as ticket:
+            assert driver.replica.memdb.tree.find(b"late") is None
+            assert driver.give_up(ticket, Create(b"late")) == -errno.EIO
         await driver.submit(Create(b"next"))
-        assert scene.saved() == {"next"}
+        assert (scene.saved(), results) == ({"next"}, [])
 
 
 async def test_without_its_write_ahead_log_the_database_itself_gets_each_change(scene):
@@ -176,7 +202,8 @@ async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path
         if is_noticed:
             await until_async(lambda: scene.kept_trees.rescued is not None, every_s=0.001)
     assert scene.kept() == {"a"}
-    assert scene.saved() == set()
+    assert scene.path.read_bytes() == backup.read_bytes()
+    assert read_database(scene.path) == read_database(backup)
 
 
 async def test_rescued_tree_is_written_once_space_is_available(scene, monkeypatch):
@@ -223,7 +250,7 @@ def raising(error):
 
 
 @pytest.mark.parametrize("error", [FullDiskError("it is full"), StorageError("it is broken")])
-async def test_a_save_whose_first_commit_fails_leaves_the_old_content(scene, no_reserve, error):
+async def test_a_save_whose_first_commit_fails_leaves_the_old_content(scene, error):
     async with scene.running() as driver:
         await driver.submit(Create(b"a"))
         await driver.submit(Write(b"a", 0, b"old"))
@@ -236,9 +263,11 @@ async def test_a_save_whose_first_commit_fails_leaves_the_old_content(scene, no_
 
 async def test_a_change_awaits_its_commit_if_the_run_directory_fills_up(scene):
     async with scene.running() as driver:
+        for operation in LOCKS:
+            await driver.submit(operation)
         with patch.object(spool, "allocate", lambda *_: errno.ENOSPC):
-            await driver.submit(Create(b"a"))
-        assert scene.saved() == {"a"}
+            await driver.submit(Mkdir(b"priv/lock/a"))
+        assert scene.saved() == {"priv", "lock", "a"}
 
 
 def test_an_answer_has_to_wait_if_a_write_to_the_spool_fails(tmp_path):

@@ -55,7 +55,7 @@ def creation_in(database):
 def test_a_disk_that_dies_during_a_checkpoint_is_a_failure_of_the_database(path):
     """XFS then fails even fstat. Any other exception than StorageError would end the daemon."""
     with started(options_for(path.parent)) as stored:
-        dead = patch.object(disk_space.Reserve, "grow", side_effect=error_of(EIO))
+        dead = patch.object(OpenFiles, "allocate_log", side_effect=error_of(EIO))
         with dead, pytest.raises(StorageError, match="Input/output error"):
             trio.run(stored.storage.write_all)
 
