@@ -55,7 +55,7 @@ _MKDIR_LOCK = f"mkdir {LOCKS}/model && {{ echo locked; read -r; rmdir {LOCKS}/mo
 STORIES = {
     "cp on a full btrfs": "disks btrfs, fill, save cp a 300, kill, free",
     "a lock while the disk fills": "disks unreserved, lock, fill, exhaust rename a 30000, unlock",
-    "the end of the log's blocks": "disks ext4, fill, exhaust cp a 900000, save vim b 900000, reboot",
+    "the end of the log": "disks ext4, fill, exhaust cp a 900000, save vim b 900000, reboot",
     "small saves to the end": "disks ext4, fill, exhaust shell a 300, save vim b 300, reboot",
     "a nearly full btrfs": "disks btrfs, save cp a 30000, fill 8000, save vim a 300, "
     "free, fill 11500, save cp b 950000",
