@@ -31,7 +31,8 @@ class Pending:
         self._memdb = memdb
         self._last_mark = last_mark
         self._queue = [recovered]
-        self._awaits_spool = False
+        self._awaits_spool = self._is_ahead_spooled = False
+        self._ahead: tuple[Backlog, Backlog, tuple[Change, ...]] | None = None
         self._rewrite_spool()
 
     @property
@@ -59,7 +60,7 @@ class Pending:
 
     def add(self, effects: Sequence[Effect]) -> None:
         """Add effects to the last transaction, and to the spool."""
-        if self._awaits_spool:
+        if self._awaits_spool or (self._ahead is not None and not self._is_ahead_spooled):
             self._rewrite_spool()
         self.spool.append(effects)
         self._queue[-1].add(effects)
@@ -82,6 +83,7 @@ class Pending:
     def note_committed(self, count: int) -> None:
         """Drop the first transactions. After the last sealed one, the spool drops them too."""
         del self._queue[:count]
+        self._ahead = None
         self.sealed -= count
         if not self.sealed:
             if all(each.mark != self.spool.last_mark for each in self._queue):
@@ -95,7 +97,10 @@ class Pending:
         *sealed, last = self._queue
         backlog = Backlog(last.mark, last.root, last.fingerprint)
         backlog.add([Commit(changes)])
-        return [*sealed, backlog, self._successor_of(backlog)]
+        successor = self._successor_of(backlog)
+        self._ahead = last, successor, changes
+        self._is_ahead_spooled = False
+        return [*sealed, backlog, successor]
 
     def continue_at(self, successor: Backlog, changes: tuple[Change, ...]) -> bool:
         """Record that the result of ``chain_ahead`` is committed; return whether nothing follows.
@@ -104,6 +109,7 @@ class Pending:
         """
         later = [effect for each in self._queue[self.sealed :] for effect in each.coalesced()]
         self._queue = [successor]
+        self._ahead = None
         self.sealed = 0
         if later:
             successor.add([Commit(inverse_of(changes)), *later])
@@ -129,11 +135,21 @@ class Pending:
     def _append_backlog(self) -> None:
         backlog = self._successor_of(self._queue[-1])
         self._queue.append(backlog)
-        self.spool.append_mark(Mark(backlog.mark, backlog.root, backlog.fingerprint))
+        self.spool.append_mark(_mark_of(backlog))
 
     def _rewrite_spool(self) -> None:
         effects: list[Effect] = []
         for backlog in self._queue:
-            effects += [Mark(backlog.mark, backlog.root, backlog.fingerprint), *backlog.coalesced()]
+            if self._ahead is not None and self._ahead[0] is backlog:
+                # The database may get those changes at any moment. The spool must fit either way.
+                _, successor, changes = self._ahead
+                effects += [_mark_of(backlog), Commit(changes)]
+                effects += [_mark_of(successor), Commit(inverse_of(changes))]
+            effects += [_mark_of(backlog), *backlog.coalesced()]
         self.spool.rewrite(effects)
         self._awaits_spool = False
+        self._is_ahead_spooled = True
+
+
+def _mark_of(backlog: Backlog) -> Mark:
+    return Mark(backlog.mark, backlog.root, backlog.fingerprint)

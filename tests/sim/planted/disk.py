@@ -92,7 +92,7 @@ def stop_behind_a_checkpoint(patch):
 def store_a_failed_change_later(patch):
     async def queue_and_fail(self, changes):
         self.commit([Commit(changes)])
-        await self.flush()
+        await self._transact()
         self.commit([Commit(inverse_of(changes))])
         raise FullDiskError
 

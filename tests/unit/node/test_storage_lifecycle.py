@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import threading
+from itertools import pairwise
 from unittest.mock import patch
 
 import apsw
@@ -158,6 +159,23 @@ async def test_locks_pass_a_save_that_waits_for_the_disk(scene, end, has_earlier
         served = set(driver.replica.memdb.tree.entries())
         assert ("a" in scene.saved()) == (end == "stored")
     assert set(read_database(scene.path)) == served
+
+
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_a_lock_that_has_passed_a_save_survives_a_crash_during_its_commit(tmp_path, commits):
+    options = options_for(tmp_path)
+    with open_storage(options) as stored:
+        storage, memdb = stored.storage, stored.memdb
+        put(storage, memdb, LOCKS)
+        trio.run(storage.write_all)
+        put(storage, memdb, [Mkdir(b"priv/lock/early")])
+        chain = storage.pending.chain_ahead(memdb.preview(Create(b"unanswered"), 1, 0))
+        put(storage, memdb, [Mkdir(b"priv/lock/held")])
+        for backlog, successor in list(pairwise(chain))[:commits]:
+            backlog.write(stored.database, stored.kept_trees.past, successor)
+    with open_storage(options) as stored:
+        assert set(stored.memdb.tree.entries()) == set(memdb.tree.entries())
+    assert left_out_logs(options.database, options.run_dir) == []
 
 
 async def test_a_save_fails_until_the_database_is_writable(scene):
