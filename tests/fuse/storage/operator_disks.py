@@ -4,7 +4,7 @@ The model believes each program's exit status:
 
 1. A save that has failed has changed nothing: not now, and not after a crash or a restart.
    Only a large save in place may have left its beginning, as on any file system.
-2. A save that has succeeded survives those, and an orderly reboot.
+2. A save that has succeeded survives those, an orderly reboot, and a crash that loses /run.
 3. No lock stays without an owner.
 4. A save only fails on a full disk.
 
@@ -59,6 +59,9 @@ STORIES = {
     "small saves to the end": "disks ext4, fill, exhaust shell a 300, save vim b 300, reboot",
     "a nearly full btrfs": "disks btrfs, save cp a 30000, fill 8000, save vim a 300, "
     "free, fill 11500, save cp b 950000",
+    "a killed container": "disks ext4, save rename a 300, crash, cluster one-member, "
+    "save shell b 300, crash",
+    "a crash on a full disk": "disks ext4, fill, exhaust rename a 30000, save shell b 300, crash",
     "a quota": "disks large-btrfs, quota 0, save rename a 30000, save cp b 300, reboot",
     "one member": "disks unreserved, cluster one-member, fill, exhaust cp a 300, reboot",
     "forced quorum": "disks ext4, cluster expected-1, fill, exhaust rename a 900000, reboot",
@@ -180,6 +183,9 @@ class User:
     def reboot(self):
         self._come_back(self._host.shut_down, self._host.reboot)
 
+    def crash(self):
+        self._come_back(self._host.kill, self._host.reboot)
+
     def _come_back(self, *steps, sync_s=0):
         self.unlock()
         for step in steps:
@@ -189,9 +195,12 @@ class User:
             self._host.fill()
         self._start(sync_s)
         compare("lost", "after a start, the mount", files_in(MOUNTPOINT), self._files)
-        # As with the C daemon, a reboot brings back a lock whose release a full disk has not taken.
+        # As with the C daemon, a reboot brings back a lock whose release the disk has not taken.
+        may_be_back = self._host.reboot in steps and (
+            self._host.is_full or self._host.kill in steps
+        )
         for lock in LOCKS.iterdir():
-            if self._release != "C" and not (self._host.is_full and self._host.reboot in steps):
+            if self._release != "C" and not may_be_back:
                 raise ViolationError("orphan", "a released lock is back")
             lock.rmdir()
 
@@ -237,5 +246,5 @@ def random_steps(rng):
         ]
         slow = [f"slow {rng.choice((1, 5, 15))}", *perhaps("pause 9")]
         steps += rng.choice((full, full, full, slow, slow, ["lock-database 6"]))
-        steps += [save(), rng.choice(("kill", "restart", "reboot", "reboot")), *perhaps("free")]
+        steps += [save(), rng.choice(("kill", "restart", "reboot", "crash")), *perhaps("free")]
     return steps

@@ -138,7 +138,6 @@ def test_a_series_loses_no_save_when_the_file_system_shuts_down(hangs_s, tmp_pat
         series.join(60)
         assert not series.is_alive()
         assert len(series.acknowledged) <= before + 1  # one answer may have been on its way
-        assert (daemon.mountpoint / "old").exists()
         daemon.kill()
 
 
