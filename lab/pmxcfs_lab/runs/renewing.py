@@ -36,6 +36,8 @@ class Renewer:
         self._feeds_watchdog = feeds_watchdog
         self._watchdog: int | None = None
         self._lock = f"{LOCKS}/{session.order.client}"
+        # A daemon treats this name as HA's status. A real `lrm_status` is left alone.
+        self._status = f"nodes/{session.order.node}/lrm_status.tmp.0"
         self._renewed_unix_s = 0
 
     def run(self) -> None:
@@ -46,11 +48,13 @@ class Renewer:
             if self._renew_with_retries():
                 next_s = time.monotonic() + self._every_s
                 self._tell_watchdog(b"\0")
-                session.call(STATUS, f"{session.folder}/status", self._write_status)
+                session.call(STATUS, self._status, self._write_status)
                 pause_s = next_s - time.monotonic()
             else:
                 pause_s = min(self._every_s, PAUSE_WITHOUT_LOCK_S)
         self._tell_watchdog(b"V")
+        with suppress(OSError):
+            (session.mount / self._status).unlink()
 
     def _renew_with_retries(self) -> bool:
         session = self._session
@@ -81,9 +85,11 @@ class Renewer:
 
     def _write_status(self) -> None:
         """Replace a small file, as HA does in each round. If that blocks, so does the renewal."""
-        draft = self._session.mount / f"{self._session.folder}/status.tmp.{os.getpid()}"
+        status = self._session.mount / self._status
+        status.parent.mkdir(parents=True, exist_ok=True)
+        draft = status.with_suffix(f".{os.getpid()}")
         draft.write_text(json.dumps({"timestamp": self._renewed_unix_s}))
-        draft.rename(draft.with_name("status"))
+        draft.rename(status)
 
     def _tell_watchdog(self, byte: bytes) -> None:
         if self._feeds_watchdog:
