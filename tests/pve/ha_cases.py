@@ -139,6 +139,17 @@ def alone_in_stall(cluster):
     cluster.lab.reconnect()
 
 
+def single_host_in_stall(cluster):
+    """A save waits for the disk all the time, and must not hold up the renewals."""
+    with saving(cluster, "node1"), during(cluster, DiskStall("node1")):
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
+def single_host_on_full_disk(cluster):
+    with saving(cluster, "node1"), during(cluster, DiskFull("node1")):
+        time.sleep(OUTLAST_WATCHDOG_S)
+
+
 def dead_disk(cluster):
     with during(cluster, DiskStall(SICK)):
         wait_while(lambda: None if cluster.fenced() else "all are up", 480, "No node was fenced")
@@ -228,6 +239,14 @@ CASES = {
         Case(restarted_on_slow_disk, may_fence=True, options={"disk": True}),
         Case(alone_on_slow_disk, **LOSES_ONE_OF_TWO, options={"disk": True, "corosync": TWO_NODE}),
         Case(alone_in_stall, **LOSES_ONE_OF_TWO, options={"disk": True, "qdevice": True}),
+        Case(single_host_in_stall, sick="node1", node_count=1, options={"disk": True}),
+        Case(
+            single_host_on_full_disk,
+            may_fence=True,
+            sick="node1",
+            node_count=1,
+            options={"disk": True},
+        ),
         Case(dead_disk, may_fence=True, must_fence=True, options={"disk": True}),
         Case(full_disk, may_fence=True, options={"disk": True}),
         Case(slow_syncs, options={"disk": True}),

@@ -178,7 +178,7 @@ class HaCluster:
 
 @contextmanager
 def running_cluster(folder, node_count, package, our_nodes, **options):
-    """Yield a cluster whose guests run. Nodes other than `our_nodes` have the C daemon."""
+    """Yield a cluster, or a single host, whose guests run. Only `our_nodes` have our daemon."""
     lab = open_lab(f"ha-{secrets.token_hex(4)}", print)
     image = lab.find_image(os.environ["PVE_HA_IMAGE"])
     settings = Options(image=image, token_ms=TOKEN_MS, folders=True, **options)
@@ -186,7 +186,8 @@ def running_cluster(folder, node_count, package, our_nodes, **options):
     with ExitStack() as stack:
         stack.callback(lab.down)
         with patch.dict(os.environ, {MOUNTS: str(folder)}):
-            lab.up(make_plan(lab.name, node_count, options=settings), is_owned=True)
+            plan = make_plan(lab.name, node_count, local=node_count == 1, options=settings)
+            lab.up(plan, is_owned=True)
         cluster = HaCluster(lab, folder, package)
         stack.callback(cluster.save_logs)
         watcher = stack.enter_context(ThreadPoolExecutor()).submit(cluster.watch_guests, ended)
