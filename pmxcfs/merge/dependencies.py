@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pmxcfs.merge.files import Versions
-from pmxcfs.merge.guests import is_same_guest
+from pmxcfs.merge.guests import is_one_guest
 from pmxcfs.merge.parts import Part, is_covered_by
 from pmxcfs.merge.references import ObjectRef, spellings
 from pmxcfs.merge.results import Reason, Removals, Veto
@@ -126,8 +126,7 @@ def _hold_back_vetoed(differences: Sequence[Difference], vetoes: Collection[Veto
     by_subject = {(veto.path, veto.entry): veto for veto in vetoes}
     for step in _taken(differences):
         parts = (part for part in (step.kept, step.current) if part)
-        entries = [None, *(part.defines[1] for part in parts if part.defines)]
-        for entry in entries:
+        for entry in (None, *(part.entry for part in parts)):
             if veto := by_subject.get((step.versions.path, entry)):
                 reason = Reason.AWAITS_REMOVALS if veto.needs_removals else Reason.UNSAFE_RESULT
                 step.hold_back(reason)
@@ -220,5 +219,5 @@ def _is_replaced(each: Difference) -> bool:
     """
     current = each.versions.current
     if current is not None and current.guest is not None:
-        return not is_same_guest(each.versions.kept, current)
+        return not is_one_guest(each.versions.kept, current)
     return each.kept is None or each.current is None

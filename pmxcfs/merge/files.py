@@ -9,6 +9,7 @@ the kept tree is recognised by its inode number.
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from pmxcfs.tree.comparison import contradicts, last_proven
 from pmxcfs.tree.entry import ROOT_INODE, Entry, is_lock_path
@@ -17,14 +18,14 @@ from pmxcfs.tree.paths import is_merged
 from pmxcfs.tree.tree import Tree
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class File:
     """The path and content of a file that is an input or a result of a merge."""
 
     path: bytes
     content: bytes = field(repr=False)
 
-    @property
+    @cached_property
     def guest(self) -> GuestPath | None:
         """The guest that this file configures; None if it is not a guest's configuration."""
         return parse_guest_path(self.path)

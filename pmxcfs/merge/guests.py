@@ -1,15 +1,7 @@
-"""Reads a guest's identity and lock from its configuration."""
-
-import re
-from typing import Final
+"""Says what a guest's file allows a merge to do."""
 
 from pmxcfs.merge.files import File
-from pmxcfs.merge.text import changed_lines
-from pmxcfs.pve.guest_config import DISK
-from pmxcfs.pve.guests import has_identity, identities_of, lock_of, mac_addresses_of
-
-_HOST_SPECIFIC: Final = re.compile(DISK + rb"|(hostpci|usb|dev)\d+:|\[")
-"""Matches configuration lines that tie a guest to its node: disks, devices and snapshots."""
+from pmxcfs.pve.guests import guest_of, is_same_guest, lock_of
 
 
 def is_locked(file: File | None) -> bool:
@@ -17,22 +9,13 @@ def is_locked(file: File | None) -> bool:
     return file is not None and file.guest is not None and bool(lock_of(file.content))
 
 
-def is_same_guest(one: File | None, other: File | None) -> bool:
-    """Whether two configurations belong to the same guest, rather than merely sharing a VMID."""
+def is_one_guest(one: File | None, other: File | None) -> bool:
+    """Whether two files are certainly the same guest's, rather than merely sharing a VMID."""
     if one is None or other is None or one.guest is None or other.guest is None:
         return False
     if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
         return False
-    identity, other_identity = identities_of(one.content, other.content)
-    if identity or other_identity:
-        return identity == other_identity
-    macs, others = mac_addresses_of(one.content), mac_addresses_of(other.content)
-    return not macs.isdisjoint(others) or one.content == other.content
-
-
-def is_recreated(old: File, new: File) -> bool:
-    """Whether a VMID has certainly passed to another guest: its identity differs."""
-    return has_identity(old.content) and not is_same_guest(old, new)
+    return one.content == other.content or bool(is_same_guest(one.content, other.content))
 
 
 def is_node_independent(old: File, new: File) -> bool:
@@ -40,5 +23,10 @@ def is_node_independent(old: File, new: File) -> bool:
 
     Only such a change can be merged if the other side of the partition has migrated the guest.
     """
-    lines = changed_lines(old.content, new.content)
-    return not any(_HOST_SPECIFIC.match(line, 1) for line in lines)
+    return _ties_to_node(old) == _ties_to_node(new)
+
+
+def _ties_to_node(file: File) -> set[tuple[str, str, str]]:
+    blocks = guest_of(file.content).blocks
+    lines = ((x.name, line) for x in blocks for line in x.lines if line.is_disk or line.is_device)
+    return {(name, x.key, x.value) for name, x in lines} | {(x.name, "", "") for x in blocks}

@@ -1,20 +1,18 @@
 """Splits files with one entry per line: options, passwords, API tokens and SSH keys."""
 
 import re
-from base64 import b64decode, b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from hashlib import sha256
+from functools import partial
 from typing import Final
 
 from pmxcfs.merge.parts import Format, Part
+from pmxcfs.pve.entries import name_of_line
 from pmxcfs.pve.files import TABLE, Syntax, kind_of
-from pmxcfs.pve.kept_on_rollback import secrets_in
+from pmxcfs.pve.guest_config import INVALID, line_of
 
 _DESCRIPTION: Final = b"the description"
-_OPTION: Final = re.compile(rb"([\w-]+):.*")
 _SUBOPTIONS: Final = [re.compile(kind.suboptions.encode()) for kind in TABLE if kind.suboptions]
-_SSH_KEY: Final = re.compile(rb"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(AAAA[A-Za-z0-9+/]+=*)(?!\S)")
 
 
 def _by_label(content: bytes, label_of: Callable[[bytes], bytes]) -> Iterator[Part]:
@@ -27,45 +25,35 @@ def _by_label(content: bytes, label_of: Callable[[bytes], bytes]) -> Iterator[Pa
 
 
 def _option_label(line: bytes) -> bytes:
-    if line.startswith((b"#", b"description:")):  # the web interface shows comments as notes
+    key = line_of(line).key.encode()
+    if key == b"description":  # the web interface shows comments as notes
         return _DESCRIPTION
-    option = _OPTION.fullmatch(line)
-    if option is None:
+    if key == INVALID.encode():
         raise ValueError("the line is not an option of the form 'key: value'")
     for pattern in _SUBOPTIONS:
-        if suboption := pattern.fullmatch(option[1]):
+        if suboption := pattern.fullmatch(key):
             return b"option " + suboption[1]
-    return b"option " + option[1]
+    return b"option " + key
 
 
-def _authorized_key_label(line: bytes) -> bytes:
-    """Identify an authorized_keys line by its key's fingerprint, ignoring options and comment."""
-    if line.startswith(b"#"):
-        return line
-    digest = sha256(b64decode(_ssh_key(line)[1])).digest()
-    return b"key SHA256:" + b64encode(digest).rstrip(b"=")
-
-
-def _known_host_label(line: bytes) -> bytes:
-    """Identify a host key by its host names and type."""
-    if line.startswith(b"#"):
-        return line
-    return b"host " + b" ".join(line[: _ssh_key(line).start(1)].split())
-
-
-def _ssh_key(line: bytes) -> re.Match[bytes]:
-    key = _SSH_KEY.search(line)
-    if key is None:
-        raise ValueError("the line contains no SSH public key")
-    return key
+def _keys(what: bytes, path: bytes, content: bytes) -> Iterator[Part]:
+    """Yield the SSH keys of a file, and its comments."""
+    return _by_label(content, lambda x: x if x.startswith(b"#") else what + _name_of(path, x))
 
 
 def _secrets(path: bytes, content: bytes) -> Iterator[Part]:
     """Yield the lines of ``priv/shadow.cfg`` or ``priv/token.cfg``, each with a user's secret."""
     for line in filter(bytes.strip, content.split(b"\n")):
-        (name,) = secrets_in(path, line)  # raises ValueError for any other line
+        name = _name_of(path, line)
         kind = "token" if kind_of(path).syntax is Syntax.TOKENS else "user"
         yield Part(b"the secret of " + name, line, (line,), None, frozenset([(kind, name)]))
+
+
+def _name_of(path: bytes, line: bytes) -> bytes:
+    name = name_of_line(path, line)
+    if not name:
+        raise ValueError("the line is no entry of this file")
+    return name
 
 
 def _join(parts: Iterable[Part]) -> bytes:
@@ -74,6 +62,6 @@ def _join(parts: Iterable[Part]) -> bytes:
 
 
 OPTIONS: Final = Format(lambda _, content: _by_label(content, _option_label), _join)
-AUTHORIZED_KEYS: Final = Format(lambda _, content: _by_label(content, _authorized_key_label), _join)
-KNOWN_HOSTS: Final = Format(lambda _, content: _by_label(content, _known_host_label), _join)
+AUTHORIZED_KEYS: Final = Format(partial(_keys, b"key "), _join)
+KNOWN_HOSTS: Final = Format(partial(_keys, b"host "), _join)
 SECRETS: Final = Format(_secrets, _join)

@@ -1,6 +1,6 @@
 """Splits Proxmox VE's files into parts that can be merged independently.
 
-The parsers preserve comments and order, and reject a file that they do not fully understand.
+The parsers are those of ``pmxcfs.pve``. A file that they do not fully understand is rejected.
 """
 
 import re
@@ -11,7 +11,7 @@ from typing import Final
 from pmxcfs.merge.references import ObjectRef, claims_in, names_in
 from pmxcfs.merge.settings import settings_to_take
 from pmxcfs.pve.files import kind_of
-from pmxcfs.pve.sections import Section, is_significant, sections_of, split_list
+from pmxcfs.pve.sections import Section, sections_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +28,7 @@ class Part:
             if they come from different sides of the merge, and their parts claim the same one.
         holds: things that belong to the part, such as a guest's disks. Two changes conflict if they
             come from different sides, and each adds or removes the same one.
+        entry: its name in ``pve.entries``, by which the result check refers to it.
     """
 
     label: bytes
@@ -37,6 +38,7 @@ class Part:
     names: frozenset[ObjectRef] = frozenset()
     claims: frozenset[ObjectRef] = frozenset()
     holds: frozenset[ObjectRef] = frozenset()
+    entry: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +82,6 @@ def is_covered_by(part: Part | None, other: Part | None) -> bool:
 
 _COMMENT: Final = re.compile(rb"^[ \t]*#.*", re.MULTILINE)
 _SETTING: Final = re.compile(rb"\s+[^\s#]")
-_UNORDERED: Final = (b"content", b"content-dirs", b"nodes", b"exitnodes", b"resources")
-"""Settings whose value is a list that Proxmox VE may reorder whenever it writes the file."""
 
 
 def _sections(path: bytes, content: bytes) -> Iterator[Part]:
@@ -96,20 +96,11 @@ def _sections(path: bytes, content: bytes) -> Iterator[Part]:
 
 def _section(path: bytes, section: Section) -> Part:
     text = section.text.strip(b"\n")
-    lines = [*filter(is_significant, text.split(b"\n"))]
-    settings = []
-    for line in sorted(lines[1:], key=_key_of):
-        key, *value = line.strip().split(None, 1)
-        if value and key in _UNORDERED:
-            value = sorted(split_list(value[0]))
-        settings.append(b" ".join([key, *value]))
     name = section.name
     kind = kind_of(path).defines
-    meaning = (b"".join(lines[0].split()), *settings)
     defines = (kind, name) if kind else None
-    return Part(
-        b"section " + name, text, meaning, defines, names_in(path, text), claims_in(path, text)
-    )
+    names, claims = names_in(path, text), claims_in(path, text)
+    return Part(b"section " + name, text, section.meaning, defines, names, claims, entry=name)
 
 
 def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Part | None:

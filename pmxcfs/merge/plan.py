@@ -17,7 +17,7 @@ from typing import Final
 
 from pmxcfs.merge.dependencies import NO_PART, Difference, mark_conflicts
 from pmxcfs.merge.files import File, ThreeTrees, Versions
-from pmxcfs.merge.guests import is_locked, is_node_independent, is_recreated, is_same_guest
+from pmxcfs.merge.guests import is_locked, is_node_independent, is_one_guest
 from pmxcfs.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.merge.parts import SECTIONS, Format, Part, is_covered_by
 from pmxcfs.merge.references import GUEST, held_by, names_and_claims
@@ -26,6 +26,7 @@ from pmxcfs.merge.settings import firewall_options_conflict
 from pmxcfs.merge.text import merged_text
 from pmxcfs.merge.user_cfg import USERS
 from pmxcfs.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of
+from pmxcfs.pve.guests import is_same_guest
 from pmxcfs.pve.kept_on_rollback import united_ids
 from pmxcfs.tree.entry import split
 from pmxcfs.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
@@ -319,7 +320,11 @@ def _protect_guest(plan: _FilePlan, objection: Callable[[bytes], str | None]) ->
     after = plan.whole
     if before is None or before.guest is None:
         return
-    if after is None or after.path != before.path or is_recreated(before, after):
+    if (
+        after is None
+        or after.path != before.path
+        or is_same_guest(before.content, after.content) is False
+    ):
         (difference,) = plan.differences
         difference.objection = objection(before.path)
         if difference.objection is not None:
@@ -339,7 +344,7 @@ def _merge_guest_or_rename(base: File | None, kept: File, current: File) -> File
         return Reason.NUMBER
     if kept.key != current.key:
         return Reason.BOTH
-    if not is_same_guest(base, kept) or not is_same_guest(base, current):
+    if not is_one_guest(base, kept) or not is_one_guest(base, current):
         return Reason.OTHER_GUEST
     path = _changed_value(base.path, kept.path, current.path)
     content = _changed_value(base.content, kept.content, current.content)

@@ -25,8 +25,10 @@ from pmxcfs.merge.files import File
 from pmxcfs.merge.text import changed_lines
 from pmxcfs.pve.files import PLACEMENT_OF_GUEST, RULES_OF_GUEST, TABLE, Syntax, kind_of, owner_of
 from pmxcfs.pve.guest_config import DISK
+from pmxcfs.pve.guests import guest_of
 from pmxcfs.pve.references import guests_named
 from pmxcfs.pve.sections import by_name, sections_of
+from pmxcfs.pve.users import records_in
 
 ObjectRef = tuple[str, bytes]
 """A configuration object, identified by its kind and name, such as ``("user", b"ann@pve")``."""
@@ -66,13 +68,6 @@ _NAME_PATTERNS: Final = {
     _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
 }
 """For each kind of object, the pattern that finds the single names in a matched value."""
-_HELD_BY_GUESTS: Final = {
-    "disk": rb"^" + DISK + rb"(?!.*\bmedia=cdrom) *(?:file=|volume=)?((?:[\w.-]+:|/dev/)[^,\s]+)"
-}
-_HELD_BY_USER_CFG: Final = {
-    kind: rb"^[ \t]*%b:([^:\s]+)" % kind.encode()
-    for kind in ("user", "token", "group", "pool", "role")
-}
 _FIREWALL_DEFINES: Final = re.compile(rb"\[(?:aliases\] |ipset |group )([\w-]+)", re.IGNORECASE)
 _FIREWALL_NAMES: Final = re.compile(
     rb"(?:\] \|?group|-source|-dest|\[ipset [^]]*\]) [+!]?(?:\w+/)?([a-z][\w-]*)", re.IGNORECASE
@@ -156,13 +151,15 @@ def held_by(file: File) -> frozenset[ObjectRef]:
     storages, users or firewall aliases.
     """
     if file.guest is not None:
-        return _find_objects(_HELD_BY_GUESTS, file.content)
+        return frozenset(("disk", x.encode()) for x in guest_of(file.content).exclusive_volumes)
     # A file that cannot be parsed is merged as a whole, so it holds all objects that it defines.
     if kind := kind_of(file.path).defines:
         sections = by_name(file.content)
         return frozenset(each for name in sections for each in spellings((kind, name)))
     if kind_of(file.path).syntax is Syntax.USERS:
-        return _find_objects(_HELD_BY_USER_CFG, file.content)
+        records = records_in(file.content).values()
+        kinds = (b"user", b"token", b"group", b"pool", b"role")
+        return frozenset((x.kind.decode(), x.fields[0]) for x in records if x.kind in kinds)
     if kind_of(file.path).syntax is not Syntax.FIREWALL:
         return frozenset()
     defined = _FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", file.content)))

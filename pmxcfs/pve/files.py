@@ -298,7 +298,7 @@ def is_ticket_key(path: bytes) -> bool:
     return pair_of(path) == pair_of(TICKET_KEY[0])
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=2**16)
 def _find(path: bytes) -> tuple[Kind, bytes]:
     for pattern, kind in _patterns():
         if found := pattern.fullmatch(path):

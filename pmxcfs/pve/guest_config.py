@@ -56,6 +56,11 @@ class Line(NamedTuple):
         return bool(_DISK_KEY.fullmatch(self.key))
 
     @property
+    def is_device(self) -> bool:
+        """Whether the line passes a device or a directory of the host to the guest."""
+        return self.key.rstrip("0123456789") in ("hostpci", "usb", "dev", "virtiofs")
+
+    @property
     def source(self) -> str:
         """The volume ID or the path in a disk's line."""
         return self.option("", "file", "volume")

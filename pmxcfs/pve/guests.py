@@ -10,7 +10,6 @@ from pmxcfs.pve.guest_config import BLANK, DISK, Block, Line, blocks_of, volume_
 
 _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
 _UID: Final = re.compile(r"[a-z2-7]{20}")
-_HOST_DEVICE: Final = re.compile(r"(?:hostpci|usb|dev|virtiofs)\d+")
 
 
 class AssetKind(Enum):
@@ -120,6 +119,16 @@ class Guest:
         """The names of the volumes in all sections."""
         return frozenset(each.name for each in self.assets if each.kind is AssetKind.VOLUME)
 
+    @property
+    def exclusive_volumes(self) -> set[str]:
+        """The volumes that no other guest should have. Several may mount a host's directory."""
+        return {x for x in self.volumes if x.startswith("/dev/") or not x.startswith("/")}
+
+    @cached_property
+    def marks(self) -> frozenset[str]:
+        """What no other guest should have: these volumes, and the marks of its identity."""
+        return frozenset(self.identity.marks | self.exclusive_volumes)
+
     @cached_property
     def disks(self) -> dict[str, Disk]:
         """The disks of the main section by volume ID. A CD-ROM holds no data of the guest."""
@@ -142,7 +151,7 @@ class Guest:
     @property
     def devices(self) -> list[str]:
         """The settings with which it uses its host's hardware, such as ``hostpci0``."""
-        lines = (line for key, line in self.lines.items() if _HOST_DEVICE.fullmatch(key))
+        lines = (line for line in self.lines.values() if line.is_device)
         return [line.key for line in lines if line.option("", "host") != "spice"]
 
 
@@ -342,5 +351,4 @@ def switches_volume(old: Storage, latest: Storage) -> bool:
 
 def is_replicable(disk: Disk, text: bytes) -> bool:
     """Whether a guest's configuration lets replication include one of its disks."""
-    excluded = rb"(?m)^%b:.*\breplicate=(0|no|off|false)\b" % disk.key.encode()
-    return not re.search(excluded, settings_of(text))
+    return guest_of(text).lines[disk.key].option("replicate") not in ("0", "no", "off", "false")

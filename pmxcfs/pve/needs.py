@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 from pmxcfs.pve import references
@@ -108,7 +108,8 @@ class Configuration:
         return has_content and (is_on_node or not need.node) and not references.is_disabled(section)
 
 
-def needs_of_guest(path: bytes, text: bytes) -> set[Need]:
+@lru_cache(maxsize=2**16)
+def needs_of_guest(path: bytes, text: bytes) -> AbstractSet[Need]:
     """Return what a guest needs to start. An unused disk and a snapshot need nothing."""
     node = path.split(b"/")[1]
     guest = guest_of(text)

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from pmxcfs.pve.files import HA_RESOURCES, REPLICATION, SDN_VNETS, SDN_ZONES, Syntax, kind_of
-from pmxcfs.pve.guests import Disk, storage_of
+from pmxcfs.pve.guests import Disk, guest_of
 from pmxcfs.pve.sections import Section, by_name, joined, sections_of, split_list
 
 # Source: PVE::Storage::Plugin. Any other type comes from a third party's plugin.
@@ -112,7 +112,7 @@ def local_disks(guest: bytes, storages: Mapping[bytes, Section]) -> list[Disk]:
     local = {name for name, each in storages.items() if is_shared(each) is False}
     if b"local" not in storages:  # Proxmox VE adds it
         local.add(b"local")
-    disks = storage_of(guest).disks.values()
+    disks = guest_of(guest).disks.values()
     return [disk for disk in disks if disk.is_attached and disk.storage in local]
 
 

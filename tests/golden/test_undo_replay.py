@@ -36,7 +36,7 @@ def test_undo_restores_the_state_before_a_command(tmp_path, command, is_named):
         paths = [path.encode() for path in recorded["paths"]]
         wanted = {path: recorded["before"][path.decode()].encode() for path in paths}
         assert node.undone(*paths, is_forced=True) == wanted
-        loses_snapshot = command.startswith("qm snapshot")
-        assert (node.undone(*paths) != wanted) == loses_snapshot
+        changes_storage = command.startswith(("qm snapshot", "qm destroy", "pct destroy"))
+        assert (node.undone(*paths) != wanted) == changes_storage
     finally:
         node.close()

@@ -102,10 +102,12 @@ def _move(
     from pmxcfs.tools.hosts import guards
     from pmxcfs.tools.plans.moving import plan_move
     from pmxcfs.tools.plans.reverting import is_revertible
+    from pmxcfs.tools.system.check_facts import CheckFacts
 
     status = status_of(run_dir)
     guards.require_writable(status)
     mount = Mount(Path(status["mountpoint"]), run_dir)
+    ask = CheckFacts({old, new, *(each["name"] for each in status["members"])})
 
     def make_plan(*, probes: bool = False) -> Plan:
         status = status_of(run_dir)
@@ -113,7 +115,7 @@ def _move(
         unchecked = guards.check_silent(status, mount.text(COROSYNC_CONF), old) if probes else []
         present = mount.snapshot()
         guards.refuse_outdated_members(status, present.files.get(COROSYNC_CONF, b""), old)
-        plan = plan_move(present, old, new, is_rename=is_rename, takes_all=takes_all)
+        plan = plan_move(present, old, new, is_rename=is_rename, takes_all=takes_all, ask=ask)
         guards.refuse_giving_away(plan, status["node"])
         if is_rename and unchecked:
             unchecked = [Kind.UNCHECKED.of(old, Reason.WAS_THIS_HOST)]

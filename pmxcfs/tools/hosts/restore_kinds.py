@@ -35,6 +35,7 @@ from pmxcfs.tools.plans.plan import (
 )
 from pmxcfs.tools.plans.wording import advice_after_restore
 from pmxcfs.tools.system import host
+from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
@@ -58,12 +59,13 @@ def revert(place: Path, dialogue: Dialogue) -> None:
 def _revert_changes(changes: list[Change], origin: Files, dialogue: Dialogue) -> None:
     """Revert a command that has written through the mount."""
     mount = Mount(MOUNTPOINT)
+    ask = CheckFacts(each["name"] for each in status_of(RUN_DIR)["members"])
 
     def make_plan() -> Plan:
         status = status_of(RUN_DIR)
         guards.require_writable(status)
         nodes = {status["node"], *(each["name"] for each in status["members"])}
-        plan = reverting.plan_revert(mount.snapshot(), changes, nodes, origin)
+        plan = reverting.plan_revert(mount.snapshot(), changes, nodes, origin, ask)
         plan.decisions += guards.check_idle(status, plan, mount.text)
         return plan
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from pmxcfs.merge.files import Versions
-from pmxcfs.merge.guests import is_locked, is_same_guest
+from pmxcfs.merge.guests import is_locked, is_one_guest
 from pmxcfs.merge.results import Conflict, Reason
 from pmxcfs.pve.files import pair_of
 from pmxcfs.tools.merge.records import SIDES
@@ -129,7 +129,7 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> tuple[str,
     if current is None:
         copy = f"mkdir -p {quote_path(place.parent)} && {copy}"
     else:
-        is_other_guest = current.guest is not None and not is_same_guest(kept, current)
+        is_other_guest = current.guest is not None and not is_one_guest(kept, current)
         if conflict.label or is_other_guest or is_locked(current) or kept.path != current.path:
             return _EDIT, f"${{EDITOR:-editor}} {target} {source}"
     return _LOCKED if is_locked(kept) else _REPLACE, copy

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError, StorageError
 from pmxcfs.history.author_lookup import MERGE_NAME
 from pmxcfs.merge.files import ThreeTrees, Versions
@@ -24,9 +25,12 @@ from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
 from pmxcfs.tools.output import notes, out, plural, printable
 from pmxcfs.tools.plans.merging import plan_merge
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.plans.result_check import Ask
+from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree
 
@@ -155,13 +159,14 @@ class Merger:
         mount = Mount(self.mountpoint)
         trees = ThreeTrees(bases, kept, load_undamaged_tree(self.database))
         activity = GuestActivity(mount.text)
-        plan, conflicts = self._plan(trees, removals, activity)
+        ask = CheckFacts(host.name for host in settings_of(mount.text(COROSYNC_CONF)).hosts)
+        plan, conflicts = self._plan(trees, removals, activity, ask)
 
         def plan_again() -> Plan:
             nonlocal trees, conflicts  # the conflicts are saved as they are now
             trees = ThreeTrees(bases, kept, load_undamaged_tree(self.database))
             now = activity if self.assume_yes else GuestActivity(mount.text)
-            latest, conflicts = self._plan(trees, removals, now)
+            latest, conflicts = self._plan(trees, removals, now, ask)
             return latest
 
         report.show_origin(plan, path, read_metadata(path), has_base=trees.has_base)
@@ -211,11 +216,11 @@ class Merger:
         return not conflicts
 
     def _plan(
-        self, trees: ThreeTrees, removals: Removals, activity: GuestActivity
+        self, trees: ThreeTrees, removals: Removals, activity: GuestActivity, ask: Ask
     ) -> tuple[Plan, list[Conflict]]:
         if self.is_forced:
-            return plan_merge(trees, removals)
-        return plan_merge(trees, removals, activity.objection)
+            return plan_merge(trees, removals, ask=ask)
+        return plan_merge(trees, removals, activity.objection, ask)
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the kept tree ``path``.

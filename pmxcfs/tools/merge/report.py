@@ -76,7 +76,7 @@ def show_origin(
     plan: Plan, path: Path, metadata: KeptTreeMetadata | None, *, has_base: bool
 ) -> None:
     """Print the effects of a merge, and which kept tree its changes come from."""
-    for line in wording.text_of(plan.of_kind(Kind.EFFECT)):
+    for line in wording.text_of([*plan.of_kind(Kind.EFFECT), *plan.of_kind(Kind.UNCHECKED)]):
         out.print(line)
     if not (plan.changes or plan.failures):
         which = "all relevant changes" if plan.of_kind(Kind.KEPT) else "all changes"

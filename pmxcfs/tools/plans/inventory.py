@@ -37,10 +37,9 @@ class Inventory:
         listing = None if volume.startswith("/") else self.listing(node, storage_of(volume))
         return None if listing is None else volume_name(volume) in listing
 
-    def owner_of(self, node: str, volume: str) -> int | None:
-        """Return the VMID that the storage gives a present volume. A LUN has none."""
-        found = (self.listing(node, storage_of(volume)) or {}).get(volume_name(volume))
-        return found.vmid if found else None
+    def volume(self, node: str, name: str) -> Volume:
+        """Return what the storage says about a volume; no VMID and no size if it says nothing."""
+        return (self.listing(node, storage_of(name)) or {}).get(volume_name(name), Volume(None, 0))
 
     def owned_by(self, node: str, storage: bytes, vmid: int) -> list[str]:
         """Return the volumes on a storage that are known to have this VMID."""

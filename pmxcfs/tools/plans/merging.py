@@ -5,10 +5,11 @@ and the merge is repeated, so that whatever depends on that change is held back 
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 
 from pmxcfs.conf.parser import settings_of
-from pmxcfs.merge.files import File, ThreeTrees, Versions
+from pmxcfs.merge.files import ThreeTrees
 from pmxcfs.merge.plan import (
     directories_to_create,
     directories_to_remove,
@@ -16,13 +17,11 @@ from pmxcfs.merge.plan import (
     skipped_files,
 )
 from pmxcfs.merge.results import Conflict, MergedFile, Reason, Removals, Veto
-from pmxcfs.pve.files import HA_RESOURCES
-from pmxcfs.pve.guest_config import Asset, assets_of
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.result_check import Ask, ask_nothing, check_result
 from pmxcfs.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tree.paths import COROSYNC_CONF
 
@@ -40,7 +39,10 @@ class MergeNote(Enum):
 
 
 def plan_merge(
-    trees: ThreeTrees, removals: Removals = Removals.LEAVE, objection: Objection = lambda _: None
+    trees: ThreeTrees,
+    removals: Removals = Removals.LEAVE,
+    objection: Objection = lambda _: None,
+    ask: Ask = ask_nothing,
 ) -> tuple[Plan, list[Conflict]]:
     """Plan the merge of a kept tree into the cluster.
 
@@ -49,14 +51,14 @@ def plan_merge(
     """
     # What is harmful even with all removals is a conflict. Anything else can wait for them.
     vetoes: dict[Veto, Decision] = {}
-    files = _merge_safely(trees, Removals.TOO, objection, vetoes)
-    if removals is not Removals.TOO:
-        files = _merge_safely(trees, Removals.LEAVE, objection, vetoes)
+    files, findings = _merge_safely(trees, Removals.TOO, objection, vetoes, ask)
+    if removals is not Removals.TOO and any(each.versions.kept is None for each in files):
+        files, findings = _merge_safely(trees, Removals.LEAVE, objection, vetoes, ask)
     if removals is Removals.ONLY:
-        files = _merge_safely(trees, Removals.ONLY, objection, vetoes)
+        files, findings = _merge_safely(trees, Removals.ONLY, objection, vetoes, ask)
 
     changes = _file_changes(files)
-    decisions = [*effects_of(changes), *_check(files, trees)]
+    decisions = [*effects_of(changes), *findings]
     decisions += (note for each in files for note in _notes_on_parts(each))
     decisions += (Kind.KEPT.of(path, reason) for path, reason in skipped_files(trees))
     conflicts = [conflict for each in files for conflict in each.conflicts]
@@ -88,60 +90,47 @@ def decision_of(conflict: Conflict) -> Decision:
 
 
 def _merge_safely(
-    trees: ThreeTrees, removals: Removals, objection: Objection, vetoes: dict[Veto, Decision]
-) -> list[MergedFile]:
-    """Merge until the result check finds no harm. Each finding is added to ``vetoes``."""
+    trees: ThreeTrees,
+    removals: Removals,
+    objection: Objection,
+    vetoes: dict[Veto, Decision],
+    ask: Ask,
+) -> tuple[list[MergedFile], list[Decision]]:
+    """Merge until the result check finds no harm. Each objection is added to ``vetoes``."""
     while True:
         files = merge_files(trees, removals, objection, vetoes)
-        harm = [each for each in _check(files, trees) if each.kind is Kind.WARNING]
+        findings = _check(files, trees, ask)
+        harm = [each for each in findings if each.kind is Kind.WARNING]
         if not harm:
-            return files
-        count = len(vetoes)
+            return files, findings
+        earlier = set(vetoes)
+        paths = _paths_by_key(files)
         for finding in harm:
-            veto = _veto_for(finding, files)._replace(needs_removals=removals is Removals.LEAVE)
+            subject = finding.subject
+            path, entry = subject if isinstance(subject, Entry) else (paths[subject], None)
+            veto = Veto(path, entry, needs_removals=removals is Removals.LEAVE)
             # The entry may be part of a file that can only be merged as a whole.
-            vetoes[veto._replace(entry=None) if veto in vetoes else veto] = finding
-        assert len(vetoes) > count, "a change that is held back cannot cause a finding"
+            vetoes[veto._replace(entry=None) if veto in earlier else veto] = finding
+        assert len(vetoes) > len(earlier), "a change that is held back cannot cause a finding"
 
 
-def _veto_for(finding: Decision, files: Sequence[MergedFile]) -> Veto:
-    subject = finding.subject
-    if isinstance(subject, Entry):
-        return Veto(subject.path, subject.name)
-    for each in files:
-        keys: set[Subject] = {file.key for file in (each.versions.current, each.result) if file}
-        if each.is_changed and subject in keys:
-            return Veto(each.versions.path, None)
-    # The guest does not change, so its HA resource has changed its type.
-    return Veto(HA_RESOURCES, str(subject).encode())
+def _paths_by_key(files: Sequence[MergedFile]) -> dict[Subject, bytes]:
+    """Return the path under which the merge knows each changed guest and file."""
+    return {
+        file.key: each.versions.path
+        for each in files
+        for file in (each.versions.current, each.result)
+        if file and each.is_changed
+    }
 
 
-def _check(files: Sequence[MergedFile], trees: ThreeTrees) -> list[Decision]:
+def _check(files: Sequence[MergedFile], trees: ThreeTrees, ask: Ask) -> list[Decision]:
     before = {file.path: file.content for file in trees.current.files.values()}
     origin = {file.path: file.content for file in trees.kept.files.values()}
     after = Snapshot(before).after(_file_changes(files)).files
-    versions = [each.versions for each in files]
-    removed_here = {x for each in versions for x in _removed_assets(each, each.kept)}
-    removed_there = {x for each in versions for x in _removed_assets(each, each.current)}
-    passed_on = {x for each in versions for x in _assets(each.current)}
-    # A snapshot belongs to one guest, which is a conflict anyway if the cluster has changed it.
-    deleted = {each for each in removed_there - passed_on if each.snaptime is None}
-    context = Context(
-        members={host.name for host in settings_of(before.get(COROSYNC_CONF, b"")).hosts},
-        deleted=lambda _, asset: asset in deleted,
-        origin=origin,
-        is_absent=lambda _, asset: asset in removed_here,
-    )
+    members = {host.name for host in settings_of(before.get(COROSYNC_CONF, b"")).hosts}
+    context = replace(ask(before, after), members=members, origin=origin, is_newer=True)
     return check_result(before, after, context)
-
-
-def _removed_assets(versions: Versions, side: File | None) -> set[Asset]:
-    """Return the volumes and snapshots that one side has removed from a guest since the base."""
-    return _assets(versions.base) - _assets(side)
-
-
-def _assets(file: File | None) -> set[Asset]:
-    return set(assets_of(file.content)) if file is not None and file.guest else set()
 
 
 def _file_changes(files: Sequence[MergedFile]) -> list[Change]:

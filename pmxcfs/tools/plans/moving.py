@@ -8,31 +8,32 @@ from collections.abc import Iterator
 
 from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION, STORAGES, Role, kind_of
-from pmxcfs.pve.guests import (
-    Disk,
-    guest_of,
-    is_replicable,
-    lock_of,
-    storage_of,
-    storages_of,
-)
+from pmxcfs.pve.guests import Disk, guest_of, is_replicable, lock_of
+from pmxcfs.pve.needs import STORAGE, needs_of_guest
 from pmxcfs.pve.sections import Section, by_name, joined, sections_of
 from pmxcfs.tools.output import join_words, printable
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.old_result_check import Context, check_result
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.result_check import Ask, ask_nothing, check_result
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import is_temporary_file, is_within
 
 
 def plan_move(
-    present: Snapshot, old: str, new: str, *, is_rename: bool, takes_all: bool = False
+    present: Snapshot,
+    old: str,
+    new: str,
+    *,
+    is_rename: bool,
+    takes_all: bool = False,
+    ask: Ask = ask_nothing,
 ) -> Plan:
     """Return what is still to do. Applying any first part of it leaves the rest as the plan."""
     move = _Move(present, old, new)
     plan = move.rename() if is_rename else move.take_over(takes_all=takes_all)
-    findings = check_result(present.files, present.after(plan.changes).files, Context())
+    after = present.after(plan.changes).files
+    findings = check_result(present.files, after, ask(present.files, after))
     if harm := [each for each in findings if each.kind is Kind.WARNING]:
         return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
     cannot_start = {each.subject for each in findings}
@@ -88,7 +89,11 @@ class _Move:
                 self._decide(stays)
             else:
                 moved[vmid] = path
-        needed = {name for path in moved.values() for name in storages_of(files[path])}
+        needs = (need for path in moved.values() for need in needs_of_guest(path, files[path]))
+        needed = {need.name for need in needs if need.what == STORAGE}
+        needed |= {
+            x.storage for path in moved.values() for x in guest_of(files[path]).disks.values()
+        }
         used = [x for name, x in self._storages.items() if name in needed]
         needed |= {base.partition(b":")[0] for each in used for base in each.values("base")}
         storages = [
@@ -136,7 +141,7 @@ class _Move:
         if others := sorted(self._nodes_with_replica(vmid) - {self._new}):
             facts = {"nodes": join_words(others, "or"), "old": self._old, "node": others[0]}
             return Kind.KEPT.of(vmid, Reason.REPLICA_ELSEWHERE, **facts)
-        volumes = [each for each in storage_of(text).attached if not each.startswith("/")]
+        volumes = [each for each in guest_of(text).attached if not each.startswith("/")]
         if len(local) == len(volumes):
             return Kind.KEPT.of(vmid, Reason.ONLY_LOCAL_DISKS, old=self._old)
         return None
@@ -173,7 +178,7 @@ class _Move:
         new = self._new
         replicated = self._replicated_disks(vmid, text)
         without_replica = []
-        for disk in storage_of(text).disks.values():
+        for disk in guest_of(text).disks.values():
             storage = storages.get(disk.storage)
             if storage and references.is_shared(storage) is None:
                 plugin = printable(storage.type)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
@@ -9,7 +10,6 @@ from pmxcfs.options import DATABASE_NAME
 from pmxcfs.pve import references
 from pmxcfs.pve.files import HA_RESOURCES, REPLICATION, Role, kind_of
 from pmxcfs.tools.output import printable
-from pmxcfs.tools.plans import old_result_check as result_check
 from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import (
@@ -22,6 +22,7 @@ from pmxcfs.tools.plans.plan import (
     node_of,
     places_of,
 )
+from pmxcfs.tools.plans.result_check import ACCEPTABLE, Ask, Finding, ask_nothing, check_result
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF
 
@@ -31,6 +32,7 @@ def plan_revert(
     changes: Sequence[Change],
     members: AbstractSet[str] = frozenset(),
     origin: Files | None = None,
+    ask: Ask = ask_nothing,
 ) -> Plan:
     """Plan the reverse of the changes that were made. Fail if a file has changed again since.
 
@@ -63,12 +65,17 @@ def plan_revert(
             f"To get a file's earlier content anyway, run pmxcfs-ctl restore --exact "
             f"RESTORE-POINT/{DATABASE_NAME} FILE"
         )
-    context = result_check.Context(members, origin=origin or {})
-    findings = result_check.check_result(present.files, present.after(plan.changes).files, context)
-    # A file that is unchanged since the command only loses what that command has given it.
-    harm = [
-        x for x in findings if x.kind is Kind.WARNING and x.reason not in result_check.ACCEPTABLE
-    ]
+    after = present.after(plan.changes).files
+    context = replace(ask(present.files, after), members=members, origin=origin or {})
+    findings = check_result(present.files, after, context)
+    # The operator asks for the earlier state with its faults, but not for harm to what came later.
+    at_once = findings
+    if origin:
+        at_once = check_result(Snapshot(origin).after(changes).files, origin, context)
+    wanted = {
+        x for x in at_once if x.reason in ACCEPTABLE and x.reason is not Finding.ASSET_DELETED
+    }
+    harm = [each for each in findings if each.kind is Kind.WARNING and each not in wanted]
     if harm:
         return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
     plan.decisions[:0] = [*effects_of(plan.changes), *findings]

@@ -36,15 +36,13 @@ OF_UNDO: Final[dict[Enum, str]] = {
     UndoReason.UNKNOWN_AUTHOR: (
         "the author of a change is unknown, so somebody else's work may be lost in {subjects}"
     ),
+    UndoReason.ACCESS_RETURNS: "logins or permissions that were revoked would return: {subjects}",
+    UndoReason.LOGIN_INCOMPLETE: "a login would return without its secrets in {path}",
     UndoReason.RECONFIGURES_CLUSTER: (
         "restoring corosync.conf reconfigures the cluster, and increases config_version"
     ),
     UndoReason.GUEST_IN_USE: "{details}",
-    UndoReason.GUEST_LOCKED: "locked by a task ({lock}): {subjects}",
     UndoReason.GUEST_IS_NEW: "created after the requested time, and possibly running: {subjects}",
-    UndoReason.GUEST_RETURNS_LOCKED: (
-        "{subjects} would be restored with the lock that a task held at the requested time ({lock})"
-    ),
     UndoReason.GUEST_STAYS_ON_NODE: (
         "{subjects} migrated after the requested time, and would stay on the current node"
     ),
@@ -54,22 +52,12 @@ OF_UNDO: Final[dict[Enum, str]] = {
     UndoReason.VMID_REUSED: (
         "the VMID was reused, so the configuration to restore belongs to another guest: {subjects}"
     ),
-    UndoReason.GUEST_RECREATED: (
-        "the VMID now belongs to another guest, which would lose its configuration. The old "
-        "guest's disks were deleted, and volumes with their names contain other data: {subjects}"
-    ),
     UndoReason.SNAPSHOT_ROLLBACK: (
         "these disks stay rolled back to a snapshot, because undo does not restore disk images: "
         "{subjects}"
     ),
     UndoReason.DISK_RESIZED: (
         "the configuration would list the old size of resized disks: {subjects}"
-    ),
-    UndoReason.DISK_SWITCHED: (
-        "{subject} would use {details} instead of {present}, without the data written there"
-    ),
-    UndoReason.DISK_USED_AGAIN: (
-        "these disks will be used again, so they must still exist and be up to date: {subjects}"
     ),
     UndoReason.IS_NEW: "it is new",
     UndoReason.PART_OF_MOVE: (

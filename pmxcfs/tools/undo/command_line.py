@@ -33,6 +33,7 @@ from pmxcfs.tools.plans.undo.timeline import (
 )
 from pmxcfs.tools.plans.wording import sentence_of
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
+from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tools.undo.commands import Commands
@@ -90,10 +91,10 @@ def undo(
         typer.Option(
             "--force",
             help=(
-                "Restore a file even if a guest would lose a disk, snapshot or saved state, or "
-                "refer to a deleted one, and remove a guest's configuration even if the guest may "
-                "be running. The file itself must be given as a PATH. Also overwrite changes that "
-                "were not recorded in the history."
+                "Restore a file even if the result check objects, for example because a guest "
+                "would lose a disk or a snapshot, and remove a guest's configuration even if the "
+                "guest may be running. The file itself must be given as a PATH. Also overwrite "
+                "changes that were not recorded in the history."
             ),
         ),
     ] = False,
@@ -148,6 +149,7 @@ def undo(
             raise typer.BadParameter("the pattern matches several files", param_hint="--to")
         scopes = list(dict.fromkeys(scopes))
         facts = Facts(timeline, _read_files(mount), GuestActivity(mount.text).objection)
+        facts = replace(facts, ask=CheckFacts(facts.members))
         _check_recorded(facts, scopes, target, revisions)
         commands = Commands(facts, state_dir, mountpoint)
         report = Report(facts, commands)

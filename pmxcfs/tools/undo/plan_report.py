@@ -9,13 +9,14 @@ from typing import Final
 
 from typer import echo
 
-from pmxcfs.pve.guests import lock_of
+from pmxcfs.pve.guests import guest_of, lock_of
 from pmxcfs.tools.diff import print_diff
 from pmxcfs.tools.output import format_time, join_words, plural, printable, shell_quote
 from pmxcfs.tools.plans import wording
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, node_of
+from pmxcfs.tools.plans.result_check import Finding
 from pmxcfs.tools.plans.undo.cases import related_path
 from pmxcfs.tools.plans.undo.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.plans.undo.findings import DUPLICATES
@@ -58,12 +59,12 @@ class PlanReport:
         else:
             for change in sorted(plan.changes, key=lambda each: each.path):
                 self._show_change(change)
-        _say(plan.of_kind(Kind.WARNING))
+        _say([*plan.of_kind(Kind.WARNING), *plan.of_kind(Kind.UNCHECKED)])
         refusals = refusals_in(plan)
         if len(self._differences) == 1 and not refusals and not plan.of_kind(Kind.WARNING):
             self._offer_skipped_revision(*self._differences.values())
-        for group in _with_same_reasons(refusals.values()):
-            self._show_refusals(group)
+        for count, group in enumerate(_with_same_reasons(refusals.values())):
+            self._show_refusals(group, is_planned=count < SHOWN_MAX)
         self._list_short_lived_files()
 
     # Changes
@@ -111,8 +112,11 @@ class PlanReport:
 
     # Refusals
 
-    def _show_refusals(self, group: Sequence[Sequence[Decision]]) -> None:
-        """Print paths that are left for the same reasons, and one suggestion for all of them."""
+    def _show_refusals(self, group: Sequence[Sequence[Decision]], *, is_planned: bool) -> None:
+        """Print paths that are left for the same reasons, and one suggestion for all of them.
+
+        Finding the command that overrides a refusal takes several plans, hence ``is_planned``.
+        """
         verb = "skip" if group[0][0].reason is UndoReason.SWAP_FILE else "leave"
         for reasons in group:
             if reasons is group[0]:
@@ -129,9 +133,9 @@ class PlanReport:
                 Advice.GAP_ON_THIS_NODE if self._facts.has_other_nodes else Advice.GAP_IN_HISTORY
             )
             _advise(advice, period=gap_period(gap), node=other_node(gap))
-        if override := override_for(refusals, self._facts, self._request):
+        if is_planned and (override := override_for(refusals, self._facts, self._request)):
             self._offer_override(override, refusals)
-        elif len(group) == 1 or refusals[0].reason is Reason.HA_WITHOUT_GUEST:
+        elif is_planned and (len(group) == 1 or refusals[0].reason is Finding.HA_WITHOUT_GUEST):
             self._offer_alternative(difference, refusals[0])
         else:
             one = replace(self._request, paths=[difference.path], is_forced=False)
@@ -171,12 +175,12 @@ class PlanReport:
             case UndoReason.VMID_TAKEN:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
                 _offer(Advice.PRINT_FOR_FREE_VMID, show)
-            case Reason.DUPLICATE_IDENTITY | Reason.DUPLICATE_VOLUME:
+            case Finding.DUPLICATE_IDENTITY | Finding.DUPLICATE_VOLUME:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
                 _offer(Advice.PRINT_INSTEAD, show)
-            case Reason.HA_WITHOUT_GUEST if isinstance(refusal.subject, Entry):
+            case Finding.HA_WITHOUT_GUEST if isinstance(refusal.subject, Entry):
                 _advise(Advice.RESTORE_GUESTS_FIRST)
-            case Reason.HA_WITHOUT_GUEST:
+            case Finding.HA_WITHOUT_GUEST:
                 _advise(Advice.REMOVE_RESOURCE)
             case UndoReason.CONTENT_NOT_KEPT if self._facts.has_other_nodes:
                 history = self._commands.history([path])
@@ -189,7 +193,12 @@ class PlanReport:
     def _offer_guest_move(self, old: bytes, new: bytes) -> None:
         """Print the command that moves a migrated guest back, which an undo never does."""
         _, node, kind, name = old.split(b"/")
-        if self._facts.timeline.paths[old][-1].revision.author.is_proxmox:
+        inventory = self._facts.ask(self._facts.present.files, {}).inventory
+        volumes = guest_of(self._facts.text_at(new)).attached
+        # A migration is always safe, but impossible if the file has moved without its disks.
+        if inventory.has_proxmox and all(
+            inventory.has(node_of(new), x) is not False for x in volumes
+        ):
             tool = "qm" if kind == b"qemu-server" else "pct"
             vmid = name.partition(b".")[0].decode()
             migrate = f"{tool} migrate {vmid} {shell_quote(node)}"

@@ -16,9 +16,12 @@ from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
+from pmxcfs.pve.answers import Volume
 from pmxcfs.replication.events import Commit
 from pmxcfs.tools.plans import plan as executor
 from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.result_check import Context
 from pmxcfs.tools.plans.undo.differences import Facts, Request
 from pmxcfs.tools.plans.undo.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.plans.undo.plan import plan_undo, refusals_in
@@ -67,12 +70,15 @@ class Node:
         self.path, self.budget_bytes = path, budget_bytes
         self.memdb = Memdb(Tree.new(), 0)
         self.author, self.recorder = ANN, None
+        self.volumes = None
+        """The size of each volume on the storages, by its ID. None is a host without Proxmox."""
         self.now_s, self.clock = time.time(), Clock(self)
         self._patches = ExitStack()
         for module in (recorder, db_reader, revisions):
             self._patches.enter_context(patch.object(module, "time", self.clock))
         self._patches.enter_context(patch.object(undo, "Mount", lambda _: _Mount(self)))
         self._patches.enter_context(patch.object(undo, "mount_on", lambda place: place))
+        self._patches.enter_context(patch.object(undo, "CheckFacts", lambda _: self._ask))
         for module in (undo, revisions):
             self._patches.enter_context(patch.object(module, "open_history", self._open_history))
         self.start()
@@ -169,7 +175,7 @@ class Node:
                     return start
                 target = timeline.just_before(start, scopes)
             request = Request(target, scopes, is_exact, is_forced)
-            return plan_undo(Facts(timeline, self.snapshot()), request)
+            return plan_undo(Facts(timeline, self.snapshot(), ask=self._ask), request)
 
     def undone(self, *scopes, **options):
         """Return what an undo would write to each path, its other operation, or why it refuses."""
@@ -182,6 +188,13 @@ class Node:
             path: "; ".join(map(wording.sentence_of, reasons))
             for path, reasons in refusals_in(plan).items()
         }
+
+    def _ask(self, _present, _after):
+        def list_volumes(_node, storage):
+            own = (name for name in self.volumes if name.startswith(f"{storage.decode()}:"))
+            return {name: Volume(int(name.split("-")[1]), self.volumes[name]) for name in own}
+
+        return Context(Inventory(None if self.volumes is None else list_volumes))
 
     @contextmanager
     def _open_history(self, _state_dir):

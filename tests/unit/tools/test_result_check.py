@@ -2,11 +2,16 @@
 
 import pytest
 
+from pmxcfs.merge.files import ThreeTrees
 from pmxcfs.pve.answers import Complaint, Volume
 from pmxcfs.tools.plans.decisions import Entry, Kind
 from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.merging import plan_merge
+from pmxcfs.tools.plans.plan import Change, Snapshot
 from pmxcfs.tools.plans.result_check import Context, Finding, check_result
+from pmxcfs.tools.plans.reverting import plan_revert
 from pmxcfs.tools.plans.sentences import SENTENCES
+from tests.support.scenes import merge
 
 VM = b"nodes/n1/qemu-server/100.conf"
 CT = b"nodes/n1/lxc/200.conf"
@@ -242,3 +247,36 @@ def test_only_a_new_complaint_of_proxmox_is_an_objection_to_its_unit():
     assert found(bad, bad | {VM: b"cores: 2\n" + bad[VM]}, read=read) == []
     unchecked = found({}, bad, kind=Kind.UNCHECKED, read=lambda _: {})
     assert unchecked == [(None, Finding.PARSER_NOT_ASKED)]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize("is_added", [True, False])
+def test_a_merge_takes_a_change_of_disks_unless_the_storage_contradicts_it(is_added, exists):
+    texts = [GUEST, GUEST + f"sata1: {SECOND}\n".encode()][:: 1 if is_added else -1]
+    path = f"{merge.GUESTS}/100.conf"
+    base = merge.edited(
+        merge.base(), merge.write("storage.cfg", STORAGE), merge.write(path, texts[0])
+    )
+    kept = merge.edited(base, merge.write(path, texts[1]))
+    current = merge.edited(base, merge.write("priv/lock/a", ""))
+    context = Context(having(DISK, SECOND) if exists else having(DISK))
+    trees = ThreeTrees([base.tree], kept.tree, current.tree)
+    plan, conflicts = plan_merge(trees, ask=lambda *_: context)
+    assert (len(plan.changes), len(conflicts)) == ((1, 0) if is_added == exists else (0, 1))
+
+
+def test_a_revert_does_not_remove_a_storage_that_a_later_guest_needs():
+    origin = {b"storage.cfg": b"dir: local\n\tpath /a\n\n", VM: GUEST}
+    restored = origin | {b"storage.cfg": origin[b"storage.cfg"] + STORAGE}
+    changes = [Change(b"storage.cfg", origin[b"storage.cfg"], restored[b"storage.cfg"])]
+    assert plan_revert(Snapshot(restored), changes, origin=origin).changes
+    later = Snapshot(restored | {CT: b"rootfs: thin:vm-200-disk-0\n"})
+    plan = plan_revert(later, changes, origin=origin)
+    assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.STORAGE_TAKEN])
+
+
+def test_a_revert_does_not_restore_a_volume_that_was_freed_since():
+    origin = TREE | {VM: GUEST + f"sata1: {SECOND}\n".encode()}
+    changes = [Change(VM, origin[VM], GUEST)]
+    plan = plan_revert(Snapshot(TREE), changes, origin=origin, ask=lambda *_: Context(having(DISK)))
+    assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.ASSET_DELETED])

@@ -24,15 +24,24 @@ from pmxcfs.pve.files import HA_RESOURCES
 from pmxcfs.pve.needs import STORAGE, Configuration, needs_of_entry, needs_of_guest
 from pmxcfs.tools.plans.decisions import Decision
 from pmxcfs.tools.plans.plan import Files
-from pmxcfs.tools.plans.result_check.comparison import ACCEPTABLE, Comparison, Context, Finding
+from pmxcfs.tools.plans.result_check.comparison import (
+    ACCEPTABLE,
+    Ask,
+    Comparison,
+    Context,
+    Finding,
+    ask_nothing,
+)
 from pmxcfs.tools.plans.result_check.guests import check_guests
 from pmxcfs.tools.plans.result_check.references import check_references
 from pmxcfs.tools.plans.result_check.verdicts import check_verdicts
 
 __all__ = [
     "ACCEPTABLE",
+    "Ask",
     "Context",
     "Finding",
+    "ask_nothing",
     "check_result",
     "orphaned_resources",
     "unavailable_storages",

@@ -66,6 +66,7 @@ class Context:
         origin: the tree from which the plan takes its content. Guests and storages that share
             something there do so on purpose.
         last: the last revision of each file that is missing or empty, by its last path.
+        later_volumes: the volumes that a later revision than the plan's content has named.
         read: lets Proxmox's parsers read files; None if the caller does not ask them.
         replaced: the VMIDs that are known to have passed to another guest, whatever the files say.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
@@ -79,6 +80,16 @@ class Context:
     read: Callable[[Files], Verdicts] | None = None
     replaced: AbstractSet[int] = frozenset()
     is_newer: bool = False
+    later_volumes: AbstractSet[str] = frozenset()
+
+
+Ask = Callable[[Files, Files], Context]
+"""Returns a context with the answers of Proxmox VE, given the files before and after a plan."""
+
+
+def ask_nothing(_present: Files, _after: Files) -> Context:
+    """The ``Ask`` of a caller that has no Proxmox VE."""
+    return Context()
 
 
 class Comparison:

@@ -1,7 +1,7 @@
 """Checks what a plan does to the guests' volumes, snapshots, locks and identities."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 
 from pmxcfs.pve import storages
@@ -109,23 +109,29 @@ class _Check:
             if (needs_proof and is_new) or not never_existed:
                 yield Kind.WARNING, Finding.ASSET_DELETED, asset.name
         elif is_new:
-            owner = self._inventory.owner_of(node_of(path), asset.name)
+            owner = self._inventory.volume(node_of(path), asset.name).vmid
             if owner and owner != vmid and self._trees.is_later_guest(owner):
                 yield Kind.WARNING, Finding.VOLUME_OF_ANOTHER, asset.name
 
     def _unnamed_volumes(self, vmid: int) -> _Findings:
-        """A volume that the backup's list lacks is a change since then. Others are old orphans."""
+        """A volume that is newer than the plan's content is dropped. Others are old orphans."""
         node = node_of(self._trees.after.places[vmid])
-        at_backup = self._inventory.at_backup
+        reported = guest_of(self._trees.before.guest(vmid)).volumes
         for storage in {*self._trees.after.sections(STORAGES), b"local"}:
             for volume in self._inventory.owned_by(node, storage, vmid):
-                if self._holders.get(volume) or _is_archive(volume):
+                if self._holders.get(volume) or volume in reported or _is_archive(volume):
                     continue
-                is_later_storage = storage not in (b"local", *self._trees.origin.sections(STORAGES))
-                if at_backup and (is_later_storage or at_backup.has(node, volume) is False):
+                if self._is_later(node, volume):
                     yield Kind.WARNING, Finding.ASSET_LOST, volume
-                elif volume not in guest_of(self._trees.before.guest(vmid)).volumes:
+                else:
                     yield Kind.EFFECT, Finding.VOLUME_UNUSED, volume
+
+    def _is_later(self, node: str, volume: str) -> bool:
+        at_backup = self._inventory.at_backup
+        if at_backup is None:
+            return volume in self._trees.context.later_volumes
+        old_storages = (b"local", *self._trees.origin.sections(STORAGES))
+        return storage_of(volume) not in old_storages or at_backup.has(node, volume) is False
 
     def _exists(self, guest: bytes, volume: str) -> bool | None:
         """A storage that the plan points elsewhere cannot show that a volume is gone."""
@@ -155,14 +161,8 @@ class _Check:
         return holders
 
 
-def _marks(text: bytes) -> set[str]:
-    """Several containers may mount one directory of the host."""
-    guest = guest_of(text)
-    return guest.identity.marks | {*_without_directories(guest.volumes)}
-
-
-def _without_directories(volumes: Iterable[str]) -> Iterator[str]:
-    return (each for each in volumes if each.startswith("/dev/") or not each.startswith("/"))
+def _marks(text: bytes) -> frozenset[str]:
+    return guest_of(text).marks
 
 
 def _is_archive(volume: str) -> bool:

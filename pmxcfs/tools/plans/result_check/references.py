@@ -68,7 +68,7 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
         if trees.after.provides(need):
             continue
         is_old = not is_written or need in needs_of_guest(path, trees.before.guest(vmid))
-        if is_old and trees.present.provides(need):
+        if is_old and trees.before.provides(need):
             reason = Finding.STORAGE_TAKEN if need.what == STORAGE else Finding.STILL_NEEDED
             name = str(vmid) if need.what == STORAGE else f"guest {vmid}"
             deprived[_definition_of(need), reason].append(name)
@@ -79,7 +79,7 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
             yield Kind.EFFECT.of(vmid, Finding.STORAGE_UNAVAILABLE, storage=storage, node=node)
         elif arrives:
             yield Kind.EFFECT.of(vmid, Finding.CANNOT_START, [_name_of(need)])
-        elif not is_old:
+        elif not is_old and (trees.origin.provides(need) or not trees.context.is_newer):
             yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [_name_of(need)])
 
 
@@ -112,7 +112,7 @@ def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[
 
 def _dangled_before(trees: Comparison, entry: Entry, need: Need, old: set[Need]) -> bool:
     """People grant permissions for future VMIDs, and keep jobs for guests that are long gone."""
-    if need in old and not trees.present.provides(need):
+    if need in old and not trees.before.provides(need):
         return True
     in_origin = entry.name in trees.origin.entries(entry.path) and not trees.origin.provides(need)
     return in_origin and (trees.context.is_newer or not old)

@@ -2,7 +2,7 @@
 
 An *obstacle* cannot be overridden. A *risk* can, and is then shown as a warning. Most risks are
 accepted by naming the exact path on the command line. Those that can cost a guest its data also
-need ``--force``.
+need ``--force``. Who made a change is only shown.
 
 Source: docs/protocol/history.md, "Files that need consent".
 """
@@ -12,17 +12,23 @@ from enum import Enum
 from typing import Final
 
 from pmxcfs.history.db_reader import Revision
-from pmxcfs.pve.files import REPLICATION, Syntax, kind_of
-from pmxcfs.pve.guests import Storage, lock_of, storage_of, switches_volume
+from pmxcfs.pve.entries import entries_of, has_entries, login_of
+from pmxcfs.pve.files import REPLICATION, Role, Syntax, kind_of
+from pmxcfs.pve.guests import Disk, guest_of, is_same_guest, lock_of, size_bytes
 from pmxcfs.pve.kept_on_rollback import rolled_back
+from pmxcfs.pve.users import expiries_in, grants_in, logins_in
+from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Kind
+from pmxcfs.tools.plans.plan import node_of
 from pmxcfs.tools.plans.reverting import replica_objection
 from pmxcfs.tools.plans.undo.differences import Difference, Facts, GuestPast, Request
 from pmxcfs.tools.plans.undo.reasons import UndoReason
-from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, ToRevision
+from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, BeforeRevision, ToRevision
 from pmxcfs.tree.paths import COROSYNC_CONF, is_swap_file
 
-_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.GUEST_RECREATED, UndoReason.DISK_SWITCHED)
+_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
+_ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
+_LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
 
 
 def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
@@ -50,7 +56,7 @@ def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
 
 def is_skipped_swap_file(path: bytes, request: Request) -> bool:
     """Whether a path is an editor's swap file that the operator has not asked for."""
-    return is_swap_file(path) and path not in request.paths and not request.is_exact
+    return is_swap_file(path) and path not in request.named and not request.is_exact
 
 
 def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator[Decision]:
@@ -72,9 +78,11 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
             yield warn(path, UndoReason.CREDENTIALS_IN_USE)
         else:
             yield warn(path, UndoReason.LASTING_FILE, what=kind.description)
+    if kind_of(path).syntax is Syntax.USERS and difference.content:
+        yield from _login_risks(difference, difference.content, facts, request)
     if reason := _mixed_authors(difference):
         yield warn(path, reason)
-    if path == COROSYNC_CONF and difference.content != difference.latest_text:
+    if path == COROSYNC_CONF and difference.content != difference.last_text:
         yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
     if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
         yield from _guest_risks(difference, difference.guest)
@@ -83,8 +91,8 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
 
 def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
     """Whether the command line gives the consent that a risk needs."""
-    is_named = path in request.paths
-    if reason is UndoReason.DISK_USED_AGAIN:
+    is_named = path in request.named
+    if reason in _ONLY_SHOWN:
         return True
     if reason is UndoReason.CHANGE_NOT_RECORDED:
         return request.is_forced or isinstance(request.target, ToRevision)
@@ -111,7 +119,37 @@ def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
     if stays_anyway or has_own_rule:
         return False
     old = difference.content or b""
+    if kind_of(path).role is Role.SECRET and has_entries(path) and difference.text.strip():
+        return entries_of(path, old) != entries_of(path, difference.text)
     return rolled_back(path, difference.text, old) != old
+
+
+def _login_risks(
+    difference: Difference, old: bytes, facts: Facts, request: Request
+) -> Iterator[Decision]:
+    """A revoked login only returns on request, and then with its password and second factors."""
+    path, now = difference.path, difference.last_text
+    logins = logins_in(old) - logins_in(now)
+    ends_now = expiries_in(now)
+    extended = {name for name, end in expiries_in(old).items() if end > ends_now.get(name, end)}
+    if revoked := logins | extended | (grants_in(old) - grants_in(now)):
+        yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
+    users = {name.partition(b"!")[0] for name in logins}
+    target = request.target
+    if isinstance(target, ToRevision):
+        target = BeforeRevision(difference.goal.undone[0].revision.number)
+    for goal in facts.timeline.goals(_LOGIN_SECRETS, target) if users else ():
+        present = facts.text_at(goal.path)
+        returns_too = goal.path in request.named or (request.covers(goal.path) and not present)
+        if returns_too or goal.state is ABSENT or goal.state == facts.state_at(goal.path):
+            continue
+        secrets = entries_of(goal.path, facts.timeline.text_of(goal.state))
+        missing = secrets.keys() - entries_of(goal.path, present).keys()
+        is_unknown = (
+            not isinstance(goal.state, bytes) or facts.timeline.content_of(goal.state) is None
+        )
+        if is_unknown or any(login_of(goal.path, x, secrets[x]) in users for x in missing):
+            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(goal.path))
 
 
 def _mixed_authors(difference: Difference) -> UndoReason | None:
@@ -138,21 +176,15 @@ def _person(revision: Revision) -> str | int | None:
 def _guest_risks(difference: Difference, guest: GuestPast) -> Iterator[Decision]:
     path = difference.path
     warn = Kind.WARNING.of
-    if lock := lock_of(difference.text):
-        yield warn(path, UndoReason.GUEST_LOCKED, lock=lock)
     if difference.goal.state is ABSENT:
         yield warn(path, UndoReason.GUEST_IS_NEW)
         return
-    if lock := lock_of(difference.content or b""):
-        yield warn(path, UndoReason.GUEST_RETURNS_LOCKED, lock=lock)
     if guest.came_from:
         yield warn(path, UndoReason.GUEST_STAYS_ON_NODE)
     elif difference.present is ABSENT and guest.changes[-1].path != path:
         yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
-    if guest.is_reused and guest.assets.deleted:  # Proxmox VE reuses the names of volumes too
-        yield warn(path, UndoReason.GUEST_RECREATED)
-    elif guest.is_reused:
-        yield warn(path, UndoReason.VMID_REUSED)
+    if guest.is_reused and is_same_guest(difference.content or b"", difference.last_text) is None:
+        yield warn(path, UndoReason.VMID_REUSED)  # which the result check cannot see
 
 
 def _disk_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
@@ -160,27 +192,21 @@ def _disk_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Itera
     if not difference.content:
         return
     path = difference.path
-    warn = Kind.WARNING.of
-    old = storage_of(difference.content)
-    latest = storage_of(difference.latest_text)
-    returning = _disks(old, old.attached - latest.attached)
+    disks = guest_of(difference.content).disks.values()
     if any(lock_of(facts.timeline.text_of(each.after)) == "rollback" for each in guest.changes):
-        yield warn(path, UndoReason.SNAPSHOT_ROLLBACK, _disks(old, old.attached))
-    if guest.assets.has_changed and switches_volume(old, latest):
-        present = _disks(latest, latest.attached - old.attached)
-        yield warn(path, UndoReason.DISK_SWITCHED, returning, present=", ".join(present))
-    elif returning and (latest.disks or not guest.assets.has_changed):
-        yield warn(path, UndoReason.DISK_USED_AGAIN, returning)
-    if guest.assets.has_changed and (resized := [*_resized_disks(old, latest)]):
-        yield warn(path, UndoReason.DISK_RESIZED, resized)
+        attached = [f"{disk.key}={disk.volume}" for disk in disks if disk.is_attached]
+        yield Kind.WARNING.of(path, UndoReason.SNAPSHOT_ROLLBACK, attached)
+    if resized := [*_resized_disks(difference, disks, facts)]:
+        yield Kind.WARNING.of(path, UndoReason.DISK_RESIZED, resized)
 
 
-def _disks(storage: Storage, volumes: Iterable[str]) -> list[str]:
-    return [f"{storage.disks[volume].key}={volume}" for volume in sorted(volumes)]
-
-
-def _resized_disks(old: Storage, latest: Storage) -> Iterator[str]:
-    for volume, disk in latest.disks.items():
-        earlier = old.disks.get(volume)
-        if earlier and earlier.size and disk.size not in (None, earlier.size):
-            yield f"{disk.key} stays {disk.size}"
+def _resized_disks(difference: Difference, old: Iterable[Disk], facts: Facts) -> Iterator[str]:
+    """A size that was only mistyped is no risk, if the storage shows that."""
+    last = guest_of(difference.last_text).disks
+    for disk in old:
+        size = last[disk.volume].size if disk.volume in last else None
+        if disk.size and size not in (None, disk.size):
+            inventory = facts.ask(facts.present.files, {}).inventory
+            volume = inventory.volume(node_of(difference.path), disk.volume)
+            if volume.size_bytes != size_bytes(disk.size):
+                yield f"{disk.key} stays {size}"

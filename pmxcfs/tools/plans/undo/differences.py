@@ -6,6 +6,7 @@ This module decides nothing. ``cases`` and ``plan`` read its records.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from hashlib import sha256
 from itertools import pairwise
 from typing import NamedTuple
@@ -14,10 +15,10 @@ from pmxcfs.conf.editing import ConfError, raise_version
 from pmxcfs.conf.parser import settings_of, version_of
 from pmxcfs.history.author_lookup import MOVE_NAME, OWN_PROGRAMS
 from pmxcfs.pve.files import Role, Syntax, kind_of
-from pmxcfs.pve.guests import identities_of, lock_of
-from pmxcfs.pve.kept_on_rollback import rolled_back
+from pmxcfs.pve.guests import is_same_guest
+from pmxcfs.pve.kept_on_rollback import united_ids
 from pmxcfs.tools.plans import plan
-from pmxcfs.tools.plans.undo.assets import AssetHistory, trace_assets
+from pmxcfs.tools.plans.result_check import Ask, ask_nothing
 from pmxcfs.tools.plans.undo.last_action import in_order
 from pmxcfs.tools.plans.undo.timeline import (
     ABSENT,
@@ -33,7 +34,7 @@ from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import CLUSTER_ID, COROSYNC_CONF
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Request:
     """The arguments of an undo command. ``paths`` are the files and directories to undo."""
 
@@ -41,6 +42,15 @@ class Request:
     paths: Sequence[bytes]
     is_exact: bool = False
     is_forced: bool = False
+
+    @cached_property
+    def named(self) -> frozenset[bytes]:
+        """The paths that the operator has given."""
+        return frozenset(self.paths)
+
+    def covers(self, path: bytes) -> bool:
+        """Whether a path is at or below one of the given paths."""
+        return not self.named.isdisjoint({b"", path, *plan.parents_of([path])})
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +60,13 @@ class Facts:
     Attributes:
         objection: returns why the guest at a path must keep its configuration, for example because
             it is running. The answer can take seconds, so it is only requested when it matters.
+        ask: gives the result check the answers of the storages, and of Proxmox's parsers.
     """
 
     timeline: Timeline
     present: plan.Snapshot
     objection: Callable[[bytes], str | None] = field(default=lambda path: None)
+    ask: Ask = ask_nothing
 
     def text_at(self, path: bytes) -> bytes:
         """Return the present content of a file; empty if there is no file."""
@@ -92,7 +104,6 @@ class GuestPast(NamedTuple):
 
     vmid: int
     changes: Sequence[Transition]
-    assets: AssetHistory
     is_reused: bool
     now_at: bytes | None = None
     came_from: bytes | None = None
@@ -105,7 +116,7 @@ class Difference:
 
     Attributes:
         text: the present content; empty if there is no file.
-        latest_text: the present content, or the last one before the file was removed or emptied.
+        last_text: the present content, or the last one before the file was removed or emptied.
         content: the content to write; None if the history has not kept it.
         is_recorded: whether the history contains the path's latest change.
         only_advances: whether the path is the cluster's id, a service's live state, or a list of
@@ -115,7 +126,7 @@ class Difference:
     goal: TargetState
     present: State
     text: bytes
-    latest_text: bytes
+    last_text: bytes
     content: bytes | None
     is_recorded: bool
     only_advances: bool
@@ -172,7 +183,7 @@ def find_differences(facts: Facts, request: Request) -> dict[bytes, Difference]:
         if facts.state_at(goal.path) == goal.state:
             continue
         difference = _describe(goal, facts, request.target)
-        if not difference.only_advances or goal.path in request.paths:
+        if not difference.only_advances or goal.path in request.named:
             differences[goal.path] = difference
     # Moving a guest back also removes it from its present path.
     sources = {each.source for each in differences.values()}
@@ -188,47 +199,46 @@ def _describe(own_goal: TargetState, facts: Facts, target: Target) -> Difference
     goal = own_goal
     if former is not None:
         goal = TargetState(path, former.state, _guest_changes(former, facts.timeline), former.gap)
-    latest_text = text or _last_content(goal, facts.timeline)
+    last_text = text if text.strip() else _last_content(goal, facts.timeline)
     last_state = own_goal.undone[-1].after
     return Difference(
         goal=goal,
         present=present,
         text=text,
-        latest_text=latest_text,
-        content=_content_to_write(goal, text, latest_text, facts.timeline),
+        last_text=last_text,
+        content=_content_to_write(goal, text, last_text, facts.timeline),
         is_recorded=last_state in (present, UNKNOWN),
         only_advances=_only_advances(goal, present, text, facts.timeline),
-        guest=_guest_past(goal, former, latest_text, facts),
+        guest=_guest_past(goal, former, last_text, facts),
     )
 
 
 def _only_advances(goal: TargetState, present: State, text: bytes, timeline: Timeline) -> bool:
     kind = kind_of(goal.path)
     if kind.syntax is Syntax.ID_RANGES and text:
-        return rolled_back(goal.path, text, timeline.text_of(goal.state)) == text
+        return united_ids(text, timeline.text_of(goal.state)) == text
     return goal.path == CLUSTER_ID or (kind.role is Role.RUNTIME and present is not ABSENT)
 
 
 def _last_content(goal: TargetState, timeline: Timeline) -> bytes:
     """Return the newest content that a file had before one of the changes to undo."""
     texts = (timeline.text_of(change.before) for change in reversed(goal.undone))
-    # A content with a ``lock:`` line is only an intermediate state of a Proxmox VE task.
-    return next((text for text in texts if text and not lock_of(text)), b"")
+    return next((text for text in texts if text.strip()), b"")
 
 
 def _content_to_write(
-    goal: TargetState, text: bytes, latest_text: bytes, timeline: Timeline
+    goal: TargetState, text: bytes, last_text: bytes, timeline: Timeline
 ) -> bytes | None:
     if goal.state in (ABSENT, DIRECTORY):
         return b""
     old = timeline.content_of(goal.state) if isinstance(goal.state, bytes) else None
     if old is None:
         return None
-    if kind_of(goal.path).syntax in (Syntax.ID_RANGES, Syntax.GUEST):
-        return rolled_back(goal.path, text, old)  # no used id is forgotten, and no guest's uid
-    if goal.path == COROSYNC_CONF and old != latest_text:
+    if kind_of(goal.path).syntax is Syntax.ID_RANGES and text.strip():
+        return united_ids(text, old)  # no used id is forgotten
+    if goal.path == COROSYNC_CONF and old != last_text:
         with suppress(ConfError, UnicodeError):  # the mount will reject it with a reason
-            return raise_version(old.decode(), version_of(latest_text)).encode()
+            return raise_version(old.decode(), version_of(last_text)).encode()
     return old
 
 
@@ -236,24 +246,23 @@ def _content_to_write(
 
 
 def _guest_past(
-    goal: TargetState, former: TargetState | None, latest_text: bytes, facts: Facts
+    goal: TargetState, former: TargetState | None, last_text: bytes, facts: Facts
 ) -> GuestPast | None:
     guest = parse_guest_path(goal.path)
     if guest is None:
         return None
     changes = _guest_changes(goal, facts.timeline)
     old = facts.timeline.text_of(goal.state)
-    assets = trace_assets(old, changes, facts.timeline)
     others = facts.timeline.other_paths_of_guest(goal.path)
     now_at = None
     if facts.state_at(goal.path) is ABSENT:
         now_at = next((other for other in others if other in facts.present.files), None)
     if now_at is None:
-        is_reused = _is_other_guest(old, latest_text, changes)
+        is_reused = _is_reused(old, last_text, changes)
         came_from = None if former is None else former.path
-        return GuestPast(guest.vmid, changes, assets, is_reused, came_from=came_from)
+        return GuestPast(guest.vmid, changes, is_reused, came_from=came_from)
     has_other_type = not _is_same_type(goal.path, now_at)
-    is_reused = has_other_type or _is_other_guest(old, facts.text_at(now_at), changes)
+    is_reused = has_other_type or _is_reused(old, facts.text_at(now_at), changes)
     move = goal.undone[0]
     is_moved_by_command = (
         _is_by_move_node(move)
@@ -261,7 +270,7 @@ def _guest_past(
         and move.revision.target == now_at
         and facts.state_at(now_at) == goal.state
     )
-    return GuestPast(guest.vmid, changes, assets, is_reused, now_at, None, is_moved_by_command)
+    return GuestPast(guest.vmid, changes, is_reused, now_at, None, is_moved_by_command)
 
 
 def _goal_on_former_node(goal: TargetState, facts: Facts, target: Target) -> TargetState | None:
@@ -273,7 +282,7 @@ def _goal_on_former_node(goal: TargetState, facts: Facts, target: Target) -> Tar
         if former.state is ABSENT or not _is_same_type(goal.path, former.path):
             continue
         old = timeline.text_of(former.state)
-        if not _is_other_guest(old, facts.text_at(goal.path), _guest_changes(former, timeline)):
+        if not _is_reused(old, facts.text_at(goal.path), _guest_changes(former, timeline)):
             return former
     return None
 
@@ -294,17 +303,13 @@ def _is_same_type(path: bytes, other: bytes) -> bool:
     return path.split(b"/")[-2] == other.split(b"/")[-2]
 
 
-def _is_other_guest(old: bytes, latest: bytes, changes: Sequence[Transition]) -> bool:
-    """Whether the old and the latest configuration of one VMID belong to different guests.
+def _is_reused(old: bytes, last: bytes, changes: Sequence[Transition]) -> bool:
+    """Whether a VMID has passed to another guest during ``changes``, from ``old`` to ``last``.
 
-    ``changes`` are the file's changes from ``old`` to ``latest``.
+    If the files have no mark to compare, it counts that one action has removed the guest and
+    another has created it. An editor does both in one.
     """
-    old_identity, latest_identity = identities_of(old, latest)
-    if old_identity and latest_identity:
-        return old_identity != latest_identity
-    # Assume reuse if one program removed the file and another created it. An editor does both.
-    return any(
-        one.revision.action == "delete"
-        and (one.action, one.revision.author) != (later.action, later.revision.author)
-        for one, later in pairwise(changes)
-    )
+    if (is_same := is_same_guest(old, last)) is not None:
+        return not is_same
+    pairs = pairwise(changes)
+    return any(x.revision.action == "delete" and x.action != later.action for x, later in pairs)

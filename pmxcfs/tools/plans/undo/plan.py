@@ -7,26 +7,26 @@
 
 The subject of each decision is a path, or an entry of a file. A path that is left out has an
 ``IMPOSSIBLE`` or a ``KEPT`` decision for each reason. Only the former makes the undo incomplete.
+An entry that is left out stays as it is, while the rest of its file goes back.
 
 Source: docs/protocol/history.md, "The plan".
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from pmxcfs.pve.files import HA_RESOURCES
-from pmxcfs.pve.sections import joined, sections_of
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
+from pmxcfs.pve.entries import Changes, entries_of, meaning_of, with_entries
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import DIRECTORY as A_DIRECTORY
 from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.plans.result_check import Finding
 from pmxcfs.tools.plans.undo import cases
 from pmxcfs.tools.plans.undo.cases import as_fact, related_path
 from pmxcfs.tools.plans.undo.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.plans.undo.findings import find_harm
 from pmxcfs.tools.plans.undo.reasons import UndoReason
 from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, TargetState, ToRevision
-from pmxcfs.tree.paths import is_within
 
 _Differences = Mapping[bytes, Difference]
 _Refusals = Mapping[bytes, Sequence[Decision]]
@@ -37,7 +37,7 @@ _FINAL: Final = (
     UndoReason.REPLICA_OUTDATED,
     UndoReason.VMID_TAKEN,
     UndoReason.PART_OF_MOVE,
-    Reason.HA_WITHOUT_GUEST,
+    Finding.HA_WITHOUT_GUEST,
 )
 """The refusals that no other arguments can override."""
 
@@ -54,25 +54,29 @@ def plan_undo(facts: Facts, request: Request) -> Plan:
         else:
             warnings += decisions
 
-    orphans: list[Decision] = []  # the HA entries that do not return
+    held: dict[bytes, dict[bytes, bytes | None]] = {}  # the entries that do not go back
+    of_entries: list[Decision] = []
     while True:
         while dependent := dict(_dependent_refusals(differences, refusals, facts, request)):
             refusals |= {path: [refusal] for path, refusal in dependent.items()}
-        changes = _changes(differences, refusals, orphans)
+        changes = _changes(differences, refusals, held)
         findings = [*_judge_result(changes, differences, facts, request)]
         harmful = [each for each in findings if each.kind is Kind.IMPOSSIBLE]
         if not harmful:
             break
+        tried = {path: dict(entries) for path, entries in held.items()}
         for finding in harmful:
-            if finding.reason is Reason.HA_WITHOUT_GUEST and isinstance(finding.subject, Entry):
-                assert finding not in orphans, "an entry that is left out cannot be found again"
-                orphans.append(finding)
+            path, subject = path_of(finding), finding.subject
+            versions = _other_versions(differences[path], subject, tried.get(path, {}))
+            if isinstance(subject, Entry) and versions:
+                held.setdefault(path, {})[subject.name] = versions[0]
+                of_entries.append(finding)
             else:
-                refusals.setdefault(path_of(finding), []).append(finding)
+                refusals.setdefault(path, []).append(finding)
 
     warnings = [each for each in warnings if each.subject not in refusals]
-    left = [each for path in sorted(refusals) for each in refusals[path]]
-    return Plan(changes, [*effects_of(changes), *warnings, *findings, *left, *orphans])
+    left = [*(each for path in sorted(refusals) for each in refusals[path]), *of_entries]
+    return Plan(changes, [*effects_of(changes), *warnings, *findings, *dict.fromkeys(left)])
 
 
 def refusals_in(plan: Plan) -> dict[bytes, list[Decision]]:
@@ -151,12 +155,13 @@ def _judge_result(
     """Yield the findings. Harm that the operator has not accepted becomes ``IMPOSSIBLE``."""
     for decision, can_be_forced in find_harm(changes, differences, facts, request.target):
         is_harm = decision.kind is Kind.WARNING
-        is_accepted = can_be_forced and request.is_forced and path_of(decision) in request.paths
-        yield decision.as_kind(Kind.IMPOSSIBLE) if is_harm and not is_accepted else decision
+        is_forced = is_harm and request.is_forced and path_of(decision) in request.named
+        is_refused = is_harm and not (is_forced and can_be_forced)
+        yield decision.as_kind(Kind.IMPOSSIBLE) if is_refused else decision
 
 
 def _changes(
-    differences: _Differences, refusals: _Refusals, orphans: Collection[Decision]
+    differences: _Differences, refusals: _Refusals, held: Mapping[bytes, Changes]
 ) -> list[Change]:
     """Return the changes in a safe order: removals last, and a directory after its files."""
     writes = []
@@ -165,9 +170,9 @@ def _changes(
         if path in refusals:
             continue
         change = difference.change
-        if path == HA_RESOURCES and orphans:
-            change = _without_entries(change, orphans)
-            if change.texts[0].strip() == change.texts[1].strip():
+        if path in held:
+            change = change._replace(after=with_entries(path, change.texts[1], held[path]))
+            if _meanings(path, change.texts[0]) == _meanings(path, change.texts[1]):
                 continue
         if change.after is None or change.before is A_DIRECTORY:
             removals.append(change)
@@ -176,11 +181,17 @@ def _changes(
     return writes + removals[::-1]
 
 
-def _without_entries(change: Change, orphans: Collection[Decision]) -> Change:
-    subjects = {each.subject for each in orphans}
-    sections = sections_of(change.texts[1])
-    content = joined(each for each in sections if Entry(change.path, each.name) not in subjects)
-    return change._replace(after=content)
+def _other_versions(difference: Difference, subject: Subject, held: Changes) -> list[bytes | None]:
+    """Return what is left to try for an entry: its version in the last revision, and as it is."""
+    if not isinstance(subject, Entry):
+        return []
+    texts = (difference.last_text, difference.text)
+    versions = [*dict.fromkeys(entries_of(subject.path, x).get(subject.name) for x in texts)]
+    return versions[versions.index(held[subject.name]) + 1 :] if subject.name in held else versions
+
+
+def _meanings(path: bytes, content: bytes) -> dict[bytes, Hashable]:
+    return {name: meaning_of(path, text) for name, text in entries_of(path, content).items()}
 
 
 # Dependencies between paths
@@ -225,7 +236,7 @@ def _is_new(difference: Difference, origin: bytes | None, facts: Facts, request:
 
 def _kept_as_new(difference: Difference, request: Request) -> Decision:
     """Keeping a new path is only a failure if it is a file that the operator has named."""
-    is_named_file = difference.path in request.paths and difference.present is not DIRECTORY
+    is_named_file = difference.path in request.named and difference.present is not DIRECTORY
     kind = Kind.IMPOSSIBLE if is_named_file else Kind.KEPT
     return kind.of(difference.path, UndoReason.IS_NEW)
 
@@ -261,7 +272,7 @@ def _origin(goal: TargetState, facts: Facts, request: Request) -> bytes | None:
 
 def _requested_goal(path: bytes, facts: Facts, request: Request) -> TargetState | None:
     """Return a path's state at the target, if the request covers it and it has changed since."""
-    if not any(is_within(path, scope) for scope in request.paths):
+    if not request.covers(path):
         return None
     goals = facts.timeline.goals([path], request.target)
     return next((goal for goal in goals if goal.path == path), None)

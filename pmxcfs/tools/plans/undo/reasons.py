@@ -21,20 +21,16 @@ class UndoReason(Enum):
     CHANGES_TYPE = auto()
     CREDENTIALS_IN_USE = auto()
     LASTING_FILE = auto()
-    SEVERAL_AUTHORS = auto()
-    UNKNOWN_AUTHOR = auto()
+    ACCESS_RETURNS = auto()
+    LOGIN_INCOMPLETE = auto()
     RECONFIGURES_CLUSTER = auto()
     GUEST_IN_USE = auto()
-    GUEST_LOCKED = auto()
     GUEST_IS_NEW = auto()
-    GUEST_RETURNS_LOCKED = auto()
     GUEST_STAYS_ON_NODE = auto()
     GUEST_WAS_ELSEWHERE = auto()
     VMID_REUSED = auto()
-    GUEST_RECREATED = auto()
     SNAPSHOT_ROLLBACK = auto()
     DISK_RESIZED = auto()
-    DISK_SWITCHED = auto()
 
     # Dependencies between paths
     IS_NEW = auto()
@@ -43,8 +39,9 @@ class UndoReason(Enum):
     ORIGIN_NOT_RESTORED = auto()
     NOT_EMPTY = auto()
 
-    # A caveat that needs no consent
-    DISK_USED_AGAIN = auto()
+    # Warnings that need no consent
+    SEVERAL_AUTHORS = auto()
+    UNKNOWN_AUTHOR = auto()
 
 
 class Ambiguity(Enum):

@@ -10,6 +10,7 @@ from tests.support.scenes.history import ANN, BOB, printed_commands
 
 HERE, THERE = b"nodes/a/qemu-server/100.conf", b"nodes/b/qemu-server/100.conf"
 OLD = b"scsi0: local:vm-100-disk-0,size=1G\n"
+DISK, GIB = "local:vm-100-disk-0", 2**30
 SNAPSHOT = b"\n[monday]\n" + OLD
 TASK = Author("task qmmove 100", None, "root@pam", None, "task 7 7")
 
@@ -77,7 +78,7 @@ def moved_and_removed(node, path):
 
 def created_again(node, path):
     node.do(Delete(path))
-    node.author = ANN._replace(program="qm create 100")
+    node.pause()
     node.save(path, OLD + b"name: other\n")
 
 
@@ -94,14 +95,12 @@ def changed_unrecorded(node, path):
 @pytest.mark.parametrize(
     ("path", "change", "reason"),
     [
-        (b"user.cfg", by_two_people, "several people"),
-        (b"user.cfg", by_an_unknown_author, "author of a change is unknown"),
         (b"priv/authkey.key", b"renewed", "a key or a certificate"),
         (b"f", replaced_by_a_directory, "was replaced by a directory"),
         (b"f", changed_unrecorded, "change was not recorded in the history"),
         (HERE, moved_and_removed, "on another node"),
         (HERE, created_again, "another guest"),
-        (HERE, OLD + b"lock: migrate\n", "locked by a task"),
+        (HERE, OLD + b"lock: migrate\n", "the lock of a task would be dropped"),
         (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "name them: guest 100 (ceph:vm-100-disk-1)"),
         (HERE, OLD + SNAPSHOT, "name them: guest 100 (snapshot monday)"),
         (HERE, OLD.replace(b"1G", b"2G"), "scsi0 stays 2G"),
@@ -109,6 +108,7 @@ def changed_unrecorded(node, path):
     ],
 )
 def test_a_refusal_prints_the_command_that_overrides_it(node, path, change, reason):
+    node.volumes = {} if "deleted" in reason else {DISK: 2 * GIB, "ceph:vm-100-disk-1": GIB}
     node.save(path, OLD)
     moment = node.pause()
     if callable(change):
@@ -122,6 +122,29 @@ def test_a_refusal_prints_the_command_that_overrides_it(node, path, change, reas
     assert node.files()[path] == OLD
 
 
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [(by_two_people, "several people"), (by_an_unknown_author, "author of a change is unknown")],
+)
+def test_the_authors_are_shown_and_decide_nothing(node, change, warning):
+    node.save(b"notes", OLD)
+    moment = node.pause()
+    change(node, b"notes")
+    status, said = node.run(f"undo --yes --since @{moment / 1000}")
+    assert (status, node.files()[b"notes"], warning in said) == (0, OLD, True)
+
+
+def test_a_deleted_user_only_returns_by_name_and_with_its_second_factor(node):
+    node.save(b"user.cfg", b"user:root@pam:1:0:\nuser:ann@pam:1:0:\n")
+    node.save(b"priv/tfa.cfg", b'{"users": {"ann@pam": {"totp": [1]}}}')
+    moment, before = node.pause(), node.files()
+    node.save(b"priv/tfa.cfg", b'{"users": {}}')
+    node.save(b"user.cfg", b"user:root@pam:1:0:\n")
+    assert "revoked would return: user.cfg (ann@pam)" in refused(node, moment)
+    override(node, refused(node, moment, "user.cfg"))
+    assert node.files() == before
+
+
 def test_a_guest_with_another_uuid_is_another_guest(node):
     node.save(HERE, b"smbios1: uuid=1\n")
     moment = node.pause()
@@ -129,27 +152,37 @@ def test_a_guest_with_another_uuid_is_another_guest(node):
     assert "another guest" in node.undone(b"", since=moment)[HERE]
 
 
-@pytest.mark.parametrize("author", [TASK, None, ANN._replace(program="qm set 100")])
+@pytest.mark.parametrize("author", [TASK, None, ANN])
 @pytest.mark.parametrize("rest", [b"", b"unused0: local:vm-100-disk-0\n"])
-def test_switching_to_another_volume_after_proxmox_needs_force(node, author, rest):
+def test_switching_to_another_volume_needs_force_whoever_has_changed_it(node, author, rest):
+    node.volumes = {DISK: GIB, "ceph:vm-100-disk-0": GIB}
     node.save(HERE, OLD)
     moment = node.pause()
     node.author = author
     node.save(HERE, OLD.replace(b"local", b"ceph") + rest)
     said = refused(node, moment, HERE.decode())
-    assert "use scsi0=local:vm-100-disk-0 instead of scsi0=ceph:vm-100-disk-0" in said
+    assert "name them: guest 100 (ceph:vm-100-disk-0)" in said
     assert "--force" in printed_commands(said)[0]
     override(node, said)
     assert node.files()[HERE] == OLD
 
 
-def test_an_edit_of_a_disk_line_is_undone_like_any_other(node):
+@pytest.mark.parametrize("typo", [(b"disk-0", b"disk-9"), (b"1G", b"11G"), (b"scsi0", b"scis0")])
+def test_a_typo_in_a_disk_line_is_undone_if_the_storage_shows_it(node, typo):
+    node.volumes = {DISK: GIB}
     node.save(HERE, OLD)
     node.pause()
-    node.save(HERE, OLD.replace(b"local", b"typo"))
+    node.save(HERE, OLD.replace(*typo))
+    assert (node.run("undo --yes /etc/pve")[0], node.files()[HERE]) == (0, OLD)
+
+
+def test_without_proxmox_the_returning_volumes_are_named_as_not_checked(node):
+    node.save(HERE, OLD)
+    node.pause()
+    node.do(Delete(HERE))
     status, said = node.run("undo --yes /etc/pve")
     assert (status, node.files()[HERE]) == (0, OLD)
-    assert re.search("will be used again.*scsi0=local:vm-100-disk-0", said)
+    assert re.search(f"not checked: .*{DISK}", said)
 
 
 def test_undo_of_a_snapshot_rollback_warns_that_disks_stay_rolled_back(node):
@@ -164,6 +197,7 @@ def test_destroyed_guest_is_only_restored_by_force_with_a_warning_for_each_disk_
     text = b"ide2: local:iso/a.iso,media=cdrom\nunused0: nfs:100/b.raw\n" + OLD + SNAPSHOT
     node.save(HERE, text)
     node.pause()
+    node.volumes = {}
     by_a_task(node, b"lock: destroyed\n")
     node.do(Delete(HERE))
     status, said = node.run("undo --yes /etc/pve")
@@ -176,6 +210,7 @@ def test_destroyed_guest_is_only_restored_by_force_with_a_warning_for_each_disk_
 
 
 def test_a_bad_edit_before_a_migration_is_undone_where_the_guest_is_now(node):
+    node.volumes = {DISK: GIB}
     node.save(HERE, OLD)
     moment = node.pause()
     node.save(HERE, OLD + b"memory: bad\n")
@@ -188,6 +223,14 @@ def test_a_bad_edit_before_a_migration_is_undone_where_the_guest_is_now(node):
     assert printed_commands(by_old_path)[-2] == printed_commands(said)[-2]
     assert node.run(printed_commands(said)[-2])[0] == 0
     assert (node.files()[THERE], HERE in node.files()) == (OLD, False)
+
+
+def test_a_file_that_has_moved_without_its_disks_is_moved_back_and_not_migrated(node):
+    node.volumes = {}
+    node.save(HERE, OLD)
+    moment = node.pause()
+    migrate(node)
+    assert f"mv /etc/pve/{THERE.decode()} /etc/pve/{HERE.decode()}" in refused(node, moment)
 
 
 def test_the_configuration_of_a_guest_whose_vmid_was_reused_can_be_printed(node):

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from pmxcfs.history.author_lookup import Author
+from pmxcfs.pve.guests import guest_of
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tree.operations import Delete, Rename, Write
 from tests.support.scenes.history import ANN, printed_commands
@@ -13,7 +14,7 @@ VM, RENUMBERED = b"nodes/a/qemu-server/100.conf", b"nodes/a/qemu-server/1100.con
 RESOURCES = b"ha/resources.cfg"
 STORAGES = b"zfspool: tank\n\tpool tank\n\nzfspool: fast\n\tpool fast\n"
 STATE = b"vmstate: tank:vm-100-state-suspend-1\n"
-TASK = Author("task qm 100", None, "root@pam", None, "task 7 7")
+SCRIPT = Author("my-script.pl", None, "root@pam", None, "task 7 7")
 
 
 def guest(vmid=100, more=b""):
@@ -23,9 +24,12 @@ def guest(vmid=100, more=b""):
 
 
 def by_proxmox(node, *texts, path=VM):
-    """Save each text in a task of its own. None removes the file."""
+    """Save each text with a script of its own, and change the storage to match. None removes."""
     for text in texts:
-        node.author = TASK._replace(session=f"task {node.pause()}")
+        node.author = SCRIPT._replace(session=f"task {node.pause()}")
+        for volume in guest_of(node.files().get(path, b"")).volumes:
+            node.volumes.pop(volume, None)
+        node.volumes |= dict.fromkeys(guest_of(text or b"").volumes, 2**30)
         node.do(Delete(path)) if text is None else node.save(path, text)
     node.author = ANN
 
@@ -40,6 +44,7 @@ def refused(node, arguments):
 @pytest.fixture(autouse=True)
 def _storages(node):
     node.save(b"storage.cfg", STORAGES)
+    node.volumes = {f"tank:vm-{vmid}-disk-0": 2**30 for vmid in range(100, 200)}
 
 
 HIBERNATED = guest(more=b"lock: suspended\n" + STATE)
@@ -86,19 +91,36 @@ def test_a_disk_that_was_added_before_the_file_was_damaged_is_not_dropped(node, 
     assert (node.run(f"undo --yes {VM.decode()}")[0], node.files()[VM]) == (0, WITH_DISK)
 
 
+def test_a_removed_guest_does_not_return_after_its_volume_was_freed(node):
+    by_proxmox(node, guest())
+    node.pause()
+    node.do(Delete(VM))
+    node.volumes.clear()
+    assert "deleted: guest 100 (tank:vm-100-disk-0)" in refused(node, VM.decode())
+
+
+def test_only_the_storage_that_a_later_guest_needs_stays(node):
+    moment = node.pause()
+    new = b"\nzfspool: new\n\tpool new\n"
+    node.save(b"storage.cfg", STORAGES.replace(b"pool fast", b"pool fast\n\tsparse 1") + new)
+    by_proxmox(node, guest().replace(b"tank", b"new"))
+    status, _ = node.run(f"undo --yes --since @{moment / 1000} storage.cfg")
+    assert (status, node.files()[b"storage.cfg"]) == (1, STORAGES + new)
+
+
 def test_a_destroyed_guest_only_replaces_its_successor_by_force(node):
     by_proxmox(node, guest())
     moment = node.pause()
     by_proxmox(node, b"lock: destroyed\n", None, guest().replace(b"uuid=100", b"uuid=2"))
     said = refused(node, f"--since @{moment / 1000} {VM.decode()}")
-    assert "would lose its configuration" in said
+    assert "another guest with the same VMID" in said
     assert "--force" in printed_commands(said)[0]
 
 
 def renumber(node):
     node.save(VM, guest())
     moment = node.pause()
-    node.save(RENUMBERED, guest().replace(b"vm-100", b"vm-1100"))
+    by_proxmox(node, guest().replace(b"vm-100", b"vm-1100"), path=RENUMBERED)
     node.do(Delete(VM))
     return moment
 
@@ -179,26 +201,37 @@ def remove_node(node):
 ACCIDENTS = {
     "deleted file": lambda node: node.do(Delete(VM)),
     "emptied file": lambda node: node.do(Write(VM, 0, b"", truncate=True)),
-    "truncated file": lambda node: node.save(VM, WITH_RAM[:30]),
+    "truncated file": lambda node: node.save(VM, node.files()[VM][:12]),
     "deleted node folder": remove_node,
-    "sed over storages": lambda node: node.save(VM, WITH_RAM.replace(b"tank", b"fast")),
-    "sed over volumes": lambda node: node.save(VM, WITH_RAM.replace(b"vm-100", b"vm-200")),
-    "sed over colons": lambda node: node.save(VM, WITH_RAM.replace(b"tank:", b"tank2")),
+    "sed over storages": lambda node: edit(node, b"tank", b"fast"),
+    "sed over volumes": lambda node: edit(node, b"vm-100", b"vm-200"),
+    "sed over colons": lambda node: edit(node, b"tank:", b"tank2"),
     "broken storage.cfg": lambda node: node.save(b"storage.cfg", STORAGES.replace(b":", b"")),
-    "wrong qm set": lambda node: by_proxmox(node, WITH_RAM.replace(b"512", b"5", 1)),
-    "detached disk": lambda node: by_proxmox(node, WITH_RAM.replace(b"scsi0", b"unused0", 1)),
+    "wrong qm set": lambda node: edit(node, b"512", b"5"),
 }
+
+
+def edit(node, old, new):
+    node.save(VM, node.files()[VM].replace(old, new))
+
+
+@pytest.mark.parametrize("text", [WITH_RAM[:12], WITH_RAM.replace(b"scsi0", b"unused0", 1)])
+def test_a_lost_snapshot_or_a_detached_disk_returns_with_the_printed_command(node, text):
+    by_proxmox(node, WITH_RAM)
+    node.pause()
+    node.save(VM, text)
+    assert node.run(printed_commands(refused(node, VM.decode()))[0])[0] == 0
+    assert node.files()[VM] == WITH_RAM
 
 
 @pytest.mark.parametrize("accident", ACCIDENTS)
 def test_an_everyday_accident_takes_one_command(node, accident):
-    by_proxmox(node, WITH_RAM)
+    by_proxmox(node, WITH_DISK if accident == "truncated file" else WITH_RAM)
     node.save(RESOURCES, b"vm: 100\n")
     before = node.files()
     node.pause()
     ACCIDENTS[accident](node)
-    path = VM.decode() if accident == "detached disk" else "/etc/pve"
-    status, said = node.run(f"undo --yes {path}")
+    status, said = node.run("undo --yes /etc/pve")
     assert (status, node.files()) == (0, before), said
 
 

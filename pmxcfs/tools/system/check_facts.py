@@ -1,0 +1,43 @@
+"""Connects the result check to Proxmox VE, and asks each question once however often it plans."""
+
+from collections.abc import Iterable, Sequence
+
+from pmxcfs.options import host_name
+from pmxcfs.pve.answers import Complaint, Verdicts
+from pmxcfs.pve.entries import entries_of, with_entries
+from pmxcfs.pve.files import STORAGES
+from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.tools.plans.plan import Files
+from pmxcfs.tools.plans.result_check import Context
+from pmxcfs.tools.system.parsers import ask_parsers
+from pmxcfs.tools.system.perl import has_proxmox_modules
+from pmxcfs.tools.system.volumes import VolumeLister
+
+
+class CheckFacts:
+    """An ``Ask`` for this host, which belongs to a cluster with these nodes."""
+
+    def __init__(self, nodes: Iterable[str]) -> None:
+        self._nodes = {host_name(), *nodes}
+        self._inventories: dict[bytes, Inventory] = {}
+        self._verdicts: dict[tuple[bytes, bytes], Sequence[Complaint] | None] = {}
+
+    def __call__(self, present: Files, after: Files) -> Context:
+        """Return the context for a plan. A storage that only the plan defines is asked too."""
+        now, planned = (files.get(STORAGES, b"") for files in (present, after))
+        storages = with_entries(
+            STORAGES, b"", {**entries_of(STORAGES, planned), **entries_of(STORAGES, now)}
+        )
+        if storages not in self._inventories:
+            lister = VolumeLister(host_name(), storages) if has_proxmox_modules() else None
+            self._inventories[storages] = Inventory(lister, host_name())
+        return Context(self._inventories[storages], read=self._read)
+
+    def _read(self, files: Files) -> Verdicts:
+        if new := {
+            path: text for path, text in files.items() if (path, text) not in self._verdicts
+        }:
+            verdicts = ask_parsers(new, self._nodes)
+            self._verdicts |= {(path, text): verdicts.get(path) for path, text in new.items()}
+        known = ((path, self._verdicts[path, text]) for path, text in files.items())
+        return {path: complaints for path, complaints in known if complaints is not None}
