@@ -1,9 +1,12 @@
 """What the tools know about Proxmox VE's files. This package is pure.
 
 - ``files`` is the table: each kind of file, with its role, format, locks and references.
-- ``sections`` and ``guest_config`` parse the two main formats. ``guests`` reads single settings.
+- ``sections``, ``guest_config`` and ``users`` parse the main formats, and keep every byte.
+- ``entries`` reads and replaces single entries of a file, whatever its format.
+- ``guests`` says what a guest's file means, and whether two files describe the same guest.
 - ``guest_keys`` compares and copies the keys of two versions.
-- ``storages`` says where a storage keeps its volumes, and whether a guest can use it.
+- ``storages`` says where a storage keeps its volumes.
+- ``needs`` says what a guest or an entry refers to, and whether a tree provides it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.
 - ``kept_on_rollback`` decides what stays of a file when a whole host is restored.
 

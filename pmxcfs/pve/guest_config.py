@@ -6,7 +6,7 @@ Source: ``parse_vm_config`` in PVE::QemuServer, and ``parse_pct_config`` in PVE:
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -23,18 +23,6 @@ _HEADER: Final = re.compile(rb"\[([^\]\n]*)\]\s*")
 _SETTING: Final = re.compile(rb"([a-z][\w-]*):(.*)|(lxc\.[\w.-]+)(?::|\s*=)(.*)", re.DOTALL)
 _DISK_KEY: Final = re.compile(DISK.decode().removesuffix(":"))
 _VOLUME: Final = re.compile(r"[\w.-]+:\S+")
-_WITHOUT_STORAGE: Final = re.compile(r"/.*|none|cdrom")
-
-_NUMBER: Final = re.compile(r"[+-]?\d+")
-_BOOLEAN: Final = re.compile(r"[01]|on|off|yes|no|true|false", re.IGNORECASE)
-_VALUES: Final = {
-    "memory": re.compile(r"\d+(,.*)?|[\w-]+=.+"),
-    **dict.fromkeys(
-        ("balloon", "cores", "cpuunits", "snaptime", "sockets", "swap", "vcpus"), _NUMBER
-    ),
-    **dict.fromkeys(("kvm", "numa", "onboot", "protection", "template", "unprivileged"), _BOOLEAN),
-}
-"""The values that some common keys accept. Others are not checked."""
 
 
 class Line(NamedTuple):
@@ -84,17 +72,6 @@ class Line(NamedTuple):
             candidates = []
         return [each for each in candidates if _VOLUME.fullmatch(each)]
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether Proxmox VE can parse the line, as far as its syntax shows."""
-        if pattern := _VALUES.get(self.key):
-            return bool(pattern.fullmatch(self.value))
-        if not self.is_disk:
-            return self.key != INVALID
-        unnamed_options = [each for each in self.value.split(",") if each and "=" not in each]
-        has_source = _VOLUME.fullmatch(self.source) or _WITHOUT_STORAGE.fullmatch(self.source)
-        return bool(has_source) and len(unnamed_options) <= 1
-
 
 class Block(NamedTuple):
     """A section of the file. The main section has no name and no header."""
@@ -118,7 +95,7 @@ class Block(NamedTuple):
         """The valid lines by key. Descriptions and raw LXC keys can have several lines."""
         found: dict[str, list[Line]] = {}
         for line in self.lines:
-            if line.key != BLANK and line.is_valid:
+            if line.key not in (BLANK, INVALID):
                 found.setdefault(line.key, []).append(line)
         return found
 
@@ -135,21 +112,6 @@ class Block(NamedTuple):
         if place is None:
             place = _sorted_place(others, key)
         return self._replace(lines=(*others[:place], *new, *others[place:]))
-
-
-class Asset(NamedTuple):
-    """A volume or a snapshot: something that a guest's file names, but that lives on a storage.
-
-    Attributes:
-        name: the result of ``volume_name``, or the name of the snapshot.
-        snaptime: distinguishes snapshots of the same name. It is None for a volume.
-    """
-
-    name: str
-    snaptime: str | None = None
-
-    def __str__(self) -> str:
-        return self.name if self.snaptime is None else f"snapshot {self.name}"
 
 
 def blocks_of(text: bytes) -> list[Block]:
@@ -191,29 +153,6 @@ def volume_name(volume: str) -> str:
     if "base" not in volume:
         return volume
     return re.sub(r":(?:\d+/)?base(?:vol)?-\d+-[^/]*/", ":", volume, count=1)
-
-
-def assets_of(text: bytes) -> dict[Asset, str]:
-    """Return the volumes and snapshots in all sections, each with the first key that names it."""
-    found: dict[Asset, str] = {}
-    for block in blocks_of(text):
-        if block.is_snapshot:
-            found[Asset(block.name, block.value("snaptime"))] = ""
-        for line in block.lines:
-            for volume in line.volumes:
-                found.setdefault(Asset(volume_name(volume)), line.key)
-    return found
-
-
-def volumes_in(blocks: Iterable[Block]) -> set[str]:
-    """Return the ``volume_name`` of each volume that these sections name."""
-    return {volume_name(volume) for line in lines_in(blocks) for volume in line.volumes}
-
-
-def lines_in(blocks: Iterable[Block]) -> Iterator[Line]:
-    """Yield the lines of several sections."""
-    for block in blocks:
-        yield from block.lines
 
 
 def _sorted_place(lines: list[Line], key: str) -> int:

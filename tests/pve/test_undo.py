@@ -60,6 +60,9 @@ def shell(tmp_path_factory):
         text = f"#!/usr/bin/perl\nuse lib '{os.environ['PVE_PERL_LIB']}';\nuse {module};\n"
         programs.joinpath(name).write_text(f"{text}{module}->run_cli_handler();\n")
         programs.joinpath(name).chmod(0o755)
+    perl = f'#!/bin/sh\nPERL5LIB={os.environ["PVE_PERL_LIB"]} exec /usr/bin/perl "$@"\n'
+    programs.joinpath("perl").write_text(perl)
+    programs.joinpath("perl").chmod(0o755)
     lab = open_lab(f"pve-undo-{os.getpid()}", print)
     try:
         lab.up(make_plan(lab.name, 2, None), is_owned=True)
@@ -101,9 +104,9 @@ def test_undo_restores_the_state_before_a_command(shell, command):
     assert ("name them: guest 100 (snapshot before)" in plan) == loses_snapshot, plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"
     assert re.search(r"by node1 bin (as root@pam )?\(", plan), plan
-    is_first = "to undo the whole action" in plan or loses_snapshot
+    is_first = "to undo the whole action" in plan or loses_snapshot or "destroy" in command
     whole = printed_commands(plan)[0 if is_first else -1]
-    status, said = shell.run_printed(f"{whole} --yes --exact")
+    status, said = shell.run_printed(f"{whole} --yes --exact" + " --force" * ("destroy" in command))
     assert status == 0, said
     assert files_of(shell) == before
     assert printed(shell, reader) == read_before
@@ -133,7 +136,7 @@ def test_undo_lists_guest_volumes_and_needs_force_after_a_disk_move(shell):
     printed(shell, "qm delsnapshot 200 monday")
     before, status, said = undo_after(MOVE_DISK)
     assert (status, "scsi0: two:" in printed(shell, "qm config 200")) == (1, True), said
-    assert f"would use {volume} instead of scsi0=two:200/" in said
+    assert "no configuration would name them: guest 200 (two:200/" in said
     assert shell.run_printed(printed_commands(said)[0])[0] == 0
     assert printed(shell, f"cat {path}") == before
 

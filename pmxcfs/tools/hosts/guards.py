@@ -19,7 +19,7 @@ from pmxcfs.corosync import running
 from pmxcfs.errors import CommandError
 from pmxcfs.options import RUN_DIR, Options, host_name
 from pmxcfs.pve.files import HA_RESOURCES, ROOT_CERTIFICATE
-from pmxcfs.pve.guests import storage_of
+from pmxcfs.pve.guests import guest_of
 from pmxcfs.pve.references import managed_guests
 from pmxcfs.tools.diagnosis.cluster_view import addresses_of
 from pmxcfs.tools.diagnosis.no_answer import c_host_problems
@@ -214,7 +214,8 @@ def _needs_idle_guest(change: Change) -> bool:
     if change.source or change.after is None:
         return True
     before, after = change.texts
-    return storage_of(before) != storage_of(after)
+    old, new = guest_of(before), guest_of(after)
+    return (old.disks, old.snapshots) != (new.disks, new.snapshots)
 
 
 # Before a host's database is replaced

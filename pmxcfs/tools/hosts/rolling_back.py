@@ -7,8 +7,6 @@ from pathlib import Path
 
 from pmxcfs.history.author_lookup import RESTORE_NAME
 from pmxcfs.options import MOUNTPOINT, RUN_DIR, host_name
-from pmxcfs.pve.answers import Complaint, Verdicts
-from pmxcfs.pve.entries import entries_of, with_entries
 from pmxcfs.pve.files import STORAGES
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.procedure import WhileRunning, Wording, carry_out, keep_restore_point
@@ -19,17 +17,14 @@ from pmxcfs.tools.hosts.restore_kinds import question
 from pmxcfs.tools.output import join_words, path_argument
 from pmxcfs.tools.plans.evidence import Observed, Past
 from pmxcfs.tools.plans.installations import Source, check_same_cluster
-from pmxcfs.tools.plans.inventory import Inventory
 from pmxcfs.tools.plans.plan import Files, Plan, Snapshot, places_of
 from pmxcfs.tools.plans.result_check import Context
 from pmxcfs.tools.plans.rollback import plan_rollback
 from pmxcfs.tools.plans.selection import members_of
 from pmxcfs.tools.plans.wording import advice_after_restore, next_commands
-from pmxcfs.tools.system import perl
+from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tools.system.parsers import ask_parsers
-from pmxcfs.tools.system.volumes import VolumeLister
 from pmxcfs.tree.tree import Tree
 
 
@@ -98,26 +93,10 @@ def _later_guests(present: Files, source: Source, observed: Observed) -> list[by
 
 
 def _ask_proxmox(present: Files, source: Source, observed: Observed) -> Context:
-    """Return the means to ask Proxmox VE. It is asked about each storage and each text only once.
-
-    The storages are the present ones and those that may return, so storage.cfg may be lost.
-    """
-    if not perl.has_proxmox_modules():
-        return Context(Inventory(node=observed.node), read=lambda _files: {})
+    """Return the means to ask Proxmox VE, also if storage.cfg is lost."""
     newest = present.get(STORAGES, b"").strip() or observed.files.get(STORAGES, Past()).previous
-    in_backup = entries_of(STORAGES, source.snapshot.files.get(STORAGES, b""))
-    missing = {x: text for x, text in in_backup.items() if x not in entries_of(STORAGES, newest)}
-    list_volumes = VolumeLister(observed.node, with_entries(STORAGES, newest + b"\n", missing))
-    nodes = members_of(present) or {observed.node}
-    verdicts: dict[tuple[bytes, bytes], Sequence[Complaint] | None] = {}
-
-    def read(files: Files) -> Verdicts:
-        if new := {path: text for path, text in files.items() if (path, text) not in verdicts}:
-            answer = ask_parsers(new, nodes)
-            verdicts.update({each: answer.get(each[0]) for each in new.items()})
-        return {x[0]: found for x in files.items() if (found := verdicts[x]) is not None}
-
-    return Context(Inventory(list_volumes, observed.node, source.volumes), read=read)
+    ask = CheckFacts(members_of(present), source.volumes)
+    return ask({STORAGES: newest}, source.snapshot.files)
 
 
 def _wording(plan: Plan, source: Source, names: Sequence[str], *, is_exact: bool) -> Wording:

@@ -86,18 +86,6 @@ class Reason(Enum):
     GRANT_ENDS = auto()
     POOL_CHANGES = auto()
 
-    # The findings of result_check
-    DUPLICATE_IDENTITY = auto()
-    DUPLICATE_VOLUME = auto()
-    ATTACHED_TWICE = auto()
-    DUPLICATE_STORAGE = auto()
-    HA_WITHOUT_GUEST = auto()
-    ASSET_LOST = auto()
-    ASSET_DELETED = auto()
-    STORAGE_TAKEN = auto()
-    STORAGE_UNAVAILABLE = auto()
-    NOT_A_MEMBER = auto()
-
     # Restoring a guest
     FROM_HISTORY = auto()
     FROM_BACKUP_ONLY = auto()

@@ -38,33 +38,6 @@ _OF_ANY_PLAN: Final[dict[Enum, str]] = {
     Reason.GRANT_RETURNS: "permissions that return: {subjects}",
     Reason.GRANT_ENDS: "permissions that are removed: {subjects}",
     Reason.POOL_CHANGES: "guests whose pool changes, with the pool afterwards: {vmids}",
-    Reason.DUPLICATE_IDENTITY: "{subject} would have the same {details} as guest {other}",
-    Reason.DUPLICATE_VOLUME: "{subject} would share {details} with guest {other}",
-    Reason.ATTACHED_TWICE: "{subject} would have {details} in two drives",
-    Reason.DUPLICATE_STORAGE: (
-        "{subject} would use the same pool or directory as the storage {other}, so each would "
-        "list the other's volumes"
-    ),
-    Reason.HA_WITHOUT_GUEST: (
-        "an HA resource would be left without its guest, which stops Proxmox's HA manager from "
-        "recovering any guest: {subjects}"
-    ),
-    Reason.ASSET_LOST: (
-        "volumes or snapshots would stay on the storage, but no configuration would name them: "
-        "{subjects}"
-    ),
-    Reason.ASSET_DELETED: (
-        "a configuration would name volumes or snapshots that were deleted: {subjects}"
-    ),
-    Reason.STORAGE_TAKEN: "{subject} would no longer be available to guest {details}",
-    Reason.STORAGE_UNAVAILABLE: (
-        "{subjects} cannot start until storage.cfg offers {storage} on {node}"
-    ),
-    Reason.NOT_A_MEMBER: (
-        "{subjects} cannot start on {node}, which is not a node any more. To move the guests of "
-        "{node} to a live node afterwards, run pmxcfs-ctl move-node --dead {node} NEW, or use "
-        "--rename instead of --dead if the host was renamed"
-    ),
 }
 
 _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {

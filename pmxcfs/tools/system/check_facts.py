@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from pmxcfs.options import host_name
-from pmxcfs.pve.answers import Complaint, Verdicts
+from pmxcfs.pve.answers import Complaint, ListVolumes, Verdicts
 from pmxcfs.pve.entries import entries_of, with_entries
 from pmxcfs.pve.files import STORAGES
 from pmxcfs.tools.plans.inventory import Inventory
@@ -15,9 +15,13 @@ from pmxcfs.tools.system.volumes import VolumeLister
 
 
 class CheckFacts:
-    """An ``Ask`` for this host, which belongs to a cluster with these nodes."""
+    """An ``Ask`` for this host, which belongs to a cluster with these nodes.
 
-    def __init__(self, nodes: Iterable[str]) -> None:
+    ``recorded`` is the list of volumes in the backup from which the plan takes its content.
+    """
+
+    def __init__(self, nodes: Iterable[str], recorded: ListVolumes | None = None) -> None:
+        self._recorded = recorded
         self._nodes = {host_name(), *nodes}
         self._inventories: dict[bytes, Inventory] = {}
         self._verdicts: dict[tuple[bytes, bytes], Sequence[Complaint] | None] = {}
@@ -30,7 +34,7 @@ class CheckFacts:
         )
         if storages not in self._inventories:
             lister = VolumeLister(host_name(), storages) if has_proxmox_modules() else None
-            self._inventories[storages] = Inventory(lister, host_name())
+            self._inventories[storages] = Inventory(lister, host_name(), self._recorded)
         return Context(self._inventories[storages], read=self._read)
 
     def _read(self, files: Files) -> Verdicts:
