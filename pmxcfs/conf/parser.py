@@ -368,7 +368,7 @@ def _parse_line(words: str, within: Section, line: int) -> Setting | Section | C
         if not key and not prefix:  # inside a section, only corosync 3.1.10 refuses this
             return ConfProblem(line, "this value has no key", "write `key: value`")
         if not KEY.fullmatch(prefix + key) or not 3 <= len(prefix + key) <= PATH_CHARACTERS_MAX:
-            sentence = f"`{excerpt(prefix + key)}` is not a valid key"
+            sentence = f"`{excerpt(prefix)}{_without_key(key)}` is not a valid key"
             return ConfProblem(
                 line, sentence, "use only letters, digits, `_` and `-` before the colon"
             )
@@ -382,7 +382,12 @@ def _parse_line(words: str, within: Section, line: int) -> Setting | Section | C
             line, "there is other text on the same line as `}`", "put `}` on a line of its own"
         )
     remedy = "each line must be `name {`, `key: value`, `}` or a comment starting with `#`"
-    return ConfProblem(line, f"corosync cannot read `{excerpt(words)}`", remedy)
+    return ConfProblem(line, f"corosync cannot read `{_without_key(words)}`", remedy)
+
+
+def _without_key(words: str) -> str:
+    """Quote a malformed line, without what may be the cluster's key or a part of it."""
+    return excerpt(re.sub(r"(?i)(?<=key[ \t=]).+|[A-Za-z0-9+/=]{32,}.*", "HIDDEN", words))
 
 
 def excerpt(words: str) -> str:

@@ -12,9 +12,10 @@ Source: the schemas of Proxmox VE 9.
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple
 
-from pmxcfs.tree.paths import is_secret
+from pmxcfs.tree.paths import CLUSTER_ID, is_secret
 
 HIDDEN: Final = b"HIDDEN"
 HIDDEN_NEW: Final = b"HIDDEN-NEW"
@@ -43,27 +44,31 @@ _NO_SECRET: Final = re.compile(rb"(?i)(0|1|yes|no|on|off|true|false)\s*")
 _PUBLIC_TOKEN: Final = re.compile(  # a timeout of corosync, and a token's entry in user.cfg
     rb"\s*token\w*:(\s*\d{1,6}\s*$|[^\s:]+![^\s:]+:)"
 )
-_WORD: Final = re.compile(rb""""(\\.|[^"\\])*+"(?!\w)|'[^']*+'(?!\w)|["'].*|((?!,[\w-]+=)\S)++""")
+_WORD: Final = re.compile(rb""""(\\.|[^"\\])*"(?!\w)|'[^']*'(?!\w)|["'].*|\S*?(?=,[\w-]+=|\s|$)""")
 _CREDENTIALS: Final = tuple(
     re.compile(pattern)
     for pattern in (
-        rb"(?::|%3A)//(\S{1,1000})@",  # the login in a URL
+        rb"//(\S{1,1000})@",  # the login in a URL
         rb"(\$(?:[1567y]|2[abxy]|gy|apr1|argon2\w*)\$[^\s:]+)",  # a password's hash
         rb"![\w.-]{1,100}[ =]([0-9a-f]{8}-[0-9a-f-]{27})",  # an API token
         rb"\b(AQ[A-Za-z0-9+/]{36}==)",  # a key of Ceph
+        rb"^\s*+(?=\D*\d)([A-Za-z0-9+][A-Za-z0-9+/]{39,}=*)$",  # a line of an encoded key
         rb"\b(?:Bearer |otpauth://)(\S+)",
         rb"\bsecret,\S{0,200}?\bdata=(\S+)",  # QEMU's -object
-        rb"^[#\s]*+(?:env|lxc\.environment[.\w]*)\s*(?:[:=]|%3A)\s*(\S.*)",
+        rb"^[#\s]*+(?:env|lxc\.environment[.\w]*)(?:\s*(?:[:=]|%3A)\s*|\s+(?=\w+=))(\S.*)",
         # A user's second factors. An "x" only says that they are in priv/tfa.cfg.
-        rb"^[^:]*+:[^:@]*+@(?:[^:]*+:){6}(?!x?(?:![a-z0-9]+)?:?\s*$)(.*[^:\s])",
+        rb"^(?:[^:]*+:|user)[^:@]*+@(?:[^:]*+:){7}(?!x?(?:![a-z0-9]+)?:?\s*$)(.*[^:\s])",
     )
 )
+
+_LONE_WORD: Final = re.compile(rb"(?=\S*[0-9])(?=\S*[A-Za-z])[^\s:]{8,}\s*")
+"""A file with nothing else in it may be the copy of a password file."""
 
 # Rule 3
 
 _GUEST_PATH: Final = re.compile(rb"(qemu-server|lxc|openvz)/[^/]+$|(^|/)\.?\d{3,}\.conf[^/]*$")
 _GUEST_CONTENT: Final = re.compile(rb"(?m)^(smbios1|vmgenid|rootfs): ")
-_GUEST_SETTING: Final = re.compile(rb"\s*([A-Za-z][\w.-]*+)\s*[:=]\s*(\S.*)")
+_GUEST_SETTING: Final = re.compile(rb"\s*([A-Za-z][\w.-]*+)[\s:=]++(\S.*)")
 _GUEST_KEYS: Final = """
     acpi affinity agent allow-ksm amd-sev arch args audio autostart balloon bios boot bootdisk cdrom
     cicustom citype ciupgrade ciuser cmode console cores cpu cpulimit cpuunits debug delete
@@ -103,7 +108,7 @@ _SERVER_KEYS: Final = """
     author from-address invert-match mailto mailto-user match-calendar match-field match-severity
     method origin reversemaskv reversev6mask section ttl url
 """
-_WEBHOOK_PATH: Final = re.compile(rb"\s*url\s+\w+://[^/\s]*+/(\S.*)")
+_WEBHOOK_PATH: Final = re.compile(rb"^[#\s]*+url\s+[\w:]*//[^/\s]*+/(\S.*)")
 """Chat services accept a message from anyone who knows the path of a webhook."""
 
 _PUBLIC_KEYS: Final = {
@@ -124,7 +129,8 @@ class _Span(NamedTuple):
 def is_private_file(path: bytes, content: bytes = b"") -> bool:
     """Whether a whole file is secret: a private file, a key, or a copy of one."""
     is_copy = _PRIVATE_PATH.search(path) or _PRIVATE_CONTENT.search(content)
-    return is_secret(path, content) or bool(is_copy)
+    is_word = _LONE_WORD.fullmatch(content) and not path.startswith((b"/", CLUSTER_ID))
+    return is_secret(path, content) or bool(is_copy or is_word)
 
 
 def has_secret(path: bytes, content: bytes) -> bool:
@@ -149,19 +155,6 @@ def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:
     )
 
 
-def without_quoted_secrets(message: str, path: bytes, content: bytes) -> str:
-    """Hide the secrets of a file in a message that may quote it, such as a parser's error."""
-    if is_private_file(path, content):
-        secrets = content.split()
-    else:
-        pieces = _pieces(content, _setting_pattern(path, content))
-        secrets = [word for place, text in pieces if place for word in (text, *text.split())]
-    text = message.encode(errors="surrogateescape")
-    for secret in sorted({each for each in secrets if each in text}, key=len, reverse=True):
-        text = re.sub(rb"(?<!\w)%s(?!\w)" % re.escape(secret), HIDDEN, text)
-    return text.decode(errors="surrogateescape")
-
-
 def _setting_pattern(path: bytes, content: bytes) -> re.Pattern[bytes] | None:
     """Return the form of a file's settings, if only those with known keys are public."""
     if _GUEST_PATH.search(path) or _GUEST_CONTENT.search(content):
@@ -176,6 +169,7 @@ def _pieces(
 ) -> Iterator[tuple[tuple[bytes, bytes] | None, bytes]]:
     """Split a text into public pieces and secrets. A secret comes with its section and key."""
     lines = text.splitlines(keepends=True)
+    has_webhook = b"webhook" in text
     heading = b""
     block_indent = None  # of the secret key whose value continues on the following lines
     for line, following in zip(lines, [*lines[1:], b""], strict=False):
@@ -186,10 +180,8 @@ def _pieces(
         if block_indent is not None and (indent > block_indent or not body):
             spans = [_Span(indent, len(body))]
         else:
-            named = [*_named_secrets(body)]
-            is_open = named and named[-1].end == len(body) and _OPENS_BLOCK.search(body[-20:])
-            block_indent = indent if is_open else None
-            spans = [*named, *_credentials(body), *_unknown_values(body, setting, heading)]
+            spans, opens_block = _secrets_in(body, setting, has_webhook)
+            block_indent = indent if opens_block else None
         position = 0
         key = _LINE_KEY.match(body) if spans else None
         for start, end in _joined(spans):
@@ -197,6 +189,22 @@ def _pieces(
             yield (heading, key[1] if key else b""), line[start:end]
             position = end
         yield None, line[position:]
+
+
+@lru_cache(maxsize=4096)  # the versions of a file share most lines
+def _secrets_in(
+    line: bytes, setting: re.Pattern[bytes] | None, has_webhook: bool
+) -> tuple[list[_Span], bool]:
+    """Return the secrets in a line, and whether the last one continues on the next lines."""
+    named = [*_named_secrets(line)]
+    is_open = named and named[-1].end == len(line) and _OPENS_BLOCK.search(line[-20:])
+    patterns = (*_CREDENTIALS, _WEBHOOK_PATH) if has_webhook else _CREDENTIALS
+    spans = [_Span(*found.span(1)) for each in patterns for found in each.finditer(line)]
+    if setting and (found := setting.match(line)):
+        key = found[1].partition(b".")[0].rstrip(b"0123456789")
+        if key not in _PUBLIC_KEYS[setting]:
+            spans.append(_Span(*found.span(2)))
+    return [*named, *spans], bool(is_open)
 
 
 def _named_secrets(line: bytes) -> Iterator[_Span]:
@@ -207,6 +215,9 @@ def _named_secrets(line: bytes) -> Iterator[_Span]:
     position = 0
     while found := _NAME.search(line, position):
         name, sign, position = found["name"], found["sign"], found.end()
+        is_field = found[0] == name + b":" and found.start() > first and b"#" not in line[:first]
+        if is_field:  # as in a volume's name, or in a line of user.cfg
+            continue
         is_key = sign.strip() or found.start() == first or name.startswith(b"--")
         if not (_PASSWORD_NAME.search(name) or (is_key and _KEY_NAME.search(name))):
             continue
@@ -216,24 +227,6 @@ def _named_secrets(line: bytes) -> Iterator[_Span]:
         if not _NO_SECRET.fullmatch(line, position, end):
             yield _Span(position, end)
         position = end
-
-
-def _credentials(line: bytes) -> Iterator[_Span]:
-    for pattern in _CREDENTIALS:
-        for found in pattern.finditer(line):
-            yield _Span(*found.span(1))
-
-
-def _unknown_values(
-    line: bytes, setting: re.Pattern[bytes] | None, heading: bytes
-) -> Iterator[_Span]:
-    if setting is None or not (found := setting.match(line)):
-        return
-    key = found[1].partition(b".")[0].rstrip(b"0123456789")
-    if key not in _PUBLIC_KEYS[setting]:
-        yield _Span(*found.span(2))
-    elif heading.startswith(b"webhook:") and (url := _WEBHOOK_PATH.match(line)):
-        yield _Span(*url.span(1))
 
 
 def _joined(spans: list[_Span]) -> list[_Span]:

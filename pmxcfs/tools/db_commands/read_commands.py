@@ -248,7 +248,8 @@ def warn_of_problems(backup: "Backup") -> None:
 
 def examine_readable(database: Path) -> "Examination":
     """Check a database or backup; raise StorageError if nothing in it is readable."""
-    with open_input(database) as backup:
+    is_from_merge = ".merge-" in database.absolute().parent.name  # these have only a few files
+    with open_input(database, prefers_files=is_from_merge) as backup:
         examination = backup.examine()
         warn_of_problems(backup)
     if not examination.is_readable:

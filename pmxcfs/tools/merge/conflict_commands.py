@@ -52,7 +52,8 @@ def instructions(
     base, ours, theirs = (directory / side for side in SIDES)
     commands: defaultdict[str, list[str]] = defaultdict(list)
     commands["All file versions were saved. To see this node's changes, then the cluster's:"] = [
-        f"diff -ruN {quote_path(base)} {quote_path(side)}" for side in (ours, theirs)
+        f"pmxcfs-db diff --only-content {quote_path(base)} {quote_path(side)}"
+        for side in (ours, theirs)
     ]
     handled = set()
     for versions, vmid in vmids.items():

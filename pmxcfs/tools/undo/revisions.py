@@ -22,7 +22,7 @@ from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.history.author_lookup import Author
 from pmxcfs.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
 from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.pve.secrets import is_private_file
+from pmxcfs.pve.secrets import has_secret, is_private_file
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.output import (
     AsJson,
@@ -41,6 +41,7 @@ from pmxcfs.tools.plans.undo.last_action import actions_on, last_step
 from pmxcfs.tools.plans.undo.timeline import (
     ABSENT,
     DIRECTORY,
+    EMPTY,
     BeforeRevision,
     State,
     Timeline,
@@ -96,12 +97,14 @@ def history(
     as_json: AsJson = False,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
+    _show_secrets: ShowSecrets = False,
 ) -> None:
     """List recorded changes and their authors, oldest first.
 
     Each line shows the time, revision number, node, operation, path, user and program. The
     subcommands show, diff and undo accept these revision numbers. The numbers are local to each
-    node, so use them on the node that printed them.
+    node, so use them on the node that printed them. With --json, the hashes of a file that contains
+    a secret are null unless you add --show-secrets.
 
     \b
     Examples:
@@ -117,9 +120,11 @@ def history(
         scopes = recorded_paths(path, mountpoint, found)
         limit = -1 if any(scopes) else 2 * count
         by_number = {row.number: row for scope in scopes for row in found.revisions(scope, limit)}
-    rows = [row for _, row in sorted(by_number.items()) if row.time_ms >= since_ms]
-    hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
-    rows = [row for row in rows if as_json or row.number not in hidden][-count:]
+        rows = [row for _, row in sorted(by_number.items()) if row.time_ms >= since_ms]
+        hidden = {one.number for one, later in pairwise(rows) if is_replaced_by(one, later)}
+        rows = [row for row in rows if as_json or row.number not in hidden][-count:]
+        if as_json and not shows_secrets.get():
+            rows = [_without_secret_digests(row, found) for row in rows]
     if any(scopes) and not any(row.path for row in rows):
         reason = "" if is_recorded(scopes[0]) else " Locks and HA status files are never recorded."
         notes.print(
@@ -228,9 +233,10 @@ def diff(
         else:
             before = change_of(timeline, inner, old).after
         name = printable(inner)
-        if is_private_file(inner) and not shows_secrets.get():
-            raise _private(inner)
-        texts = [_content(found, inner, state, mountpoint) for state in (before, after)]
+        if is_private_file(inner) and not shows_secrets.get():  # its content may not be stored
+            texts = [repr(state).encode() for state in (before, after)]
+        else:
+            texts = [_content(found, inner, state, mountpoint) for state in (before, after)]
     layout = unified((f"{name} (before)", f"{name} (after)"))
     print_diff(difference(inner, texts[0], texts[1], layout), is_patch=True)
 
@@ -442,6 +448,17 @@ def _revision_line(row: Revision) -> str:
         f"{format_time(row.time_ms / 1000)} {row.number:>8} not recorded on this node: "
         f"{count}{since}"
     )
+
+
+def _without_secret_digests(row: Revision, found: History) -> Revision:
+    """Drop the hashes with which somebody could test guesses at a password."""
+
+    def public(digest: bytes | None) -> bytes | None:
+        content = b"" if digest == EMPTY else found.content(digest)
+        paths = filter(None, (row.path, row.target))
+        return None if content is None or any(has_secret(x, content) for x in paths) else digest
+
+    return row._replace(digest=public(row.digest), replaced=public(row.replaced))
 
 
 def _to_json(row: Revision) -> dict[str, object]:
