@@ -2,20 +2,24 @@
 
 from collections.abc import Iterable
 
-from pmxcfs.pve.guest_config import BLANK, INVALID, Block, text_of
+from pmxcfs.pve.guest_config import BLANK, INVALID, Line, text_of
 from pmxcfs.pve.guests import guest_of
 
 
 def changed_keys(one: bytes, other: bytes) -> list[str]:
     """Return the keys in which the main sections of two files differ."""
-    first, second = (_values(guest_of(text).blocks[0]) for text in (one, other))
+    ours, theirs = (guest_of(text).blocks[0].lines for text in (one, other))
+    if len(ours) == len(theirs):  # usually few lines differ, and the others need no comparison
+        pairs = [pair for pair in zip(ours, theirs, strict=True) if pair[0] != pair[1]]
+        ours, theirs = (tuple(pair[side] for pair in pairs) for side in (0, 1))
+    first, second = _values(ours), _values(theirs)
     return sorted(key for key in first.keys() | second.keys() if first.get(key) != second.get(key))
 
 
 def changed_sections(one: bytes, other: bytes) -> list[str]:
     """Return the other sections in which two files differ, such as ``[PENDING]``."""
     first, second = (
-        {x.name: _values(x) for x in guest_of(text).blocks[1:]} for text in (one, other)
+        {x.name: _values(x.lines) for x in guest_of(text).blocks[1:]} for text in (one, other)
     )
     names = sorted(first.keys() | second.keys())
     return [f"[{name}]" for name in names if first.get(name) != second.get(name)]
@@ -23,7 +27,7 @@ def changed_sections(one: bytes, other: bytes) -> list[str]:
 
 def keys_in(text: bytes) -> set[str]:
     """Return the keys of the main section. An unparsable line counts with its first word."""
-    return set(_values(guest_of(text).blocks[0]))
+    return set(_values(guest_of(text).blocks[0].lines))
 
 
 def with_keys_of(text: bytes, source: bytes, keys: Iterable[str]) -> bytes:
@@ -37,9 +41,9 @@ def with_keys_of(text: bytes, source: bytes, keys: Iterable[str]) -> bytes:
     return text_of([main, *others])
 
 
-def _values(block: Block) -> dict[str, list[str]]:
+def _values(lines: Iterable[Line]) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    for line in block.lines:
+    for line in lines:
         if line.key != BLANK:
             found.setdefault(line.name, []).append(line.value)
     return found

@@ -229,7 +229,10 @@ class Report:
     def _broken_references(self) -> Iterator[Decision]:
         """Yield the guests that still lack a storage, and the HA resources that lack a guest."""
         selection = self._scene.selection
-        concerned = self._places.keys() if selection.covers(STORAGES) else {*self._selected}
+        concerned = {*self._places} if selection.covers(STORAGES) else {*self._selected}
+        if self._result.get(STORAGES) == self._backup.get(STORAGES):
+            files = self._result.items() - self._backup.items()
+            concerned = concerned & places_of(dict(files)).keys()
         if STORAGES in self._backup:
             now = _unavailable_storages(self._result, self._places, concerned)
             then = _unavailable_storages(self._backup, self._scene.backup_places, now.keys())
