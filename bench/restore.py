@@ -1,0 +1,82 @@
+"""Measures a rollback of many changed guests on one node, and how long it holds cluster locks.
+
+As root, or in the lab's runtime:
+
+    .venv/bin/python -m bench.restore [GUESTS]
+"""
+
+import os
+import sys
+
+from pmxcfs_lab.plan import make_plan
+from pmxcfs_lab.providers import open_lab
+
+GUESTS = 10_000
+TIMEOUT_S = 900
+
+ON_NODE = r"""
+import os, subprocess, sys, threading, time
+from pathlib import Path
+
+ROOT = Path("/etc/pve")
+GUESTS = ROOT / "nodes/node1/qemu-server"
+ROLLBACK = "pmxcfs-ctl restore --rollback /root/before.db"
+
+def write(memory):
+    for vmid in range(100, 100 + int(sys.argv[1])):
+        (GUESTS / f"{vmid}.conf").write_text(
+            f"cores: 2\nmemory: {memory}\nname: vm{vmid}\nostype: l26\n"
+            f"net0: virtio=BC:24:11:00:{vmid // 256:02X}:{vmid % 256:02X},bridge=vmbr0\n"
+            f"scsi0: tank:vm-{vmid}-disk-0,size=32G\nsmbios1: uuid=0-{vmid}\n"
+        )
+    (ROOT / "storage.cfg").write_text(f"zfspool: tank\n\tpool tank\n\tbwlimit default={memory}\n")
+
+def measure(name, command):
+    began_s, before = time.monotonic(), os.times()
+    subprocess.run(command, shell=True, check=True, stdout=subprocess.DEVNULL)
+    cpu_s = sum(os.times()[2:4]) - sum(before[2:4])
+    print(f"{name:24}{time.monotonic() - began_s:6.1f} s, CPU {cpu_s:5.1f} s")
+
+def watch_locks():
+    since_s = {}
+    while True:
+        now_s = time.monotonic()
+        held = {(each.name, each.inode()) for each in os.scandir(ROOT / "priv/lock")}
+        since_s = {lock: since_s.get(lock, now_s) for lock in held}
+        held_s.extend(now_s - each for each in since_s.values())
+        time.sleep(0.02)
+
+for directory in (GUESTS, ROOT / "priv/lock"):
+    directory.mkdir(parents=True, exist_ok=True)
+write(1024)
+snapshot = "sync /etc/pve; pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before.db"
+subprocess.run(snapshot, shell=True, check=True, stdout=subprocess.DEVNULL)
+write(2048)
+read_mount = (
+    "from pathlib import Path; from pmxcfs.tools.system.mount import Mount; "
+    "Mount(Path('/etc/pve')).snapshot()"
+)
+read_both = f'pmxcfs-db check /root/before.db; {sys.executable} -c "{read_mount}"'
+measure("reading both trees", read_both)
+measure("the plan for one guest", "pmxcfs-ctl restore --dry-run /root/before.db 100")
+measure("the plan for all", f"{ROLLBACK} --dry-run")
+held_s = [0.0]
+threading.Thread(target=watch_locks, daemon=True).start()
+measure("the rollback of all", f"{ROLLBACK} --yes")
+print(f"{'the longest lock':24}{max(held_s):6.1f} s")
+"""
+
+
+def main() -> None:
+    """Print the times."""
+    guests = sys.argv[1] if sys.argv[1:] else str(GUESTS)
+    lab = open_lab(f"restore-{os.getpid()}", lambda text: None)
+    try:
+        lab.up(make_plan(lab.name, 1), is_owned=True)
+        print(lab.run("node1", sys.executable, "-c", ON_NODE, guests, timeout_s=TIMEOUT_S).decode())
+    finally:
+        lab.down()
+
+
+if __name__ == "__main__":
+    main()
