@@ -132,7 +132,7 @@ def restore(
       pmxcfs-ctl restore --last-node /mnt/dead-disk
     """
     from pmxcfs.tools.hosts import guards, restore_kinds, rolling_back
-    from pmxcfs.tools.hosts.arguments import backup_named, keys_of
+    from pmxcfs.tools.hosts.arguments import LATEST, backup_named, keys_of
     from pmxcfs.tools.hosts.observing import read_source
     from pmxcfs.tools.hosts.saved_file import read_saved_file
 
@@ -143,13 +143,8 @@ def restore(
         )
     if is_exact and only is not None:
         raise typer.BadParameter("use only one of --exact and --only")
-    is_for_host = any((rejoins, is_last_node, reverts, address, reinstalled))
-    saved = None if is_for_host or rolls_back else read_saved_file(path)
-    if (is_exact or only is not None) and not (names or saved):
-        raise typer.BadParameter(
-            "name the files or guests to restore", param_hint="--exact" if is_exact else "--only"
-        )
-    if reverts and any((rejoins, is_last_node, rolls_back, node, address, reinstalled)):
+    others = (rejoins, is_last_node, rolls_back, node, address, reinstalled, is_exact, only)
+    if reverts and any(others):
         raise typer.BadParameter(
             "use it only with --dry-run, --yes and --json", param_hint="--revert"
         )
@@ -162,6 +157,12 @@ def restore(
             restore_kinds.revert(path, dialogue)
             return
         keys = keys_of(only)
+        may_be_file = not any((rejoins, is_last_node, rolls_back, address, reinstalled))
+        saved = read_saved_file(path) if may_be_file and path != LATEST else None
+        if (is_exact or keys) and not (names or saved):
+            raise typer.BadParameter(
+                "name the files or guests to restore", param_hint="--only" if keys else "--exact"
+            )
         if saved:
             dialogue.result["backup"] = str(path)
             rolling_back.roll_back_to_file(

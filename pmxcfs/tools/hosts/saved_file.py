@@ -26,7 +26,10 @@ _FIXED_PATHS: Final = [x.encode() for kind in TABLE for x in kind.paths.split() 
 def read_saved_file(place: Path) -> bytes | None:
     """Return the content of a text file; None for an archive, a database, a dump or a directory."""
     if MOUNTPOINT in place.absolute().parents:
-        content = Mount(MOUNTPOINT).text(bytes(place.absolute().relative_to(MOUNTPOINT)))
+        path = bytes(place.absolute().relative_to(MOUNTPOINT))
+        if kind_of(path).module:
+            return None  # it is the file to restore, and the backup was left out
+        content = Mount(MOUNTPOINT).text(path)
     elif place.is_file():
         with place.open("rb") as file:
             content = file.read(BYTES_MAX + 1)

@@ -10,7 +10,7 @@ from pmxcfs.tools.output import join_words
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
-from pmxcfs.tools.plans.result_check import Context, check_result
+from pmxcfs.tools.plans.result_check import Context, Finding, check_result
 from pmxcfs.tree.paths import CLUSTER_ID
 
 
@@ -101,7 +101,12 @@ def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> list[D
     differences = list(_differences(present, wanted))
     context = Context(origin=wanted.files)
     decisions = effects_of(differences)
-    decisions += check_result(present.files, wanted.files, context)
+    existing = places_of(present.files)
+    for each in check_result(present.files, wanted.files, context):
+        if each.reason is not Finding.STORAGE_NOT_ASKED:
+            decisions.append(each)
+        elif each.subject in existing:  # no storage is asked, since the daemon may be down
+            decisions.append(Kind.WARNING.of(each.subject, Finding.ASSET_UNCONFIRMED, each.details))
     decisions += guests_at_risk(present, wanted).values()
     if managed_guests(wanted.files.get(HA_RESOURCES, b"")):
         decisions.append(Kind.EFFECT.of(None, Reason.HA_STARTS_GUESTS))

@@ -92,6 +92,9 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
     cook.run("node1", "cd /etc/pve; echo 'memory: 16' >>qemu-server/100.conf")
     cook.run("node1", "cd /etc/pve; rm lxc/201.conf; echo 'user:root@pam:1:0::::::' >user.cfg")
     cook.carry_out(recipe_named("backup.md", "Read the plan"))
+    cook.run("node1", "pmxcfs-ctl restore --yes backup.tar.gz 201 user.cfg:ann@pve")
+    cook.run("node1", "pmxcfs-ctl restore --yes --only memory backup.tar.gz 100")
+    cook.run("node1", "cd /etc/pve; grep ann user.cfg && ! grep memory qemu-server/100.conf")
     cook.until("node2", f"{ARE_BACK} && grep disk-1 nodes/node1/qemu-server/100.conf")
 
     switch_off(cook, "node3")

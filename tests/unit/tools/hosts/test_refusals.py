@@ -257,6 +257,13 @@ def test_a_saved_file_serves_as_the_backup(run, tmp_path, what):
     assert (tmp_path / "pve" / OWN).read_text() == "cores: 2\nrootfs: a:1\n"
 
 
+@pytest.mark.parametrize("name", ["notes.cfg", "storage.cfg"])
+def test_only_a_copy_in_the_mount_serves_as_a_backup(run, name):
+    host = Host(files={name: "dir: a\n\tpath /a\n"})
+    _, error, has_changed = run(f"restore pve/{name} storage.cfg", host)
+    assert ("is not a backup" in error, has_changed) == (name == "storage.cfg", name == "notes.cfg")
+
+
 def test_json_has_the_decisions_as_records(run):
     host = Host(files={OWN: "cores: 8\nrootfs: a:1\n"})
     output = run("restore BACKUP 100 --dry-run --json", host)[0]
