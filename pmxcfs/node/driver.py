@@ -337,8 +337,10 @@ class Driver:
         """React to the disk's progress, or to the lack of it."""
         if not self.committer.has_news:
             return
+        was_writable = self.replica.disk is DiskState.WRITABLE
         self._pump(self.committer.follow_disk)
-        if self.replica.disk is DiskState.REFUSING and self.wiring.fsync_group is not None:
+        has_begun_refusing = was_writable and self.replica.disk is DiskState.REFUSING
+        if has_begun_refusing and self.wiring.fsync_group is not None:
             self.wiring.fsync_group.leave(permanently=False)  # or others would wait for our disk
 
     def on_storage_failed(self, error: StorageError) -> None:

@@ -216,9 +216,11 @@ def test_changes_fail_until_the_disk_works_again(scene):
 
 
 def test_refusing_node_follows_the_group_but_does_not_count_for_fsync(scene):
+    scene.disk.is_slow = True
     scene.driver.begin(Create(b"in flight"), scene.results.append)
     scene.refuse()
     scene.deliver()
+    scene.driver.follow_disk()  # it does not leave again for each answer that waits
     assert len(scene.disk.commits) == 1
     assert (scene.group.left_for_good, scene.fsync_group.left_for_good) == ([], [False])
 
