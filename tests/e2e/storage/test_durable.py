@@ -17,6 +17,8 @@ from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.replication.fsync.guarantee import FALLBACK_DELAY_S
 from tests.e2e.nodes import PYTHON, stopped
 
+FILL_LOG = "for i in $(seq 9); do dd if=/dev/zero of=/etc/pve/$i bs=1M count=1; done"
+
 SLACK_S = 3.0
 WITHIN_S = 60.0
 
@@ -233,7 +235,7 @@ def test_vim_saves_although_the_disk_of_the_only_other_node_is_sick(make_lab, fa
     wait_for_promise(node1, "majority")
     lab.run("node1", "sh", "-c", "echo old >/etc/pve/file")
     Active(lab).inject(fault("node2"))
-    lab.run("node1", "sh", "-c", "for i in $(seq 9); do head -c 1M /dev/zero >/etc/pve/$i; done")
+    lab.run("node1", "sh", "-c", FILL_LOG)
     edit = node1.run("vim -u NONE -i NONE -Nes -c s/old/new/ -c wq -c cq /etc/pve/file")
     assert (edit.rc, lab.run("node2", "cat", "/etc/pve/file")) == (0, b"new\n")
     assert promise(node1) == "this node"
