@@ -29,7 +29,7 @@ def test_a_save_during_a_checkpoint_with_syncs_of_a_minute(node, tmp_path):
     drop_in.write_text("[Service]\nEnvironment=LD_PRELOAD=/root/slow.so SLOW_DISK=/run/ms\n")
     node.run("echo 0 >/run/ms && systemctl daemon-reload && systemctl restart pve-cluster")
     node.run("echo 60000 >/run/new && mv /run/new /run/ms")
-    node.run("head -c 1M /dev/urandom >/etc/pve/large")
+    node.run("dd if=/dev/urandom of=/etc/pve/large bs=1M count=1 iflag=fullblock")
     node.until("pmxcfs-ctl status --json | grep '\"silent_s\": [1-9]'")
     assert_a_save_survives_a_reboot(node, "slow")
 
