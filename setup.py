@@ -66,8 +66,9 @@ module that runs as a program, or that works for long in a thread: compiled code
 would starve the event loop. mypyc supports neither async generators nor ``except*``.
 """
 
-STANDALONE = "pmxcfs/process/boost.py"
-"""Gets its own small library, because the launcher and small child processes import it."""
+STANDALONE = ("process/boost", "process/procfs", "ipc/protocol", "ipc/chunks")
+"""These get their own small library, since the launcher, the proxy or the guard imports them. The
+large one would add megabytes to each of those processes."""
 
 
 def missing() -> list[str]:
@@ -113,15 +114,20 @@ def compiled() -> list[Extension]:
     from mypyc.build import mypycify  # only needed when compiling
 
     options = ["--config-file=", "--ignore-missing-imports", "--explicit-package-bases"]
+    standalone = [f"pmxcfs/{name}.py" for name in STANDALONE]
     extensions = mypycify(
-        [*options, *(module for module in hot_modules() if module != STANDALONE)],
+        [*options, *(module for module in hot_modules() if module not in standalone)],
         opt_level="1",  # level 2 takes 50 % longer to compile, and the code is no faster
         debug_level="0",
         group_name="pmxcfs",
         multi_file=True,  # as one file it takes twice as long
     )
     extensions += mypycify(
-        [*options, STANDALONE], opt_level="1", debug_level="0", target_dir="build/standalone"
+        [*options, *standalone],
+        opt_level="1",
+        debug_level="0",
+        group_name="pmxcfs_standalone",
+        target_dir="build/standalone",
     )
     for extension in extensions:  # exported functions cost memory and time at load
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden"]

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -57,6 +59,15 @@ def test_every_module_that_is_listed_for_compilation_exists():
     modules = runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]()
     assert modules
     assert [module for module in modules if not (ROOT / module).is_file()] == []
+
+
+@pytest.mark.parametrize("child", ["ipc.proxy", "corosync.guard", "rrd.librrd"])
+def test_no_child_process_needs_the_large_compiled_library(child):
+    setup = runpy.run_path(str(ROOT / "setup.py"))
+    large = {*setup["COMPILED"].split()} - {*setup["STANDALONE"]}
+    program = f"import sys, pmxcfs.{child}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert {name.removeprefix("pmxcfs.").replace(".", "/") for name in loaded} & large == set()
 
 
 def test_no_compiled_module_awaits_in_a_finally_clause():
