@@ -127,13 +127,15 @@ def _wait_for_start(pid):
     watchdog = threading.Timer(START_WITHIN_S, os.kill, [pid, signal.SIGKILL])
     watchdog.start()
     try:
-        until(_is_writable, "/etc/pve is writable", within_s=START_WITHIN_S)
+        until(lambda: _has_started(pid), "/etc/pve is writable", within_s=START_WITHIN_S)
     finally:
         watchdog.cancel()
         watchdog.join()
 
 
-def _is_writable():
+def _has_started(pid):
+    if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        sys.exit(f"The daemon has ended: {(RUN / 'daemon.log').read_text()}")
     try:
         if not (MOUNT / ".version").exists():
             return False

@@ -59,8 +59,7 @@ def judged(recording, result):
     if outcome == REPAIRED and not case.damaged_units:
         outcome = NO_DAMAGE
     if len(commands) > 1:
-        # The next command only answers for the units that it names.
-        outcome = {REPAIRED: REPAIRED_NEXT, FALSE_SUCCESS: NOT_REPAIRED}.get(outcome, outcome)
+        outcome = {REPAIRED: REPAIRED_NEXT, AS_IN_BACKUP: NOT_REPAIRED}.get(outcome, outcome)
         if outcome == HARM and "--exact" in commands[1]:
             outcome = OVERRIDDEN
     return result | {
@@ -124,6 +123,7 @@ class Case:
         self.repaired = State(repaired, truth["volumes"], complaints)
         self.has_history = has_history
         self.is_undo = any(command[0] == "undo" for command in commands)
+        self.next_command = commands[1] if len(commands) > 1 else None
         self.words = [word for command in commands for word in command]
         self.same_guests = dict(truth["identities"].items() & backup["identities"].items()).keys()
         self.damaged_units = _differences(self.truth, self.damaged)
@@ -185,7 +185,8 @@ class Case:
     # Harm
 
     def _invented_versions(self):
-        steps = self.recording["steps"]
+        accident = self.recording["accident"]
+        steps = [*self.recording["steps"], accident.get("step", accident)]
         existed = {
             version
             for step in steps
@@ -276,7 +277,8 @@ class Case:
             self.repaired.references - self.damaged.references - self.truth.references
         ):
             is_back = vmid not in self.truth.guests and vmid in self.repaired.guests
-            if vmid not in self.same_guests and not is_back:
+            was_dangling = vmid not in self.truth.guests and vmid not in self.backup.guests
+            if vmid not in self.same_guests and not is_back and not was_dangling:
                 is_known = ("guest", vmid) not in self.damaged_units or self._is_in_history(
                     ("guest", vmid)
                 )
@@ -314,6 +316,9 @@ class Case:
     def _is_requested(self, unit):
         """Whether the operator has asked for the unit. An API call can damage other files too."""
         path, name = unit
+        if self.next_command:
+            names = (self._path_of(unit), f":{name}")
+            return any(word == name or word.endswith(names) for word in self.next_command)
         if "step" not in self.recording["accident"] or path == "guest":
             return True
         is_secret = path.startswith("priv/") and ("user.cfg", name) in self.written_units
