@@ -231,7 +231,8 @@ def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab)
         for node in others(lab, "node3"):
             Active(lab).inject(DiskStall(node))
         clients.wait()
-        save(lab, "node2", "acknowledged")
+        save(lab, "node2", "acknowledged")  # node3 confirms it
+        Active(lab).inject(DiskStall("node3"))
         for node in lab.plan.names:
             lab.kill(node, ["pmxcfs"])
     assert_saved(lab, "acknowledged")
