@@ -35,7 +35,7 @@ COMPILED = """
     corosync/cmap corosync/cpg corosync/group_member corosync/handle corosync/quorum
     corosync/reconnecting corosync/sender
     fuse/attributes fuse/in_flight fuse/inodes fuse/kernel_inodes fuse/lowlevel fuse/operations
-    fuse/pyfuse3_binding fuse/pyfuse3_workers fuse/requests fuse/status_readers
+    fuse/pyfuse3_binding fuse/pyfuse3_workers fuse/requests fuse/status_readers fuse/drafts
     history/author_messages history/author_tracker history/coalescing history/db_rows history/feed
     ipc/daemon_channel ipc/handlers ipc/properties ipc/protocol
     ipc/chunks ipc/freshness ipc/shared_page

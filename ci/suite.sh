@@ -96,7 +96,7 @@ suite_test-kernels() {
     local kernel bindings tests=(
         tests/e2e/consistency/test_turns.py
         tests/fuse/*/test_{bindings,conformance_*,directories,files,killed_callers,modes}.py
-        tests/fuse/*/test_{other_nodes,page_cache,refusals,soak,status_files,unmounting}.py
+        tests/fuse/*/test_{other_nodes,page_cache,refusals,saves,soak,status_files,unmounting}.py
     )
     read -ra bindings <<<"${BINDINGS:-pyfuse3 lowlevel}"
     "$BIN/python" -m compileall -q pmxcfs lab/pmxcfs_lab

@@ -30,6 +30,7 @@ and a directory's id identifies its path.**
 ``kernel_inodes``        the record of each id, and the limit for content that is kept for it
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
+``drafts``               keeps a save's temporary file on this node, so that a save is one message
 ``status_readers``       gives each descriptor of a status file one whole version
 ``in_flight``            makes a write wait for earlier changes of its path
 ``requests``             runs requests without tasks, counts them, and aborts them on fatal signals

@@ -40,6 +40,7 @@ class File(KernelInode):
     Attributes:
         entry: the file's current tree entry. For a deleted file that may still be open (an orphan),
             and for a virtual file or link, this is an entry that is not in the tree.
+        st_ino: the inode number that programs see.
         is_moved: whether another node has moved the file, so that LOOKUP gives it a new id.
         opens: how often the file is open through this id.
         is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
@@ -52,8 +53,9 @@ class File(KernelInode):
             vim ignores that error, and its writes would leave the end of the old content.
     """
 
-    def __init__(self, number: InodeId, path: bytes, entry: Entry) -> None:
+    def __init__(self, number: InodeId, path: bytes, entry: Entry, st_ino: int) -> None:
         super().__init__(number, path)
+        self.st_ino = st_ino
         self.entry = entry
         self.virtual: VirtualObject | None = None
         self.is_moved = False
@@ -62,6 +64,29 @@ class File(KernelInode):
         self.is_temporary_file = False
         self.is_refused = self.is_write_refused = False
         self.untruncated_for: int | None = None
+
+
+class Draft(File):
+    """A file that was created as the temporary file of a save; see ``drafts``.
+
+    Attributes:
+        target: the path that it is meant to replace.
+        creator: the process that has created it.
+        is_local: whether only this mount has it. Afterwards it is an ordinary file.
+        is_saving: whether its rename is under way.
+        is_old: whether the timer has seen it.
+        errno: why it could not be published, or 0.
+    """
+
+    def __init__(
+        self, number: InodeId, path: bytes, entry: Entry, st_ino: int, target: bytes, creator: int
+    ) -> None:
+        super().__init__(number, path, entry, st_ino)
+        self.target = target
+        self.creator = creator
+        self.is_local = True
+        self.is_saving = self.is_old = False
+        self.errno = 0
 
 
 class Directory(KernelInode):

@@ -47,6 +47,7 @@ class AppliedCommit:
         self.key: Key = (0, 0, 0) if sent is None else (sent.writer, sent.version + 1, sent.time)
         self.time_s = time_s
         self.is_copy = commit.is_copy
+        self.is_replacement = commit.is_replacement
         self.version = 0
         self.size_bytes = 0
         self.fork_version: int | None = None
@@ -108,7 +109,7 @@ class StepCoalescer:
         self._steps: dict[Step, None] = {}
         self._unfinished: dict[Inode, Step] = {}
         self._renamed: set[Inode] = set()
-        """The inodes whose last change was a rename, so that their last save is complete."""
+        """The inodes whose last change was a rename or replacement: their last save is complete."""
 
     def take(self) -> list[Step]:
         """Return and clear the pending history revisions (steps), oldest first."""
@@ -215,7 +216,7 @@ class StepCoalescer:
             step.since_s = step.since_s or self.time_s
             step.time_s = commit.time_s
             self._steps[step] = None
-        if _is_rename(change):
+        if commit.is_replacement or _is_rename(change):
             self._renamed.add(change.inode)
         else:
             self._renamed.discard(change.inode)
@@ -233,6 +234,8 @@ class StepCoalescer:
             return self._steps_of_write(self._recorded_path(after), change, None)
         if after is None:
             return self._steps_of_removal(path or self._ha_status_path(before), before, save)
+        if commit.is_replacement:
+            return _steps_of_arrival(path, before, after)
         if _is_rename(change):
             replaced = commit.changes[0].before if len(commit.changes) > 1 else None
             return self._steps_of_rename(path, before, after, replaced, save)

@@ -30,7 +30,7 @@ from pmxcfs.storage.database import log_bytes_for
 from pmxcfs.storage.disk_space import FREE_BYTES_MIN
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change, inverse_of
-from pmxcfs.tree.operations import Delete, Operation, Rename, Write
+from pmxcfs.tree.operations import Delete, Operation, Rename, Write, is_replacement
 from pmxcfs.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.tree.tree import Tree
 
@@ -251,7 +251,8 @@ def _begins_save(operation: Operation, tree: Tree) -> bool:
     if entry is None or not entry.size or is_temporary_file(operation.path):
         return False
     if isinstance(operation, Write):
-        return operation.truncate and operation.offset + len(operation.data) < entry.size
+        is_shorter = operation.truncate and operation.offset + len(operation.data) < entry.size
+        return is_shorter and not is_replacement(operation)
     if isinstance(operation, Rename):
         return is_temporary_file(operation.target) or tree.find(operation.target) is None
     return isinstance(operation, Delete)

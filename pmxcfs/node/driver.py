@@ -73,7 +73,9 @@ class Group(Protocol):
 class KernelCache(Protocol):
     """Interface for invalidating the kernel's cache of /etc/pve. No method blocks."""
 
-    def invalidate(self, changes: Sequence[Change], ticket: Ticket | None) -> None:
+    def invalidate(
+        self, changes: Sequence[Change], ticket: Ticket | None, is_replacement: bool
+    ) -> None:
         """Invalidate the kernel's cached data for the entries that one operation has changed.
 
         ``ticket`` identifies the local request that caused the operation; None if there is none.
@@ -462,7 +464,7 @@ class Driver:
             if isinstance(effect, Commit):
                 has_changes = True
                 if cache is not None and not effect.is_copy:
-                    cache.invalidate(effect.changes, effect.ticket)
+                    cache.invalidate(effect.changes, effect.ticket, effect.is_replacement)
             elif isinstance(effect, Answer):
                 on_result = self._callers.pop(effect.ticket, None)
                 if on_result is not None:

@@ -147,6 +147,7 @@ class Commit(Effect):
         message: the message that caused them, if there was one.
         is_own: whether this node sent that message.
         ticket: the local caller that requested it, if it is still waiting.
+        is_replacement: whether the message has replaced a file, although its inode is the same.
     """
 
     changes: Final[tuple[Change, ...]]
@@ -154,6 +155,7 @@ class Commit(Effect):
     message: Final[AppliedMessage | None]
     is_own: Final[bool]
     ticket: Final[Ticket | None]
+    is_replacement: Final[bool]
 
     def __init__(
         self,
@@ -162,8 +164,10 @@ class Commit(Effect):
         message: AppliedMessage | None = None,
         is_own: bool = False,
         ticket: Ticket | None = None,
+        is_replacement: bool = False,
     ) -> None:
         self.changes = changes
+        self.is_replacement = is_replacement
         self.is_copy = is_copy
         self.message = message
         self.is_own = is_own
@@ -358,7 +362,9 @@ class Application:
         """
         raise NotImplementedError
 
-    def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+    def on_extension(
+        self, sender: Member, kind: int, payload: bytes, level: int = 0
+    ) -> Sequence[Effect]:
         """Process a message type that the C daemon does not know, even while not in sync.
 
         An invalid message is ignored.

@@ -192,6 +192,19 @@ class Replica:
         return self.gate.refusal
 
     @property
+    def may_replace(self) -> bool:
+        """Whether changes are accepted, and a save may be sent as one message.
+
+        An earlier release would show it to open descriptors and record it as a write in place. The
+        C daemon does not distinguish that from a rename.
+        """
+        if self.mode is not Mode.SYNCED or self.refusal is not None:
+            return False
+        application = self.application
+        others = application.members.difference(application.replacing_members, [application.me])
+        return not others or others <= self.gate.pace.c_members
+
+    @property
     def leader(self) -> NodeId | None:
         """The leader of the last synchronisation, whose tree all members copied."""
         leader = self.application.leader

@@ -180,7 +180,7 @@ class Machine:
                 if extension is None:
                     self._receive_control(sender, data, now_s)
                 else:
-                    core.effects += core.application.on_extension(sender, kind, extension)
+                    core.effects += core.application.on_extension(sender, kind, extension, subtype)
             else:
                 if core.repeated and sender == core.me:
                     core.repeated.discard(count)

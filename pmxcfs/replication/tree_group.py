@@ -49,6 +49,7 @@ from pmxcfs.tree.operations import (
     Write,
     encode_operation,
     encode_update,
+    is_replacement,
 )
 from pmxcfs.tree.paths import COROSYNC_CONF
 from pmxcfs.tree.state import AppliedMessage, Memdb
@@ -81,6 +82,7 @@ class TreeApplication(Application):
         claims: the local lock and VMID acquisitions that other nodes may not have received yet.
         extension_senders: the ``members`` that have sent an extension message, and so are not C
             daemons.
+        replacing_members: those of them that know replacements (``is_replacement``).
         invalid_leader: the node whose invalid tree keeps this one from getting in sync.
         applied: how many operations have been applied to the tree, from any node.
         applied_bytes: how many bytes those operations wrote.
@@ -109,6 +111,7 @@ class TreeApplication(Application):
         self._winners: frozenset[NodeId] = frozenset()
         self.members: frozenset[Member] = frozenset()
         self.extension_senders: set[Member] = set()
+        self.replacing_members: set[Member] = set()
         self._leader_index: Index | None = None
         self._updates = TreeUpdate()
         self._limit_warnings = LimitWarnings()
@@ -185,7 +188,8 @@ class TreeApplication(Application):
             message = AppliedMessage(
                 root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
             )
-            effects.append(Commit(outcome.changes, message=message, is_own=is_own, ticket=ticket))
+            replaces = is_replacement(operation)
+            effects.append(Commit(outcome.changes, False, message, is_own, ticket, replaces))
             if isinstance(operation, Write):
                 self.applied_bytes += len(operation.data)
             is_same_size = tree.content_size_bytes == content_size_bytes
@@ -243,13 +247,17 @@ class TreeApplication(Application):
             return []
         return [extension(wire.MessageType.WAITING, bytes([is_waiting]), now_s)]
 
-    def on_extension(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
+    def on_extension(
+        self, sender: Member, kind: int, payload: bytes, level: int = 0
+    ) -> Sequence[Effect]:
         """Process a message type that the C daemon does not know; ignore a malformed message.
 
         The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only),
         ECHO (confirms that earlier messages have arrived), COMMIT_REQUEST and COMMITTED.
         """
         self.extension_senders.add(sender)
+        if level:
+            self.replacing_members.add(sender)
         past = self.past
         chain = self._chain
         if past is None:
@@ -423,6 +431,7 @@ class TreeApplication(Application):
         elif self.unapplied.sender not in members:
             self.unapplied.sender = None
         self.extension_senders &= members
+        self.replacing_members &= members
         self.startup_wait.waiting_members &= members
         effects = self.announce_waiting(now_s, is_new_group=True)
         if len(members) == 1:  # the only member is its own leader

@@ -35,6 +35,9 @@ _COMMIT_REQUEST: Final = Struct("<IIQ")
 
 _U32_MAX: Final = 2**32 - 1
 
+LEVEL: Final = 1
+"""The subtype of our extension messages: we know replacements. Up to release 0.8.0 it was 0."""
+
 
 class MessageType(IntEnum):
     """The type of a group message. NORMAL carries application data; the others are for control."""
@@ -115,7 +118,8 @@ def encode_extension(
     kind: MessageType, protocol_version: int, time_s: int, payload: bytes
 ) -> bytes:
     """Encode a message that C daemons must ignore; its synchronisation id is all zeros."""
-    return _STATE.pack(int(kind), 0, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0) + payload
+    header = _STATE.pack(int(kind), LEVEL, protocol_version, time_s & _U32_MAX, 0, 0, 0, 0)
+    return header + payload
 
 
 def extension_payload(data: bytes) -> bytes | None:

@@ -107,6 +107,16 @@ class Unlock:
 Operation = Create | Mkdir | Write | SetMtime | Delete | Rename | UnlockRequest | Unlock
 
 
+def is_replacement(operation: Operation) -> bool:
+    """Whether an operation stands for the rename of a new file over its path.
+
+    No write or truncation of a program has this form. Zeros alone extend an empty file.
+    """
+    if not isinstance(operation, Write) or operation.offset or not operation.truncate:
+        return False
+    return bool(operation.data.lstrip(b"\0"))
+
+
 class TreeSubtype:
     """The message subtypes that identify the operations on the tree in corosync messages."""
 

@@ -96,6 +96,20 @@ def test_the_revisions_of_a_file_are_listed_shown_compared_and_undone(ctl):
     assert place.read_text() == "dir: one\n"
 
 
+def test_each_save_of_one_message_is_a_finished_revision(ctl):
+    shell(ctl, "echo 1 >saved.cfg")
+    shell(ctl, "f=saved.cfg; for n in 22 22 333; do echo $n >$f.tmp.$$; mv $f.tmp.$$ $f; done")
+    changes = ctl.changes("saved.cfg")[1:]
+    assert [(change["action"], change["size"], change["program"]) for change in changes] == [
+        ("write", 3, "mv"),
+        ("write", 3, "mv"),
+        ("write", 4, "mv"),
+    ]
+    shell(ctl, "echo 4444 >saved.cfg.tmp.$$; mv saved.cfg.tmp.$$ saved.cfg")
+    ctl.run("undo", "--yes", "saved.cfg")
+    assert (ctl.mount / "saved.cfg").read_text() == "333\n"
+
+
 def test_history_records_the_author_of_a_change(ctl):
     shell(ctl, "echo secret >who.cfg; rm who.cfg")
     changes = ctl.changes("who.cfg")

@@ -161,6 +161,14 @@ def test_invalid_watch_exits_immediately(watch, arguments, status):
     assert watch(*arguments).process.wait(WITHIN_S) == status
 
 
+def test_a_save_of_one_message_runs_the_command(running, watch):
+    watching = watch(running.mountpoint / "dir/a", "--run", "sh", "-c", REPORT, "true")
+    watching.wait_for("a=1")
+    save = "printf 2 >a.tmp.$$; mv a.tmp.$$ a"
+    subprocess.run(["sh", "-ec", save], cwd=running.mountpoint / "dir", check=True)
+    watching.wait_for("a=1", "a=2")
+
+
 def test_explain_names_a_dead_bind_mount(running, tmp_path):
     def dead_mounts():
         command = [*CTL, "explain", "--json", "--run-dir", running.run_dir]

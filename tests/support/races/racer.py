@@ -6,6 +6,7 @@ It runs on lab nodes too, so it only uses the standard library.
 # ruff: noqa: PTH104, PTH108
 import ctypes
 import errno
+import fcntl
 import json
 import os
 import struct
@@ -38,10 +39,20 @@ class Calls:
     def read(self, handle):
         return os.pread(self.descriptors[handle], SIZE_MAX, 0).decode("latin-1")
 
+    def size(self, handle):
+        return os.fstat(self.descriptors[handle]).st_size
+
+    def lock(self, handle):
+        fcntl.flock(self.descriptors[handle], fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def close(self, handle):
+        os.close(self.descriptors.pop(handle))
+
     def save(self, name, fill, size):
         """Replace a file as Proxmox's programs do."""
-        Path(f".{fill}").write_bytes(bytes([fill]) * size)
-        os.rename(f".{fill}", name)
+        draft = f"{name}.tmp.{os.getpid()}"
+        Path(draft).write_bytes(bytes([fill]) * size)
+        os.rename(draft, name)
 
     def rename(self, name, target):
         os.rename(name, target)
@@ -57,7 +68,7 @@ class Calls:
         while offset < end:
             names.append(entries.raw[offset + 19 :].partition(b"\0")[0].decode())
             offset += struct.unpack_from("H", entries, offset + 16)[0]
-        return sorted(name for name in names if not name.startswith("."))
+        return sorted(name for name in names if "." not in name)
 
     def catch_up(self):
         """Make a change, after which this node has all changes that any node has acknowledged."""

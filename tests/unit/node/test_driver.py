@@ -40,7 +40,7 @@ class Cache:
     def __init__(self):
         self.invalidated = []
 
-    def invalidate(self, changes, ticket):
+    def invalidate(self, changes, ticket, is_replacement):
         self.invalidated += changes
 
     def invalidate_all(self):

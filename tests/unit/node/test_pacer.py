@@ -284,6 +284,18 @@ async def test_nothing_is_delayed_if_no_member_is_a_c_daemon(running, autojump_c
         assert await scene.timed(*50 * [LARGE]) == 0
 
 
+async def test_saves_are_only_one_message_without_members_of_an_earlier_release(running):
+    async with running(1, ours=[OTHER]) as scene:  # THIRD is a C daemon
+        replica = scene.driver.replica
+        current = wire.encode_extension(wire.MessageType.WAITING, 1, NOW_S, b"\0")
+        earlier = current[:2] + bytes(2) + current[4:]
+        assert not replica.may_replace
+        scene.driver.feed([Delivered(OTHER, current)])
+        assert replica.may_replace
+        scene.driver.feed([Delivered(THIRD, earlier)])
+        assert not replica.may_replace
+
+
 async def test_a_held_change_is_refused_at_once_when_quorum_is_lost(running, autojump_clock):
     async with running(1) as scene:
         results = []
