@@ -1,0 +1,177 @@
+"""Programs on two nodes see what they would see in one local directory, and with the C daemon.
+
+A seeded script keeps descriptors open while it locks, writes, truncates, saves and renames. Its
+calls are made one at a time. Locks are local to a node, so only the first node takes any.
+"""
+
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+from pmxcfs_lab.plan import Options
+from pmxcfs_lab.provider import Capability
+
+from tests.e2e.nodes import PYTHON
+from tests.support.races.rounds import PROGRAM, SEED
+
+pytestmark = pytest.mark.lab_has(Capability.SHARED_FOLDERS)
+
+NAMES = ("a", "b", "c")
+KINDS = {
+    "open": 6, "close": 1, "read": 5, "size": 2, "append": 4, "write": 3, "truncate": 2,
+    "lock": 6, "save": 2, "rename": 2, "remove": 1, "list": 1,
+}  # fmt: skip
+HANDLES_MAX = 8
+C_CACHE_S = 1.1
+
+
+class Script:
+    """A list of turns. In each, one node makes some calls.
+
+    A portable script avoids the known bugs of the C daemon's mount: it calls ``fstat`` before an
+    append, reopens a new file, and closes a file that is removed, or that another node moves.
+    """
+
+    def __init__(self, seed, turn_count, *, is_portable):
+        self._choices = random.Random(f"{SEED} {seed}")
+        self._is_portable = is_portable
+        self._files = {}
+        self._open = {}
+        self._serial = 0
+        self.turns = []
+        for turn in range(turn_count):
+            for kind in self._choices.choices([*KINDS], [*KINDS.values()], k=20):
+                self._serial += 1
+                self._add(turn % 2, kind)
+
+    def _call(self, node, kind, **arguments):
+        if not self.turns or self.turns[-1][0] != node:
+            self.turns.append((node, []))
+        self.turns[-1][1].append((kind, arguments))
+
+    def _add(self, node, kind):
+        choices = self._choices
+        name, target = choices.sample(NAMES, 2)
+        data = {"fill": 1 + self._serial % 255, "size": choices.choice((1, 30, 30, 5000))}
+        if kind == "open":
+            self._add_open(node, name)
+        elif kind == "list":
+            self._call(node, kind)
+        elif kind == "save":
+            self._lose(name)
+            self._files[name] = self._serial
+            self._call(node, kind, name=name, **data)
+        elif kind == "remove":
+            self._lose(name)
+            self._call(node, kind, name=name)
+        elif kind == "rename":
+            if name in self._files:
+                self._lose(target)
+                self._files[target] = self._lose(name, but_on=node)
+            self._call(node, kind, name=name, target=target)
+        else:
+            self._add_use(node, kind, data)
+
+    def _add_open(self, node, name):
+        flags = self._choices.choice((0, os.O_APPEND)) | self._choices.choice((0, 0, 0, os.O_TRUNC))
+        handle = str(self._serial)
+        if name not in self._files:
+            self._files[name] = self._serial
+            flags |= os.O_CREAT
+            if self._is_portable:
+                self._call(node, "open", handle=handle, name=name, flags=flags)
+                self._call(node, "close", handle=handle)
+        self._call(node, "open", handle=handle, name=name, flags=flags)
+        self._open[handle] = node, self._files[name], flags & os.O_APPEND
+        own = [handle for handle, (owner, *_) in self._open.items() if owner == node]
+        if len(own) > HANDLES_MAX:
+            self._close(own[0])
+
+    def _add_use(self, node, kind, data):
+        handles = [
+            handle
+            for handle, (owner, _, appends) in self._open.items()
+            if owner == node and kind != ("write" if appends else "append")
+        ]
+        if not handles or (kind == "lock" and node):
+            return
+        handle, position = self._choices.choice(handles), self._choices.randrange(60)
+        if kind == "close":
+            self._close(handle)
+            return
+        if kind == "append" and self._is_portable:
+            self._call(node, "size", handle=handle)
+        arguments = {
+            "append": data,
+            "write": data | {"offset": position},
+            # The C daemon 9.1.6 mishandles a truncation that extends an empty file.
+            "truncate": {"size": 0 if self._is_portable else position},
+        }
+        self._call(node, kind, handle=handle, **arguments.get(kind, {}))
+
+    def _close(self, handle):
+        self._call(self._open.pop(handle)[0], "close", handle=handle)
+
+    def _lose(self, name, but_on=None):
+        file = self._files.pop(name, None)
+        for handle, (node, opened, _) in list(self._open.items()):
+            # A removed file is private to each node, so only one node may keep it open.
+            is_kept = node == but_on if self._is_portable else but_on is not None or not node
+            if opened == file and not is_kept:
+                self._close(handle)
+        return file
+
+    def run(self, commands, pause_s=0.0):
+        """Return each call with its result and its error. ``commands`` start the two programs."""
+        seen = []
+        with ExitStack() as stack:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            programs = [stack.enter_context(subprocess.Popen(words, **pipes)) for words in commands]
+            for node, calls in self.turns:
+                if any(kind != "close" for kind, _ in calls):
+                    time.sleep(pause_s)
+                program = programs[node]
+                print(json.dumps([0, [("catch_up", {}), *calls]]), file=program.stdin, flush=True)
+                outcomes = json.loads(program.stdout.readline())[1:]
+                seen += [(node, *call, *one[:2]) for call, one in zip(calls, outcomes, strict=True)]
+        return seen
+
+    def run_locally(self, folder):
+        return self.run([[sys.executable, PROGRAM, folder]] * 2)
+
+    def run_in(self, lab, name, pause_s=0.0):
+        folder = f"/etc/pve/{name}"
+        for node in lab.plan.names:
+            lab.run(node, "mkdir", "-p", folder)
+        commands = [lab.attach_argv(node, [PYTHON, PROGRAM, folder]) for node in lab.plan.names]
+        return self.run(commands, pause_s)
+
+
+@pytest.fixture(scope="module")
+def lab(make_lab, binding):
+    lab = make_lab(2, options=Options(token_ms=10_000, daemon=(f"--fuse-binding={binding}",)))
+    yield lab
+    lab.down()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_programs_see_the_same_as_in_a_local_directory(lab, tmp_path, seed):
+    script = Script(seed, 60, is_portable=False)
+    expected = script.run_locally(tmp_path)
+    assert {"EAGAIN", "ENOENT"} <= {failure for *_, failure in expected}
+    assert script.run_in(lab, f"script{seed}") == expected
+
+
+@pytest.mark.needs("reference")
+def test_programs_see_the_same_as_with_the_c_daemon(lab, make_lab, tmp_path):
+    theirs = make_lab(2, binaries=dict.fromkeys(lab.plan.names, os.environ["PMXCFS_REFERENCE"]))
+    script = Script("portable", 16, is_portable=True)
+    ours = script.run_in(lab, "portable")
+    assert ours == script.run_in(theirs, "portable", C_CACHE_S)
+    assert ours == script.run_locally(tmp_path)
+    theirs.down()
