@@ -106,12 +106,13 @@ def _for_guest(
     keys = [] if is_replaced else _keys_to_take(current, in_backup or current, place)
     has_same_assets = guest_of(past.previous).assets == guest_of(current).assets
     is_edited = has_same_assets and reasons & {Reason.HIBERNATED, Reason.NOT_IN_BACKUP}
+    is_final = not reasons <= _OVERRIDABLE or (is_replaced and guests.has_later_identity(vmid))
     is_suspect = (
         reasons & _DAMAGE or is_edited or _is_done_by_no_task(past.previous, current, place)
     )
     if current.strip() and past.previous and is_suspect:
         yield NextStep(guests.path_of(vmid), undo_before=past.while_previous)
-    elif in_backup is None or not reasons <= _OVERRIDABLE or scene.selection.is_exact:
+    elif in_backup is None or is_final or scene.selection.is_exact:
         return
     elif reasons <= _ONLY_RETURNS and _SNAPSHOT_DELETIONS.isdisjoint(
         scene.observed.tasks.get(vmid, ())

@@ -54,7 +54,7 @@ def plan_rollback(
         result = {**present.files, **written}
         last = _last_revisions(scene, files, units)
         findings = result_check.check_result(present.files, result, replace(context, last=last))
-        objections = [each for each in findings if _is_objection(each, selection)]
+        objections = [each for each in findings if _is_objection(each, selection, guests)]
         objections += _files_without_guest(written, result, backup.files)
         if not objections:
             break
@@ -134,7 +134,10 @@ def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> F
     return {path: text for path, text in last.items() if text}
 
 
-def _is_objection(finding: Decision, selection: Selection) -> bool:
+def _is_objection(finding: Decision, selection: Selection, guests: Guests) -> bool:
+    """Not even ``--exact`` replaces a later guest."""
+    if finding.reason is result_check.Finding.IDENTITY_CHANGES and isinstance(finding.subject, int):
+        return not selection.is_exact or guests.has_later_identity(finding.subject)
     is_accepted = selection.is_exact and finding.reason in result_check.ACCEPTABLE
     return finding.kind is Kind.WARNING and not is_accepted
 

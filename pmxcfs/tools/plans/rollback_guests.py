@@ -138,6 +138,13 @@ class Guests:
         has_identity = uid_of(in_backup) or "smbios1" in guest_of(in_backup).settings
         return not (has_identity and is_same_guest(in_backup, self.newest(vmid)))
 
+    def has_later_identity(self, vmid: int) -> bool:
+        """Whether the files prove that a guest is another one. People edit MACs, and even UUIDs."""
+        old, new = (guest_of(x or b"").identity for x in (self.in_backup(vmid), self.newest(vmid)))
+        is_one_creation = old.creation_time and old.creation_time == new.creation_time
+        pairs = ((old.uid, new.uid), (old.uuid, new.uuid), (old.creation_time, new.creation_time))
+        return not is_one_creation and any(all(pair) and pair[0] != pair[1] for pair in pairs)
+
     def removed_by_last_change(self, vmid: int, inventory: Inventory) -> list[str]:
         """Return the newer snapshots and volumes that a file has just lost, although they exist.
 

@@ -235,6 +235,14 @@ def test_exact_writes_the_old_file_and_warns_of_what_is_lost():
     assert "warning: volumes or snapshots would stay" in said_by(plan)
 
 
+def test_exact_replaces_an_edited_uuid_but_no_later_guest():
+    assert restored({VM: vm(smbios1="uuid=2")}, {VM: vm()}, "100", is_exact=True)[0][VM] == vm()
+    for is_exact in (False, True):
+        _, plan = restored({VM: another_vm()}, {VM: vm()}, "100", is_exact=is_exact)
+        assert (plan.changes, advised(plan)) == ([], [])
+        assert reasons(plan.failures) == {"identity_changes"}
+
+
 def test_a_newer_guest_that_proxmox_cannot_read_is_a_failure():
     def read(files):
         return {x: [Complaint(1, "unable to parse")] * (b"cores=" in y) for x, y in files.items()}
