@@ -2,7 +2,7 @@
 
 There are three rules, and none needs a file's exact path, so they also cover renamed copies:
 
-1. A private file is secret as a whole.
+1. A private file is secret as a whole. So is a file of the host whose format we do not know.
 2. In any text, a value is secret if its name says so, or if it has the form of a credential.
 3. In a guest's file, and in those that describe other servers, only the values of known keys are
    public. A plugin or a later Proxmox VE may store a secret under any name.
@@ -26,6 +26,12 @@ _PRIVATE_PATH: Final = re.compile(
     rb"|(\.(pw|enc|secret|p12|pfx)|keyring|(shadow|token|tfa|wg-keys)\.cfg)([^a-z/][^/]*)?$"
     rb"|(^|/)\.?(authkey|g?shadow|passwords?|secrets?|token|credentials)(?!\.pub)([^a-z/][^/]*)?$"
 )
+_KNOWN_HOST_FILE: Final = re.compile(
+    rb"/etc/(hostname|hosts|resolv\.conf|fstab|timezone|mailname|modules|sysctl\.conf|vzdump\.conf"
+    rb"|(sub[ug]id)|network/interfaces(\.d/.*)?|corosync/corosync\.conf|default/(grub|pmxcfs)"
+    rb"|kernel/cmdline|(modprobe|modules-load|sysctl)\.d/.*|apt/sources\.list(\.d/.*)?"
+    rb"|systemd/network/.*\.link)"
+)
 _PRIVATE_CONTENT: Final = re.compile(
     rb'PRIVATE KEY( BLOCK)?-----|PuTTY-User-Key-File|AGE-SECRET-KEY-|"(kdf|totp|yubico)"\s*:'
 )
@@ -38,17 +44,19 @@ _NAME: Final = re.compile(
 _PASSWORD_NAME: Final = re.compile(rb"(?i)pass(word|wd|phrase)s?(?![a-z])|secret|psk$")
 _KEY_NAME: Final = re.compile(
     rb"(?i)token(?![a-z])|(api|access|auth|private|preshared|account|license)key$"
-    rb"|(^|[_.-])(keys?|pass|pwd?|auth|authorization|credentials?|community|headers)$"
+    rb"|(^|[_.-])(keys?|key\d|pass|pwd?|auth|authorization|credentials?|community|headers)$"
 )
 _NO_SECRET: Final = re.compile(rb"(?i)(0|1|yes|no|on|off|true|false)\s*")
 _PUBLIC_TOKEN: Final = re.compile(  # a timeout of corosync, and a token's entry in user.cfg
     rb"\s*token\w*:(\s*\d{1,6}\s*$|[^\s:]+![^\s:]+:)"
 )
 _WORD: Final = re.compile(rb""""(\\.|[^"\\])*"(?!\w)|'[^']*'(?!\w)|["'].*|\S*?(?=,[\w-]+=|\s|$)""")
+_LOGIN_IN_URL: Final = r"(?<=//)(\S{1,1000})(?=@)"
 _CREDENTIALS: Final = tuple(
     re.compile(pattern)
     for pattern in (
-        rb"//(\S{1,1000})@",  # the login in a URL
+        _LOGIN_IN_URL.encode(),
+        rb"\buser(?:name)?[= ][^\s,%]{1,200}%(\S+)",  # mount.cifs accepts USER%PASSWORD
         rb"(\$(?:[1567y]|2[abxy]|gy|apr1|argon2\w*)\$[^\s:]+)",  # a password's hash
         rb"![\w.-]{1,100}[ =]([0-9a-f]{8}-[0-9a-f-]{27})",  # an API token
         rb"\b(AQ[A-Za-z0-9+/]{36}==)",  # a key of Ceph
@@ -130,12 +138,18 @@ def is_private_file(path: bytes, content: bytes = b"") -> bool:
     """Whether a whole file is secret: a private file, a key, or a copy of one."""
     is_copy = _PRIVATE_PATH.search(path) or _PRIVATE_CONTENT.search(content)
     is_word = _LONE_WORD.fullmatch(content) and not path.startswith((b"/", CLUSTER_ID))
-    return is_secret(path, content) or bool(is_copy or is_word)
+    is_unknown = path.startswith(b"/") and not _KNOWN_HOST_FILE.fullmatch(path)
+    return is_secret(path, content) or bool(is_copy or is_word or is_unknown)
 
 
 def has_secret(path: bytes, content: bytes) -> bool:
     """Whether any part of a file is secret."""
     return is_private_file(path, content) or without_secrets(path, content, b"")[0] != content
+
+
+def without_login(name: str) -> str:
+    """Hide the login in a name, such as that of a disk which is given as a URL."""
+    return re.sub(_LOGIN_IN_URL, HIDDEN.decode(), name)
 
 
 def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
-from pmxcfs.pve.secrets import HIDDEN, is_private_file, without_secrets
+from pmxcfs.pve.secrets import HIDDEN, is_private_file, without_login, without_secrets
 from pmxcfs.tools.output import out, printable, shows_secrets
 
 Layout = Callable[[bytes, bytes], Iterable[bytes]]
@@ -73,6 +73,11 @@ def difference(
         starts = (number for number, line in enumerate(lines, 1) if line.startswith(b"@@ -"))
         lines.insert(next(starts, len(lines)), _HINT)
     return lines
+
+
+def shown_names(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the volumes or other names for a plan's sentences, without secrets unless asked."""
+    return tuple(names if shows_secrets.get() else map(without_login, names))
 
 
 def escaped(line: bytes) -> str:

@@ -14,6 +14,7 @@ _KEYRING = "[client.admin]\n\tkey = {s}\n"
 _VM = (
     "#root password%3A {s}\n"
     "args: -cpu host -spice port=1,password={s} -object secret,id=a,data={s}\n"
+    "scsi1: iscsi://bob%{s}@san.example/iqn.a/1\n"
     "cipassword: {s}\nmemory: {n}\nsmbios1: uuid=5f2c0c1e-0000-4000-8000-000000000100\n"
     "vendor-login: {s}\n\n[PENDING]\ncipassword: {s}\n\n[first]\ncipassword: $5$salt${s}\n"
     "snaptime: 1\n"
@@ -94,9 +95,10 @@ IN_TREE = {
 }
 
 ON_HOST = {
-    "/etc/network/interfaces": "iface wlan0\n\twpa-psk {s}\n\tmtu {n}\n",
-    "/etc/fstab": "//nas/a /a cifs username=a,password={s} 0 {n}\n",
-    "/etc/frr/frr.conf": "router bgp {n}\n neighbor a password {s}\n",
+    "/etc/network/interfaces": "iface wlan0\n\twpa-psk {s}\n\twireless-key1 {s}\n\tmtu {n}\n",
+    "/etc/fstab": "//nas/a /a cifs username=a,password={s} 0 {n}\n//b/b /b cifs user=b%{s} 0 0\n",
+    "/etc/frr/frr.conf": "router ospf\n ip ospf message-digest-key 1 md5 {s}\n",
+    "/etc/cron.d/report": "0 1 * * * root curl -u bob:{s} https://a.example\n",
     "/etc/apt/sources.list": "deb https://me:{s}@mirror.example:{n}/ stable main\n",
 }
 """Files that everyone may read."""

@@ -77,8 +77,12 @@ _TAR_CHECKSUM = re.compile(rb".{148}[ 0-7]{6}[ 0-7\0][ \0]", re.DOTALL)
 _FORMAT_ERRORS = (
     *(OSError, EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile),
     # tarfile and zipfile raise these too, for malformed headers and for encrypted members.
-    *(ValueError, IndexError, OverflowError, RuntimeError),
+    *(ValueError, IndexError, OverflowError, RuntimeError, MemoryError),
 )
+_CAUSES: dict[type, str] = {
+    RecursionError: "a tar member has too many headers",
+    MemoryError: "it needs more memory to unpack than is available",
+}
 
 _CPIO_MAGICS = (b"070701", b"070702", b"070707", b"\xc7\x71")
 
@@ -275,7 +279,8 @@ class Walk:
 
     def note_damage(self, path: bytes, error: Exception | str) -> None:
         """Record why a member cannot be read to its end."""
-        self.damage.setdefault(path, getattr(error, "strerror", None) or str(error))
+        cause = _CAUSES.get(type(error)) or getattr(error, "strerror", None) or str(error)
+        self.damage.setdefault(path, cause)
 
     def require(self, size_bytes: int) -> None:
         """Raise LimitError unless this many more bytes may be unpacked."""

@@ -129,13 +129,13 @@ def _host_files_in(archive: Path) -> Iterator[tuple[str, HostFile]]:
     left_bytes = _READ_BYTES_MAX
     members = (each for each in members_of(archive) if os.fsdecode(each.path) not in _OWN_MEMBERS)
     for count, member in enumerate(members):
-        content = member.content.read(left_bytes + 1) if member.content else member.target
-        left_bytes -= len(content)
+        left_bytes -= len(member.target) + (member.header.size if member.header else 0)
         if left_bytes < 0 or count > PATHS_MAX:
             raise ValueError(
                 f"its host files exceed the limit of {TOTAL_BYTES_MAX // MIB} MiB or {PATHS_MAX} "
                 "paths"
             )
+        content = member.content.read(_READ_BYTES_MAX) if member.content else member.target
         path = os.fsdecode(member.path).removeprefix(f"{NESTED}/")
         yield path, _host_file(member, path, content)
 

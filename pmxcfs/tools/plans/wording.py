@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
-from pmxcfs.tools.diff import difference, unified
+from pmxcfs.tools.diff import difference, shown_names, unified
 from pmxcfs.tools.output import guest_counts, join_words, plural, printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, NextStep, Plan
@@ -84,7 +84,7 @@ def as_json(decision: Decision) -> dict[str, object]:
         "kind": decision.kind.name.lower(),
         "subject": subject,
         "reason": decision.reason.name.lower(),
-        "details": list(decision.details),
+        "details": list(shown_names(decision.details)),
         "facts": dict(decision.facts),
     }
 
@@ -185,7 +185,8 @@ def vmid_list(vmids: Iterable[int]) -> str:
 
 
 def listed(items: Sequence[str], limit: int = ITEMS_MAX) -> str:
-    """Join items into an English list of limited length."""
+    """Join items into an English list of limited length, without their secrets."""
+    items = shown_names(items)
     if len(items) > limit:
         return join_words([*items[:limit], f"{len(items) - limit} more"])
     return join_words(items) if items else ""

@@ -123,7 +123,7 @@ class PlanReport:
                 text = "; ".join(_lines(reasons))
             else:
                 details = [detail for each in reasons for detail in each.details]
-                text = "for the same reason" + (f" ({', '.join(details)})" if details else "")
+                text = "for the same reason" + (f" ({wording.listed(details)})" if details else "")
             echo(f"{verb:<8} {self._name(path_of(reasons[0]))}: {printable(os.fsencode(text))}")
         refusals = [each for reasons in group for each in reasons]
         difference = self._differences[path_of(refusals[0])]

@@ -6,6 +6,8 @@ import pytest
 
 from pmxcfs.pve.secrets import is_private_file
 from pmxcfs.tools.diff import difference, unified
+from pmxcfs.tools.plans import wording
+from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from tests.support.planted_secrets import IN_TREE, MARKER, ON_HOST, ordinary, planted
 
 TEMPLATES = IN_TREE | ON_HOST
@@ -92,3 +94,10 @@ def test_the_longest_line_is_handled(unit):
     for path in ("storage.cfg", "100.conf"):
         assert not is_private_file(path.encode(), text)
         assert difference(path.encode(), b"", text, lambda _, new: [new])
+
+
+def test_a_plan_does_not_name_the_login_of_a_disk():
+    disk = "iscsi://bob%hunter2@san.example/iqn.a/1"
+    decision = Decision(Kind.EFFECT, 100, Reason.GUEST_CHANGES, (disk,))
+    said = wording.sentence_of(decision) + repr(wording.as_json(decision))
+    assert (said.count("iscsi://HIDDEN@san.example"), "hunter2" in said) == (2, False)

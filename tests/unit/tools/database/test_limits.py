@@ -68,6 +68,13 @@ def huge(name, mebibytes, kind=tarfile.REGTYPE):
     )
 
 
+def sparse(name, size):
+    member = tarfile.TarInfo(name)
+    member.pax_headers = {"GNU.sparse.map": "0,0", "GNU.sparse.size": str(size)}
+    return gzip.compress(member.tobuf(tarfile.PAX_FORMAT))
+
+
+LONG_NAME = header("x", 2, tarfile.GNUTYPE_LONGNAME) + b"a".ljust(512, b"\0")
 START, END = file(MANIFEST, b"{}"), gzip.compress(bytes(1024))
 OVERSIZED = {
     "first header": (lambda: huge("x", 1000, tarfile.XHDTYPE), "larger than 1 MiB"),
@@ -78,6 +85,8 @@ OVERSIZED = {
     ),
     "host file": (lambda: START + huge("etc/fstab", 3000), "limit of 64 MiB"),
     "database": (lambda: START + huge(DATABASE, 3000), "unpacks to more"),
+    "sparse file": (lambda: START + sparse("etc/fstab", 1 << 40), "limit of 64 MiB"),
+    "header chain": (lambda: START + gzip.compress(LONG_NAME * 900), "too many headers"),
     "members": (lambda: START + gzip.compress(header("a") * 40_000), "too many files"),
     "nesting": (lambda: START + file("d/" * 10_000 + "f", b""), "longer than 4096"),
 }
