@@ -283,14 +283,16 @@ class OtherFiles:
         logins = {each.name for each in returning if each.path == USERS}
         for path in LOGIN_SECRETS:
             newest = self._entries(path)
+            # Deleting the last user empties the file. Its last revision then lets nobody in.
+            in_use = {} if self._scene.is_lost(path) else newest
             for name, wanted in entries_of(path, self._backup.get(path, b"")).items():
                 entry = Entry(path, name)
                 is_named = self._is_named(entry, wanted)
-                if newest.get(name) == wanted or not (is_named or name in logins):
+                if in_use.get(name) == wanted or not (is_named or name in logins):
                     continue
                 is_exact = self._selection.is_exact and self._selection.covers(USERS)
                 # A missing second factor would let a user in more easily than in the backup.
-                is_needed = name not in newest and (is_exact or path == b"priv/tfa.cfg")
+                is_needed = name not in in_use and (is_exact or path == b"priv/tfa.cfg")
                 unit = Unit(entry, path, wanted, newest.get(name))
                 if not (is_named or is_needed or not self.newest(path)):
                     if name in newest:

@@ -135,6 +135,14 @@ def test_a_named_user_returns_with_its_secrets_and_its_permissions_are_offered()
     assert advised(plan) == ["restore B user.cfg:acl:/:ann@pve:Administrator"]
 
 
+@pytest.mark.parametrize(("name", "is_exact"), [("user.cfg:ann@pve", False), ("user.cfg", True)])
+def test_the_only_user_returns_with_the_secrets_that_the_history_has_too(name, is_exact):
+    emptied = ("priv/shadow.cfg", "priv/token.cfg")
+    history = {path.encode(): past(path, LOGINS[path]) for path in emptied}
+    files, _ = restored(WITHOUT_ANN, LOGINS, name, files=history, is_exact=is_exact)
+    assert [files[path] for path in emptied] == [LOGINS[path] for path in emptied]
+
+
 @pytest.mark.parametrize("options", [{"is_exact": True}, {}])
 def test_no_user_returns_without_its_second_factor(options):
     present = WITHOUT_ANN | ({} if options else {"user.cfg": None})
