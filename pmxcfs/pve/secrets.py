@@ -30,7 +30,7 @@ _KNOWN_HOST_FILE: Final = re.compile(
     rb"/etc/(hostname|hosts|resolv\.conf|fstab|timezone|mailname|modules|sysctl\.conf|vzdump\.conf"
     rb"|(sub[ug]id)|network/interfaces(\.d/.*)?|corosync/corosync\.conf|default/(grub|pmxcfs)"
     rb"|kernel/cmdline|(modprobe|modules-load|sysctl)\.d/.*|apt/sources\.list(\.d/.*)?"
-    rb"|systemd/network/.*\.link)"
+    rb"|systemd/network/.*\.link)\Z"
 )
 _PRIVATE_CONTENT: Final = re.compile(
     rb'PRIVATE KEY( BLOCK)?-----|PuTTY-User-Key-File|AGE-SECRET-KEY-|"(kdf|totp|yubico)"\s*:'
@@ -138,7 +138,7 @@ def is_private_file(path: bytes, content: bytes = b"") -> bool:
     """Whether a whole file is secret: a private file, a key, or a copy of one."""
     is_copy = _PRIVATE_PATH.search(path) or _PRIVATE_CONTENT.search(content)
     is_word = _LONE_WORD.fullmatch(content) and not path.startswith((b"/", CLUSTER_ID))
-    is_unknown = path.startswith(b"/") and not _KNOWN_HOST_FILE.fullmatch(path)
+    is_unknown = path.startswith(b"/") and not _KNOWN_HOST_FILE.search(path)
     return is_secret(path, content) or bool(is_copy or is_word or is_unknown)
 
 

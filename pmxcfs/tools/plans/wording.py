@@ -85,7 +85,7 @@ def as_json(decision: Decision) -> dict[str, object]:
         "subject": subject,
         "reason": decision.reason.name.lower(),
         "details": list(shown_names(decision.details)),
-        "facts": dict(decision.facts),
+        "facts": _shown_facts(decision),
     }
 
 
@@ -242,6 +242,11 @@ def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
     return [str(each) if isinstance(each, int) else name_of(each) for each in whole]
 
 
+def _shown_facts(decision: Decision) -> dict[str, str]:
+    facts = dict(decision.facts)
+    return dict(zip(facts, shown_names(facts.values()), strict=True))
+
+
 def _sentence(group: Sequence[Decision]) -> str:
     first = group[0]
     by_details: defaultdict[tuple[str, ...], list[Subject]] = defaultdict(list)
@@ -260,7 +265,7 @@ def _sentence(group: Sequence[Decision]) -> str:
         guest_counts=guest_counts(first.details),
         subjects=_joined_parts(parts),
         vmids=_joined_parts(numbers),
-        **dict(first.facts),
+        **_shown_facts(first),
     )
 
 

@@ -98,6 +98,6 @@ def test_the_longest_line_is_handled(unit):
 
 def test_a_plan_does_not_name_the_login_of_a_disk():
     disk = "iscsi://bob%hunter2@san.example/iqn.a/1"
-    decision = Decision(Kind.EFFECT, 100, Reason.GUEST_CHANGES, (disk,))
+    decision = Decision(Kind.EFFECT, 100, Reason.GUEST_CHANGES, (disk,), (("old", disk),))
     said = wording.sentence_of(decision) + repr(wording.as_json(decision))
-    assert (said.count("iscsi://HIDDEN@san.example"), "hunter2" in said) == (2, False)
+    assert (said.count("iscsi://HIDDEN@san.example"), "hunter2" in said) == (3, False)
