@@ -2,11 +2,13 @@
 
 import json
 import subprocess
+import time
 
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability
 
+from pmxcfs.tools.plans.undo.timeline import PAUSE_MS
 from tests.e2e.nodes import PYTHON
 
 pytestmark = pytest.mark.lab_has(Capability.SHARED_FOLDERS)
@@ -89,6 +91,7 @@ def test_another_node_records_each_save_and_can_undo_it(lab, nodes, mixture):
         assert all(change["node"] == writer and change["program"] for change in changes)
 
     eventually(has_all_revisions, within_s=30)
+    time.sleep(PAUSE_MS / 1000 + 0.5)  # without this pause, undo takes all saves for one action
     save(lab, writer, path, 4, 4)
     lab.trees_are_equal()
     ctl(lab, other, "undo", "--yes", path)
