@@ -127,9 +127,9 @@ def make_file(path: Path, data: bytes, flags: int = os.O_TRUNC) -> None:
     os.close(handle)
 
 
-def replace_file(path: Path, index: int) -> None:
+def replace_file(path: Path) -> None:
     """Write a temporary file and rename it, as the management tools do."""
-    temporary = path.with_name(f"{path.name}.tmp.{index}")
+    temporary = path.with_name(f"{path.name}.tmp.{os.getpid()}")
     make_file(temporary, KIB, os.O_EXCL)
     temporary.rename(path)
 
@@ -201,7 +201,7 @@ def created(scale: float) -> Measured:
 def replaced(scale: float) -> Measured:
     """Replace one file over and over."""
     count = times(300, scale)
-    return repeat(count, lambda index: replace_file(BENCH / "one", index), count * 1024)
+    return repeat(count, lambda index: replace_file(BENCH / "one"), count * 1024)
 
 
 SMALL = str(BENCH / "small")
@@ -222,7 +222,7 @@ WORKLOADS: dict[str, Callable[[float], Measured]] = {
     "unlink": unlink_all,
     "tmp file + rename 1 KiB": replaced,
     "the same, 4 writers": lambda s: side_by_side(
-        4, times(100, s), lambda number, index: replace_file(BENCH / f"of{number}", index)
+        4, times(100, s), lambda number, index: replace_file(BENCH / f"of{number}")
     ),
     "512 000 bytes in 512-byte writes": lambda s: write_in_pieces(512),
     "512 000 bytes in 128 KiB writes": lambda s: write_in_pieces(131072),
@@ -237,7 +237,7 @@ AFTER_A_PAUSE: dict[str, Callable[[float], Measured]] = {
     "lock: refresh, after a pause": lambda s: refresh_lock(s, is_paused=True),
     "lock: mkdir + rmdir, after a pause": lambda s: after_pauses(s, take_lock),
     "tmp file + rename 1 KiB, after a pause": lambda s: after_pauses(
-        s, lambda index: replace_file(BENCH / "one", index)
+        s, lambda index: replace_file(BENCH / "one")
     ),
 }
 
