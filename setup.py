@@ -53,7 +53,7 @@ COMPILED = """
     replication/fsync/protocol
     rrd/files rrd/writer
     status/cluster_log status/log_entry status/state status/values
-    storage/backlog storage/disk_health storage/disk_space storage/pending
+    storage/backlog storage/effects storage/disk_health storage/disk_space storage/pending
     storage/schedule storage/spool storage/writer storage/kept/encoding storage/kept/jobs
     tree/apply tree/comparison tree/entry tree/guests tree/index
     tree/join_placeholder tree/limits tree/locks tree/operations tree/paths tree/state tree/tree

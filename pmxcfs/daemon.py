@@ -26,6 +26,7 @@ from pmxcfs.conf.cluster_identity import address_of, is_removed
 from pmxcfs.conf.own_address import own_address
 from pmxcfs.errors import (
     NO_THREAD,
+    UNMOUNTED,
     DamagedDatabaseError,
     ExitStatus,
     StorageError,
@@ -58,7 +59,7 @@ from pmxcfs.process import boost, instance, start_checks, systemd
 from pmxcfs.process.instance import StartError
 from pmxcfs.process.mountpoint import MountError
 from pmxcfs.process.resident import become_resident
-from pmxcfs.process.systemd import UNMOUNTED, ServiceManager
+from pmxcfs.process.systemd import ServiceManager
 from pmxcfs.replication.core import Mode
 from pmxcfs.replication.fsync.guarantee import Guarantee
 from pmxcfs.replication.replica import Replica

@@ -64,6 +64,7 @@ class FullDiskError(TemporaryStorageError):
     """The file system containing the database is full."""
 
 
+UNMOUNTED = "pmxcfs exited because another program unmounted its file system"
 NO_THREAD = "cannot start a thread: this host has reached its process limit"
 
 

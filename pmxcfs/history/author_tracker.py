@@ -16,7 +16,7 @@ import trio
 
 from pmxcfs.history.author_lookup import Author, identify
 from pmxcfs.process.procfs import Identity, identity_of, is_running, process_of
-from pmxcfs.replication.events import Ticket
+from pmxcfs.storage.effects import Ticket
 
 LOOKUP_S_MAX: Final = 1.0
 

@@ -13,7 +13,7 @@ from struct import Struct
 from typing import Final
 
 from pmxcfs.history.author_lookup import Author
-from pmxcfs.replication.events import Commit
+from pmxcfs.storage.effects import Commit
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.paths import is_ha_state, is_recorded, is_temporary_file
 

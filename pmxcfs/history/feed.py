@@ -20,7 +20,8 @@ from pmxcfs.history.author_tracker import AuthorTracker, Caller
 from pmxcfs.history.coalescing import AppliedCommit, action_of, path_of
 from pmxcfs.history.recorder import HistoryRecorder
 from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
-from pmxcfs.replication.events import ChangesDropped, Commit, Effect, KeepTree
+from pmxcfs.replication.events import ChangesDropped
+from pmxcfs.storage.effects import Commit, Effect, KeepTree
 from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.paths import is_within
 from pmxcfs.tree.tree import Tree

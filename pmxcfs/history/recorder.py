@@ -15,7 +15,7 @@ from pmxcfs.history.coalescing import PAUSE_S, AppliedCommit, Key, Step, StepCoa
 from pmxcfs.history.db_reader import CLOCK_TOLERANCE_MS
 from pmxcfs.history.db_writer import CORRUPTION_ERRORS, WRITE_ERRORS, HistoryStore, set_aside
 from pmxcfs.log import get_logger
-from pmxcfs.replication.events import Commit
+from pmxcfs.storage.effects import Commit
 from pmxcfs.tree.entry import Entry, combine_changes
 
 log = get_logger("main")

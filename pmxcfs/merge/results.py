@@ -130,3 +130,12 @@ class MergedFile(NamedTuple):
     def is_changed(self) -> bool:
         """Whether the merge creates, changes, moves or removes the cluster's file."""
         return self.result != self.versions.current
+
+
+class MergeNote(Enum):
+    """The reasons of a merge's notes. The details of a part name its sections or entries."""
+
+    PARTS_MERGED = auto()
+    PARTS_REMOVED = auto()
+    DIRECTORY_WITHOUT_BASE = auto()
+    """Only the kept tree has this directory, but it is unknown whether the cluster removed it."""

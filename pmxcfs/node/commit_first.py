@@ -23,11 +23,12 @@ from pmxcfs.log import get_logger
 from pmxcfs.loop.coroutines import Future
 from pmxcfs.loop.direct import run_directly
 from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
-from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
+from pmxcfs.replication.events import Answer
 from pmxcfs.replication.gate import CALLERS_MAX, is_lock_release
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage.database import log_bytes_for
 from pmxcfs.storage.disk_space import FREE_BYTES_MIN
+from pmxcfs.storage.effects import Commit, Effect, Ticket
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change, inverse_of
 from pmxcfs.tree.operations import Delete, Operation, Rename, Write, is_replacement

@@ -25,17 +25,11 @@ from pmxcfs.errors import FullDiskError, StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.node.commit_first import CommitFirst
 from pmxcfs.node.confirmations import Confirmations
-from pmxcfs.replication.events import (
-    Answer,
-    Commit,
-    CommitConfirmed,
-    CommitRequested,
-    Effect,
-    Ticket,
-)
+from pmxcfs.replication.events import Answer, CommitConfirmed, CommitRequested
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.storage.backlog import is_status
+from pmxcfs.storage.effects import Commit, Effect, Ticket
 from pmxcfs.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.storage.writer import Writer
 

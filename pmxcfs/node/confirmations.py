@@ -12,11 +12,12 @@ from time import monotonic
 from typing import Final
 
 from pmxcfs.ids import Member
-from pmxcfs.replication.events import CommitRequested, Effect
+from pmxcfs.replication.events import CommitRequested
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import extension
 from pmxcfs.replication.wire import MessageType, encode_commit_request
 from pmxcfs.storage.disk_health import RECENT_S
+from pmxcfs.storage.effects import Effect
 from pmxcfs.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.storage.writer import Writer
 

@@ -37,21 +37,19 @@ from pmxcfs.replication.core import Mode
 from pmxcfs.replication.events import (
     Answer,
     ChangesDropped,
-    Commit,
     ConfigurationChange,
     Connected,
     DoubtBegan,
-    Effect,
     InvalidateAll,
     LeaveGroup,
     Multicast,
     MulticastAll,
     PublishCorosyncConf,
     RemoveLock,
-    Ticket,
 )
 from pmxcfs.replication.replica import Event, Replica
 from pmxcfs.replication.tree_group import DiskState, touches_corosync_conf
+from pmxcfs.storage.effects import Commit, Effect, Ticket
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import Change, is_lock_path
 from pmxcfs.tree.operations import Operation

@@ -30,19 +30,14 @@ from pmxcfs.loop.threads import in_thread
 from pmxcfs.node.ping import Pinger
 from pmxcfs.options import FSYNC_WAIT_S
 from pmxcfs.process.counters import Durations
-from pmxcfs.replication.events import (
-    Answer,
-    Effect,
-    GroupEvent,
-    Multicast,
-    Ticket,
-)
+from pmxcfs.replication.events import Answer, GroupEvent, Multicast
 from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
 from pmxcfs.replication.fsync.protocol import FsyncProtocol, SyncDisk
 from pmxcfs.replication.monitor import TimePassed
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import DiskState
 from pmxcfs.status.state import ClusterInfo
+from pmxcfs.storage.effects import Effect, Ticket
 
 log = get_logger("dcdb")
 

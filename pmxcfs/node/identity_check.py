@@ -11,15 +11,14 @@ from pathlib import Path
 import trio
 
 from pmxcfs.conf.cluster_identity import (
-    Cluster,
     JoinDecision,
-    cluster_of,
     decide_join,
     is_changing_cluster,
     may_bootstrap,
     needs_host_conf,
     tree_cluster,
 )
+from pmxcfs.conf.identity import Cluster, cluster_of
 from pmxcfs.conf.parser import host_of
 from pmxcfs.conf.this_host import read_conf
 from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, CmapHandle, Value, node_settings

@@ -34,8 +34,9 @@ import trio
 
 from pmxcfs.errors import StorageError
 from pmxcfs.ids import Member
-from pmxcfs.replication.events import Answer, Commit, Effect, Ticket
+from pmxcfs.replication.events import Answer
 from pmxcfs.replication.pace import CHANGES_MIN, ROW_BYTES, Pace
+from pmxcfs.storage.effects import Commit, Effect, Ticket
 from pmxcfs.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.storage.writer import Writer
 

@@ -10,9 +10,10 @@ import trio
 
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import Delivered, Effect, GroupEvent, SendFailed
+from pmxcfs.replication.events import Delivered, GroupEvent, SendFailed
 from pmxcfs.replication.fsync.messages import FsyncMessageType, decode
 from pmxcfs.replication.fsync.protocol import FsyncProtocol
+from pmxcfs.storage.effects import Effect
 
 PING_WAIT_S_MAX = 1.0
 """The timeout for replies to a ping, which normally take milliseconds. It is also the minimum

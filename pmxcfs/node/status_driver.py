@@ -15,11 +15,12 @@ import trio
 from pmxcfs.loop.event_loop import CallbackScheduler, callback_scheduler
 from pmxcfs.node.driver import Wiring
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Delivered, Effect, LeaveGroup, Multicast
+from pmxcfs.replication.events import Delivered, LeaveGroup, Multicast
 from pmxcfs.replication.status_group import RecordMetrics, StatusEvent, StatusNode
 from pmxcfs.rrd.writer import RrdWriter
 from pmxcfs.status.state import ClusterInfo
 from pmxcfs.status.values import METRICS_PREFIX
+from pmxcfs.storage.effects import Effect
 
 BATCH_DELAY_S = 0.02
 """How long published values are batched before they are sent. Tools publish many values at once,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.conf.cluster_identity import cluster_of
+from pmxcfs.conf.identity import cluster_of
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.ids import LOCAL_NODE_ID, value
 from pmxcfs.log import get_logger

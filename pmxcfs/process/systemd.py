@@ -17,8 +17,6 @@ import trio
 PINGS_PER_TIMEOUT = 4
 """How many notifications are sent per watchdog timeout, so that three may be late or lost."""
 
-UNMOUNTED = "pmxcfs exited because another program unmounted its file system"
-
 
 class ServiceManager:
     """Sends sd_notify messages to systemd, the service manager.

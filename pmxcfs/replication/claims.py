@@ -20,7 +20,8 @@ from errno import EIO
 
 from pmxcfs.ids import NodeId
 from pmxcfs.log import get_logger
-from pmxcfs.replication.events import Answer, Effect, InvalidateAll, RemoveLock, Ticket
+from pmxcfs.replication.events import Answer, InvalidateAll, RemoveLock
+from pmxcfs.storage.effects import Effect, Ticket
 from pmxcfs.tree.entry import Change, Entry, is_lock_path
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.operations import Create, Mkdir, Operation, Rename

@@ -21,17 +21,9 @@ from typing import Final
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId, value
 from pmxcfs.log import get_logger
-from pmxcfs.replication.events import (
-    Answer,
-    Application,
-    Effect,
-    LeaveGroup,
-    Multicast,
-    MulticastAll,
-    Send,
-    Ticket,
-)
+from pmxcfs.replication.events import Answer, Application, LeaveGroup, Multicast, MulticastAll, Send
 from pmxcfs.replication.wire import Epoch, MessageType, StateHeader, encode_normal
+from pmxcfs.storage.effects import Effect, Ticket
 
 DIGEST_BYTES: Final = 16
 

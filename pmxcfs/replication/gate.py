@@ -35,11 +35,11 @@ from typing import Final
 from pmxcfs.errors import WITHOUT_QUORUM, OperationError
 from pmxcfs.log import get_logger
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Ticket
 from pmxcfs.replication.monitor import Monitor
 from pmxcfs.replication.pace import Pace
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.tree_group import DiskState, TreeApplication
+from pmxcfs.storage.effects import Ticket
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.limits import ANY_WRITE_FITS_BYTES, check_limits
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Operation, Rename, SetMtime, Unlock, Write

@@ -29,11 +29,11 @@ from pmxcfs.replication.events import (
     Connected,
     Delivered,
     Disconnected,
-    Effect,
     GroupEvent,
     SendFailed,
 )
 from pmxcfs.replication.state_machine import Machine, Wait, WaitKind
+from pmxcfs.storage.effects import Effect
 
 STALL_S_MAX = 10.0
 """How long a step of a synchronisation may take before changes are refused. A step normally takes

@@ -31,8 +31,8 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from pmxcfs.ids import Member
-from pmxcfs.replication.events import Ticket
 from pmxcfs.replication.tree_group import TreeApplication
+from pmxcfs.storage.effects import Ticket
 from pmxcfs.tree.operations import Create, Operation, Rename, Write
 
 WINDOW_BYTES: Final = 256 * 1024

@@ -15,11 +15,9 @@ from pmxcfs.replication.events import (
     Connected,
     Delivered,
     Disconnected,
-    Effect,
     GroupEvent,
     InvalidateAll,
     SendFailed,
-    Ticket,
 )
 from pmxcfs.replication.gate import HOLD, SEND, Gate
 from pmxcfs.replication.monitor import (
@@ -31,6 +29,7 @@ from pmxcfs.replication.monitor import (
 )
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION, DiskState, TreeApplication
+from pmxcfs.storage.effects import Effect, Ticket
 from pmxcfs.tree.entry import is_lock_path
 from pmxcfs.tree.index import entry_checksum
 from pmxcfs.tree.join_placeholder import is_placeholder

@@ -22,13 +22,13 @@ from pmxcfs.replication.events import (
     Connected,
     Delivered,
     Disconnected,
-    Effect,
     GroupEvent,
     LeaveGroup,
     SendFailed,
 )
 from pmxcfs.replication.sync import DeliveryQueue, HeldMessage, Synchronisation, Verification
 from pmxcfs.replication.wire import MessageType
+from pmxcfs.storage.effects import Effect
 
 
 class WaitKind(Enum):

@@ -25,17 +25,16 @@ from pmxcfs.replication.events import (
     Connected,
     Delivered,
     Delivery,
-    Effect,
     GroupEvent,
     Send,
     SendFailed,
-    Ticket,
 )
 from pmxcfs.replication.monitor import CurrentWait, Monitor, MonitorEvent
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.status.log_entry import LogEntry
 from pmxcfs.status.state import ClusterStatus, is_metrics
 from pmxcfs.status.values import StatusSubtype, Update, decode_update, encode_log, encode_update
+from pmxcfs.storage.effects import Effect, Ticket
 
 log = get_logger("status")
 

@@ -19,24 +19,20 @@ from pmxcfs.replication.divergence.detector import Past
 from pmxcfs.replication.divergence.lineage import encode_lineage
 from pmxcfs.replication.events import (
     Application,
-    Commit,
     CommitConfirmed,
     CommitRequested,
     Comparison,
     Delivery,
-    DropCommonTrees,
-    Effect,
     InvalidateAll,
-    KeepTree,
     Multicast,
     PublishCorosyncConf,
     Send,
-    Ticket,
 )
 from pmxcfs.replication.reverted_files import RevertedFiles
 from pmxcfs.replication.startup_wait import StartupWait
 from pmxcfs.replication.sync import choose_leader
 from pmxcfs.replication.unapplied import UnappliedChanges
+from pmxcfs.storage.effects import Commit, DropCommonTrees, Effect, KeepTree, Ticket
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.index import Index, TreeUpdate, catch_up, differing_inodes, index_of, tree_checksum
 from pmxcfs.tree.join_placeholder import reset_for_join

@@ -24,7 +24,8 @@ from typing import Final
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import Member, NodeId
 from pmxcfs.log import get_logger
-from pmxcfs.replication.events import DoubtBegan, Effect, Send
+from pmxcfs.replication.events import DoubtBegan, Send
+from pmxcfs.storage.effects import Effect
 from pmxcfs.tree.entry import Change, split
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX

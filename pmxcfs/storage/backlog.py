@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from random import randrange
 from typing import Final
 
-from pmxcfs.replication.events import Commit, Effect, KeepTree, StorePast
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.effects import Commit, Effect, KeepTree, StorePast
 from pmxcfs.storage.kept.past_file import PastFile
 from pmxcfs.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.tree.index import fingerprint_of

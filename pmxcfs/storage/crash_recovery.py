@@ -15,9 +15,9 @@ from pathlib import Path
 from pmxcfs.errors import ProtocolError, StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.mountpoint import abbreviate_names
-from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.storage import spool
 from pmxcfs.storage.backlog import may_wait
+from pmxcfs.storage.effects import Commit, Effect
 from pmxcfs.storage.logs import REDO_SUFFIX, Log, set_aside
 from pmxcfs.storage.schema import storage_error_class
 from pmxcfs.tree.entry import Change, Entry

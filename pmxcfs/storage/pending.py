@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from pmxcfs.replication.events import Commit, Effect
 from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.effects import Commit, Effect
 from pmxcfs.storage.spool import Mark, Spool
 from pmxcfs.tree.entry import Change, inverse_of
 from pmxcfs.tree.state import Memdb

@@ -24,8 +24,8 @@ from zlib import crc32
 from pmxcfs.errors import ProtocolError
 from pmxcfs.ids import value
 from pmxcfs.log import get_logger
-from pmxcfs.replication.events import Commit, Effect, KeepTree, StorePast
 from pmxcfs.storage.disk_space import allocate
+from pmxcfs.storage.effects import Commit, Effect, KeepTree, StorePast
 from pmxcfs.storage.kept.encoding import decode_keeping, encode_keeping
 from pmxcfs.tree.entry import Change, Entry, Inode
 from pmxcfs.tree.operations import decode_update, encode_update

@@ -20,7 +20,11 @@ from pmxcfs.loop.coroutines import Future
 from pmxcfs.loop.direct import Alarm, FairLock, run_directly
 from pmxcfs.loop.threads import ReserveThread, in_thread
 from pmxcfs.process.counters import Durations
-from pmxcfs.replication.events import (
+from pmxcfs.storage.backlog import Backlog
+from pmxcfs.storage.checkpoints import InterruptedCheckpointError
+from pmxcfs.storage.database import Database
+from pmxcfs.storage.disk_health import DiskCall, DiskProgress
+from pmxcfs.storage.effects import (
     Commit,
     DropCommonTrees,
     Effect,
@@ -28,10 +32,6 @@ from pmxcfs.replication.events import (
     StoreCommonTree,
     StorePast,
 )
-from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.checkpoints import InterruptedCheckpointError
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.disk_health import DiskCall, DiskProgress
 from pmxcfs.storage.kept.jobs import MergeJobs, do_job
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import remove_beside

@@ -3,7 +3,7 @@
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.conf import cluster_identity, likely_mistakes, parser, rules, timeouts
+from pmxcfs.conf import identity, likely_mistakes, parser, rules, timeouts
 from tests.support.mutations import mutated, mutations
 
 TEXT = b"""\
@@ -97,4 +97,4 @@ def test_any_text_is_parsed_or_refused(text):
     assert problems or isinstance(parsed, parser.Configuration)
     assert all(each.line is None or 0 < each.line <= text.count(b"\n") + 1 for each in problems)
     assert isinstance(parser.version_of(text), int)
-    cluster_identity.cluster_of(text)
+    identity.cluster_of(text)

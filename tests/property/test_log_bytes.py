@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from pmxcfs.replication.events import Commit, KeepTree, StorePast
 from pmxcfs.storage import legacy_logs
+from pmxcfs.storage.effects import Commit, KeepTree, StorePast
 from pmxcfs.storage.logs import parse_log, read_logs
 from pmxcfs.storage.migration import recover
 from pmxcfs.tools.database.left_out import LogContent

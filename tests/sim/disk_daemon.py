@@ -16,13 +16,13 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.storage_lifecycle import confirm_stop, open_storage, prepare_stop, store_last_saves
-from pmxcfs.replication.events import (
+from pmxcfs.storage import backlog, logs, schedule, spool, writer
+from pmxcfs.storage import disk_health as progress
+from pmxcfs.storage.effects import (
     Commit,
     KeepTree,
     StorePast,
 )
-from pmxcfs.storage import backlog, logs, schedule, spool, writer
-from pmxcfs.storage import disk_health as progress
 from pmxcfs.tree.entry import Entry
 from pmxcfs.tree.operations import (
     Create,

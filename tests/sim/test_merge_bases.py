@@ -14,7 +14,7 @@ import pytest
 from pmxcfs.ids import NodeId
 from pmxcfs.merge.results import Removals
 from pmxcfs.replication.divergence.detector import Past
-from pmxcfs.replication.events import KeepTree, StoreCommonTree
+from pmxcfs.storage.effects import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.jobs import do_job
 from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.storage.kept.trees import KeptTrees

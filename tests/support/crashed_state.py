@@ -10,7 +10,7 @@ import trio
 from pmxcfs.errors import TemporaryStorageError
 from pmxcfs.node.storage_lifecycle import open_storage
 from pmxcfs.options import Options
-from pmxcfs.replication.events import Commit
+from pmxcfs.storage.effects import Commit
 from pmxcfs.tree.operations import encode_operation
 from pmxcfs.tree.state import AppliedMessage
 

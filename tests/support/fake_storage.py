@@ -2,9 +2,9 @@
 
 import apsw
 
-from pmxcfs.replication.events import Commit
 from pmxcfs.storage.connection import Connection
 from pmxcfs.storage.disk_health import DiskProgress
+from pmxcfs.storage.effects import Commit
 from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.table import Table
 

@@ -5,6 +5,13 @@ from errno import errorcode
 
 from pmxcfs.replication import events
 from pmxcfs.replication.wire import MessageType, decode_state, decode_verify_request
+from pmxcfs.storage.effects import (
+    Commit,
+    DropCommonTrees,
+    KeepTree,
+    StoreCommonTree,
+    StorePast,
+)
 from pmxcfs.tree.index import Index
 from pmxcfs.tree.operations import (
     SetMtime,
@@ -72,17 +79,17 @@ def texts_of(effects):
                 yield f"remove the lock {path.decode()}"
             case events.LeaveGroup(permanently):
                 yield "leave for good" if permanently else "leave"
-            case events.Commit(changes):
+            case Commit(changes):
                 kind = "copy" if effect.is_copy else "own" if effect.is_own else "other"
                 yield f"commit {_text_of_changes(changes)} ({kind})"
-            case events.KeepTree(entries, _, loss):
+            case KeepTree(entries, _, loss):
                 winners = () if loss is None else loss.winners
                 yield f"keep {len(entries)} entries that lose to {_nodes(winners)}"
-            case events.StoreCommonTree(nodes, entries):
+            case StoreCommonTree(nodes, entries):
                 yield f"store {len(entries)} entries common with {_nodes(nodes - {0})}"
-            case events.StorePast():
+            case StorePast():
                 yield "store the past"
-            case events.DropCommonTrees(nodes):
+            case DropCommonTrees(nodes):
                 yield f"drop what was common with {_nodes(nodes)}"
             case _:
                 values = " ".join(f"{getattr(effect, field.name)}" for field in fields(effect))

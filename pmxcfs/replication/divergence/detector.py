@@ -43,8 +43,8 @@ from pmxcfs.replication.divergence.lineage import (
     fork_of,
     until,
 )
-from pmxcfs.replication.events import (
-    ChangesDropped,
+from pmxcfs.replication.events import ChangesDropped
+from pmxcfs.storage.effects import (
     DropCommonTrees,
     Effect,
     KeepTree,

@@ -28,11 +28,9 @@ from pmxcfs.replication.events import (
     Connected,
     Delivered,
     Disconnected,
-    Effect,
     GroupEvent,
     Multicast,
     SendFailed,
-    Ticket,
 )
 from pmxcfs.replication.fsync.guarantee import Guarantee, GuaranteeTracker, Votes
 from pmxcfs.replication.fsync.messages import (
@@ -42,6 +40,7 @@ from pmxcfs.replication.fsync.messages import (
     decode,
 )
 from pmxcfs.replication.fsync.ping import Ping
+from pmxcfs.storage.effects import Effect, Ticket
 
 log = get_logger("dcdb")
 

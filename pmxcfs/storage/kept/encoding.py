@@ -6,7 +6,7 @@ from struct import Struct
 from typing import Final
 
 from pmxcfs.errors import ProtocolError
-from pmxcfs.replication.events import KeepTree, Loss
+from pmxcfs.storage.effects import KeepTree, Loss
 from pmxcfs.tree.comparison import Fork, Undo
 from pmxcfs.tree.entry import Entry, Inode
 from pmxcfs.tree.operations import decode_update, encode_update

@@ -2,7 +2,7 @@
 
 import trio
 
-from pmxcfs.replication.events import DropCommonTrees, KeepTree, StoreCommonTree
+from pmxcfs.storage.effects import DropCommonTrees, KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.trees import KeptTrees
 
 MergeJob = StoreCommonTree | DropCommonTrees | KeepTree

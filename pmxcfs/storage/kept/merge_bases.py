@@ -34,8 +34,8 @@ from pmxcfs.ids import NodeId, value
 from pmxcfs.log import get_logger
 from pmxcfs.merge.plan import is_equivalent
 from pmxcfs.process.files import write_atomically
-from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
+from pmxcfs.storage.effects import Loss, StoreCommonTree
 from pmxcfs.storage.kept.encoding import decode_undos, encode_undos
 from pmxcfs.tree.comparison import Fork, Undo, rewound
 from pmxcfs.tree.entry import ROOT_INODE, Entry

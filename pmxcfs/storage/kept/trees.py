@@ -16,8 +16,8 @@ from pathlib import Path
 from pmxcfs.errors import StorageError
 from pmxcfs.log import get_logger
 from pmxcfs.process.files import rename_durably, sync
-from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import read_database, write_database
+from pmxcfs.storage.effects import KeepTree, Loss
 from pmxcfs.storage.kept.merge_bases import (
     CommonTreeFiles,
     mark_lost,

@@ -280,7 +280,7 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two versions of corosync.conf describe the same cluster."""
     # Imported late, so that other subcommands do not have to load pmxcfs.tree.
-    from pmxcfs.conf.cluster_identity import cluster_of
+    from pmxcfs.conf.identity import cluster_of
 
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:

@@ -13,6 +13,7 @@ from pmxcfs.advice import Advice, Condition
 from pmxcfs.conf.parser import Host, ip_of
 from pmxcfs.corosync.statistics import Link, Statistics
 from pmxcfs.options import COROSYNC_CONF
+from pmxcfs.tools.diagnosis.units import MissingFile
 from pmxcfs.tools.output import quote_argument
 from pmxcfs.tools.system.logs import LogLine
 
@@ -28,14 +29,6 @@ START_S_MAX: Final = 15.0
 RECENT_S: Final = 3600
 PEERS_MAX: Final = 3
 """How many other nodes a finding has checks for."""
-
-
-@dataclass(frozen=True, slots=True)
-class MissingFile:
-    """A program or library that a unit needs, and the installed package that should have it."""
-
-    name: str
-    package: str
 
 
 @dataclass(frozen=True, slots=True)

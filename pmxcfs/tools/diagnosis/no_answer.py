@@ -9,14 +9,15 @@ from dataclasses import dataclass, replace
 from pmxcfs.advice import Advice, is_check
 from pmxcfs.conf.parser import ip_of, settings_of
 from pmxcfs.conf.this_host import another_node, text_in_use
-from pmxcfs.errors import ExitStatus
+from pmxcfs.errors import UNMOUNTED, ExitStatus
 from pmxcfs.options import Options
 from pmxcfs.process import procfs
 from pmxcfs.process.files import is_read_only, mount_on
-from pmxcfs.tools.diagnosis.facts import LOGS, MissingFile
+from pmxcfs.tools.diagnosis.facts import LOGS
 from pmxcfs.tools.diagnosis.host_probes import with_last_backup
 from pmxcfs.tools.diagnosis.units import (
     NO_LIBRARY,
+    MissingFile,
     dropped_at_boot,
     failed_start,
     missing_file,
@@ -239,8 +240,6 @@ def _last_exit(facts: Silence) -> str:
     ended, status = facts.unit.get("ExecMainExitTimestamp"), facts.unit.get("ExecMainStatus", "")
     # Beside a clean exit, a PID file is that of a later daemon, which was started by hand.
     if ended and not (status == "0" and facts.pid):
-        from pmxcfs.process.systemd import UNMOUNTED  # late, because it loads the event loop
-
         how = _EXIT_STATUSES.get(status, "pmxcfs exited with status {}")
         how = _SYSTEMD_RESULTS.get(facts.unit.get("Result", ""), how).format(status)
         text = facts.unit.get("StatusText", "")

@@ -4,14 +4,13 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
 from pmxcfs.advice import Advice
 from pmxcfs.corosync.running import run_tool
-from pmxcfs.tools.diagnosis.facts import MissingFile
 from pmxcfs.tools.system.logs import LogLine, journal
 
 SYSTEMD = Path("/run/systemd/system")
@@ -24,6 +23,14 @@ EARLY_S: Final = 3
 
 NO_LIBRARY: Final = r"(lib[\w.+-]+): cannot open shared object file: No such file"
 """The dynamic loader's message, which Python repeats for an extension module."""
+
+
+@dataclass(frozen=True, slots=True)
+class MissingFile:
+    """A program or library that a unit needs, and the installed package that should have it."""
+
+    name: str
+    package: str
 
 
 def unit_properties(unit: str, *names: str) -> dict[str, str]:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from pmxcfs.conf.cluster_identity import cluster_of
+from pmxcfs.conf.identity import cluster_of
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
 from pmxcfs.pve.answers import RecordedVolumes

@@ -6,7 +6,6 @@ and the merge is repeated, so that whatever depends on that change is held back 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from enum import Enum, auto
 
 from pmxcfs.conf.parser import settings_of
 from pmxcfs.merge.files import ThreeTrees
@@ -16,7 +15,7 @@ from pmxcfs.merge.plan import (
     merge_files,
     skipped_files,
 )
-from pmxcfs.merge.results import Conflict, MergedFile, Reason, Removals, Veto
+from pmxcfs.merge.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
@@ -27,15 +26,6 @@ from pmxcfs.tree.paths import COROSYNC_CONF
 
 Objection = Callable[[bytes], str | None]
 """Returns why the guest at a path must stay there, for example because it is running."""
-
-
-class MergeNote(Enum):
-    """The reasons of a merge's notes. The details of a part name its sections or entries."""
-
-    PARTS_MERGED = auto()
-    PARTS_REMOVED = auto()
-    DIRECTORY_WITHOUT_BASE = auto()
-    """Only the kept tree has this directory, but it is unknown whether the cluster removed it."""
 
 
 def plan_merge(

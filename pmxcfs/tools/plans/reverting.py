@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
-from pmxcfs.conf.parser import settings_of
 from pmxcfs.errors import CommandError
 from pmxcfs.options import DATABASE_NAME
 from pmxcfs.pve import references
@@ -19,9 +18,9 @@ from pmxcfs.tools.plans.plan import (
     Files,
     Plan,
     Snapshot,
-    node_of,
     places_of,
 )
+from pmxcfs.tools.plans.replicas import replica_objection
 from pmxcfs.tools.plans.result_check import ACCEPTABLE, Ask, Finding, ask_nothing, check_result
 from pmxcfs.tree.guests import parse_guest_path
 from pmxcfs.tree.paths import COROSYNC_CONF
@@ -89,28 +88,6 @@ def is_revertible(after: Files, changes: Sequence[Change], *, is_ha_armed: bool)
     if is_ha_armed and any(guest and guest.vmid in managed for guest in moved):
         return False
     return not any(_replica_objections(after, changes))
-
-
-def is_replica_outdated(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> bool:
-    """Whether a guest must not move back to its earlier path. A renamed host has only one copy."""
-    guest = parse_guest_path(path)
-    jobs = references.replication_jobs(replication).get(guest.vmid) if guest else None
-    if not jobs:
-        return False
-    members = {host.name for host in settings_of(conf).hosts}
-    is_turned_around = node_of(earlier) in references.nodes_in(jobs, "target")
-    return is_turned_around or {node_of(path), node_of(earlier)} <= members
-
-
-def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
-    """Say why a guest must not move back to its earlier path."""
-    guest = parse_guest_path(path)
-    if guest is None or not is_replica_outdated(path, earlier, replication, conf):
-        return None
-    return (
-        f"guest {guest.vmid} is replicated, and may have newer data on {guest.node}, which the "
-        f"next replication from {node_of(earlier)} would overwrite: migrate it instead"
-    )
 
 
 def _replica_objections(present: Files, changes: Sequence[Change]) -> Iterator[str]:

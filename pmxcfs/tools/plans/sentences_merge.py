@@ -6,9 +6,8 @@ A conflict's file or entry is printed before its reason, which refers to it as "
 from enum import Enum
 from typing import Final
 
+from pmxcfs.merge.results import MergeNote, Skipped
 from pmxcfs.merge.results import Reason as Conflict
-from pmxcfs.merge.results import Skipped
-from pmxcfs.tools.plans.merging import MergeNote
 
 OF_MERGE: Final[dict[Enum, str]] = {
     Conflict.BOTH: "both sides have changed it",

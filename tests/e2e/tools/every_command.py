@@ -23,7 +23,7 @@ import typer.main
 
 from pmxcfs import tools
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
+from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.kept.merge_bases import CommonTreeFiles
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tools import ctl, db

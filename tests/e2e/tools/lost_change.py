@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
+from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.kept.merge_bases import CommonTreeFiles
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tools.database.check import load_undamaged_tree

@@ -9,9 +9,9 @@ import apsw
 import pytest
 
 from pmxcfs.errors import FullDiskError
-from pmxcfs.replication.events import Commit, KeepTree
 from pmxcfs.storage import checkpoints, logs, schedule, spool, wal
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.effects import Commit, KeepTree
 from pmxcfs.storage.open_files import OpenFiles
 from pmxcfs.storage.writer import Writer
 from pmxcfs.tree.entry import inverse_of

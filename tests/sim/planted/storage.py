@@ -3,13 +3,10 @@
 from pmxcfs.corosync.config_file import PublishResult
 from pmxcfs.node.committer import Committer
 from pmxcfs.node.driver import Driver
-from pmxcfs.replication.events import (
-    Answer,
-    Commit,
-    PublishCorosyncConf,
-)
+from pmxcfs.replication.events import Answer, PublishCorosyncConf
 from pmxcfs.replication.replica import Replica
 from pmxcfs.replication.tree_group import TreeApplication
+from pmxcfs.storage.effects import Commit
 from tests.sim.checkers.agreement import ReadsNeverGoBack
 from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.checkers.host_files import HostFileFollows

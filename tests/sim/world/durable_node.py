@@ -12,10 +12,10 @@ from pmxcfs.replication.events import (
     Connected,
     Disconnected,
     Multicast,
-    Ticket,
 )
 from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
 from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol, SyncDisk, SyncPoint
+from pmxcfs.storage.effects import Ticket
 from pmxcfs.tree.entry import ROOT_INODE, Change
 from pmxcfs.tree.tree import Tree
 from tests.sim.checkers.lineage import State, state_of

@@ -7,12 +7,12 @@ in use.
 
 from pmxcfs.conf.cluster_identity import (
     JoinDecision,
-    cluster_of,
     decide_join,
     is_changing_cluster,
     may_bootstrap,
     tree_cluster,
 )
+from pmxcfs.conf.identity import cluster_of
 from pmxcfs.ids import NodeId
 from pmxcfs.node.storage_lifecycle import load
 from pmxcfs.tree.operations import Create, Write

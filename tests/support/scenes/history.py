@@ -17,7 +17,7 @@ from pmxcfs.history.coalescing import AppliedCommit
 from pmxcfs.history.db_reader import History
 from pmxcfs.history.db_writer import HistoryStore
 from pmxcfs.pve.answers import Volume
-from pmxcfs.replication.events import Commit
+from pmxcfs.storage.effects import Commit
 from pmxcfs.tools.plans import plan as executor
 from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.inventory import Inventory

@@ -7,13 +7,12 @@ from pmxcfs.replication.events import (
     Comparison,
     ConfigurationChange,
     Connected,
-    Effect,
     Multicast,
     MulticastAll,
-    Ticket,
 )
 from pmxcfs.replication.state_machine import Machine
 from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
+from pmxcfs.storage.effects import Effect, Ticket
 from tests.support.message_headers import NormalHeader
 
 VERSION = 1

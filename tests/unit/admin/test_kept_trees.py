@@ -8,8 +8,8 @@ import trio
 from pmxcfs.admin import kept_trees
 from pmxcfs.admin.kept_trees import announce_kept_trees
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.replication.replica import Replica
+from pmxcfs.storage.effects import KeepTree, Loss
 from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees

@@ -2,7 +2,8 @@
 
 import pytest
 
-from pmxcfs.conf.cluster_identity import Cluster, JoinDecision, cluster_of, decide_join
+from pmxcfs.conf.cluster_identity import JoinDecision, decide_join
+from pmxcfs.conf.identity import Cluster, cluster_of
 from pmxcfs.conf.parser import Host
 
 ONE, TWO = Host("node1", 1, ("10.97.0.1",)), Host("node2", 2, ("10.97.0.2",))

@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.history.author_lookup import program_of
 from pmxcfs.history.author_tracker import AuthorTracker
 from pmxcfs.process.procfs import NO_LOGIN
-from pmxcfs.replication.events import Ticket
+from pmxcfs.storage.effects import Ticket
 
 UPID = "task UPID:pve1:000A1B2C:00D4E5F6:66A7B8C9"
 

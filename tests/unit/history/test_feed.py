@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from pmxcfs.history.feed import QUEUE_MAX, ChangeFeed, PathChange
-from pmxcfs.replication.events import Commit, Ticket
+from pmxcfs.storage.effects import Commit, Ticket
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.tree.state import Memdb
 from pmxcfs.tree.tree import Tree

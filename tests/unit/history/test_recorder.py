@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.history import recorder
 from pmxcfs.history.coalescing import AppliedCommit
-from pmxcfs.replication.events import Commit
+from pmxcfs.storage.effects import Commit
 from pmxcfs.tools.plans.undo.reasons import Ambiguity
 from pmxcfs.tree.entry import Change, combine_changes
 from pmxcfs.tree.operations import Create, Delete, Mkdir, SetMtime, Write

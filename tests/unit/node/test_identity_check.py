@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from pmxcfs.conf.cluster_identity import Cluster, cluster_of
+from pmxcfs.conf.identity import Cluster, cluster_of
 from pmxcfs.corosync.cmap import CmapHandle
 from pmxcfs.corosync.handle import Code, CorosyncError
 from pmxcfs.node import identity_check

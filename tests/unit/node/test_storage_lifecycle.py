@@ -15,11 +15,11 @@ from pmxcfs.node import storage_lifecycle
 from pmxcfs.node.driver import Driver
 from pmxcfs.node.fsync import SharedSync
 from pmxcfs.node.storage_lifecycle import open_storage, run_storage
-from pmxcfs.replication.events import KeepTree
 from pmxcfs.replication.replica import Replica
 from pmxcfs.storage import schedule, spool, writer
 from pmxcfs.storage.database import read_database, write_database
 from pmxcfs.storage.disk_space import allocate
+from pmxcfs.storage.effects import KeepTree
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import left_out_logs, spool_of
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Write

@@ -20,6 +20,7 @@ from pmxcfs.replication.core import MessageChain
 from pmxcfs.replication.fsync.guarantee import Votes
 from pmxcfs.replication.fsync.messages import FsyncMessageType, Message, decode
 from pmxcfs.replication.fsync.protocol import FsyncProtocol
+from pmxcfs.storage.effects import Ticket
 from tests.support.message_text import text_of_result
 
 
@@ -51,7 +52,7 @@ class FsyncPlayer:
         """Execute a script line, and yield its outputs."""
         yield from map(self._text, self._do(line))
         if line.startswith("who"):
-            yield ", ".join(self.machine.missing_nodes(events.Ticket(int(line.split()[1]))))
+            yield ", ".join(self.machine.missing_nodes(Ticket(int(line.split()[1]))))
         if line == "call" or "HERE" in line or "CALL" in line:
             answers = self.machine.ping.answers
             here = [str(node_id) for node_id, is_here in sorted(answers.items()) if is_here]
@@ -68,16 +69,14 @@ class FsyncPlayer:
         numbers = [int(word) for word in words if word.lstrip("+").isdigit()]
         match verb:
             case "fsync":
-                return machine.ask(events.Ticket(numbers[0]))
+                return machine.ask(Ticket(numbers[0]))
             case "mark":
                 self._sync_point = machine.sync_point()
             case "synced":
                 sync_point, self._sync_point = self._sync_point or machine.sync_point(), None
-                return machine.note_synced(
-                    sync_point, events.Ticket(numbers[0]) if numbers else None
-                )
+                return machine.note_synced(sync_point, Ticket(numbers[0]) if numbers else None)
             case "withdraw":
-                machine.withdraw(events.Ticket(numbers[0]))
+                machine.withdraw(Ticket(numbers[0]))
             case "change":
                 self._change(words)
                 return machine.advance()

@@ -34,13 +34,12 @@ from pmxcfs.replication.events import (
     Multicast,
     MulticastAll,
     SendFailed,
-    StorePast,
-    Ticket,
 )
 from pmxcfs.replication.monitor import NodeListChanged, RingChanged, TimePassed
 from pmxcfs.replication.replica import QuorumChanged, Replica, VerifyDue
 from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
 from pmxcfs.replication.wire import MessageType
+from pmxcfs.storage.effects import StorePast, Ticket
 from pmxcfs.tree import operations
 from pmxcfs.tree.index import differing_inodes, index_of
 from pmxcfs.tree.state import Memdb

@@ -12,7 +12,7 @@ from pmxcfs.replication.divergence.lineage import (
     decode_lineage,
     encode_lineage,
 )
-from pmxcfs.replication.events import KeepTree
+from pmxcfs.storage.effects import KeepTree
 from pmxcfs.tree.comparison import Fork
 from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.tree.state import Memdb

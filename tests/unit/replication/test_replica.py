@@ -4,14 +4,9 @@ import pytest
 
 from pmxcfs.errors import WITHOUT_QUORUM
 from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import (
-    Answer,
-    ConfigurationChange,
-    Connected,
-    PublishCorosyncConf,
-    Ticket,
-)
+from pmxcfs.replication.events import Answer, ConfigurationChange, Connected, PublishCorosyncConf
 from pmxcfs.replication.replica import QuorumChanged, Replica
+from pmxcfs.storage.effects import Ticket
 from pmxcfs.tree import limits
 from pmxcfs.tree.operations import Create, Write
 from pmxcfs.tree.state import Memdb

@@ -17,10 +17,10 @@ from pmxcfs.errors import (
     StorageError,
     TemporaryStorageError,
 )
-from pmxcfs.replication.events import KeepTree, StoreCommonTree
 from pmxcfs.storage import disk_space, logs, wal
 from pmxcfs.storage.crash_recovery import keep_left_out
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.effects import KeepTree, StoreCommonTree
 from pmxcfs.storage.kept.encoding import decode_keeping
 from pmxcfs.storage.kept.jobs import MergeJobs
 from pmxcfs.storage.kept.past_file import PastFile

@@ -7,10 +7,10 @@ from errno import ENOSPC
 import pytest
 
 from pmxcfs.errors import StorageError
-from pmxcfs.replication.events import Commit, KeepTree, Loss, StorePast
 from pmxcfs.storage import logs, spool
 from pmxcfs.storage.crash_recovery import recover
 from pmxcfs.storage.database import read_database
+from pmxcfs.storage.effects import Commit, KeepTree, Loss, StorePast
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import left_out_logs, parse_log, spool_of
 from pmxcfs.storage.wal import mark_in

@@ -12,9 +12,9 @@ import trio
 from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.node.commit_first import CHANGE_BYTES_MAX
 from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.replication.events import StorePast
 from pmxcfs.storage import disk_health as progress
 from pmxcfs.storage import writer
+from pmxcfs.storage.effects import StorePast
 from pmxcfs.storage.logs import left_out_logs, spool_of
 from pmxcfs.storage.open_files import wal_bytes
 from pmxcfs.tools.database.check import examine

@@ -20,7 +20,7 @@ from pmxcfs.pve.users import expiries_in, grants_in, logins_in
 from pmxcfs.tools.output import printable
 from pmxcfs.tools.plans.decisions import Decision, Kind
 from pmxcfs.tools.plans.plan import node_of
-from pmxcfs.tools.plans.reverting import replica_objection
+from pmxcfs.tools.plans.replicas import replica_objection
 from pmxcfs.tools.plans.undo.differences import Difference, Facts, GuestPast, Request
 from pmxcfs.tools.plans.undo.reasons import UndoReason
 from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, BeforeRevision, ToRevision

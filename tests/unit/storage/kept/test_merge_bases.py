@@ -6,8 +6,8 @@ import pytest
 
 from pmxcfs.errors import FullDiskError
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import Loss, StoreCommonTree
 from pmxcfs.storage.database import read_database, write_database
+from pmxcfs.storage.effects import Loss, StoreCommonTree
 from pmxcfs.storage.kept.merge_bases import (
     PER_NODE_MAX,
     CommonTreeFiles,

@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.effects import KeepTree, Loss
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KEPT_MAX, KeptTrees
 from pmxcfs.tree.index import tree_checksum

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from pmxcfs.process.instance import claim_database
-from pmxcfs.replication.events import KeepTree, Loss
 from pmxcfs.storage.database import Database
+from pmxcfs.storage.effects import KeepTree, Loss
 from pmxcfs.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.storage.logs import left_out_logs

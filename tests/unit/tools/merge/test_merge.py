@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from pmxcfs.errors import CommandError
 from pmxcfs.ids import NodeId
-from pmxcfs.replication.events import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.database import write_database
+from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
 from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.storage.kept.trees import KeptTrees
 from pmxcfs.tools.ctl import app
