@@ -275,7 +275,7 @@ run-selftest: setup ## inject a deliberate bug for each invariant of the lab's r
 coverage: setup ## measure branch coverage, also in daemons and commands, and write an HTML report to build/coverage: ARGS='tests/fuse' (default: the tier quick)
 	@ci/coverage.sh $(ARGS)
 
-mutants: setup ## run mutation tests: each small change of the code must fail a test: MUTANTS=200 SEED=1 MODULES='pmxcfs/tree/*'
+mutants: setup ## run mutation tests: each small change of the code must fail a test: MUTANTS=200 SEED=1 MODULES='pmxcfs/core/tree/*'
 	@nice ci/mutants.sh
 
 ### Benchmarks

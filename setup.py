@@ -32,32 +32,41 @@ LIBRARIES = {
 """The required libraries by their pkg-config names, and the Debian packages with their headers."""
 
 COMPILED = """
-    corosync/cmap corosync/cpg corosync/group_member corosync/handle corosync/quorum
-    corosync/reconnecting corosync/sender
-    fuse/attributes fuse/in_flight fuse/inodes fuse/kernel_inodes fuse/lowlevel fuse/operations
-    fuse/pyfuse3_binding fuse/pyfuse3_workers fuse/requests fuse/status_readers fuse/drafts
-    history/author_messages history/author_tracker history/coalescing history/db_rows history/feed
-    ipc/daemon_channel ipc/handlers ipc/properties ipc/protocol
-    ipc/chunks ipc/freshness ipc/shared_page
-    loop/coroutines loop/direct loop/event_loop loop/threads
-    node/committer node/driver node/fsync node/identity_check node/orphaned_locks node/pacer
-    node/ping node/status_driver node/timer node/vmid_conflicts node/commit_first
-    node/confirmations
-    process/boost process/counters process/files process/procfs
-    replication/claims replication/core replication/events replication/monitor replication/replica
-    replication/reverted_files replication/startup_wait replication/state_machine
-    replication/status_group replication/sync replication/tree_group replication/unapplied
-    replication/cluster_id replication/gate replication/pace replication/wire
-    replication/divergence/absences replication/divergence/detector replication/divergence/lineage
-    replication/fsync/guarantee replication/fsync/messages replication/fsync/ping
-    replication/fsync/protocol
-    rrd/files rrd/writer
-    status/cluster_log status/log_entry status/state status/values
-    storage/backlog storage/effects storage/disk_health storage/disk_space storage/pending
-    storage/schedule storage/spool storage/writer storage/kept/encoding storage/kept/jobs
-    tree/apply tree/comparison tree/entry tree/guests tree/index
-    tree/join_placeholder tree/limits tree/locks tree/operations tree/paths tree/state tree/tree
-    virtual_files
+    core/host/files core/host/procfs
+    core/storage/backlog core/storage/disk_space core/storage/effects core/storage/kept/encoding
+    core/storage/spool
+    core/tree/apply core/tree/comparison core/tree/entry core/tree/guests core/tree/index
+    core/tree/join_placeholder core/tree/limits core/tree/locks core/tree/operations core/tree/paths
+    core/tree/state core/tree/tree
+    daemon/corosync/cmap daemon/corosync/cpg daemon/corosync/group_member daemon/corosync/handle
+    daemon/corosync/quorum daemon/corosync/reconnecting daemon/corosync/sender
+    daemon/fuse/attributes daemon/fuse/drafts daemon/fuse/in_flight daemon/fuse/inodes
+    daemon/fuse/kernel_inodes daemon/fuse/lowlevel daemon/fuse/operations
+    daemon/fuse/pyfuse3_binding daemon/fuse/pyfuse3_workers daemon/fuse/requests
+    daemon/fuse/status_readers
+    daemon/history/author_messages daemon/history/author_tracker daemon/history/coalescing
+    daemon/history/db_rows daemon/history/feed
+    daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers
+    daemon/ipc/properties daemon/ipc/protocol daemon/ipc/shared_page
+    daemon/loop/coroutines daemon/loop/direct daemon/loop/event_loop daemon/loop/threads
+    daemon/node/commit_first daemon/node/committer daemon/node/confirmations daemon/node/driver
+    daemon/node/fsync daemon/node/identity_check daemon/node/orphaned_locks daemon/node/pacer
+    daemon/node/ping daemon/node/status_driver daemon/node/timer daemon/node/vmid_conflicts
+    daemon/process/boost daemon/process/counters
+    daemon/replication/claims daemon/replication/cluster_id daemon/replication/core
+    daemon/replication/divergence/absences daemon/replication/divergence/detector
+    daemon/replication/divergence/lineage daemon/replication/events
+    daemon/replication/fsync/guarantee daemon/replication/fsync/messages
+    daemon/replication/fsync/ping daemon/replication/fsync/protocol daemon/replication/gate
+    daemon/replication/monitor daemon/replication/pace daemon/replication/replica
+    daemon/replication/reverted_files daemon/replication/startup_wait
+    daemon/replication/state_machine daemon/replication/status_group daemon/replication/sync
+    daemon/replication/tree_group daemon/replication/unapplied daemon/replication/wire
+    daemon/rrd/files daemon/rrd/writer
+    daemon/status/cluster_log daemon/status/log_entry daemon/status/state daemon/status/values
+    daemon/storage/disk_health daemon/storage/kept_jobs daemon/storage/pending
+    daemon/storage/schedule daemon/storage/writer
+    daemon/virtual_files
 """
 """The modules on the path of changes and published values, by their paths below pmxcfs/.
 
@@ -66,7 +75,12 @@ module that runs as a program, or that works for long in a thread: compiled code
 would starve the event loop. mypyc supports neither async generators nor ``except*``.
 """
 
-STANDALONE = ("process/boost", "process/procfs", "ipc/protocol", "ipc/chunks")
+STANDALONE = (
+    "daemon/process/boost",
+    "core/host/procfs",
+    "daemon/ipc/protocol",
+    "daemon/ipc/chunks",
+)
 """These get their own small library, since the launcher, the proxy or the guard imports them. The
 large one would add megabytes to each of those processes."""
 
@@ -189,8 +203,8 @@ if __name__ == "__main__":
     setup(
         version=version_and_revision()[0],
         cffi_modules=[
-            "pmxcfs/corosync/ffi_build.py:ffibuilder",
-            "pmxcfs/fuse/ffi_build.py:ffibuilder",
+            "pmxcfs/daemon/corosync/ffi_build.py:ffibuilder",
+            "pmxcfs/daemon/fuse/ffi_build.py:ffibuilder",
         ],
         ext_modules=compiled(),
         cmdclass={"build_py": BuildWithRevision, "sdist": SdistWithRevision},

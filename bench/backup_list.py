@@ -10,12 +10,12 @@ import tempfile
 from pathlib import Path
 from random import Random
 
-from pmxcfs.tools.database import host_backups
+from pmxcfs.core.tree.operations import Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.backup import host_backups
 from pmxcfs.tools.database.guests import add
 from pmxcfs.tools.database.snapshots import build
-from pmxcfs.tree.operations import Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 
 DAYS = 365
 GUESTS = 100

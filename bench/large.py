@@ -39,7 +39,7 @@ from pmxcfs_lab.providers import open_lab
 from bench.content import import_tree
 from bench.large_load import ROUND_S, vmids
 from bench.turns import Programs, Row, Table
-from pmxcfs.rrd.files import GUEST, NODE
+from pmxcfs.daemon.rrd.files import GUEST, NODE
 
 LOAD = ("env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-m", "bench.large_load")
 SETTLED_WITHIN_S = 180.0

@@ -96,13 +96,13 @@ def node(number: int, nodes: int, guests: int) -> None:
 
 def crowd(first: int, last: int, guests: int) -> None:
     """Join the status group, and send the values of many nodes until standard input is closed."""
-    from pmxcfs.corosync.cpg import CpgHandle
-    from pmxcfs.corosync.group_member import KVSTORE_GROUP
-    from pmxcfs.corosync.handle import CorosyncError
-    from pmxcfs.replication.events import Connected, Delivered, Multicast
-    from pmxcfs.replication.status_group import StatusNode
-    from pmxcfs.replication.wire import encode_normal, is_normal
-    from pmxcfs.status.state import ClusterStatus
+    from pmxcfs.daemon.corosync.cpg import CpgHandle
+    from pmxcfs.daemon.corosync.group_member import KVSTORE_GROUP
+    from pmxcfs.daemon.corosync.handle import CorosyncError
+    from pmxcfs.daemon.replication.events import Connected, Delivered, Multicast
+    from pmxcfs.daemon.replication.status_group import StatusNode
+    from pmxcfs.daemon.replication.wire import encode_normal, is_normal
+    from pmxcfs.daemon.status.state import ClusterStatus
 
     def send(data: bytes) -> None:
         while True:

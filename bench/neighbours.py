@@ -25,7 +25,7 @@ from pmxcfs_lab.provider import Service
 EVERY_S = 0.5
 RECOVERED_S_MAX = 60.0
 NOT_RECOVERED = "not recovered"
-HELPERS = ("pmxcfs.corosync.guard", "pmxcfs.ipc.proxy", "pmxcfs.rrd.librrd")
+HELPERS = ("pmxcfs.daemon.corosync.guard", "pmxcfs.daemon.ipc.proxy", "pmxcfs.daemon.rrd.librrd")
 
 WRITER = """
 import os, sys, time

@@ -10,8 +10,8 @@ import select
 import sys
 import time
 
-from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.daemon.corosync.cpg import CpgHandle
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 
 GROUP = b"pmxcfs-bench"
 

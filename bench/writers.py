@@ -32,7 +32,7 @@ from pmxcfs_lab.plan import Options, make_plan
 
 from bench.fs import program_with
 from bench.slow_disk import SlowDisk
-from pmxcfs.storage.schema import CREATE_TABLE
+from pmxcfs.core.storage.schema import CREATE_TABLE
 
 CLIENT = Path(__file__).with_name("writers_client.pl")
 RENEWAL_S_MAX, SLOWDOWN_MAX = 10.0, 3.0

@@ -14,5 +14,5 @@ if nested_kernel_is_running; then
 fi
 dependencies/ownership.sh check
 rm -rf .venv build ./*.egg-info .hypothesis .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
-for extension in pmxcfs/_corosync pmxcfs/_libfuse; do rm -f "$extension"*.so "$extension".c "$extension"*.o; done
+for extension in pmxcfs/daemon/_corosync pmxcfs/daemon/_libfuse; do rm -f "$extension"*.so "$extension".c "$extension"*.o; done
 find pmxcfs lab tests bench -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -60,7 +60,7 @@ PMXCFS_MYPYC=1 "$BIN/python" -m pip --python "$INTO/bin/python" --disable-pip-ve
 install_pyfuse3 >>"$LOG" 2>&1 || { echo "compile: pyfuse3 could not be installed; see $LOG" >&2; exit 1; }
 # Compiled modules check their classes when they are imported. This also writes the bytecode of other packages.
 (cd / && "$INTO/bin/python" -c '
-import pmxcfs.daemon, pmxcfs.ipc.proxy, pmxcfs.node.cluster, pmxcfs.node.driver as driver
+import pmxcfs.daemon.main, pmxcfs.daemon.ipc.proxy, pmxcfs.daemon.node.cluster, pmxcfs.daemon.node.driver as driver
 assert not driver.__file__.endswith(".py")')
 echo "$wanted" >"$DONE"
 echo "compile: done in $SECONDS s"

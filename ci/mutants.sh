@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Mutation testing with mutmut. pyproject.toml selects the code to mutate, and the tests to run.
 #
-# MODULES='pmxcfs/tree/*' narrows it, MUTANTS=200 takes a random sample (SEED=1), and WORKERS=2 sets the parallelism.
+# MODULES='pmxcfs/core/tree/*' narrows it, MUTANTS=200 takes a random sample (SEED=1), and WORKERS=2 sets the parallelism.
 # Exits with 1 if a mutant survives; `mutmut show NAME` shows its change. The results are in build/mutants.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -47,7 +47,7 @@ prepare() {
     find "$copy" -mindepth 1 -name .venv -prune -o -type f ! -name '*.so' ! -name '*.pyc' -exec rm {} +
     git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -xC "$copy"
     cd "$copy"
-    fingerprint=$({ "$python" -VV; cat pyproject.toml setup.py dependencies/locked/*.txt pmxcfs/*/ffi_build.py pmxcfs/*/*.c; } | sha256sum)
+    fingerprint=$({ "$python" -VV; cat pyproject.toml setup.py dependencies/locked/*.txt pmxcfs/daemon/*/{ffi_build.py,*.c}; } | sha256sum)
     [ "$(cat .venv/.made-for 2>/dev/null)" != "$fingerprint" ] || return 0
 
     # The system's compiler and linker, which find the system's libraries. Without optimisation they are much faster.

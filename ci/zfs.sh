@@ -14,7 +14,7 @@ part_space() {
     ci/kernels.sh zfs env ${PMXCFS_REFERENCE:+"PMXCFS_REFERENCE=$PMXCFS_REFERENCE"} $BIN/python -m tests.zfs.pool 160 \
         $BIN/python -m tests.fuse.storage.space_sweep --file-system zfs --directory '{directory}' --saves 30 ${ARGS:-}
 }
-part_storage() { on_zfs tests.zfs.pool 640 env TMPDIR='{directory}' $BIN/pytest -q tests/unit/storage; }
+part_storage() { on_zfs tests.zfs.pool 640 env TMPDIR='{directory}' $BIN/pytest -q tests/unit/{core,daemon}/storage; }
 
 part_model() {
     $BIN/python -m tests.fuse.storage.operator_model --rounds 0  # builds the earlier releases

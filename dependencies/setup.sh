@@ -251,7 +251,7 @@ build_the_rest() {
     { extension_is_built && stamp_fits "$LAB_STAMP"; } ||
         pip_install "pmxcfs and its extensions" --no-build-isolation --no-deps -e .
     wait_for_background
-    "$VENV/bin/python" -c "import apsw, pyfuse3, trio, pmxcfs._corosync, pmxcfs._libfuse${modules:-}" >>"$LOG" 2>&1 || {
+    "$VENV/bin/python" -c "import apsw, pyfuse3, trio, pmxcfs.daemon._corosync, pmxcfs.daemon._libfuse${modules:-}" >>"$LOG" 2>&1 || {
         last_lines
         fail "the Python packages are installed, but cannot be imported."
     }
@@ -265,11 +265,11 @@ fingerprint() {
     {
         say "$ROOT"
         python_place "$PYTHON"
-        cat pyproject.toml setup.py pmxcfs/corosync/ffi_build.py pmxcfs/fuse/ffi_build.py pmxcfs/*/*.c dependencies/apt-packages.txt dependencies/locked/*.txt dependencies/setup.sh
+        cat pyproject.toml setup.py pmxcfs/daemon/corosync/ffi_build.py pmxcfs/daemon/fuse/ffi_build.py pmxcfs/daemon/*/*.c dependencies/apt-packages.txt dependencies/locked/*.txt dependencies/setup.sh
     } 2>/dev/null | sha256sum | cut -d' ' -f1
 }
 
-extension_is_built() { compgen -G "$ROOT/pmxcfs/_corosync*.so" >/dev/null && compgen -G "$ROOT/pmxcfs/_libfuse*.so" >/dev/null; }
+extension_is_built() { compgen -G "$ROOT/pmxcfs/daemon/_corosync*.so" >/dev/null && compgen -G "$ROOT/pmxcfs/daemon/_libfuse*.so" >/dev/null; }
 
 # A full setup includes a lab setup, and writes both stamps.
 write_stamp() { fingerprint >"$1.new" && mv "$1.new" "$1"; }

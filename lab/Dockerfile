@@ -35,12 +35,12 @@ FROM dependencies AS build
 WORKDIR /opt/pmxcfs/src
 COPY LICENSE pyproject.toml setup.py ./
 COPY pmxcfs/__init__.py pmxcfs/
-COPY pmxcfs/corosync/ffi_build.py pmxcfs/corosync/
-COPY pmxcfs/ipc/relay.c pmxcfs/ipc/
-COPY pmxcfs/fuse/ffi_build.py pmxcfs/fuse/*.c pmxcfs/fuse/
-RUN mkdir -p lab/pmxcfs_lab && touch README.md lab/pmxcfs_lab/__init__.py \
+COPY pmxcfs/daemon/corosync/ffi_build.py pmxcfs/daemon/corosync/
+COPY pmxcfs/daemon/ipc/relay.c pmxcfs/daemon/ipc/
+COPY pmxcfs/daemon/fuse/ffi_build.py pmxcfs/daemon/fuse/*.c pmxcfs/daemon/fuse/
+RUN mkdir -p lab/pmxcfs_lab && touch README.md pmxcfs/daemon/__init__.py lab/pmxcfs_lab/__init__.py \
     && CFLAGS='-O1 -g0' PYTHONPATH=/build-tools pip install -q --no-deps --no-build-isolation --prefix /own -e . \
-    && mkdir -p /own/src/pmxcfs && cp pmxcfs/*.so /own/src/pmxcfs && cp LICENSE /own/src
+    && mkdir -p /own/src/pmxcfs/daemon && cp pmxcfs/daemon/*.so /own/src/pmxcfs/daemon && cp LICENSE /own/src
 COPY pmxcfs /own/src/pmxcfs
 COPY lab/pmxcfs_lab /own/src/lab/pmxcfs_lab
 ARG VERSION

@@ -39,10 +39,10 @@ import sys
 
 if os.path.exists(previous := f"{sys.prefix}/previous/bin/pmxcfs"):
     os.execv(os.path.realpath(previous), sys.argv)
-from pmxcfs.process import boost
+from pmxcfs.daemon.process import boost
 
 boost.begin_start()
-from pmxcfs.process.installation import wait_until_unpacked
+from pmxcfs.daemon.process.installation import wait_until_unpacked
 
 wait_until_unpacked()
 PYTHON
@@ -145,7 +145,7 @@ install_all() {
     rmdir "$TARGET" 2>/dev/null || true
     [ -n "${WHEELS:-}" ] || packaging/wheels.sh "$wheels"
     make_environment "$wheels"
-    "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon' || fail "the installed daemon cannot be imported: run make clean, then make install again"
+    "$TARGET/bin/python" -IB -c 'import pmxcfs.daemon.main' || fail "the installed daemon cannot be imported: run make clean, then make install again"
     : >"$LIST"
     integrate
     add_manual

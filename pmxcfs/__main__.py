@@ -1,12 +1,12 @@
 """The daemon's entry point. It raises the priority first, since imports are slow on a busy host."""
 
-from pmxcfs.process import boost
+from pmxcfs.daemon.process import boost
 
 
 def main() -> None:
     """Run the daemon until it is stopped, and exit with its status."""
     boost.begin_start()
-    from pmxcfs.launch import launch
+    from pmxcfs.daemon.launch import launch
 
     launch()
 

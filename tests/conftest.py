@@ -21,7 +21,7 @@ import pytest
 import trio
 from pmxcfs_lab.host import container
 
-from pmxcfs.pve.files import locks_of
+from pmxcfs.core.pve.files import locks_of
 from tests import tiers
 from tests.support import left_out, pairwise, repetition, time_limits
 from tests.support.cgroups import parent_of_limits

@@ -23,7 +23,7 @@ in_machine() { KERNEL_ARCHITECTURE=arm64 KERNEL_ROOT=$ROOT ci/kernels.sh "$1" en
 part_setup() {
     in_root env -u PMXCFS_MYPYC make setup
     in_root .venv/bin/python -m compileall -q pmxcfs lab/pmxcfs_lab
-    in_root .venv/bin/python -c 'import pmxcfs.daemon, pmxcfs_lab.cli'
+    in_root .venv/bin/python -c 'import pmxcfs.daemon.main, pmxcfs_lab.cli'
 }
 
 part_golden() { in_root .venv/bin/pytest -q --tier=quick tests/golden; }
@@ -78,8 +78,8 @@ part_compiled() {
         rm -rf build/sample && mkdir build/sample && cp -a pmxcfs tests pyproject.toml build/sample
         PATH=$PWD/.venv/bin:$PATH
         cd build/sample
-        MYPYC_OPT_LEVEL=1 MYPYC_DEBUG_LEVEL=0 mypyc --config-file= pmxcfs/{tree/{apply,entry,index,paths,tree},replication/wire}.py
-        python -c "from pmxcfs.tree import index; print(index.__file__)" | grep "aarch64-linux-gnu.so$"
+        MYPYC_OPT_LEVEL=1 MYPYC_DEBUG_LEVEL=0 mypyc --config-file= pmxcfs/{core/tree/{apply,entry,index,paths,tree},daemon/replication/wire}.py
+        python -c "from pmxcfs.core.tree import index; print(index.__file__)" | grep "aarch64-linux-gnu.so$"
         python -m pytest -q --tier=quick tests/golden/test_{filesystem_vectors,replay}.py'
 }
 

@@ -130,7 +130,7 @@ def _choices(kind: type) -> tuple[str, ...]:
 
 
 def _daemon() -> Command:
-    from pmxcfs.options import command_line
+    from pmxcfs.core.options import command_line
 
     return of_parser(command_line())
 

@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, patch
 import yaml
 from prometheus_client.core import Metric
 
-from pmxcfs.admin import metrics
+from pmxcfs.daemon.admin import metrics
 from reference.markdown import Blocks, code, prose, table, terms
 
 ALERTS = Path(__file__).parents[2] / "docs/monitoring/alerts.yml"

@@ -1,6 +1,6 @@
 """The page of Proxmox VE's files, from the table that the tools use."""
 
-from pmxcfs.pve.files import TABLE, Kind, locks_of
+from pmxcfs.core.pve.files import TABLE, Kind, locks_of
 from reference.markdown import Blocks
 
 _INTRODUCTION = """\

@@ -6,11 +6,11 @@ from dataclasses import is_dataclass
 from types import NoneType, UnionType
 from typing import Union, get_args, get_origin, get_type_hints, is_typeddict
 
-from pmxcfs.admin.node_report import NodeReport, NodeView
-from pmxcfs.advice import Advice
-from pmxcfs.corosync.statistics import Statistics
-from pmxcfs.tools.diagnosis.explain import Findings
-from pmxcfs.tools.diagnosis.facts import CorosyncState
+from pmxcfs.core.advice import Advice
+from pmxcfs.core.control.node_report import NodeReport, NodeView
+from pmxcfs.core.corosync.statistics import Statistics
+from pmxcfs.tools.explain.explain import Findings
+from pmxcfs.tools.explain.facts import CorosyncState
 from reference.markdown import Blocks, anchor, terms
 from reference.source import description, fields
 

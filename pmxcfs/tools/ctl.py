@@ -8,22 +8,29 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from pmxcfs.advice import Advice
-from pmxcfs.errors import CommandError
-from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
+from pmxcfs.core.advice import Advice
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import MOUNTPOINT, RUN_DIR, STATE_DIR, Options, host_name
+from pmxcfs.core.terminal.help import grouped_by_task
+from pmxcfs.core.terminal.output import (
+    AsJson,
+    MountPoint,
+    RunDir,
+    StateDir,
+    new_program,
+    notes,
+    out,
+)
+from pmxcfs.tools.backup.command_line import backup
 from pmxcfs.tools.cluster import command_line as cluster
-from pmxcfs.tools.diagnosis import no_answer
-from pmxcfs.tools.diagnosis.explain import findings, gather, with_one_step
-from pmxcfs.tools.diagnosis.host_probes import last_reset
-from pmxcfs.tools.diagnosis.reset_findings import reset_advice
-from pmxcfs.tools.diagnosis.stop_findings import failed_stop
-from pmxcfs.tools.diagnosis.units import missing_file_advice
-from pmxcfs.tools.help import grouped_by_task
-from pmxcfs.tools.hosts.backup import backup
-from pmxcfs.tools.hosts.move_node import move_node
-from pmxcfs.tools.hosts.restore import restore
+from pmxcfs.tools.explain import no_answer
+from pmxcfs.tools.explain.explain import findings, gather, with_one_step
+from pmxcfs.tools.explain.host_probes import last_reset
+from pmxcfs.tools.explain.reset_findings import reset_advice
+from pmxcfs.tools.explain.stop_findings import failed_stop
 from pmxcfs.tools.merge import command_line as merging
-from pmxcfs.tools.output import AsJson, MountPoint, RunDir, StateDir, new_program, notes, out
+from pmxcfs.tools.restore.command_line import restore
+from pmxcfs.tools.restore.move_node import move_node
 from pmxcfs.tools.status import report as rendering
 from pmxcfs.tools.status.preflight import preflight
 from pmxcfs.tools.system.c_daemon import cluster_log, process
@@ -35,6 +42,7 @@ from pmxcfs.tools.system.c_daemon.verbs import (
     require_our_daemon,
 )
 from pmxcfs.tools.system.client import UnreachableError, ask, follow, status_of
+from pmxcfs.tools.system.units import missing_file_advice
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.watch.command_line import WatchCommand, watch

@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
-from pmxcfs.pve.secrets import HIDDEN, is_private_file, without_login, without_secrets
-from pmxcfs.tools.output import out, printable, shows_secrets
+from pmxcfs.core.pve.secrets import HIDDEN, is_private_file, without_login, without_secrets
+from pmxcfs.core.terminal.output import out, printable, shows_secrets
 
 Layout = Callable[[bytes, bytes], Iterable[bytes]]
 """Turns the old and the new text into the lines of a diff, without their newlines."""

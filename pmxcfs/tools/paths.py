@@ -11,11 +11,11 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.errors import CommandError
-from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.tools.output import printable
-from pmxcfs.tree.guests import KIND_OF_DIRECTORY, parse_guest_path
-from pmxcfs.tree.paths import is_temporary_file
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import MOUNTPOINT, host_name
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.guests import KIND_OF_DIRECTORY, parse_guest_path
+from pmxcfs.core.tree.paths import is_temporary_file
 
 VIRTUAL_FILES = frozenset(
     {b".clusterlog", b".debug", b".members", b".rrd", b".version", b".vmlist"}

@@ -91,7 +91,7 @@ def test_the_wheels_of_a_release_run_a_lab_without_a_compiler(release_files, mac
     for command in typed(BUILDING, "Without a compiler")[0]:
         machine.run(command, cwd="/root/release")
     machine.run("! command -v gcc cc")
-    modules = "pyfuse3, rrdtool, pmxcfs._corosync, pmxcfs._libfuse"
+    modules = "pyfuse3, rrdtool, pmxcfs.daemon._corosync, pmxcfs.daemon._libfuse"
     machine.run(f"/opt/venv/bin/python -c 'import {modules}'", cwd="/")
     script = "pmxcfs-lab exec 1 -- mkdir /etc/pve/hello && pmxcfs-lab wait"
     script += " && pmxcfs-lab exec 2 -- test -d /etc/pve/hello"

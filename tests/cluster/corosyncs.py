@@ -20,7 +20,7 @@ from pmxcfs_lab.node.corosync_conf import corosync_conf
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.daemon.replication.events import ConfigurationChange, Connected, Delivered
 
 PREFIX = "cpg-test-"
 REPOSITORY = Path(__file__).parents[2]

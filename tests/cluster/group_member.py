@@ -23,9 +23,9 @@ from dataclasses import replace
 
 import trio
 
-from pmxcfs.corosync import group_member, reconnecting, sender
-from pmxcfs.corosync.group_member import CpgGroup
-from pmxcfs.replication.events import Delivered, SendFailed
+from pmxcfs.daemon.corosync import group_member, reconnecting, sender
+from pmxcfs.daemon.corosync.group_member import CpgGroup
+from pmxcfs.daemon.replication.events import Delivered, SendFailed
 
 TICK_S = 0.01
 

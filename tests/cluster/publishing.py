@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from pmxcfs.corosync import config_file
+from pmxcfs.daemon.corosync import config_file
 from tests.support.log_capture import capture_logs
 
 HOST_PATH = Path("/etc/corosync/corosync.conf")

@@ -12,8 +12,8 @@ from itertools import islice
 
 import pytest
 
-from pmxcfs.conf.parser import settings_of
-from pmxcfs.conf.rules import problems
+from pmxcfs.core.corosync_conf.parser import settings_of
+from pmxcfs.core.corosync_conf.rules import problems
 from tests.cluster.corosync_trials import NAMES, outcomes
 from tests.support.editing_mistakes import GOOD, slips
 
@@ -131,6 +131,7 @@ def test_address_is_local_only_if_assigned_to_an_interface():
         'exec "$@"'
     )
     asked = ["10.97.0.1", "10.97.0.9", "fd00::1", "10.97.0.2", "fd00::2"]
-    code = f"from pmxcfs.conf.this_host import has_address; print(*filter(has_address, {asked}))"
+    code = "from pmxcfs.core.corosync_conf.this_host import has_address\n"
+    code += f"print(*filter(has_address, {asked}))"
     command = ["unshare", "--net", "sh", "-ec", script, "sh", sys.executable, "-c", code]
     assert subprocess.check_output(command, text=True).split() == asked[:3]

@@ -5,8 +5,8 @@ from itertools import count, islice
 
 import pytest
 
-from pmxcfs.conf.parser import Configuration, read, version_of
-from pmxcfs.conf.rules import problems
+from pmxcfs.core.corosync_conf.parser import Configuration, read, version_of
+from pmxcfs.core.corosync_conf.rules import problems
 from tests.support.editing_mistakes import slips
 
 ACCEPTED, REFUSED = 3, 3

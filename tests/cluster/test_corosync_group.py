@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.replication.events import (
+from pmxcfs.daemon.replication.events import (
     ConfigurationChange,
     Connected,
     Delivered,

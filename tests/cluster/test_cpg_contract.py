@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 from tests.cluster.corosyncs import SETTLED_WITHIN_S
 from tests.support.cpg_contract import check_contract
 

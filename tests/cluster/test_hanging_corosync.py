@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.replication.events import ConfigurationChange, Delivered, Disconnected
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered, Disconnected
 
 pytestmark = pytest.mark.needs("root", "corosync")
 

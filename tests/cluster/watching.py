@@ -7,9 +7,9 @@ import sys
 
 import trio
 
-from pmxcfs.corosync import reconnecting
-from pmxcfs.corosync.cmap import NODE_PREFIX, ClusterMapWatch, CmapHandle
-from pmxcfs.corosync.quorum import QuorumWatch
+from pmxcfs.daemon.corosync import reconnecting
+from pmxcfs.daemon.corosync.cmap import NODE_PREFIX, ClusterMapWatch, CmapHandle
+from pmxcfs.daemon.corosync.quorum import QuorumWatch
 
 
 def main():

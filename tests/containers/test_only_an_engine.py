@@ -33,7 +33,7 @@ def test_a_container_with_old_code_and_a_provider_without_its_programs_are_named
     docker_user.run("git clone -q URL pmxcfs")
     docker_user.folder += "/pmxcfs"
     assert "old code" not in docker_user.run("make lab-up NODES=1")
-    assert "old code" in docker_user.run("echo >>pmxcfs/daemon.py; make lab-up NODES=1")
+    assert "old code" in docker_user.run("echo >>pmxcfs/daemon/main.py; make lab-up NODES=1")
     assert "sudo apt-get install" in docker_user.attempt("make lab-up PROVIDER=docker")[1]
 
 

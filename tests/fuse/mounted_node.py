@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import trio
 
-from pmxcfs.fuse.mount import open_mount
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.options import FuseBinding
-from pmxcfs.replication.events import ConfigurationChange, Connected, Delivered
-from pmxcfs.replication.replica import QuorumChanged, Replica
-from pmxcfs.replication.tree_group import TREE_PROTOCOL_VERSION
-from pmxcfs.replication.wire import encode_normal
-from pmxcfs.tree.operations import encode_operation
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
-from pmxcfs.virtual_files import debug_switch, node_links
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.options import FuseBinding
+from pmxcfs.core.tree.operations import encode_operation
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.fuse.mount import open_mount
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
+from pmxcfs.daemon.node.driver import Driver, Wiring
+from pmxcfs.daemon.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.daemon.replication.replica import QuorumChanged, Replica
+from pmxcfs.daemon.replication.tree_group import TREE_PROTOCOL_VERSION
+from pmxcfs.daemon.replication.wire import encode_normal
+from pmxcfs.daemon.virtual_files import debug_switch, node_links
 from tests.support.fake_storage import Disk
 
 WITHIN_S = 60

@@ -4,8 +4,8 @@ import json
 import lzma
 from pathlib import Path
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.status.state import ClusterInfo, ClusterNode
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.daemon.status.state import ClusterInfo, ClusterNode
 from tests.support.recorded.replay_status import StatusLife
 
 VECTORS = Path(__file__).parent / "vectors"

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.errors import StorageError
-from pmxcfs.storage.database import Database
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.index import index_of
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.findings import ProblemKind, Severity
-from pmxcfs.tools.database.repair import perform_repair, repaired_tree
-from pmxcfs.tree.index import index_of
+from pmxcfs.tools.db.repair import perform_repair, repaired_tree
 from tests.support.command_line import CommandLine
 from tests.support.damage import (
     DAMAGES,

@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.page_recovery import DatabaseImage, carve
-from pmxcfs.tools.database.repair import perform_repair
+from pmxcfs.tools.db.repair import perform_repair
 from tests.support.damage import (
     FILES,
     PAGE,

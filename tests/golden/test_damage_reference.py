@@ -10,8 +10,8 @@ import pytest
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.backups import open_backup
 from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.repair import perform_repair
 from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.db.repair import perform_repair
 from tests.support.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")

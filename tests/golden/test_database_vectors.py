@@ -5,10 +5,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.storage.database import Database
-from pmxcfs.tree.entry import EntryType
-from pmxcfs.tree.operations import Create, Write
-from pmxcfs.tree.state import Memdb
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.entry import EntryType
+from pmxcfs.core.tree.operations import Create, Write
+from pmxcfs.core.tree.state import Memdb
 from tests.support.recorded.recordings import unpack
 
 RECORDED = Path(__file__).parent / "vectors/db"

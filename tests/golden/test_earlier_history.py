@@ -8,8 +8,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.history.db_reader import History
-from pmxcfs.tree.operations import Delete
+from pmxcfs.core.history.db_reader import History
+from pmxcfs.core.tree.operations import Delete
 from tests.support.recorded.recordings import unpack
 from tests.support.scenes.history import Node
 

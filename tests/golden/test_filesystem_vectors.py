@@ -4,13 +4,13 @@ import json
 from errno import ENOTEMPTY
 from pathlib import Path
 
-from pmxcfs.replication.replica import Replica
-from pmxcfs.tree.apply import OBSERVED_PATHS
-from pmxcfs.tree.index import Index, entry_checksum, index_of, tree_checksum
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
-from pmxcfs.virtual_files import vmlist_text
+from pmxcfs.core.tree.apply import OBSERVED_PATHS
+from pmxcfs.core.tree.index import Index, entry_checksum, index_of, tree_checksum
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.replication.replica import Replica
+from pmxcfs.daemon.virtual_files import vmlist_text
 from tests.golden.tree_recordings import NEWER_COUNTERS
 
 VECTORS = Path(__file__).parent / "vectors"

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs import virtual_files
-from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.ipc.protocol import Client, RequestId
-from pmxcfs.node.driver import Wiring
-from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.replication.wire import MessageType
-from pmxcfs.status.log_entry import decode_entry
-from pmxcfs.status.values import StatusSubtype
+from pmxcfs.daemon import virtual_files
+from pmxcfs.daemon.ipc.handlers import Handlers
+from pmxcfs.daemon.ipc.protocol import Client, RequestId
+from pmxcfs.daemon.node.driver import Wiring
+from pmxcfs.daemon.node.status_driver import StatusDriver
+from pmxcfs.daemon.replication.wire import MessageType
+from pmxcfs.daemon.status.log_entry import decode_entry
+from pmxcfs.daemon.status.values import StatusSubtype
 from tests.golden import status_recordings, tree_recordings
 from tests.support.message_headers import decode_base, decode_normal
 from tests.support.recorded.replay_status import StatusProcess

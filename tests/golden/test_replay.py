@@ -9,9 +9,9 @@ from collections import Counter
 
 import pytest
 
-from pmxcfs.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
-from pmxcfs.replication.wire import MessageType
-from pmxcfs.tree.operations import Create, Delete, Write, decode_update
+from pmxcfs.core.tree.operations import Create, Delete, Write, decode_update
+from pmxcfs.daemon.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
+from pmxcfs.daemon.replication.wire import MessageType
 from tests.golden.tree_recordings import VECTORS, first_memdb, lives_of
 from tests.support.recorded.replay_tree import Process, change_offline, import_of_corosync_conf
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.rrd.writer import RrdWriter
+from pmxcfs.daemon.rrd.writer import RrdWriter
 from tests.support.recorded.archives import found
 
 WITHIN_S = 30

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from pmxcfs import virtual_files
+from pmxcfs.daemon import virtual_files
 from tests.golden.status_recordings import (
     CLUSTER,
     JSON,

@@ -10,7 +10,7 @@ import pytest
 import typer.main
 from pmxcfs_lab.cli import app as lab
 
-from pmxcfs.options import command_line
+from pmxcfs.core.options import command_line
 from pmxcfs.tools.ctl import app as ctl
 from pmxcfs.tools.db import app as db
 

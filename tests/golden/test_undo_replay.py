@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.tree.operations import Create, Delete, Rename, Write
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.tree.operations import Create, Delete, Rename, Write
 from tests.support.scenes.history import Node
 
 COMMANDS = json.loads((Path(__file__).parent / "vectors/proxmox-commands.json").read_text())

@@ -4,9 +4,9 @@ import json
 import lzma
 from pathlib import Path
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 from tests.support.recorded.recordings import tree_in, unpack
 from tests.support.recorded.replay_tree import Life
 

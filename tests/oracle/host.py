@@ -51,7 +51,7 @@ def prepare():
 
 def preload_product():
     """Import the commands once, which takes longer than running one."""
-    import_module("pmxcfs.daemon")
+    import_module("pmxcfs.daemon.main")
     for module in walk_packages(import_module("pmxcfs.tools").__path__, "pmxcfs.tools."):
         import_module(module.name)
     # The first command line imports more of the libraries.

@@ -2,16 +2,16 @@
 
 import pytest
 
-from pmxcfs.errors import CommandError
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.paths import find_named
-from pmxcfs.tools.plans.evidence import Observed, Past
-from pmxcfs.tools.plans.installations import Source, ThisHost, check_same_cluster
-from pmxcfs.tools.plans.moving import plan_move
-from pmxcfs.tools.plans.restoring import plan_restore
-from pmxcfs.tools.plans.reverting import plan_revert
-from pmxcfs.tools.plans.rollback import plan_rollback
-from pmxcfs.tools.plans.selection import EVERYTHING, Selection
-from pmxcfs.tree.tree import Tree
+from pmxcfs.tools.restore.plans.evidence import Observed, Past
+from pmxcfs.tools.restore.plans.installations import Source, ThisHost, check_same_cluster
+from pmxcfs.tools.restore.plans.moving import plan_move
+from pmxcfs.tools.restore.plans.restoring import plan_restore
+from pmxcfs.tools.restore.plans.reverting import plan_revert
+from pmxcfs.tools.restore.plans.rollback import plan_rollback
+from pmxcfs.tools.restore.plans.selection import EVERYTHING, Selection
 from tests.support.accident_model import World
 from tests.support.scenes.plans import applied, said_by, snapshot
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 from pmxcfs.tools.database import guests, snapshots, sql_dump
 from pmxcfs.tools.database.backups import open_backup
-from pmxcfs.tools.database.repair import repaired_tree
+from pmxcfs.tools.db.repair import repaired_tree
 from tests.support.mutations import mutated, mutations
 
 pytestmark = pytest.mark.tier("ci")

@@ -3,7 +3,7 @@
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.conf import identity, likely_mistakes, parser, rules, timeouts
+from pmxcfs.core.corosync_conf import identity, likely_mistakes, parser, rules, timeouts
 from tests.support.mutations import mutated, mutations
 
 TEXT = b"""\

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from pmxcfs.errors import StorageError
-from pmxcfs.storage.database import Database
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.entry import ROOT_INODE, Change
+from pmxcfs.core.tree.state import Memdb
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.findings import ProblemKind, Severity
-from pmxcfs.tools.database.repair import repaired_tree
-from pmxcfs.tree.entry import ROOT_INODE, Change
-from pmxcfs.tree.state import Memdb
+from pmxcfs.tools.db.repair import repaired_tree
 from tests.support.damage import make_sound
 
 pytestmark = pytest.mark.tier("ci")

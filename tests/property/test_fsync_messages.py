@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pmxcfs.errors import ProtocolError
-from pmxcfs.replication.core import DIGEST_BYTES, Point
-from pmxcfs.replication.fsync.messages import (
+from pmxcfs.core.errors import ProtocolError
+from pmxcfs.daemon.replication.core import DIGEST_BYTES, Point
+from pmxcfs.daemon.replication.fsync.messages import (
     MAGIC,
     MESSAGE_BYTES,
     FsyncMessageType,

@@ -4,17 +4,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pmxcfs import virtual_files
-from pmxcfs.ids import Pid
-from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.ipc.protocol import Client, RequestId, decode_names
-from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.replication.replica import Replica
-from pmxcfs.replication.status_group import StatusNode
-from pmxcfs.status.state import ClusterStatus
-from pmxcfs.tree.operations import Create, Mkdir, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.ids import Pid
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon import virtual_files
+from pmxcfs.daemon.ipc.handlers import Handlers
+from pmxcfs.daemon.ipc.protocol import Client, RequestId, decode_names
+from pmxcfs.daemon.node.status_driver import StatusDriver
+from pmxcfs.daemon.replication.replica import Replica
+from pmxcfs.daemon.replication.status_group import StatusNode
+from pmxcfs.daemon.status.state import ClusterStatus
 
 NOW_S = 1_700_000_000
 GROUP_GID = 33

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from pmxcfs.storage import legacy_logs
-from pmxcfs.storage.effects import Commit, KeepTree, StorePast
-from pmxcfs.storage.logs import parse_log, read_logs
-from pmxcfs.storage.migration import recover
-from pmxcfs.tools.database.left_out import LogContent
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.storage import legacy_logs
+from pmxcfs.core.storage.effects import Commit, KeepTree, StorePast
+from pmxcfs.core.storage.logs import parse_log, read_logs
+from pmxcfs.core.storage.migration import recover
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.db.left_out import LogContent
 from tests.support.crashed_state import apply, options_for, put, started
 from tests.support.recorded.recordings import tree_in, unpack
 from tests.support.seeding import SEED

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from pmxcfs.merge.files import File
-from pmxcfs.merge.results import Removals
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.merge.files import File
+from pmxcfs.core.merge.results import Removals
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 from tests.property import proxmox_model as model
 from tests.support.scenes.merge import merge_trees
 from tests.support.seeding import SEED

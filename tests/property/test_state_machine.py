@@ -11,11 +11,11 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from pmxcfs.errors import ProtocolError
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication import wire
-from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import (
+from pmxcfs.core.errors import ProtocolError
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.daemon.replication import wire
+from pmxcfs.daemon.replication.core import Mode
+from pmxcfs.daemon.replication.events import (
     Answer,
     Connected,
     Disconnected,
@@ -23,7 +23,7 @@ from pmxcfs.replication.events import (
     Multicast,
     SendFailed,
 )
-from pmxcfs.replication.wire import Epoch, StateHeader
+from pmxcfs.daemon.replication.wire import Epoch, StateHeader
 from tests.support.message_headers import NormalHeader, decode_base, decode_normal
 from tests.support.scenes.stage import (
     EPOCH,

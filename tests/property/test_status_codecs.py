@@ -8,21 +8,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pmxcfs import virtual_files
-from pmxcfs.errors import ProtocolError
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.status_group import StatusApplication
-from pmxcfs.status.cluster_log import RING_BYTES, ClusterLog, Ring, decode_ring
-from pmxcfs.status.log_entry import (
+from pmxcfs.core.errors import ProtocolError
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.daemon import virtual_files
+from pmxcfs.daemon.replication.status_group import StatusApplication
+from pmxcfs.daemon.status.cluster_log import RING_BYTES, ClusterLog, Ring, decode_ring
+from pmxcfs.daemon.status.log_entry import (
     ENTRY_BYTES_MAX,
     LogEntry,
     decode_entry,
     escape_message,
     new_entry,
 )
-from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
-from pmxcfs.status.values import Update, decode_update, encode_update
-from pmxcfs.virtual_files import quote
+from pmxcfs.daemon.status.state import ClusterInfo, ClusterNode, ClusterStatus
+from pmxcfs.daemon.status.values import Update, decode_update, encode_update
+from pmxcfs.daemon.virtual_files import quote
 
 NOW_S = 1_700_000_000
 ME, OTHER = Member(NodeId(1), Pid(1)), Member(NodeId(2), Pid(2))

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pmxcfs.errors import ProtocolError
-from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
-from pmxcfs.tree.index import Index
-from pmxcfs.tree.operations import (
+from pmxcfs.core.errors import ProtocolError
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.core.tree.index import Index
+from pmxcfs.core.tree.operations import (
     Create,
     Delete,
     Mkdir,

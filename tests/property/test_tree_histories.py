@@ -3,10 +3,10 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pmxcfs.tree.entry import Change
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.index import catch_up, differing_inodes, index_of
-from pmxcfs.tree.operations import (
+from pmxcfs.core.tree.entry import Change
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.index import catch_up, differing_inodes, index_of
+from pmxcfs.core.tree.operations import (
     Create,
     Delete,
     Mkdir,
@@ -16,7 +16,7 @@ from pmxcfs.tree.operations import (
     decode_update,
     encode_update,
 )
-from pmxcfs.tree.state import Memdb
+from pmxcfs.core.tree.state import Memdb
 from tests.support.fake_storage import database_in_memory
 
 DIRECTORIES = [

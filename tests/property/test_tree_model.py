@@ -10,10 +10,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from pmxcfs.tree.index import index_of, tree_checksum
-from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from pmxcfs.tree.state import Memdb
+from pmxcfs.core.tree.index import index_of, tree_checksum
+from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.state import Memdb
 from tests.support.fake_storage import database_in_memory
 
 

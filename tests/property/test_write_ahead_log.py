@@ -13,10 +13,10 @@ from random import Random
 import apsw
 import pytest
 
-from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.storage import connection
-from pmxcfs.storage.database import Database
-from pmxcfs.tree.operations import Create, Write
+from pmxcfs.core.errors import TemporaryStorageError
+from pmxcfs.core.storage import connection
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.operations import Create, Write
 from tests.support.crashed_state import IN_MEMORY
 from tests.support.seeding import SEED
 

@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from pmxcfs.pve.sections import seen_by_proxmox
-from pmxcfs.tools.plans.evidence import Observed
-from pmxcfs.tools.plans.moving import plan_move
-from pmxcfs.tools.plans.rollback import plan_rollback
+from pmxcfs.core.pve.sections import seen_by_proxmox
+from pmxcfs.tools.restore.plans.evidence import Observed
+from pmxcfs.tools.restore.plans.moving import plan_move
+from pmxcfs.tools.restore.plans.rollback import plan_rollback
 from tests.support.accident_model import World
 from tests.support.scenes.plans import applied, snapshot
 

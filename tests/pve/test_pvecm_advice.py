@@ -10,7 +10,7 @@ import sys
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.pve.hosts import address_of, running_hosts
 from tests.support.machines import WITHIN_S
 from tests.support.recipes import recipe_named

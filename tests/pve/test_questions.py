@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from pmxcfs.pve.answers import Volume
+from pmxcfs.core.pve.answers import Volume
 from pmxcfs.tools.system.parsers import ask_parsers
 from pmxcfs.tools.system.volumes import VolumeLister
 

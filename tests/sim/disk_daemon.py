@@ -13,18 +13,15 @@ from unittest.mock import DEFAULT, patch
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.node import storage_lifecycle
-from pmxcfs.node.storage_lifecycle import confirm_stop, open_storage, prepare_stop, store_last_saves
-from pmxcfs.storage import backlog, logs, schedule, spool, writer
-from pmxcfs.storage import disk_health as progress
-from pmxcfs.storage.effects import (
+from pmxcfs.core.errors import TemporaryStorageError
+from pmxcfs.core.storage import backlog, logs, spool
+from pmxcfs.core.storage.effects import (
     Commit,
     KeepTree,
     StorePast,
 )
-from pmxcfs.tree.entry import Entry
-from pmxcfs.tree.operations import (
+from pmxcfs.core.tree.entry import Entry
+from pmxcfs.core.tree.operations import (
     Create,
     Delete,
     Mkdir,
@@ -32,8 +29,17 @@ from pmxcfs.tree.operations import (
     Write,
     encode_operation,
 )
-from pmxcfs.tree.state import AppliedMessage
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.tree.state import AppliedMessage
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.node import storage_lifecycle
+from pmxcfs.daemon.node.storage_lifecycle import (
+    confirm_stop,
+    open_storage,
+    prepare_stop,
+    store_last_saves,
+)
+from pmxcfs.daemon.storage import disk_health as progress
+from pmxcfs.daemon.storage import schedule, writer
 from tests.support.crashed_state import options_for
 from tests.support.simulated_threads import simulate_threads
 

@@ -20,12 +20,13 @@ from types import SimpleNamespace
 from unittest.mock import patch
 from zlib import crc32
 
-from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.storage import checkpoints, connection, logs, schedule, schema, spool, wal, writer
-from pmxcfs.storage.database import Database
+from pmxcfs.core.errors import FullDiskError, StorageError
+from pmxcfs.core.storage import checkpoints, connection, logs, schema, spool, wal
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.storage import schedule, writer
 from pmxcfs.tools.database.snapshots import take_snapshot
-from pmxcfs.tree.index import fingerprint_of
-from pmxcfs.tree.tree import Tree
 from tests.sim.disk_daemon import Daemon, Past, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder

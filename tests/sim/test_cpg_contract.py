@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 from tests.sim.world.cpg import SimulatedCpg
 from tests.support.cpg_contract import check_contract
 

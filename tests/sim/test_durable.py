@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.ids import NodeId
+from pmxcfs.core.ids import NodeId
 from tests.sim.durable_soak import run_durable
 from tests.sim.world.actions import perform
 from tests.sim.world.durable_cluster import DurableWorld

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from pmxcfs.replication.events import Delivered
+from pmxcfs.daemon.replication.events import Delivered
 from tests.sim.checkers.agreement import EqualAfterSettling
 from tests.sim.checkers.durability import DatabaseEqualsTree
 from tests.sim.checkers.guests import GuestsUnique

@@ -4,8 +4,8 @@ from itertools import cycle
 
 import pytest
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.core import Mode
+from pmxcfs.core.ids import NodeId
+from pmxcfs.daemon.replication.core import Mode
 from tests.sim.world.actions import perform
 from tests.sim.world.cluster import World
 

@@ -11,15 +11,15 @@ from functools import partial
 
 import pytest
 
-from pmxcfs.ids import NodeId
-from pmxcfs.merge.results import Removals
-from pmxcfs.replication.divergence.detector import Past
-from pmxcfs.storage.effects import KeepTree, StoreCommonTree
-from pmxcfs.storage.kept.jobs import do_job
-from pmxcfs.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
-from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.paths import is_merged
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.merge.results import Removals
+from pmxcfs.core.storage.effects import KeepTree, StoreCommonTree
+from pmxcfs.core.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.tree.paths import is_merged
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.replication.divergence.detector import Past
+from pmxcfs.daemon.storage.kept_jobs import do_job
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import Lineage, state_of
 from tests.sim.checkers.losses import KeepsWhatItDrops, files_of
@@ -142,9 +142,9 @@ class StoringWorld(World):
 
 @pytest.fixture(autouse=True)
 def _without_syncs_and_sqlite(monkeypatch):
-    monkeypatch.setattr("pmxcfs.storage.kept.trees.write_database", write)
-    monkeypatch.setattr("pmxcfs.storage.kept.merge_bases.write_database", write)
-    monkeypatch.setattr("pmxcfs.storage.kept.merge_bases.read_database", read)
+    monkeypatch.setattr("pmxcfs.core.storage.kept.trees.write_database", write)
+    monkeypatch.setattr("pmxcfs.core.storage.kept.merge_bases.write_database", write)
+    monkeypatch.setattr("pmxcfs.core.storage.kept.merge_bases.read_database", read)
     monkeypatch.setattr("os.fsync", lambda descriptor: None)
 
 

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from pmxcfs.ids import NodeId
-from pmxcfs.options import Options
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.options import Options
 from tests.sim.world.joining import FOUNDER, PRECIOUS, Hosts, slip
 
 TWO, THREE = NodeId(2), NodeId(3)

@@ -9,10 +9,10 @@ from dataclasses import replace
 
 import pytest
 
-from pmxcfs.errors import OperationError
-from pmxcfs.fuse.attributes import ROOT_ID
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.ids import NodeId
+from pmxcfs.core.errors import OperationError
+from pmxcfs.core.ids import NodeId
+from pmxcfs.daemon.fuse.attributes import ROOT_ID
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from tests.sim.world.cluster import World
 from tests.support.coroutines import start
 

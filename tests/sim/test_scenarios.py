@@ -4,8 +4,8 @@ from errno import EACCES, EIO
 
 import pytest
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.tree_group import DiskState
+from pmxcfs.core.ids import NodeId
+from pmxcfs.daemon.replication.tree_group import DiskState
 from tests.sim.world.cluster import World
 
 ONE, TWO, THREE = (NodeId(number) for number in (1, 2, 3))

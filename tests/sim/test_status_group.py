@@ -2,9 +2,9 @@
 
 import pytest
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.core import Mode
-from pmxcfs.virtual_files import members_text
+from pmxcfs.core.ids import NodeId
+from pmxcfs.daemon.replication.core import Mode
+from pmxcfs.daemon.virtual_files import members_text
 from tests.sim.world.status_cluster import StatusWorld
 from tests.support.message_headers import NormalHeader
 

@@ -87,7 +87,7 @@ def test_the_same_seed_gives_the_same_run(monkeypatch):
 
 
 def test_a_failing_soak_prints_a_transcript_that_fails_the_same_way(monkeypatch):
-    monkeypatch.setattr("pmxcfs.replication.tree_group.choose_leader", min)
+    monkeypatch.setattr("pmxcfs.daemon.replication.tree_group.choose_leader", min)
     with pytest.raises(SoakError) as caught:
         run("replay", 1000, 3)
     text = str(caught.value)

@@ -2,7 +2,7 @@
 
 from typing import TypeVar
 
-from pmxcfs.loop.coroutines import CoroutineRunner
+from pmxcfs.daemon.loop.coroutines import CoroutineRunner
 
 Result = TypeVar("Result")
 

@@ -16,7 +16,7 @@ def start(repository, folder):
     """Measure this process, and write the data to a file of its own in ``folder``."""
     if _measurements or not os.access(folder, os.W_OK):
         return
-    if "pmxcfs.ipc.proxy" in sys.orig_argv:  # it gives up its access to files
+    if "pmxcfs.daemon.ipc.proxy" in sys.orig_argv:  # it gives up its access to files
         return
     import coverage
 

@@ -16,8 +16,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from pmxcfs.ids import Member
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.core.ids import Member
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 
 Event = ConfigurationChange | Delivered
 Log = Sequence[Event]

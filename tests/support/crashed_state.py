@@ -7,12 +7,12 @@ from contextlib import contextmanager, suppress
 
 import trio
 
-from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.node.storage_lifecycle import open_storage
-from pmxcfs.options import Options
-from pmxcfs.storage.effects import Commit
-from pmxcfs.tree.operations import encode_operation
-from pmxcfs.tree.state import AppliedMessage
+from pmxcfs.core.errors import TemporaryStorageError
+from pmxcfs.core.options import Options
+from pmxcfs.core.storage.effects import Commit
+from pmxcfs.core.tree.operations import encode_operation
+from pmxcfs.core.tree.state import AppliedMessage
+from pmxcfs.daemon.node.storage_lifecycle import open_storage
 
 NOW_S = 1_700_000_000
 

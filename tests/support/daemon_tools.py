@@ -40,7 +40,9 @@ def proxy_of(daemon):
     lists = Path(f"/proc/{daemon.pid}/task").glob("*/children")
     children = [int(pid) for listed in lists for pid in listed.read_text().split()]
     (proxy,) = [
-        pid for pid in children if b"pmxcfs.ipc.proxy" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        pid
+        for pid in children
+        if b"pmxcfs.daemon.ipc.proxy" in Path(f"/proc/{pid}/cmdline").read_bytes()
     ]
     return proxy
 

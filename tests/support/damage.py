@@ -10,11 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.schema import CREATE_TABLE
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.schema import CREATE_TABLE
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
+from pmxcfs.core.tree.state import Memdb
 from pmxcfs.tools.database.findings import ProblemKind, Severity
-from pmxcfs.tree.operations import Create, Mkdir, Write
-from pmxcfs.tree.state import Memdb
 
 NOW_S = 1_700_000_000
 PAGE = 4096

@@ -2,11 +2,11 @@
 
 import apsw
 
-from pmxcfs.storage.connection import Connection
-from pmxcfs.storage.disk_health import DiskProgress
-from pmxcfs.storage.effects import Commit
-from pmxcfs.storage.kept.jobs import MergeJobs
-from pmxcfs.storage.table import Table
+from pmxcfs.core.storage.connection import Connection
+from pmxcfs.core.storage.effects import Commit
+from pmxcfs.core.storage.table import Table
+from pmxcfs.daemon.storage.disk_health import DiskProgress
+from pmxcfs.daemon.storage.kept_jobs import MergeJobs
 
 
 def database_in_memory(now_s=0):

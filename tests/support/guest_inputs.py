@@ -4,7 +4,7 @@ import re
 import sqlite3
 from contextlib import closing
 
-from pmxcfs.storage.schema import CREATE_TABLE
+from pmxcfs.core.storage.schema import CREATE_TABLE
 
 PLACES = (
     *(f"nodes/{node}/{kind}" for node in ("alpha", "beta") for kind in ("qemu-server", "lxc")),

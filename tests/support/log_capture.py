@@ -4,7 +4,7 @@ import logging
 from contextlib import contextmanager
 from typing import Any
 
-from pmxcfs.log import IDENTIFIER
+from pmxcfs.core.log import IDENTIFIER
 
 Line = dict[str, Any]
 

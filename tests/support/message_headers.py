@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from pmxcfs.replication import wire
+from pmxcfs.daemon.replication import wire
 
 
 class BaseHeader(NamedTuple):

@@ -3,22 +3,22 @@
 from dataclasses import fields
 from errno import errorcode
 
-from pmxcfs.replication import events
-from pmxcfs.replication.wire import MessageType, decode_state, decode_verify_request
-from pmxcfs.storage.effects import (
+from pmxcfs.core.storage.effects import (
     Commit,
     DropCommonTrees,
     KeepTree,
     StoreCommonTree,
     StorePast,
 )
-from pmxcfs.tree.index import Index
-from pmxcfs.tree.operations import (
+from pmxcfs.core.tree.index import Index
+from pmxcfs.core.tree.operations import (
     SetMtime,
     Write,
     decode_operation,
     decode_update,
 )
+from pmxcfs.daemon.replication import events
+from pmxcfs.daemon.replication.wire import MessageType, decode_state, decode_verify_request
 from tests.support.message_headers import decode_base, decode_normal
 
 

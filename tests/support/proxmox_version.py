@@ -10,4 +10,4 @@ def install_pve_cluster(monkeypatch, directory, version, status="install ok inst
         f"Package: pve-cluster\nStatus: {status}\nVersion: {version}\nArchitecture: all\n"
         "Maintainer: nobody\nDescription: none\n"
     )
-    monkeypatch.setattr("pmxcfs.process.proxmox.DPKG_DIR", database)
+    monkeypatch.setattr("pmxcfs.core.host.proxmox.DPKG_DIR", database)

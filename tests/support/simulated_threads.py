@@ -9,11 +9,11 @@ from functools import partial
 
 import trio
 
-from pmxcfs.errors import TemporaryStorageError
-from pmxcfs.loop.coroutines import Future, is_in_runner
-from pmxcfs.loop.direct import run_directly
-from pmxcfs.node import commit_first
-from pmxcfs.storage import writer
+from pmxcfs.core.errors import TemporaryStorageError
+from pmxcfs.daemon.loop.coroutines import Future, is_in_runner
+from pmxcfs.daemon.loop.direct import run_directly
+from pmxcfs.daemon.node import commit_first
+from pmxcfs.daemon.storage import writer
 
 _threads = ContextVar("the nursery for the commit job's calls")
 

@@ -65,13 +65,13 @@ def test_every_module_that_is_listed_for_compilation_exists():
 def test_no_child_process_needs_the_large_compiled_library(child):
     setup = runpy.run_path(str(ROOT / "setup.py"))
     large = {*setup["COMPILED"].split()} - {*setup["STANDALONE"]}
-    program = f"import sys, pmxcfs.{child}; print(*sys.modules)"
+    program = f"import sys, pmxcfs.daemon.{child}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert {name.removeprefix("pmxcfs.").replace(".", "/") for name in loaded} & large == set()
 
 
 def test_no_compiled_module_awaits_in_a_finally_clause():
-    """mypyc's code for that raises stale exceptions: see pmxcfs/loop/cleanup.py."""
+    """mypyc's code for that raises stale exceptions: see pmxcfs/daemon/loop/cleanup.py."""
     places = []
     for module in runpy.run_path(str(ROOT / "setup.py"))["hot_modules"]():
         nodes = ast.walk(ast.parse((ROOT / module).read_text()))

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from bench.typical_load import STATE, replace
-from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from tests.support.daemon import Daemon
 from tests.zfs.pool import new_pool, run
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab import eventually
 
-from pmxcfs.storage.disk_health import FAILING_S_MAX
+from pmxcfs.daemon.storage.disk_health import FAILING_S_MAX
 from pmxcfs.tools.system.client import UnreachableError, ask
 from tests.support.daemon import Daemon
 from tests.zfs.files import content, count_saved, save

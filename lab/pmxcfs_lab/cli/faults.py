@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.tools.output import notes
+from pmxcfs.core.terminal.output import notes
 from pmxcfs_lab.cli import view
 from pmxcfs_lab.cli.nodes import wait_for_mount
 from pmxcfs_lab.cli.view import (

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.tools.output import notes
+from pmxcfs.core.terminal.output import notes
 from pmxcfs_lab.cli import preflight, resetting, view
 from pmxcfs_lab.cli.temporary import guarded
 from pmxcfs_lab.cli.view import (

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.tools.output import notes
+from pmxcfs.core.terminal.output import notes
 from pmxcfs_lab.cli import view
 from pmxcfs_lab.cli.view import (
     AsJson,

@@ -9,8 +9,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from pmxcfs.conf import editing
-from pmxcfs.conf.parser import version_of
+from pmxcfs.core.corosync_conf import editing
+from pmxcfs.core.corosync_conf.parser import version_of
 from pmxcfs_lab.cluster import daemons, observing
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, wait_while

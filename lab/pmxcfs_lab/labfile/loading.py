@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from msgspec import structs
 
-from pmxcfs.options import command_line as pmxcfs_command_line
+from pmxcfs.core.options import command_line as pmxcfs_command_line
 from pmxcfs_lab.cluster.contents import Contents
 from pmxcfs_lab.cluster.own_services import OwnService
 from pmxcfs_lab.errors import LabError, did_you_mean

@@ -70,7 +70,9 @@ def main() -> None:
 
 
 def _admit(connection: socket.socket, number: int, address: str) -> None:
-    from pmxcfs.conf import editing  # the agent imports this module, also on nodes without pmxcfs
+    from pmxcfs.core.corosync_conf import (
+        editing,  # the agent imports this module, also on nodes without pmxcfs
+    )
 
     name = f"node{number}"
     _wait("The cluster had no quorum", lambda: (probe.mount_status() or {}).get("quorate"))

@@ -15,19 +15,19 @@ from errno import EBUSY, EEXIST
 from typing import Any
 
 from pmxcfs.__main__ import main as run_daemon
-from pmxcfs.errors import OperationError
-from pmxcfs.fuse.attributes import InodeId
-from pmxcfs.fuse.inodes import Inodes
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.ipc.handlers import Handlers
-from pmxcfs.loop.coroutines import Future
-from pmxcfs.node.driver import Driver
-from pmxcfs.status.values import Table, Value
-from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.tree.guests import GuestList
-from pmxcfs.tree.locks import LockTable
-from pmxcfs.tree.operations import Operation, Rename, Write
-from pmxcfs.tree.state import Memdb
+from pmxcfs.core.errors import OperationError
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.tree.guests import GuestList
+from pmxcfs.core.tree.locks import LockTable
+from pmxcfs.core.tree.operations import Operation, Rename, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.daemon.fuse.attributes import InodeId
+from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
+from pmxcfs.daemon.ipc.handlers import Handlers
+from pmxcfs.daemon.loop.coroutines import Future
+from pmxcfs.daemon.node.driver import Driver
+from pmxcfs.daemon.status.values import Table, Value
 
 Method = Callable[..., Any]
 

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.errors import CommandError
-from pmxcfs.options import RUN_DIR, host_name
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import RUN_DIR, host_name
+from pmxcfs.core.terminal.help import grouped_by_task
+from pmxcfs.core.terminal.output import ShowSecrets, out
 from pmxcfs.tools.cluster import create_join_leave, invite_remove
 from pmxcfs.tools.cluster import edit as editor
 from pmxcfs.tools.cluster.invitation import Invitation
-from pmxcfs.tools.help import grouped_by_task
-from pmxcfs.tools.output import ShowSecrets, out
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.c_daemon.verbs import FOOTNOTE, INSTEAD, require_our_daemon
 from pmxcfs.tools.system.client import ask

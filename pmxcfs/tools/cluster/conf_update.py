@@ -10,27 +10,27 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import partial
 
-from pmxcfs.advice import Recipe
-from pmxcfs.conf import editing, this_host
-from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.parser import version_of
-from pmxcfs.conf.timeouts import timeouts_of
-from pmxcfs.corosync import running
-from pmxcfs.errors import CommandError
-from pmxcfs.history.author_lookup import CLUSTER_NAME
-from pmxcfs.options import MOUNTPOINT, host_name
-from pmxcfs.process.files import write_atomically
-from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
+from pmxcfs.core.advice import Recipe
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf import editing, this_host
+from pmxcfs.core.corosync_conf.editing import encode, parse
+from pmxcfs.core.corosync_conf.parser import version_of
+from pmxcfs.core.corosync_conf.timeouts import timeouts_of
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import CLUSTER_NAME
+from pmxcfs.core.host.files import write_atomically
+from pmxcfs.core.options import MOUNTPOINT, host_name
+from pmxcfs.core.terminal.output import join_words, notes
+from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.executor.locks import Locks
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
-from pmxcfs.tools.output import join_words, notes
-from pmxcfs.tools.plans.impact import ClusterView, quorum_shortfall
+from pmxcfs.tools.explain.corosync_probes import query_corosync
+from pmxcfs.tools.plans.conf_impact import ClusterView, quorum_shortfall
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import refuses_writes
 from pmxcfs.tools.system.host import CONF, TREE_CONF
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tree.paths import COROSYNC_CONF
 
 LOCK_TIMEOUT_S = 130.0
 """How long to wait for pvecm's lock: a little longer than a dead host's lock takes to expire."""

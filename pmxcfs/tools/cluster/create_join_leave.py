@@ -13,19 +13,19 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.conf import editing, this_host
-from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.parser import Configuration, Host, settings_of
-from pmxcfs.corosync import running
-from pmxcfs.errors import CommandError
-from pmxcfs.history.author_lookup import CLUSTER_NAME
-from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.process.files import make_private_directories, write_atomically
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf import editing, this_host
+from pmxcfs.core.corosync_conf.editing import encode, parse
+from pmxcfs.core.corosync_conf.parser import Configuration, Host, settings_of
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import CLUSTER_NAME
+from pmxcfs.core.host.files import make_private_directories, write_atomically
+from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.core.terminal.output import join_words, notes, out, plural
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.output import join_words, notes, out, plural
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system import host, ping_check
 from pmxcfs.tools.system.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
@@ -279,8 +279,8 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two versions of corosync.conf describe the same cluster."""
-    # Imported late, so that other subcommands do not have to load pmxcfs.tree.
-    from pmxcfs.conf.identity import cluster_of
+    # Imported late, so that other subcommands do not have to load pmxcfs.core.tree.
+    from pmxcfs.core.corosync_conf.identity import cluster_of
 
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:

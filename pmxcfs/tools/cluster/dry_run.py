@@ -22,9 +22,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.parser import ip_of
-from pmxcfs.conf.this_host import (
+from pmxcfs.core.corosync_conf.editing import encode, parse
+from pmxcfs.core.corosync_conf.parser import ip_of
+from pmxcfs.core.corosync_conf.this_host import (
     CREATED_BY_SYSTEMD,
     interface_addresses,
     own_host,

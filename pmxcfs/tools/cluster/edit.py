@@ -15,11 +15,12 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from pmxcfs.advice import Recipe
-from pmxcfs.conf import editing, this_host
-from pmxcfs.conf.editing import encode, parse
-from pmxcfs.conf.likely_mistakes import ignored_lines, likely_mistakes
-from pmxcfs.conf.parser import (
+from pmxcfs.core.advice import Recipe
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf import editing, this_host
+from pmxcfs.core.corosync_conf.editing import encode, parse
+from pmxcfs.core.corosync_conf.likely_mistakes import ignored_lines, likely_mistakes
+from pmxcfs.core.corosync_conf.parser import (
     Configuration,
     Host,
     settings_of,
@@ -27,18 +28,17 @@ from pmxcfs.conf.parser import (
     without_bom,
     without_inherited,
 )
-from pmxcfs.conf.timeouts import risky_timeouts
-from pmxcfs.corosync import running
-from pmxcfs.errors import CommandError
-from pmxcfs.options import host_name
-from pmxcfs.process.files import write_atomically
+from pmxcfs.core.corosync_conf.timeouts import risky_timeouts
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host.files import write_atomically
+from pmxcfs.core.options import host_name
+from pmxcfs.core.terminal.output import join_words, notes, out, printable, quote_argument
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.dry_run import dry_run
-from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
-from pmxcfs.tools.output import join_words, notes, out, printable, quote_argument
-from pmxcfs.tools.plans import impact
+from pmxcfs.tools.explain.corosync_probes import query_corosync
+from pmxcfs.tools.plans import conf_impact as impact
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import refuses_writes
 from pmxcfs.tools.system.host import CONF, TREE_CONF
@@ -133,8 +133,8 @@ def _current_conf(options: EditOptions) -> str:
 
 
 def _read_conf(path: Path) -> str:
-    # Imported late, so that other subcommands do not have to load pmxcfs.tree.
-    from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
+    # Imported late, so that other subcommands do not have to load pmxcfs.core.tree.
+    from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 
     try:
         with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:

@@ -7,7 +7,7 @@ import re
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from pmxcfs.errors import CommandError
+from pmxcfs.core.errors import CommandError
 
 _HEADER = "pmxcfs invitation: contains the key of the cluster, which is root on all its nodes"
 _TRAILER = "end of invitation, sha256 "

@@ -4,18 +4,18 @@ import shlex
 import sys
 import time
 
-from pmxcfs.advice import Recipe
-from pmxcfs.conf import editing
-from pmxcfs.conf.editing import ConfError, parse
-from pmxcfs.conf.this_host import resolve
-from pmxcfs.corosync import running
-from pmxcfs.errors import CommandError
-from pmxcfs.options import MOUNTPOINT, host_name
+from pmxcfs.core.advice import Recipe
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf import editing
+from pmxcfs.core.corosync_conf.editing import ConfError, parse
+from pmxcfs.core.corosync_conf.this_host import resolve
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import MOUNTPOINT, host_name
+from pmxcfs.core.terminal.output import command_with, join_words, out
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
-from pmxcfs.tools.diagnosis.corosync_probes import query_corosync
 from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
-from pmxcfs.tools.output import command_with, join_words, out
+from pmxcfs.tools.explain.corosync_probes import query_corosync
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.host import KEY
 

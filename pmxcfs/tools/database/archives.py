@@ -27,7 +27,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import IO, Any, cast
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 
 MIB = 1024 * 1024
 

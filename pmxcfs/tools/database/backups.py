@@ -19,10 +19,11 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from pmxcfs.errors import StorageError
-from pmxcfs.options import resolve_link
-from pmxcfs.pve.answers import RecordedVolumes
-from pmxcfs.storage.wal import is_log, mark_in
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.options import resolve_link
+from pmxcfs.core.pve.answers import RecordedVolumes
+from pmxcfs.core.storage.wal import is_log, mark_in
+from pmxcfs.core.terminal.output import notes, path_argument, plural, printable
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
     HOST_FILES,
@@ -45,7 +46,6 @@ from pmxcfs.tools.database.import_extract import FileCopy
 from pmxcfs.tools.database.links import SymbolicLinks
 from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
 from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX, build
-from pmxcfs.tools.output import notes, path_argument, plural, printable
 
 FORMS = "a config.db, an SQL dump or the files of /etc/pve"
 _UNKNOWN_FORM = (

@@ -17,8 +17,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
-from pmxcfs.errors import StorageError
-from pmxcfs.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.tools.database.archives import MIB, Member, Walk
 from pmxcfs.tools.database.contents import Contents, read_contents
 from pmxcfs.tools.system.last_backup import LastBackup

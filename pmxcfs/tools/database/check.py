@@ -11,12 +11,15 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from pmxcfs.advice import Advice
-from pmxcfs.errors import ChangingDatabaseError, StorageError
-from pmxcfs.process.start_checks import repair_advice
-from pmxcfs.storage import schema
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.migration import has_foreign_log
+from pmxcfs.core.advice import Advice
+from pmxcfs.core.errors import ChangingDatabaseError, StorageError
+from pmxcfs.core.host.start_checks import repair_advice
+from pmxcfs.core.storage import schema
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.migration import has_foreign_log
+from pmxcfs.core.terminal.output import plural
+from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
 from pmxcfs.tools.database.guests import check_links
 from pmxcfs.tools.database.page_recovery import (
@@ -29,9 +32,6 @@ from pmxcfs.tools.database.page_recovery import (
 )
 from pmxcfs.tools.database.row_checks import check_rows
 from pmxcfs.tools.database.snapshots import private_connection, private_copy
-from pmxcfs.tools.output import plural
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
-from pmxcfs.tree.tree import Tree
 
 PAGE_FAULTS_MAX = 100
 PROBLEMS_SHOWN_MAX = 3

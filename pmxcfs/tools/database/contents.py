@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from pmxcfs.errors import StorageError
-from pmxcfs.pve.files import is_ticket_key
-from pmxcfs.storage import schema
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.pve.files import is_ticket_key
+from pmxcfs.core.storage import schema
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, split
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import COROSYNC_CONF, is_recorded, is_temporary_file
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.archives import PATH_BYTES_MAX
 from pmxcfs.tools.database.findings import ROWS_MAX
 from pmxcfs.tools.database.snapshots import private_connection
-from pmxcfs.tools.output import printable
-from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, split
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import COROSYNC_CONF, is_recorded, is_temporary_file
-from pmxcfs.tree.tree import Tree
 
 
 @dataclass(frozen=True)

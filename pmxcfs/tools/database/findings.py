@@ -4,10 +4,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TypeAlias
 
-from pmxcfs.tools.output import printable
-from pmxcfs.tree.entry import Entry
-from pmxcfs.tree.limits import ENTRIES_MAX
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.entry import Entry
+from pmxcfs.core.tree.limits import ENTRIES_MAX
+from pmxcfs.core.tree.tree import Tree
 
 ColumnValue: TypeAlias = int | float | str | bytes | None
 

@@ -9,15 +9,15 @@ import re
 from collections.abc import Iterator
 from errno import EEXIST
 
-from pmxcfs.errors import StorageError
-from pmxcfs.ids import LOCAL_NODE_ID
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.ids import LOCAL_NODE_ID
+from pmxcfs.core.terminal.output import guest_counts, plural, printable
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry
+from pmxcfs.core.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, GuestList, parse_guest_path
+from pmxcfs.core.tree.operations import Create, Mkdir, Operation, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.findings import Examination, ProblemKind, RejectedEntry, Severity
-from pmxcfs.tools.output import guest_counts, plural, printable
-from pmxcfs.tree.entry import ROOT_INODE, Entry
-from pmxcfs.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, GuestList, parse_guest_path
-from pmxcfs.tree.operations import Create, Mkdir, Operation, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 
 VIRTUAL_LINKS = (b"local", b"lxc", b"openvz", b"qemu-server")
 

@@ -10,18 +10,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.errors import StorageError
-from pmxcfs.process.files import make_private_directories
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.host.files import make_private_directories
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.entry import Entry
+from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.archives import Kind, LimitError, Member
 from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, add, is_node_name
-from pmxcfs.tools.output import printable
 from pmxcfs.tools.paths import VIRTUAL_FILES
-from pmxcfs.tree.entry import Entry
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 
 REPOSITORIES = (b".git", b".hg", b".svn", b".bzr")
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
+from pmxcfs.core.terminal.output import path_argument, plural
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, is_within, join
 from pmxcfs.tools.database.catalog import MANIFEST, VOLUMES, VOLUMES_BYTES_MAX
 from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
-from pmxcfs.tools.output import path_argument, plural
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.tree import Tree
 
 Guests = Mapping[int, tuple[str, int]]
 """The node of each guest, and the checksum of its configuration."""

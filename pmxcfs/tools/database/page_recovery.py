@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
-from pmxcfs.errors import StorageError
-from pmxcfs.storage.schema import signed
-from pmxcfs.storage.wal import WriteAheadLog, is_page_size, read_log
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.storage.schema import signed
+from pmxcfs.core.storage.wal import WriteAheadLog, is_page_size, read_log
 from pmxcfs.tools.database.findings import ROWS_MAX
 
 MAGIC = b"SQLite format 3\0"

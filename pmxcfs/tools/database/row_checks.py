@@ -8,7 +8,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from pmxcfs.storage.schema import ROOT_NAME
+from pmxcfs.core.storage.schema import ROOT_NAME
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.core.tree.guests import is_guest_directory, parse_guest_path
+from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.findings import (
     ColumnValue,
     Examination,
@@ -18,11 +23,6 @@ from pmxcfs.tools.database.findings import (
     Severity,
     entry_label,
 )
-from pmxcfs.tools.output import printable
-from pmxcfs.tree.entry import ROOT_INODE, Entry, EntryType, Inode
-from pmxcfs.tree.guests import is_guest_directory, parse_guest_path
-from pmxcfs.tree.limits import FILE_SIZE_BYTES_MAX
-from pmxcfs.tree.tree import Tree
 
 NO_PARENT = Inode(2**64 - 1)
 """The placeholder parent of an entry whose row has no valid parent."""

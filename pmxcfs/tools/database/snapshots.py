@@ -24,28 +24,28 @@ from urllib.parse import quote
 
 import apsw
 
-from pmxcfs.advice import Recipe
-from pmxcfs.errors import (
+from pmxcfs.core.advice import Recipe
+from pmxcfs.core.errors import (
     ChangingDatabaseError,
     DamagedDatabaseError,
     StorageError,
     TemporaryStorageError,
 )
-from pmxcfs.options import resolve_link
-from pmxcfs.process.files import rename_durably, sync, unused_dated_path, write_atomically
-from pmxcfs.process.instance import StartError, claim_database
-from pmxcfs.storage import logs, schema, wal
-from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out
-from pmxcfs.storage.database import Database, write_database
-from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.legacy_logs import BASE_SUFFIX
-from pmxcfs.storage.logs import REDO_SUFFIX
-from pmxcfs.storage.migration import recover
+from pmxcfs.core.host.files import rename_durably, sync, unused_dated_path, write_atomically
+from pmxcfs.core.host.instance import StartError, claim_database
+from pmxcfs.core.options import resolve_link
+from pmxcfs.core.storage import logs, schema, wal
+from pmxcfs.core.storage.backlog import Backlog
+from pmxcfs.core.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out
+from pmxcfs.core.storage.database import Database, write_database
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.storage.legacy_logs import BASE_SUFFIX
+from pmxcfs.core.storage.logs import REDO_SUFFIX
+from pmxcfs.core.storage.migration import recover
+from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.page_recovery import MAGIC
 from pmxcfs.tools.system.c_daemon.process import deleted_log
-from pmxcfs.tree.index import fingerprint_of
-from pmxcfs.tree.tree import Tree
 
 LOGS = ("-wal", "-journal")
 """The suffixes of SQLite's log files, which must be copied together with the database file."""

@@ -14,11 +14,11 @@ from typing import TypeAlias
 
 import apsw
 
-from pmxcfs.errors import StorageError
-from pmxcfs.storage import schema
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.storage import schema
+from pmxcfs.core.terminal.output import plural, printable
 from pmxcfs.tools.database.archives import MIB, LimitError
 from pmxcfs.tools.database.findings import ROWS_MAX
-from pmxcfs.tools.output import plural, printable
 
 Value: TypeAlias = int | float | bytes | None
 

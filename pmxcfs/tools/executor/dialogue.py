@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pmxcfs.errors import CommandError
-from pmxcfs.tools.output import command_with, notes, out, printable
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.terminal.output import command_with, notes, out, printable
 
 if TYPE_CHECKING:  # pmxcfs-db only needs the prompt, and starts faster without the table
     from pmxcfs.tools.plans.decisions import Decision
@@ -30,7 +30,7 @@ class Dialogue:
 
     def show(self, plan: "Plan", steps: Sequence["Decision | Change"] = ()) -> None:
         """Print the decisions, and then the steps, unless the command lists them by itself."""
-        from pmxcfs.tools.plans import wording
+        from pmxcfs.tools.wording import text as wording
 
         self.result |= {
             "steps": [wording.step_of(each) for each in steps],
@@ -44,7 +44,7 @@ class Dialogue:
     def show_difference(self, plan: "Plan", *, is_whole: bool) -> None:
         """Print how the files change, if they are few. With ``--json``, that is in the result."""
         from pmxcfs.tools.diff import escaped, print_diff
-        from pmxcfs.tools.plans import wording
+        from pmxcfs.tools.wording import text as wording
 
         lines = [line for change in plan.changes for line in wording.difference_of(change)]
         self.result["diff"] = [escaped(line) for line in lines]

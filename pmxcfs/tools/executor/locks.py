@@ -9,16 +9,16 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from pmxcfs.errors import CommandError
-from pmxcfs.history.author_lookup import OWN_PROGRAMS
-from pmxcfs.pve.files import GUEST_IDENTITY_LOCK, HA_LOCK, locks_of
-from pmxcfs.pve.guests import uid_of
-from pmxcfs.tools.output import notes
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import OWN_PROGRAMS
+from pmxcfs.core.pve.files import GUEST_IDENTITY_LOCK, HA_LOCK, locks_of
+from pmxcfs.core.pve.guests import uid_of
+from pmxcfs.core.terminal.output import notes
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.plan import Change
 from pmxcfs.tools.system import worker
 from pmxcfs.tools.system.client import UnreachableError, refuses_writes, status_of
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tree.guests import parse_guest_path
 
 POLL_S = 0.1
 QUIET_S = 3.0

@@ -8,15 +8,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs.errors import CommandError
-from pmxcfs.pve.files import HA_LOCK, Role, kind_of, locks_of
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.pve.files import HA_LOCK, Role, kind_of, locks_of
+from pmxcfs.core.terminal.output import notes, printable
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.executor.locks import Locks, is_brief, locks_for
-from pmxcfs.tools.output import notes, printable
-from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.decisions import Decision, Kind
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tree.guests import parse_guest_path
+from pmxcfs.tools.wording import text as wording
 
 LOCK_WAIT_S = 10.0
 """How long to wait for a lock. Proxmox VE uses the same timeout."""

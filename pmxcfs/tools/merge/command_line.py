@@ -5,10 +5,10 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.errors import CommandError, StorageError
-from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
-from pmxcfs.process.files import mount_on
-from pmxcfs.tools.output import MountPoint, ShowSecrets, StateDir
+from pmxcfs.core.errors import CommandError, StorageError
+from pmxcfs.core.host.files import mount_on
+from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, STATE_DIR
+from pmxcfs.core.terminal.output import MountPoint, ShowSecrets, StateDir
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 
 EXIT_UNFINISHED = 1

@@ -7,32 +7,32 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.conf.parser import settings_of
-from pmxcfs.errors import CommandError, StorageError
-from pmxcfs.history.author_lookup import MERGE_NAME
-from pmxcfs.merge.files import ThreeTrees, Versions
-from pmxcfs.merge.results import Conflict, Reason, Removals
-from pmxcfs.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.process.files import write_atomically
-from pmxcfs.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
-from pmxcfs.storage.kept.trees import KeptTrees
-from pmxcfs.storage.logs import has_unsaved_tree
+from pmxcfs.core.corosync_conf.parser import settings_of
+from pmxcfs.core.errors import CommandError, StorageError
+from pmxcfs.core.history.author_lookup import MERGE_NAME
+from pmxcfs.core.host.files import write_atomically
+from pmxcfs.core.merge.files import ThreeTrees, Versions
+from pmxcfs.core.merge.results import Conflict, Reason, Removals
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.core.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.storage.logs import has_unsaved_tree
+from pmxcfs.core.terminal.output import notes, out, plural, printable
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.check import Ask
 from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
-from pmxcfs.tools.output import notes, out, plural, printable
-from pmxcfs.tools.plans.merging import plan_merge
+from pmxcfs.tools.merge.merging import plan_merge
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
-from pmxcfs.tools.plans.result_check import Ask
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import COROSYNC_CONF
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 
 _REMOVALS_MARKER = "removals-offered"
 """A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""

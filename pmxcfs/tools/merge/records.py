@@ -6,13 +6,13 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.history.author_lookup import MERGE_NAME
-from pmxcfs.merge.results import Conflict
-from pmxcfs.process.files import make_private_directories
+from pmxcfs.core.history.author_lookup import MERGE_NAME
+from pmxcfs.core.host.files import make_private_directories
+from pmxcfs.core.merge.results import Conflict
+from pmxcfs.core.tree.paths import MERGED_TREES
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.plans.plan import Change, Plan
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tree.paths import MERGED_TREES
 
 RECORDED_TREES_MAX: Final = 100
 VMID_MIN: Final = 100

@@ -6,17 +6,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.merge.results import Conflict, MergeNote
-from pmxcfs.merge.text import LINES_MAX, changed_lines, section_headings
-from pmxcfs.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
+from pmxcfs.core.merge.results import Conflict, MergeNote
+from pmxcfs.core.merge.text import LINES_MAX, changed_lines, section_headings
+from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
+from pmxcfs.core.terminal.output import format_period, join_words, out, plural, printable
 from pmxcfs.tools.diff import difference, escaped, unified
 from pmxcfs.tools.merge.conflict_commands import quote_path
-from pmxcfs.tools.output import format_period, join_words, out, plural, printable
-from pmxcfs.tools.plans import wording
+from pmxcfs.tools.merge.merging import decision_of
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
-from pmxcfs.tools.plans.merging import decision_of
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.wording import text as wording
 
 SHOWN_MAX = 6
 """The maximum number of diff lines printed per conflict."""

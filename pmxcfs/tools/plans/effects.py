@@ -2,15 +2,15 @@
 
 from collections.abc import Iterable, Iterator
 
-from pmxcfs.pve.files import Role, Syntax, kind_of
-from pmxcfs.pve.guest_keys import changed_keys, changed_sections
-from pmxcfs.pve.kept_on_rollback import secrets_in
-from pmxcfs.pve.sections import by_name, changed_settings
-from pmxcfs.pve.users import expiries_in, grants_in, logins_in, pools_in
-from pmxcfs.tools.output import printable
+from pmxcfs.core.pve.files import Role, Syntax, kind_of
+from pmxcfs.core.pve.guest_keys import changed_keys, changed_sections
+from pmxcfs.core.pve.kept_on_rollback import secrets_in
+from pmxcfs.core.pve.sections import by_name, changed_settings
+from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in, pools_in
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.plan import Change
-from pmxcfs.tree.guests import parse_guest_path
 
 
 def effects_of(changes: Iterable[Change]) -> list[Decision]:

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from pmxcfs.pve.files import Role, kind_of
+from pmxcfs.core.pve.files import Role, kind_of
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
+from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
-from pmxcfs.tree.tree import Tree
 
 Files = Mapping[bytes, bytes]
 """The content of each file, by its path."""

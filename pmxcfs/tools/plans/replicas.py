@@ -1,9 +1,9 @@
 """Decides whether a replicated guest may move back to a node, whose replica can be outdated."""
 
-from pmxcfs.conf.parser import settings_of
-from pmxcfs.pve import references
+from pmxcfs.core.corosync_conf.parser import settings_of
+from pmxcfs.core.pve import references
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.plan import node_of
-from pmxcfs.tree.guests import parse_guest_path
 
 
 def is_replica_outdated(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> bool:

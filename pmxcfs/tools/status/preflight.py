@@ -9,18 +9,18 @@ from typing import Annotated
 
 import typer
 
-from pmxcfs.advice import Advice
-from pmxcfs.corosync.running import run_tool
-from pmxcfs.errors import CommandError
-from pmxcfs.options import Options, parse
-from pmxcfs.process import proxmox, start_checks
-from pmxcfs.process.instance import daemon_of
-from pmxcfs.tools.diagnosis.host_probes import free_bytes_of
-from pmxcfs.tools.diagnosis.no_answer import startup_problems
-from pmxcfs.tools.diagnosis.takeover_findings import OPTIONS_FILE, Takeover, takeover_advice
-from pmxcfs.tools.diagnosis.units import SYSTEMD
-from pmxcfs.tools.output import AsJson, out
+from pmxcfs.core.advice import Advice
+from pmxcfs.core.corosync.running import run_tool
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host import proxmox, start_checks
+from pmxcfs.core.host.instance import daemon_of
+from pmxcfs.core.options import Options, parse
+from pmxcfs.core.terminal.output import AsJson, out
+from pmxcfs.tools.explain.host_probes import free_bytes_of
+from pmxcfs.tools.explain.no_answer import startup_problems
+from pmxcfs.tools.explain.takeover_findings import OPTIONS_FILE, Takeover, takeover_advice
 from pmxcfs.tools.status import report as rendering
+from pmxcfs.tools.system.units import SYSTEMD
 
 
 def preflight(

@@ -6,21 +6,15 @@ from dataclasses import replace
 from rich.table import Table
 from rich.text import Text
 
-from pmxcfs.admin.node_report import HA_LATE_S, HA_RESET_S, BackupReport, MemberReport, NodeReport
-from pmxcfs.advice import Advice
-from pmxcfs.tools.diagnosis.cluster_view import (
-    addresses_of,
-    format_since,
-    is_in_tree_group,
-    is_only_invited,
-    problem_of,
-    vote_counts,
+from pmxcfs.core.advice import Advice
+from pmxcfs.core.control.node_report import (
+    HA_LATE_S,
+    HA_RESET_S,
+    BackupReport,
+    MemberReport,
+    NodeReport,
 )
-from pmxcfs.tools.diagnosis.disk_findings import is_lagging
-from pmxcfs.tools.diagnosis.explain import Findings
-from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
-from pmxcfs.tools.diagnosis.file_findings import fullness, holder_of
-from pmxcfs.tools.output import (
+from pmxcfs.core.terminal.output import (
     format_bytes,
     format_duration,
     format_time,
@@ -31,6 +25,18 @@ from pmxcfs.tools.output import (
     print_table,
     printable,
 )
+from pmxcfs.tools.explain.cluster_view import (
+    addresses_of,
+    format_since,
+    is_in_tree_group,
+    is_only_invited,
+    problem_of,
+    vote_counts,
+)
+from pmxcfs.tools.explain.disk_findings import is_lagging
+from pmxcfs.tools.explain.explain import Findings
+from pmxcfs.tools.explain.facts import CorosyncState, Facts
+from pmxcfs.tools.explain.file_findings import fullness, holder_of
 from pmxcfs.tools.system.client import JsonObject
 
 GOOD, WARNING, BAD, QUIET = "green", "yellow", "bold red", "dim"

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable, Sequence
 
-from pmxcfs.options import host_name
-from pmxcfs.pve.answers import Complaint, ListVolumes, Verdicts
-from pmxcfs.pve.entries import entries_of, with_entries
-from pmxcfs.pve.files import STORAGES
-from pmxcfs.tools.plans.inventory import Inventory
+from pmxcfs.core.options import host_name
+from pmxcfs.core.pve.answers import Complaint, ListVolumes, Verdicts
+from pmxcfs.core.pve.entries import entries_of, with_entries
+from pmxcfs.core.pve.files import STORAGES
+from pmxcfs.tools.check import Context
+from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.plans.plan import Files
-from pmxcfs.tools.plans.result_check import Context
 from pmxcfs.tools.system.parsers import ask_parsers
 from pmxcfs.tools.system.perl import has_proxmox_modules
 from pmxcfs.tools.system.volumes import VolumeLister

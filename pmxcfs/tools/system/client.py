@@ -9,9 +9,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from pmxcfs.admin.node_report import CONTROL_VERSION, NodeReport
-from pmxcfs.errors import CommandError
-from pmxcfs.process import procfs
+from pmxcfs.core.control.node_report import CONTROL_VERSION, NodeReport
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host import procfs
 from pmxcfs.tools.system.c_daemon import process
 
 ANSWER_WAIT_S_MAX = 5.0

@@ -10,14 +10,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from pmxcfs.admin.node_report import MemberReport, NodeReport
-from pmxcfs.conf.this_host import interface_addresses, read_conf, resolve
-from pmxcfs.corosync.running import run_tool
-from pmxcfs.errors import CommandError
-from pmxcfs.options import COROSYNC_CONF, DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR, host_name
-from pmxcfs.process.files import mount_on, unused_dated_path
-from pmxcfs.process.mountpoint import is_dead
-from pmxcfs.tools.output import command_with, notes
+from pmxcfs.core.control.node_report import MemberReport, NodeReport
+from pmxcfs.core.corosync.running import run_tool
+from pmxcfs.core.corosync_conf.this_host import interface_addresses, read_conf, resolve
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host.files import mount_on, unused_dated_path
+from pmxcfs.core.host.mountpoint import is_dead
+from pmxcfs.core.options import (
+    COROSYNC_CONF,
+    DATABASE_NAME,
+    MOUNTPOINT,
+    RUN_DIR,
+    STATE_DIR,
+    host_name,
+)
+from pmxcfs.core.terminal.output import command_with, notes
 from pmxcfs.tools.system.client import UnreachableError, status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from pmxcfs.options import BACKUP_STAMP_NAME
-from pmxcfs.process.files import write_atomically
+from pmxcfs.core.host.files import write_atomically
+from pmxcfs.core.options import BACKUP_STAMP_NAME
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pmxcfs.conf.parser import Configuration
-from pmxcfs.corosync.running import run_tool
+from pmxcfs.core.corosync.running import run_tool
+from pmxcfs.core.corosync_conf.parser import Configuration
 
 LINES_MAX: Final = 10_000
 JOURNAL_SOCKET: Final = Path("/run/systemd/journal/socket")

@@ -6,15 +6,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
-from pmxcfs.process.files import save_in_mount, sync
+from pmxcfs.core.host.files import save_in_mount, sync
+from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
+from pmxcfs.core.tree.entry import LOCK_DIRECTORY
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import DEBUG_FILE
 from pmxcfs.tools.paths import VIRTUAL_FILES
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Content, Snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.worker import Worker
-from pmxcfs.tree.entry import LOCK_DIRECTORY
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import DEBUG_FILE
 
 T = TypeVar("T")
 

@@ -4,10 +4,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from pmxcfs.pve.answers import Complaint, Verdicts
-from pmxcfs.tools.output import printable
+from pmxcfs.core.pve.answers import Complaint, Verdicts
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.entry import is_private
 from pmxcfs.tools.system import perl
-from pmxcfs.tree.entry import is_private
 
 ANSWER_S_MAX = 20.0
 FILE_S_MAX = 0.01

@@ -9,9 +9,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.conf.parser import Configuration, Host, ip_of
-from pmxcfs.conf.this_host import has_address, resolve
-from pmxcfs.corosync.running import run_tool
+from pmxcfs.core.corosync.running import run_tool
+from pmxcfs.core.corosync_conf.parser import Configuration, Host, ip_of
+from pmxcfs.core.corosync_conf.this_host import has_address, resolve
 from pmxcfs.tools.system import ping_check
 from pmxcfs.tools.system.host import ARP_S_MAX
 

@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Mapping
 from importlib.resources import files
 
-from pmxcfs.corosync.running import run_briefly
+from pmxcfs.core.corosync.running import run_briefly
 
 START_S_MAX = 5.0
 """How long Perl may take to start."""

@@ -14,10 +14,10 @@ import time
 from collections import Counter
 from collections.abc import Set as AbstractSet
 
-from pmxcfs.conf.parser import Configuration, Host, as_number
-from pmxcfs.conf.this_host import interface_addresses, resolve
-from pmxcfs.errors import CommandError
-from pmxcfs.tools.output import join_words, notes, quote_argument
+from pmxcfs.core.corosync_conf.parser import Configuration, Host, as_number
+from pmxcfs.core.corosync_conf.this_host import interface_addresses, resolve
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.terminal.output import join_words, notes, quote_argument
 from pmxcfs.tools.system.host import COROSYNC_PORT
 
 LISTEN_S_MIN = 8.0

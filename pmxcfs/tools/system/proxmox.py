@@ -8,13 +8,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.admin.node_report import NodeReport
-from pmxcfs.process.procfs import command_line_of, read_proc
-from pmxcfs.pve.files import HA_RESOURCES, HA_STATUS
-from pmxcfs.pve.references import managed_guests
-from pmxcfs.pve.sections import by_name
+from pmxcfs.core.control.node_report import NodeReport
+from pmxcfs.core.host.procfs import command_line_of, read_proc
+from pmxcfs.core.pve.files import HA_RESOURCES, HA_STATUS
+from pmxcfs.core.pve.references import managed_guests
+from pmxcfs.core.pve.sections import by_name
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tree.guests import parse_guest_path
 
 WATCHDOG_ARMED: Final = Path("/run/watchdog-mux.active")
 QEMU_PID_FILES: Final = Path("/run/qemu-server")

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 
-from pmxcfs.pve.answers import Listing, NodeAnswer, RecordedVolumes, node_answer_of
-from pmxcfs.tools.output import notes, printable
+from pmxcfs.core.pve.answers import Listing, NodeAnswer, RecordedVolumes, node_answer_of
+from pmxcfs.core.terminal.output import notes, printable
 from pmxcfs.tools.system import perl
 
 ANSWER_S_MAX = 20

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NoReturn, TypeVar, cast
 
-from pmxcfs.process import procfs
+from pmxcfs.core.host import procfs
 
 T = TypeVar("T")
 

@@ -1,10 +1,10 @@
-"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``, which read ``pmxcfs.history``.
+"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``, which read ``pmxcfs.daemon.history``.
 
 ::
 
     history.db -> db_reader -> timeline -> last_action -> plan -> report, the executor
 
-The decisions are made in ``pmxcfs.tools.plans.undo``:
+The decisions are made in ``pmxcfs.tools.undo.plans``:
 
 - ``timeline`` finds the state of each path at a given time, and groups revisions into actions (the
   changes of one command).

@@ -9,21 +9,29 @@ from typing import Annotated
 import typer
 from typer import echo
 
-from pmxcfs.errors import CommandError
-from pmxcfs.history.author_lookup import UNDO_NAME
-from pmxcfs.history.db_reader import Revision
-from pmxcfs.options import MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.process.files import mount_on
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import UNDO_NAME
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.host.files import mount_on
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.core.terminal.output import MountPoint, ShowSecrets, StateDir, notes, plural, printable
+from pmxcfs.core.tree.entry import LOCK_DIRECTORY
+from pmxcfs.core.tree.paths import is_recorded
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.output import MountPoint, ShowSecrets, StateDir, notes, plural, printable
 from pmxcfs.tools.plans.decisions import Kind
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
-from pmxcfs.tools.plans.undo.differences import Facts, Request, find_differences
-from pmxcfs.tools.plans.undo.last_action import actions_on, start_of_last_action
-from pmxcfs.tools.plans.undo.plan import plan_undo, refusals_in
-from pmxcfs.tools.plans.undo.reasons import Ambiguity, UndoReason
-from pmxcfs.tools.plans.undo.timeline import (
+from pmxcfs.tools.plans.undo_reasons import Ambiguity, UndoReason
+from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
+from pmxcfs.tools.system.check_facts import CheckFacts
+from pmxcfs.tools.system.mount import Mount
+from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.undo.commands import Commands
+from pmxcfs.tools.undo.plan_report import PlanReport
+from pmxcfs.tools.undo.plans.differences import Facts, Request, find_differences
+from pmxcfs.tools.undo.plans.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.undo.plans.plan import plan_undo, refusals_in
+from pmxcfs.tools.undo.plans.timeline import (
     ABSENT,
     BeforeRevision,
     SinceTime,
@@ -31,13 +39,6 @@ from pmxcfs.tools.plans.undo.timeline import (
     Timeline,
     ToRevision,
 )
-from pmxcfs.tools.plans.wording import sentence_of
-from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
-from pmxcfs.tools.system.check_facts import CheckFacts
-from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tools.undo.commands import Commands
-from pmxcfs.tools.undo.plan_report import PlanReport
 from pmxcfs.tools.undo.report import Report
 from pmxcfs.tools.undo.revisions import (
     TIME_HELP,
@@ -48,8 +49,7 @@ from pmxcfs.tools.undo.revisions import (
     recorded_paths,
 )
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
-from pmxcfs.tree.entry import LOCK_DIRECTORY
-from pmxcfs.tree.paths import is_recorded
+from pmxcfs.tools.wording.text import sentence_of
 
 
 def undo(

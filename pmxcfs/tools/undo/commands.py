@@ -8,14 +8,14 @@ from typing import Final
 
 from typer import echo
 
-from pmxcfs.history.db_reader import Revision
-from pmxcfs.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.tools.output import shell_quote
-from pmxcfs.tools.plans.undo.cases import related_path
-from pmxcfs.tools.plans.undo.differences import Facts, Request
-from pmxcfs.tools.plans.undo.plan import override_for, plan_undo, refusals_in
-from pmxcfs.tools.plans.undo.reasons import UndoReason
-from pmxcfs.tools.plans.undo.timeline import BeforeRevision, SinceTime, ToRevision
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.core.terminal.output import shell_quote
+from pmxcfs.tools.plans.undo_reasons import UndoReason
+from pmxcfs.tools.undo.plans.cases import related_path
+from pmxcfs.tools.undo.plans.differences import Facts, Request
+from pmxcfs.tools.undo.plans.plan import override_for, plan_undo, refusals_in
+from pmxcfs.tools.undo.plans.timeline import BeforeRevision, SinceTime, ToRevision
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 
 SHOWN_MAX: Final = 20

@@ -9,24 +9,24 @@ from typing import Final
 
 from typer import echo
 
-from pmxcfs.pve.guests import guest_of, lock_of
+from pmxcfs.core.pve.guests import guest_of, lock_of
+from pmxcfs.core.terminal.output import format_time, join_words, plural, printable, shell_quote
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import is_temporary_file
+from pmxcfs.tools.check import Finding
 from pmxcfs.tools.diff import print_diff
-from pmxcfs.tools.output import format_time, join_words, plural, printable, shell_quote
-from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, node_of
-from pmxcfs.tools.plans.result_check import Finding
-from pmxcfs.tools.plans.undo.cases import related_path
-from pmxcfs.tools.plans.undo.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.plans.undo.findings import DUPLICATES
-from pmxcfs.tools.plans.undo.plan import override_for, path_of, plan_undo, refusals_in
-from pmxcfs.tools.plans.undo.reasons import Advice, UndoReason
-from pmxcfs.tools.plans.undo.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
+from pmxcfs.tools.plans.undo_reasons import Advice, UndoReason
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
+from pmxcfs.tools.undo.plans.cases import related_path
+from pmxcfs.tools.undo.plans.differences import Difference, Facts, Request, find_differences
+from pmxcfs.tools.undo.plans.findings import DUPLICATES
+from pmxcfs.tools.undo.plans.plan import override_for, path_of, plan_undo, refusals_in
+from pmxcfs.tools.undo.plans.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
 from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
-from pmxcfs.tree.guests import parse_guest_path
-from pmxcfs.tree.paths import is_temporary_file
+from pmxcfs.tools.wording import text as wording
 
 SEPARATE_MAX: Final = 3
 """If more paths than this are left for the same reasons, they share one explanation and command."""

@@ -17,14 +17,13 @@ from typing import Annotated, Any
 
 import typer
 
-from pmxcfs.errors import CommandError
-from pmxcfs.history.access_log import REQUEST_S_MAX, web_user
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
-from pmxcfs.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
-from pmxcfs.pve.secrets import has_secret, is_private_file
-from pmxcfs.tools.diff import difference, print_diff, unified
-from pmxcfs.tools.output import (
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.access_log import REQUEST_S_MAX, web_user
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
+from pmxcfs.core.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.core.pve.secrets import has_secret, is_private_file
+from pmxcfs.core.terminal.output import (
     AsJson,
     MountPoint,
     ShowSecrets,
@@ -36,9 +35,13 @@ from pmxcfs.tools.output import (
     printable,
     shows_secrets,
 )
+from pmxcfs.core.tree.paths import is_recorded, is_secret
+from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.paths import expand, find_typed, fixed_part, tree_path
-from pmxcfs.tools.plans.undo.last_action import actions_on, last_step
-from pmxcfs.tools.plans.undo.timeline import (
+from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
+from pmxcfs.tools.system.client import UnreachableError, ask
+from pmxcfs.tools.undo.plans.last_action import actions_on, last_step
+from pmxcfs.tools.undo.plans.timeline import (
     ABSENT,
     DIRECTORY,
     EMPTY,
@@ -48,10 +51,7 @@ from pmxcfs.tools.plans.undo.timeline import (
     Transition,
     is_replaced_by,
 )
-from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
-from pmxcfs.tools.system.client import UnreachableError, ask
 from pmxcfs.tools.undo.time_parsing import parse_time_ms
-from pmxcfs.tree.paths import is_recorded, is_secret
 
 FileArgument = Annotated[
     str,

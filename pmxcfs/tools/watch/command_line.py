@@ -11,9 +11,9 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from pmxcfs.errors import CommandError
-from pmxcfs.options import MOUNTPOINT, RUN_DIR
-from pmxcfs.tools.output import AsJson, MountPoint, RunDir, notes, out, printable
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import MOUNTPOINT, RUN_DIR
+from pmxcfs.core.terminal.output import AsJson, MountPoint, RunDir, notes, out, printable
 from pmxcfs.tools.paths import fixed_part, is_in_scope, tree_path
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.client import JsonObject, UnreachableError, follow

@@ -16,12 +16,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from pmxcfs.errors import CommandError
-from pmxcfs.process.files import mount_on
-from pmxcfs.tools.output import notes, printable
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host.files import mount_on
+from pmxcfs.core.terminal.output import notes, printable
+from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.tools.paths import fixed_part, is_in_scope, is_named
 from pmxcfs.tools.system.client import JsonObject
-from pmxcfs.tree.paths import is_recorded, is_temporary_file
 
 QUIET_S: Final = 1.0
 """The debounce time. There is no event for close(2), so such a pause marks a finished save."""

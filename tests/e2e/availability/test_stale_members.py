@@ -13,7 +13,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, SILENCE_S_MAX
+from pmxcfs.daemon.replication.monitor import OWN_MESSAGE_S_MAX, SILENCE_S_MAX
 from tests.e2e.nodes import PYTHON, SETTLES_WITHIN_S, end, run, wait_for_text, write
 from tests.support.polling import until
 

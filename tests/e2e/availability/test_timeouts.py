@@ -12,8 +12,8 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.replication.gate import CALLERS_MAX
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, STALL_S_MAX
+from pmxcfs.daemon.replication.gate import CALLERS_MAX
+from pmxcfs.daemon.replication.monitor import OWN_MESSAGE_S_MAX, STALL_S_MAX
 from tests.e2e.nodes import PYTHON, stopped
 
 GONE_S_MAX = 4.0

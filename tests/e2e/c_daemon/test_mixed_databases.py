@@ -11,7 +11,7 @@ import pytest
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.storage.schedule import QUIET_S
+from pmxcfs.daemon.storage.schedule import QUIET_S
 from tests.e2e.nodes import PYTHON, REPOSITORY, end
 
 pytestmark = pytest.mark.needs("reference")

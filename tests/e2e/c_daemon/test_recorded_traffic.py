@@ -16,7 +16,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.tree.locks import LOCK_LIFETIME_S
+from pmxcfs.core.tree.locks import LOCK_LIFETIME_S
 from tests.e2e.nodes import PYTHON, REPOSITORY, SETTLES_WITHIN_S, end, wait_for_quorum
 from tests.support import ipc_tool
 from tests.support.recorded.recordings import cluster_in, recordings_in, relive, relive_status

@@ -10,7 +10,7 @@ import pytest
 from pmxcfs_lab.faults.stalls import DiskStall
 from pmxcfs_lab.plan import Options
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from pmxcfs.tools.system.c_daemon.verbs import INSTEAD
 from tests.e2e.diagnosis.emergencies import EMERGENCIES, WRITE
 from tests.e2e.diagnosis.judge import assert_findings, next_steps, record

@@ -5,7 +5,7 @@ import time
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.tree.locks import LOCK_LIFETIME_S
+from pmxcfs.core.tree.locks import LOCK_LIFETIME_S
 from tests.e2e.nodes import exists, run, wait_until_gone
 
 FOLDER = "priv/lock"

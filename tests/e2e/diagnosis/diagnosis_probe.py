@@ -13,7 +13,7 @@ import sys
 import time
 from contextlib import redirect_stdout, suppress
 
-from pmxcfs.admin.handlers import METRICS_FRESH_S
+from pmxcfs.daemon.admin.handlers import METRICS_FRESH_S
 from pmxcfs.tools.ctl import main
 
 WRITE_S_MAX = 5.0

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 
 MEND = "nft delete table inet broken"
 WRITE = "(head -c 50000 /dev/zero >/etc/pve/large) >/dev/null 2>&1 &"

@@ -3,9 +3,9 @@
 import json
 from dataclasses import asdict
 
-from pmxcfs.options import RUN_DIR
-from pmxcfs.tools.diagnosis.explain import findings, gather
-from pmxcfs.tools.diagnosis.no_answer import inspect_silence, silence_advice
+from pmxcfs.core.options import RUN_DIR
+from pmxcfs.tools.explain.explain import findings, gather
+from pmxcfs.tools.explain.no_answer import inspect_silence, silence_advice
 from pmxcfs.tools.system.c_daemon import probes
 from pmxcfs.tools.system.client import UnreachableError
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.provider import on_all
 
-from pmxcfs.advice import Condition
+from pmxcfs.core.advice import Condition
 from tests.e2e.nodes import PYTHON, REPOSITORY
 from tests.support.recipes import recipe_named
 
@@ -31,7 +31,7 @@ TRUE_IN_LAB = {
 """The operator's answers to the questions of `explain`, while only one node has a fault."""
 
 _GROWING = re.compile(r"\w+(_total|_sum|_count|_tree_version)\b")
-RECORDED = REPOSITORY / "tests/unit/tools/diagnosis/recorded"
+RECORDED = REPOSITORY / "tests/unit/tools/explain/recorded"
 
 
 def judge(lab, seconds=0):

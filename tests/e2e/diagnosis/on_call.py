@@ -11,7 +11,7 @@ from pmxcfs_lab.eventually import PATIENCE, eventually
 from pmxcfs_lab.provider import on_all
 from pmxcfs_lab.providers.machines.images import store
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.e2e.diagnosis.ha_machines import image
 from tests.support.c_daemon import C_UNIT, libraries_of
 from tests.support.recipes import is_printed, recipe_named

@@ -14,7 +14,7 @@ from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.provider import on_all
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.support.recipes import recipe_named
 
 ADVISER = os.environ.get("ADVISER", "pmxcfs-ctl")

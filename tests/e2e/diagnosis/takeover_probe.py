@@ -3,7 +3,7 @@
 import json
 from dataclasses import asdict
 
-from pmxcfs.tools.diagnosis.takeover_findings import OPTIONS_FILE, takeover_advice
+from pmxcfs.tools.explain.takeover_findings import OPTIONS_FILE, takeover_advice
 from pmxcfs.tools.status.preflight import inspect_takeover
 
 facts = inspect_takeover(OPTIONS_FILE)

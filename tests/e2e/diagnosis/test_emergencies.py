@@ -18,7 +18,7 @@ from pmxcfs_lab.lock_clients import LockClients
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import on_all
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.e2e.diagnosis.emergencies import EMERGENCIES
 from tests.e2e.diagnosis.ha_machines import HaMachines, image
 from tests.e2e.diagnosis.judge import judge, record

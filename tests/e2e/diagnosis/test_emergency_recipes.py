@@ -11,7 +11,7 @@ import shlex
 import pytest
 from pmxcfs_lab.plan import Options
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.e2e.diagnosis.emergencies import EMERGENCIES, MEND, TAKE_OVER, edit_conf
 from tests.e2e.diagnosis.ha_machines import HaMachines, image
 from tests.e2e.diagnosis.on_call import WRITE, OnCall, image_with_the_c_daemon

@@ -10,8 +10,8 @@ pytestmark = [pytest.mark.tier("release"), pytest.mark.lab_has("namespaces")]
 JUDGE = """
 import select, socket
 from contextlib import suppress
-from pmxcfs.corosync.running import run_tool
-from pmxcfs.tools.diagnosis.firewall import LISTINGS, Flow, dropping_rules
+from pmxcfs.core.corosync.running import run_tool
+from pmxcfs.tools.explain.firewall import LISTINGS, Flow, dropping_rules
 
 flow = Flow("127.0.0.3", "127.0.0.2", 5405, "lo")
 own, peer = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))

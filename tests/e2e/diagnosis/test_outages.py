@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from pmxcfs_lab.plan import WITNESS, Options
 
-from pmxcfs.advice import Condition
+from pmxcfs.core.advice import Condition
 from tests.e2e.diagnosis.ha_machines import image
 from tests.e2e.diagnosis.on_call import (
     EXPECT_ONE,

@@ -17,12 +17,12 @@ import time
 from pathlib import Path
 from random import Random
 
-from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.replication.events import ConfigurationChange, Delivered
-from pmxcfs.replication.state_machine import VERSIONS_AHEAD_MAX
-from pmxcfs.replication.wire import MessageType
-from pmxcfs.status.values import VALUE_BYTES_MAX
+from pmxcfs.daemon.corosync.cpg import CpgHandle
+from pmxcfs.daemon.corosync.handle import Code, CorosyncError
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
+from pmxcfs.daemon.replication.state_machine import VERSIONS_AHEAD_MAX
+from pmxcfs.daemon.replication.wire import MessageType
+from pmxcfs.daemon.status.values import VALUE_BYTES_MAX
 
 RECORDED = Path(__file__).parents[2] / "golden" / "vectors" / "cpg" / "node1.jsonl.xz"
 EPOCH = slice(16, 32)

@@ -8,7 +8,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 from pmxcfs_lab.runs.scenario import BY_NAME
 
-from pmxcfs.replication.startup_wait import STARTUP_WAIT_S_MAX
+from pmxcfs.daemon.replication.startup_wait import STARTUP_WAIT_S_MAX
 from tests.e2e.nodes import (
     end,
     errno_of_create,

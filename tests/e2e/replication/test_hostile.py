@@ -6,8 +6,8 @@ The C daemon may leave a group permanently. After its restart, all nodes are equ
 import pytest
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.process.logging import LINES_MAX
-from pmxcfs.status.values import TABLE_BYTES_MAX, VALUE_BYTES_MAX
+from pmxcfs.daemon.process.logging import LINES_MAX
+from pmxcfs.daemon.status.values import TABLE_BYTES_MAX, VALUE_BYTES_MAX
 from tests.e2e.nodes import PYTHON, REPOSITORY, read, wait_for_text, write
 
 ATTACKED_FROM = "node3"

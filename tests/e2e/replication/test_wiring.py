@@ -14,7 +14,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 
-from pmxcfs.storage.kept.past_file import PastFile
+from pmxcfs.core.storage.kept.past_file import PastFile
 from tests.e2e.nodes import stopped
 from tests.support.clock_jumps import ClockJumpDaemon
 

@@ -13,7 +13,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability, Service
 
-from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.daemon.ipc.protocol import RequestId
 from tests.e2e.nodes import ask, tell
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)

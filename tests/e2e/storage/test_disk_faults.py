@@ -17,7 +17,7 @@ from pmxcfs_lab.faults.disks import (
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.repairing import repair
 
-from pmxcfs.storage.schedule import QUIET_S
+from pmxcfs.daemon.storage.schedule import QUIET_S
 from tests.e2e.nodes import PYTHON
 
 FELT_WITHIN_S = 30.0

@@ -13,8 +13,8 @@ from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Capability, Service
 from pmxcfs_lab.testinfra_backend import connect
 
-from pmxcfs.options import FSYNC_WAIT_S
-from pmxcfs.replication.fsync.guarantee import FALLBACK_DELAY_S
+from pmxcfs.core.options import FSYNC_WAIT_S
+from pmxcfs.daemon.replication.fsync.guarantee import FALLBACK_DELAY_S
 from tests.e2e.nodes import PYTHON, stopped
 
 FILL_LOG = "for i in $(seq 9); do dd if=/dev/zero of=/etc/pve/$i bs=1M count=1; done"
@@ -56,11 +56,11 @@ print(json.dumps([result, time.monotonic() - began_s]))
 
 JUNK = """
 import random, select
-from pmxcfs.corosync.cpg import CpgHandle
-from pmxcfs.corosync.group_member import DURABLE_GROUP
-from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.replication.core import Point
-from pmxcfs.replication.fsync.messages import Message, FsyncMessageType
+from pmxcfs.daemon.corosync.cpg import CpgHandle
+from pmxcfs.daemon.corosync.group_member import DURABLE_GROUP
+from pmxcfs.daemon.corosync.handle import Code, CorosyncError
+from pmxcfs.daemon.replication.core import Point
+from pmxcfs.daemon.replication.fsync.messages import Message, FsyncMessageType
 chance, handle = random.Random(1), CpgHandle()
 def persist(request, argument):
     while True:

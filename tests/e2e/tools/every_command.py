@@ -22,13 +22,13 @@ from pathlib import Path
 import typer.main
 
 from pmxcfs import tools
-from pmxcfs.ids import NodeId
-from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
-from pmxcfs.storage.kept.merge_bases import CommonTreeFiles
-from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.storage.effects import KeepTree, Loss, StoreCommonTree
+from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools import ctl, db
 from pmxcfs.tools.database.check import load_undamaged_tree
-from pmxcfs.tree.comparison import Fork
 from tests.support.planted_secrets import IN_TREE, ON_HOST, planted
 
 PROGRAMS = {"pmxcfs-ctl": ctl, "pmxcfs-db": db}

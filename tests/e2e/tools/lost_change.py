@@ -4,14 +4,14 @@ import os
 import time
 from pathlib import Path
 
-from pmxcfs.ids import NodeId
-from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
-from pmxcfs.storage.kept.merge_bases import CommonTreeFiles
-from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.storage.effects import KeepTree, Loss, StoreCommonTree
+from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.tree.comparison import Fork
+from pmxcfs.core.tree.state import Memdb
 from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.database.guests import add
-from pmxcfs.tree.comparison import Fork
-from pmxcfs.tree.state import Memdb
 
 DATABASE, OTHERS = Path("/var/lib/pve-cluster/config.db"), frozenset({NodeId(2)})
 

@@ -5,7 +5,7 @@ from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Service
 
-from pmxcfs.conf import editing
+from pmxcfs.core.corosync_conf import editing
 from tests.e2e.diagnosis.judge import follow_advice, judge
 from tests.e2e.recipes import OTHER_DISK, SETTLED_WITHIN_S, Cook
 from tests.support.recipes import after_rename, for_node3, recipes_in, with_any_plan

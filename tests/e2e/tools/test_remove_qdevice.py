@@ -5,7 +5,7 @@ import json
 import pytest
 from pmxcfs_lab.plan import WITNESS, Options
 
-from pmxcfs.advice import Recipe
+from pmxcfs.core.advice import Recipe
 from tests.e2e.recipes import Cook
 from tests.support.recipes import recipe_named
 

@@ -10,8 +10,8 @@ from errno import ENOENT
 import trio
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.tree.operations import Create, Write
+from pmxcfs.core.tree.operations import Create, Write
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from tests.fuse.calls import refusal
 from tests.fuse.mounted_node import WITHIN_S
 

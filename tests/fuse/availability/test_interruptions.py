@@ -14,11 +14,11 @@ from subprocess import DEVNULL, PIPE
 import pytest
 import trio
 
-from pmxcfs.fuse import requests
-from pmxcfs.loop.event_loop import CallbackScheduler
-from pmxcfs.process.pending_signals import is_being_killed
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX
-from pmxcfs.tree.operations import Create, Write
+from pmxcfs.core.tree.operations import Create, Write
+from pmxcfs.daemon.fuse import requests
+from pmxcfs.daemon.loop.event_loop import CallbackScheduler
+from pmxcfs.daemon.process.pending_signals import is_being_killed
+from pmxcfs.daemon.replication.monitor import OWN_MESSAGE_S_MAX
 from tests.fuse.mounted_node import HeldGroup
 from tests.support.polling import until_async
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.fuse import pyfuse3_workers
+from pmxcfs.daemon.fuse import pyfuse3_workers
 from tests.fuse.mounted_node import Node
 
 KILLS = int(os.environ.get("KILLS", "300"))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.daemon.ipc.protocol import RequestId
 from pmxcfs.tools.system.client import ask
 from tests.fuse.service import Service
 from tests.support.daemon_tools import connect, proxy_of

@@ -13,9 +13,9 @@ from errno import EACCES, EAGAIN, ENOENT, ENOTDIR
 import pytest
 import trio
 
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.replication.replica import QuorumChanged
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
+from pmxcfs.daemon.replication.replica import QuorumChanged
 from tests.fuse.calls import listed, put, refusal
 from tests.fuse.mounted_node import HeldGroup
 

@@ -14,10 +14,10 @@ from errno import EACCES, ENOSPC
 import pytest
 import trio
 
-from pmxcfs.node.fsync import Fsyncs
-from pmxcfs.replication.replica import QuorumChanged
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.daemon.node.fsync import Fsyncs
+from pmxcfs.daemon.replication.replica import QuorumChanged
 from tests.fuse.calls import put, refusal
 from tests.fuse.mounted_node import WITHIN_S
 

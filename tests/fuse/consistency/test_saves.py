@@ -10,10 +10,10 @@ from errno import EACCES, EEXIST, ENOENT, ENOSPC, ENOTEMPTY
 import pytest
 import trio
 
-from pmxcfs.fuse import drafts
-from pmxcfs.replication.replica import QuorumChanged
-from pmxcfs.tree.limits import CONTENT_BYTES_MAX
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.daemon.fuse import drafts
+from pmxcfs.daemon.replication.replica import QuorumChanged
 from tests.fuse.calls import listed, put, refusal
 from tests.fuse.mounted_node import HeldGroup
 

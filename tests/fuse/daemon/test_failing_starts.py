@@ -4,7 +4,7 @@ import pytest
 
 OTHER_PYFUSE3 = """
 import trio
-from pmxcfs.fuse.pyfuse3_hooks import pyfuse3
+from pmxcfs.daemon.fuse.pyfuse3_hooks import pyfuse3
 real, calls = pyfuse3.main, []
 
 async def main(**limits):

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from pmxcfs import __version__
-from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.daemon.ipc.protocol import RequestId
 from tests.fuse.calls import refusal
 from tests.support.daemon import Daemon
 from tests.support.daemon_tools import connect

@@ -12,8 +12,8 @@ import pytest
 from pmxcfs_lab.errors import WaitTimeoutError
 from pmxcfs_lab.eventually import eventually
 
-from pmxcfs.node.cluster import SERVED_S_MAX
-from pmxcfs.process.instance import claim_database
+from pmxcfs.core.host.instance import claim_database
+from pmxcfs.daemon.node.cluster import SERVED_S_MAX
 from pmxcfs.tools.system.client import ask
 from tests.support.daemon import WITHIN_S
 from tests.support.daemon_tools import proxy_of

@@ -14,8 +14,8 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from prometheus_client.parser import text_string_to_metric_families
 
-from pmxcfs.errors import ExitStatus
-from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.core.errors import ExitStatus
+from pmxcfs.daemon.ipc.protocol import RequestId
 from pmxcfs.tools.system.client import ask
 from tests.fuse.rrd_reading import last_update_s
 from tests.fuse.service import Service

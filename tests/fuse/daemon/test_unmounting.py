@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from pmxcfs.fuse import mount as session
-from pmxcfs.loop.coroutines import Future
-from pmxcfs.process.files import mount_on
+from pmxcfs.core.host.files import mount_on
+from pmxcfs.daemon.fuse import mount as session
+from pmxcfs.daemon.loop.coroutines import Future
 
 pytestmark = pytest.mark.tier("quick")
 

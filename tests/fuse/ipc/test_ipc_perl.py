@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.options import IPC_NAME
+from pmxcfs.core.options import IPC_NAME
 from tests.support.daemon import NODE_NAME
 
 pytestmark = pytest.mark.needs("perl")

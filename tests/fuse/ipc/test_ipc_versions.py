@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from random import Random
 
-from pmxcfs.ipc.freshness import PREPARE_DELAY_S
-from pmxcfs.ipc.protocol import RequestId
+from pmxcfs.daemon.ipc.freshness import PREPARE_DELAY_S
+from pmxcfs.daemon.ipc.protocol import RequestId
 from tests.support.daemon_tools import connect
 
 TURNS = int(os.environ.get("TURNS", "100"))

@@ -19,7 +19,7 @@ import subprocess
 import time
 from contextlib import ExitStack, suppress
 
-from pmxcfs.options import MOUNTPOINT
+from pmxcfs.core.options import MOUNTPOINT
 from tests.fuse.storage.operator_host import (
     CLUSTERS,
     DATABASE,

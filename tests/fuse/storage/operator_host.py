@@ -17,7 +17,7 @@ from pathlib import Path
 from pmxcfs_lab.eventually import PATIENCE
 
 from bench.slow_disk import SlowDisk
-from pmxcfs.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
+from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
 from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[3]

@@ -28,13 +28,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from textwrap import indent
 
-from pmxcfs.options import MOUNTPOINT, RUN_DIR, STATE_DIR
-from pmxcfs.storage.database import read_database
-from pmxcfs.storage.logs import read_logs
-from pmxcfs.storage.schedule import QUIET_S
-from pmxcfs.storage.spool import fingerprint_in
-from pmxcfs.storage.wal import content_of, marks_in
-from pmxcfs.tree.index import fingerprint_of
+from pmxcfs.core.options import MOUNTPOINT, RUN_DIR, STATE_DIR
+from pmxcfs.core.storage.database import read_database
+from pmxcfs.core.storage.logs import read_logs
+from pmxcfs.core.storage.spool import fingerprint_in
+from pmxcfs.core.storage.wal import content_of, marks_in
+from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.daemon.storage.schedule import QUIET_S
 from tests.fuse.storage import operator_disks, operator_repairs
 from tests.fuse.storage.operator_host import (
     DATABASE,

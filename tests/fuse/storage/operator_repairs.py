@@ -9,7 +9,7 @@ import shutil
 import time
 from contextlib import suppress
 
-from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from tests.fuse.storage.operator_host import (
     DATABASE,
     NAMES,

@@ -20,7 +20,7 @@ from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
-from pmxcfs.options import MOUNTPOINT, STATE_DIR
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from tests.fuse.storage.operator_disks import PROGRAMS
 from tests.fuse.storage.operator_host import (
     DATABASE,

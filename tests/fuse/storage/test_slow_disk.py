@@ -12,7 +12,7 @@ import pytest
 
 from bench.content import Content, make_database
 from bench.slow_disk import SlowDisk
-from pmxcfs.storage.schedule import QUIET_S
+from pmxcfs.daemon.storage.schedule import QUIET_S
 from tests.support.daemon import Daemon
 from tests.support.daemon_tools import connect
 

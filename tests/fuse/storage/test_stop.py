@@ -11,14 +11,14 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from pmxcfs.tree.operations import Create, Mkdir, Write
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
 from tests.support.crashed_state import crash_after, options_for
 from tests.support.polling import until
 
 _SHORTENED = """
 import sys
-from pmxcfs import launch
-from pmxcfs.node import storage_lifecycle
+from pmxcfs.daemon import launch
+from pmxcfs.daemon.node import storage_lifecycle
 storage_lifecycle.SERVING_WAIT_S_MAX, storage_lifecycle.STOP_WAIT_S_MAX = 0.1, {}
 sys.argv = ["pmxcfs", *sys.argv[sys.argv.index("-f") :]]
 launch.launch()

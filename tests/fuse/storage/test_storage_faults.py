@@ -29,9 +29,9 @@ SOON_S = 15
 _FAULTY_DAEMON = """
 import os, sys, traceback
 from pathlib import Path
-from pmxcfs.node import storage_lifecycle
-from pmxcfs.storage import disk_health as progress
-from pmxcfs.storage import schedule
+from pmxcfs.daemon.node import storage_lifecycle
+from pmxcfs.daemon.storage import disk_health as progress
+from pmxcfs.daemon.storage import schedule
 from pmxcfs.__main__ import main
 
 control = Path(sys.argv.pop(1))

@@ -13,10 +13,10 @@ from itertools import islice
 import pytest
 import trio
 
-from pmxcfs.fuse.inodes import Inodes
-from pmxcfs.fuse.mount import MountLostError
-from pmxcfs.fuse.operations import PmxcfsOperations
-from pmxcfs.options import FuseBinding
+from pmxcfs.core.options import FuseBinding
+from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.mount import MountLostError
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.tools.system.client import follow
 from tests.fuse.mounted_node import Node
 from tests.support import fuse_terms

@@ -5,11 +5,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from pmxcfs.errors import CommandError
-from pmxcfs.tools.database import host_backups as backup
-from pmxcfs.tools.database.host_backups import Settings, back_up
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.backup import host_backups as backup
+from pmxcfs.tools.backup.host_backups import Settings, back_up
 from pmxcfs.tools.database.snapshots import build
-from pmxcfs.tree.tree import Tree
 
 
 @contextmanager

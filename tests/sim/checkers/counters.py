@@ -1,7 +1,7 @@
 """The invariant on which clients' caches rely: an answer never changes without its counter."""
 
-from pmxcfs.tree.guests import DIRECTORY_OF_KIND
-from pmxcfs.virtual_files import members_text
+from pmxcfs.core.tree.guests import DIRECTORY_OF_KIND
+from pmxcfs.daemon.virtual_files import members_text
 from tests.sim.checkers.checker import Checker, ViolationError
 
 

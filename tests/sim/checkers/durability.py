@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 from tests.sim.checkers.checker import Checker
 
 

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.fsync.guarantee import Guarantee
+from pmxcfs.core.ids import NodeId
+from pmxcfs.daemon.replication.fsync.guarantee import Guarantee
 from tests.sim.checkers.checker import Checker
 from tests.sim.world.durable_node import DurableNode, Fsync
 

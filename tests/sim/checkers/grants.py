@@ -2,8 +2,8 @@
 
 import re
 
-from pmxcfs.replication.core import Mode
-from pmxcfs.tree.operations import Create, Mkdir, Rename
+from pmxcfs.core.tree.operations import Create, Mkdir, Rename
+from pmxcfs.daemon.replication.core import Mode
 from tests.sim.checkers.checker import Checker
 
 _GUEST = re.compile(rb"nodes/[^/]+/(?:qemu-server|lxc)/\d+\.conf")

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from pmxcfs.tree.index import tree_checksum
+from pmxcfs.core.tree.index import tree_checksum
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,9 +8,9 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from errno import EEXIST
 
-from pmxcfs.ids import NodeId
-from pmxcfs.tree.index import entry_checksum
-from pmxcfs.tree.operations import Delete, Mkdir, Rename, Unlock
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.tree.index import entry_checksum
+from pmxcfs.core.tree.operations import Delete, Mkdir, Rename, Unlock
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import State
 

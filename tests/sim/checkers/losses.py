@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import dataclass
 
-from pmxcfs.tree.entry import ROOT_INODE
+from pmxcfs.core.tree.entry import ROOT_INODE
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import State
 

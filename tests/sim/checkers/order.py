@@ -3,7 +3,7 @@
 from collections import Counter
 from errno import EACCES
 
-from pmxcfs.tree.operations import Write
+from pmxcfs.core.tree.operations import Write
 from tests.sim.checkers.checker import Checker
 
 

@@ -1,6 +1,6 @@
 """Liveness invariants: callers get an answer."""
 
-from pmxcfs.replication.core import Mode
+from pmxcfs.daemon.replication.core import Mode
 from tests.sim.checkers.checker import Checker
 
 

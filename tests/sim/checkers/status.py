@@ -1,6 +1,6 @@
 """Invariants of the status group after the cluster has settled."""
 
-from pmxcfs.replication.core import Mode
+from pmxcfs.daemon.replication.core import Mode
 from tests.sim.checkers.checker import ViolationError
 
 

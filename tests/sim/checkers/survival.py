@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from pmxcfs.ids import Member
+from pmxcfs.core.ids import Member
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import State
 from tests.sim.world.node import Request

@@ -12,13 +12,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pmxcfs.errors import OperationError
-from pmxcfs.ids import NodeId
-from pmxcfs.storage.database import read_database
-from pmxcfs.tree.operations import Create, Mkdir, Write
-from pmxcfs.tree.paths import COROSYNC_CONF
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.errors import OperationError
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.storage.database import read_database
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
+from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 from tests.sim.live.corosync import STARVED_BATCH, STARVED_PAUSE_S, TOKEN_S, Corosync, corosync_conf
 from tests.sim.live.disk import FAULTS
 from tests.sim.live.host import DEFECTS, EPOCH_S, Host, running_as, simulate

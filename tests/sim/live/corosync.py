@@ -5,12 +5,12 @@ from contextlib import suppress
 
 import trio
 
-from pmxcfs.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX
-from pmxcfs.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
-from pmxcfs.corosync.handle import Code, CorosyncError
-from pmxcfs.corosync.quorum import QuorumNotification
-from pmxcfs.replication.events import Delivered
-from pmxcfs.replication.wire import MessageType
+from pmxcfs.daemon.corosync.cmap import CLUSTER_NAME_KEY, NODE_PREFIX
+from pmxcfs.daemon.corosync.group_member import DCDB_GROUP, KVSTORE_GROUP
+from pmxcfs.daemon.corosync.handle import Code, CorosyncError
+from pmxcfs.daemon.corosync.quorum import QuorumNotification
+from pmxcfs.daemon.replication.events import Delivered
+from pmxcfs.daemon.replication.wire import MessageType
 from tests.sim.world.cpg import SimulatedCpg
 
 TOKEN_S = 4.0

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import trio
 
-from pmxcfs.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.options import DATABASE_NAME
-from pmxcfs.storage.checkpoints import Checkpoints
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.open_files import OpenFiles
-from pmxcfs.storage.table import Table
+from pmxcfs.core.errors import FullDiskError, StorageError, TemporaryStorageError
+from pmxcfs.core.options import DATABASE_NAME
+from pmxcfs.core.storage.checkpoints import Checkpoints
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.open_files import OpenFiles
+from pmxcfs.core.storage.table import Table
 
 SLOW_SYNC_S = 15.0
 FAULTS = ("stalled", "slow", "full", "locked")

@@ -13,20 +13,20 @@ from types import SimpleNamespace
 import apsw
 import trio
 
-import pmxcfs.node.cluster  # noqa: F401  # ``simulate`` only patches the modules that are loaded
-from pmxcfs.ids import Member, Pid
-from pmxcfs.ipc.freshness import Freshness
-from pmxcfs.node.assembly import Node
-from pmxcfs.node.driver import Wiring
-from pmxcfs.node.status_driver import StatusDriver
-from pmxcfs.node.storage_lifecycle import open_storage, run_storage
-from pmxcfs.node.timer import Ticker
-from pmxcfs.options import Options
-from pmxcfs.replication.status_group import StatusNode
-from pmxcfs.status.state import ClusterStatus
-from pmxcfs.storage.database import write_database
-from pmxcfs.storage.disk_health import RECENT_S
-from pmxcfs.tree.operations import Write
+import pmxcfs.daemon.node.cluster  # noqa: F401  # ``simulate`` only patches the modules that are loaded
+from pmxcfs.core.ids import Member, Pid
+from pmxcfs.core.options import Options
+from pmxcfs.core.storage.database import write_database
+from pmxcfs.core.tree.operations import Write
+from pmxcfs.daemon.ipc.freshness import Freshness
+from pmxcfs.daemon.node.assembly import Node
+from pmxcfs.daemon.node.driver import Wiring
+from pmxcfs.daemon.node.status_driver import StatusDriver
+from pmxcfs.daemon.node.storage_lifecycle import open_storage, run_storage
+from pmxcfs.daemon.node.timer import Ticker
+from pmxcfs.daemon.replication.status_group import StatusNode
+from pmxcfs.daemon.status.state import ClusterStatus
+from pmxcfs.daemon.storage.disk_health import RECENT_S
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
 from tests.sim.live.disk import Disk, intercept
@@ -281,11 +281,18 @@ def simulate(patch):
         **dict.fromkeys(("DirectoryWatch", "Publisher", "ReserveThread"), _Idle),
     }
     for module_name, module in list(sys.modules.items()):
-        if module_name.startswith(("pmxcfs.node.", "pmxcfs.storage.", "pmxcfs.corosync.")):
+        if module_name.startswith(
+            (
+                "pmxcfs.daemon.node.",
+                "pmxcfs.core.storage.",
+                "pmxcfs.daemon.storage.",
+                "pmxcfs.daemon.corosync.",
+            )
+        ):
             for name in replacements.keys() & vars(module):
                 patch.setattr(module, name, replacements[name])
     simulate_threads(patch.setattr, _call_disk)
-    patch.setattr("pmxcfs.corosync.handle.in_thread", _call_corosync)
+    patch.setattr("pmxcfs.daemon.corosync.handle.in_thread", _call_corosync)
     notify = Ticker._notify
     patch.setattr(Ticker, "_notify", lambda *tick: _current.get().awake.is_set() and notify(*tick))
     intercept(patch, lambda: getattr(_current.get(), "disk", None))

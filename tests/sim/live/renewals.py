@@ -8,9 +8,9 @@ from math import inf
 
 import trio
 
-from pmxcfs.errors import OperationError
-from pmxcfs.node.timer import next_tick_s
-from pmxcfs.tree.operations import SetMtime, Write
+from pmxcfs.core.errors import OperationError
+from pmxcfs.core.tree.operations import SetMtime, Write
+from pmxcfs.daemon.node.timer import next_tick_s
 from tests.sim.live.host import now_s
 
 PERIOD_S, RETRY_S = 10.0, 5.0

@@ -1,10 +1,10 @@
 """Planted bugs that lose acknowledged changes, each with the checker that detects it."""
 
-from pmxcfs.replication import claims, startup_wait
-from pmxcfs.replication.claims import Claims
-from pmxcfs.replication.divergence import detector, lineage
-from pmxcfs.replication.divergence.detector import Past
-from pmxcfs.tree.operations import Mkdir
+from pmxcfs.core.tree.operations import Mkdir
+from pmxcfs.daemon.replication import claims, startup_wait
+from pmxcfs.daemon.replication.claims import Claims
+from pmxcfs.daemon.replication.divergence import detector, lineage
+from pmxcfs.daemon.replication.divergence.detector import Past
 from tests.sim.checkers.grants import ClaimsReachAll
 from tests.sim.checkers.losses import KeepsWhatItDrops
 from tests.sim.restarts import RestartsLoseNothing

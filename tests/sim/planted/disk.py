@@ -8,13 +8,14 @@ import sys
 import apsw
 import pytest
 
-from pmxcfs.errors import FullDiskError
-from pmxcfs.storage import checkpoints, logs, schedule, spool, wal
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.effects import Commit, KeepTree
-from pmxcfs.storage.open_files import OpenFiles
-from pmxcfs.storage.writer import Writer
-from pmxcfs.tree.entry import inverse_of
+from pmxcfs.core.errors import FullDiskError
+from pmxcfs.core.storage import checkpoints, logs, spool, wal
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.effects import Commit, KeepTree
+from pmxcfs.core.storage.open_files import OpenFiles
+from pmxcfs.core.tree.entry import inverse_of
+from pmxcfs.daemon.storage import schedule
+from pmxcfs.daemon.storage.writer import Writer
 from tests.sim.disk_daemon import Daemon
 from tests.sim.disk_recorder import is_loaded, run_recorded
 from tests.sim.disk_soak import DiskError, run
@@ -48,7 +49,7 @@ def drop_the_spool_before_the_commit(patch):
 
 
 def never_update_the_fingerprint(patch):
-    patch.setattr("pmxcfs.storage.backlog.fingerprint_of", lambda entries: 0)
+    patch.setattr("pmxcfs.core.storage.backlog.fingerprint_of", lambda entries: 0)
 
 
 def ignore_the_spool(patch):

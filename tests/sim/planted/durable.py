@@ -1,8 +1,8 @@
 """Planted bugs in the durability of fsync, each with the checker that detects it."""
 
-from pmxcfs.replication.core import MessageChain
-from pmxcfs.replication.fsync.guarantee import Votes
-from pmxcfs.replication.fsync.protocol import FsyncProtocol
+from pmxcfs.daemon.replication.core import MessageChain
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
+from pmxcfs.daemon.replication.fsync.protocol import FsyncProtocol
 from tests.sim.checkers.fsynced import FsyncedSurvives
 
 

@@ -1,17 +1,17 @@
 """Planted bugs that harm healthy nodes, each with a script and the finding that it must cause."""
 
-from pmxcfs.corosync import reconnecting
-from pmxcfs.corosync.group_member import CpgGroup
-from pmxcfs.node import cluster
-from pmxcfs.node.commit_first import CommitFirst
-from pmxcfs.node.committer import Committer
-from pmxcfs.node.confirmations import Confirmations
-from pmxcfs.node.driver import Driver
-from pmxcfs.replication.pace import Pace
-from pmxcfs.status.state import ClusterMembers
-from pmxcfs.storage.disk_health import DiskProgress
-from pmxcfs.storage.spool import Spool
-from pmxcfs.storage.writer import Writer
+from pmxcfs.core.storage.spool import Spool
+from pmxcfs.daemon.corosync import reconnecting
+from pmxcfs.daemon.corosync.group_member import CpgGroup
+from pmxcfs.daemon.node import cluster
+from pmxcfs.daemon.node.commit_first import CommitFirst
+from pmxcfs.daemon.node.committer import Committer
+from pmxcfs.daemon.node.confirmations import Confirmations
+from pmxcfs.daemon.node.driver import Driver
+from pmxcfs.daemon.replication.pace import Pace
+from pmxcfs.daemon.status.state import ClusterMembers
+from pmxcfs.daemon.storage.disk_health import DiskProgress
+from pmxcfs.daemon.storage.writer import Writer
 
 ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
 ONLY_2_AND_3 = "never-starts 1, wait 3, starve 3, flood 2, wait 7, never-starts 2, repair 1"
@@ -102,7 +102,7 @@ def rejoin_without_a_pause(patch):
 
 
 def refuse_renewals_in_a_stuck_group(patch):
-    patch.setattr("pmxcfs.replication.gate.is_lock_upkeep", lambda operation, tree: False)
+    patch.setattr("pmxcfs.daemon.replication.gate.is_lock_upkeep", lambda operation, tree: False)
 
 
 def time_out_behind_a_backlog(patch):

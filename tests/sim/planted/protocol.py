@@ -3,14 +3,14 @@
 from dataclasses import replace
 from errno import EBUSY
 
-from pmxcfs.replication import tree_group
-from pmxcfs.replication.core import GroupMembers, Mode, PendingCallers
-from pmxcfs.replication.events import Multicast
-from pmxcfs.replication.gate import SEND, Gate
-from pmxcfs.replication.state_machine import Machine
-from pmxcfs.replication.sync import DeliveryQueue, Synchronisation
-from pmxcfs.replication.tree_group import TreeApplication
-from pmxcfs.tree.index import Index
+from pmxcfs.core.tree.index import Index
+from pmxcfs.daemon.replication import tree_group
+from pmxcfs.daemon.replication.core import GroupMembers, Mode, PendingCallers
+from pmxcfs.daemon.replication.events import Multicast
+from pmxcfs.daemon.replication.gate import SEND, Gate
+from pmxcfs.daemon.replication.state_machine import Machine
+from pmxcfs.daemon.replication.sync import DeliveryQueue, Synchronisation
+from pmxcfs.daemon.replication.tree_group import TreeApplication
 from tests.sim.checkers.agreement import EqualAfterSettling
 from tests.sim.checkers.membership import NothingAfterLeaving, QuorateChanges
 from tests.sim.checkers.order import AppliedOnce, InOrder

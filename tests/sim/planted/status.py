@@ -1,9 +1,9 @@
 """Planted bugs in the status group, each with the checker that detects it."""
 
-from pmxcfs.replication.core import GroupMembers
-from pmxcfs.replication.status_group import StatusApplication, StatusNode
-from pmxcfs.status.cluster_log import ClusterLog
-from pmxcfs.status.state import ClusterMembers, ClusterStatus
+from pmxcfs.daemon.replication.core import GroupMembers
+from pmxcfs.daemon.replication.status_group import StatusApplication, StatusNode
+from pmxcfs.daemon.status.cluster_log import ClusterLog
+from pmxcfs.daemon.status.state import ClusterMembers, ClusterStatus
 from tests.sim.checkers.status import (
     all_are_in_sync,
     all_are_online,

@@ -1,12 +1,12 @@
 """Planted bugs in the database, the in-memory tree and the host's corosync.conf, with checkers."""
 
-from pmxcfs.corosync.config_file import PublishResult
-from pmxcfs.node.committer import Committer
-from pmxcfs.node.driver import Driver
-from pmxcfs.replication.events import Answer, PublishCorosyncConf
-from pmxcfs.replication.replica import Replica
-from pmxcfs.replication.tree_group import TreeApplication
-from pmxcfs.storage.effects import Commit
+from pmxcfs.core.storage.effects import Commit
+from pmxcfs.daemon.corosync.config_file import PublishResult
+from pmxcfs.daemon.node.committer import Committer
+from pmxcfs.daemon.node.driver import Driver
+from pmxcfs.daemon.replication.events import Answer, PublishCorosyncConf
+from pmxcfs.daemon.replication.replica import Replica
+from pmxcfs.daemon.replication.tree_group import TreeApplication
 from tests.sim.checkers.agreement import ReadsNeverGoBack
 from tests.sim.checkers.durability import CommitBeforeAnswer, DatabaseEqualsTree
 from tests.sim.checkers.host_files import HostFileFollows

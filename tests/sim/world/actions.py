@@ -25,7 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from pmxcfs.ids import NodeId
+from pmxcfs.core.ids import NodeId
 from tests.sim.world.cpg import KEEP_ALL
 from tests.sim.world.node import CRASH_POINTS
 

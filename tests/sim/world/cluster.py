@@ -3,9 +3,9 @@
 import math
 from errno import errorcode
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.monitor import QUORUM_WAIT_S_MAX
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.daemon.replication.monitor import QUORUM_WAIT_S_MAX
 from tests.sim.checkers.checker import ViolationError
 from tests.sim.checkers.combined import Checkers
 from tests.sim.world.actions import VERBS

@@ -17,8 +17,8 @@ Everything is synchronous and deterministic: the caller decides which node reads
 from collections import deque
 from dataclasses import dataclass, field
 
-from pmxcfs.ids import Member, NodeId
-from pmxcfs.replication.events import ConfigurationChange, Delivered
+from pmxcfs.core.ids import Member, NodeId
+from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 
 KEEP_ALL = 1 << 30
 """The value for ``keep`` in ``reform`` with which no ordered message is lost."""

@@ -4,20 +4,25 @@ import itertools
 from collections import deque
 from dataclasses import dataclass
 
-from pmxcfs.ids import NodeId
-from pmxcfs.replication.core import MessageChain
-from pmxcfs.replication.events import (
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.storage.effects import Ticket
+from pmxcfs.core.tree.entry import ROOT_INODE, Change
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.replication.core import MessageChain
+from pmxcfs.daemon.replication.events import (
     Answer,
     ConfigurationChange,
     Connected,
     Disconnected,
     Multicast,
 )
-from pmxcfs.replication.fsync.guarantee import Guarantee, Votes
-from pmxcfs.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol, SyncDisk, SyncPoint
-from pmxcfs.storage.effects import Ticket
-from pmxcfs.tree.entry import ROOT_INODE, Change
-from pmxcfs.tree.tree import Tree
+from pmxcfs.daemon.replication.fsync.guarantee import Guarantee, Votes
+from pmxcfs.daemon.replication.fsync.protocol import (
+    ASK_PERIOD_S,
+    FsyncProtocol,
+    SyncDisk,
+    SyncPoint,
+)
 from tests.sim.checkers.lineage import State, state_of
 from tests.sim.world.node import Node
 from tests.support.fake_storage import database_in_memory

@@ -5,19 +5,19 @@ default state: corosync runs with the package's sample configuration, and their 
 in use.
 """
 
-from pmxcfs.conf.cluster_identity import (
+from pmxcfs.core.corosync_conf.identity import cluster_of
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.tree.operations import Create, Write
+from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.daemon.node.cluster_identity import (
     JoinDecision,
     decide_join,
     is_changing_cluster,
     may_bootstrap,
     tree_cluster,
 )
-from pmxcfs.conf.identity import cluster_of
-from pmxcfs.ids import NodeId
-from pmxcfs.node.storage_lifecycle import load
-from pmxcfs.tree.operations import Create, Write
-from pmxcfs.tree.paths import COROSYNC_CONF
-from pmxcfs.tree.state import Memdb
+from pmxcfs.daemon.node.storage_lifecycle import load
 from tests.sim.checkers.combined import Checkers
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.node import Node, Request

@@ -4,26 +4,31 @@ from collections import deque
 from dataclasses import dataclass, field
 from errno import EBUSY
 
-from pmxcfs.corosync.config_file import PublishResult, decide_publish
-from pmxcfs.errors import StorageError, TemporaryStorageError
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.node.driver import Driver, Wiring
-from pmxcfs.replication.events import (
+from pmxcfs.core.errors import StorageError, TemporaryStorageError
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.storage.backlog import Backlog
+from pmxcfs.core.tree.entry import LOCK_DIRECTORY
+from pmxcfs.core.tree.index import entry_checksum
+from pmxcfs.core.tree.operations import Operation, UnlockRequest
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.daemon.corosync.config_file import PublishResult, decide_publish
+from pmxcfs.daemon.node.driver import Driver, Wiring
+from pmxcfs.daemon.replication.events import (
     ConfigurationChange,
     Connected,
     Disconnected,
     SendFailed,
 )
-from pmxcfs.replication.monitor import OWN_MESSAGE_S_MAX, NodeListChanged, RingChanged, TimePassed
-from pmxcfs.replication.replica import Event, QuorumChanged, Replica, VerifyDue
-from pmxcfs.replication.wire import MessageType
-from pmxcfs.storage.backlog import Backlog
-from pmxcfs.storage.disk_health import DiskProgress
-from pmxcfs.storage.kept.jobs import MergeJob
-from pmxcfs.tree.entry import LOCK_DIRECTORY
-from pmxcfs.tree.index import entry_checksum
-from pmxcfs.tree.operations import Operation, UnlockRequest
-from pmxcfs.tree.state import Memdb
+from pmxcfs.daemon.replication.monitor import (
+    OWN_MESSAGE_S_MAX,
+    NodeListChanged,
+    RingChanged,
+    TimePassed,
+)
+from pmxcfs.daemon.replication.replica import Event, QuorumChanged, Replica, VerifyDue
+from pmxcfs.daemon.replication.wire import MessageType
+from pmxcfs.daemon.storage.disk_health import DiskProgress
+from pmxcfs.daemon.storage.kept_jobs import MergeJob
 from tests.sim.checkers.lineage import state_of
 from tests.support.fake_storage import changes_in, database_in_memory
 from tests.support.message_headers import decode_base

@@ -5,16 +5,16 @@ It has the same kinds of faults as the tree's simulator, plus clients that set v
 
 from itertools import count
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.events import (
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.daemon.replication.events import (
     ConfigurationChange,
     Connected,
     Disconnected,
     LeaveGroup,
     Multicast,
 )
-from pmxcfs.replication.status_group import StatusNode
-from pmxcfs.status.state import ClusterInfo, ClusterNode, ClusterStatus
+from pmxcfs.daemon.replication.status_group import StatusNode
+from pmxcfs.daemon.status.state import ClusterInfo, ClusterNode, ClusterStatus
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.checkers.status import check_settled
 from tests.sim.world.actions import Verb, node, sides

@@ -12,11 +12,11 @@ import tarfile
 from collections import Counter
 from dataclasses import dataclass
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.status.state import ClusterInfo, ClusterNode
-from pmxcfs.storage.database import Database
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.status.state import ClusterInfo, ClusterNode
 from tests.support.recorded.replay_status import StatusLife, StatusProcess
 from tests.support.recorded.replay_tree import (
     Life,

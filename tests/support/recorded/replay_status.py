@@ -10,19 +10,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from pmxcfs import virtual_files
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import Connected, Delivered, Disconnected, Multicast
-from pmxcfs.replication.replica import Replica
-from pmxcfs.replication.status_group import RecordMetrics, StatusNode
-from pmxcfs.replication.wire import MessageType, decode_state
-from pmxcfs.status.cluster_log import decode_ring
-from pmxcfs.status.log_entry import decode_entry
-from pmxcfs.status.state import IP_KEY, ClusterStatus
-from pmxcfs.status.values import KEY_FIELD_BYTES, StatusSubtype, decode_update
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon import virtual_files
+from pmxcfs.daemon.replication.core import Mode
+from pmxcfs.daemon.replication.events import Connected, Delivered, Disconnected, Multicast
+from pmxcfs.daemon.replication.replica import Replica
+from pmxcfs.daemon.replication.status_group import RecordMetrics, StatusNode
+from pmxcfs.daemon.replication.wire import MessageType, decode_state
+from pmxcfs.daemon.status.cluster_log import decode_ring
+from pmxcfs.daemon.status.log_entry import decode_entry
+from pmxcfs.daemon.status.state import IP_KEY, ClusterStatus
+from pmxcfs.daemon.status.values import KEY_FIELD_BYTES, StatusSubtype, decode_update
 from tests.support.message_headers import decode_base, decode_normal
 from tests.support.recorded.replay_tree import SENT_WELL, RecordedEvent, configuration_change
 

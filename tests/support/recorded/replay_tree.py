@@ -12,9 +12,18 @@ from errno import ENOTEMPTY
 from itertools import count, takewhile
 from typing import Any
 
-from pmxcfs.ids import Member, NodeId, Pid
-from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import (
+from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.tree.index import Index
+from pmxcfs.core.tree.operations import (
+    Create,
+    SetMtime,
+    UnlockRequest,
+    Write,
+    decode_operation,
+)
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.daemon.replication.core import Mode
+from pmxcfs.daemon.replication.events import (
     Answer,
     ConfigurationChange,
     Connected,
@@ -25,17 +34,8 @@ from pmxcfs.replication.events import (
     MulticastAll,
     Ticket,
 )
-from pmxcfs.replication.replica import QuorumChanged, Replica, VerifyDue
-from pmxcfs.replication.wire import MessageType, decode_state
-from pmxcfs.tree.index import Index
-from pmxcfs.tree.operations import (
-    Create,
-    SetMtime,
-    UnlockRequest,
-    Write,
-    decode_operation,
-)
-from pmxcfs.tree.state import Memdb
+from pmxcfs.daemon.replication.replica import QuorumChanged, Replica, VerifyDue
+from pmxcfs.daemon.replication.wire import MessageType, decode_state
 from tests.support.message_headers import decode_base, decode_normal
 
 RecordedEvent = dict[str, Any]

@@ -10,30 +10,31 @@ from unittest.mock import patch
 import typer
 from typer.testing import CliRunner
 
-from pmxcfs.errors import CommandError
-from pmxcfs.history import db_reader, recorder
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.history.coalescing import AppliedCommit
-from pmxcfs.history.db_reader import History
-from pmxcfs.history.db_writer import HistoryStore
-from pmxcfs.pve.answers import Volume
-from pmxcfs.storage.effects import Commit
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history import db_reader
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.history.db_reader import History
+from pmxcfs.core.pve.answers import Volume
+from pmxcfs.core.storage.effects import Commit
+from pmxcfs.core.tree.entry import ROOT_INODE
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.core.tree.state import AppliedMessage, Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.history import recorder
+from pmxcfs.daemon.history.coalescing import AppliedCommit
+from pmxcfs.daemon.history.db_writer import HistoryStore
+from pmxcfs.tools.check import Context
+from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.plans import plan as executor
-from pmxcfs.tools.plans import wording
-from pmxcfs.tools.plans.inventory import Inventory
-from pmxcfs.tools.plans.result_check import Context
-from pmxcfs.tools.plans.undo.differences import Facts, Request
-from pmxcfs.tools.plans.undo.last_action import actions_on, start_of_last_action
-from pmxcfs.tools.plans.undo.plan import plan_undo, refusals_in
-from pmxcfs.tools.plans.undo.reasons import Ambiguity
-from pmxcfs.tools.plans.undo.timeline import SinceTime, Timeline
+from pmxcfs.tools.plans.undo_reasons import Ambiguity
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
-from pmxcfs.tree.entry import ROOT_INODE
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.tree.state import AppliedMessage, Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.tools.undo.plans.differences import Facts, Request
+from pmxcfs.tools.undo.plans.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.undo.plans.plan import plan_undo, refusals_in
+from pmxcfs.tools.undo.plans.timeline import SinceTime, Timeline
+from pmxcfs.tools.wording import text as wording
 
 MIB = 2**20
 ANN = Author("vim", 1000, None, "ann", "1000 1")

@@ -2,14 +2,14 @@
 
 from typing import NamedTuple
 
-from pmxcfs.merge.files import ThreeTrees
-from pmxcfs.merge.results import Removals
+from pmxcfs.core.merge.files import ThreeTrees
+from pmxcfs.core.merge.results import Removals
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.merge.merging import plan_merge
 from pmxcfs.tools.plans.decisions import Kind
-from pmxcfs.tools.plans.merging import plan_merge
 from pmxcfs.tools.plans.plan import DIRECTORY
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
 from tests.support.scenes.tree import do, put
 
 GUESTS = "nodes/one/qemu-server"

@@ -1,7 +1,7 @@
 """Applies the executor's plans to files in memory."""
 
-from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.plan import DIRECTORY, Snapshot
+from pmxcfs.tools.wording import text as wording
 
 
 def snapshot(files, directories=()):

@@ -1,18 +1,18 @@
 """A test harness for the state machine: a scripted application, with the test as the peers."""
 
-from pmxcfs.errors import ProtocolError
-from pmxcfs.ids import Member, NodeId, Pid, value
-from pmxcfs.replication.core import Mode
-from pmxcfs.replication.events import (
+from pmxcfs.core.errors import ProtocolError
+from pmxcfs.core.ids import Member, NodeId, Pid, value
+from pmxcfs.core.storage.effects import Effect, Ticket
+from pmxcfs.daemon.replication.core import Mode
+from pmxcfs.daemon.replication.events import (
     Comparison,
     ConfigurationChange,
     Connected,
     Multicast,
     MulticastAll,
 )
-from pmxcfs.replication.state_machine import Machine
-from pmxcfs.replication.wire import Epoch, MessageType, StateHeader
-from pmxcfs.storage.effects import Effect, Ticket
+from pmxcfs.daemon.replication.state_machine import Machine
+from pmxcfs.daemon.replication.wire import Epoch, MessageType, StateHeader
 from tests.support.message_headers import NormalHeader
 
 VERSION = 1

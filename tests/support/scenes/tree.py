@@ -2,9 +2,9 @@
 
 from errno import errorcode
 
-from pmxcfs.tree.operations import Create, Mkdir, Write
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.tree import Tree
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
 
 WRITER = 1
 TIME = 1_700_000_000

@@ -3,7 +3,7 @@
 import pytest
 
 from bench.typical_load import GUEST_VALUES, NODE_VALUES
-from pmxcfs.rrd.files import archive_update
+from pmxcfs.daemon.rrd.files import archive_update
 
 
 @pytest.mark.parametrize(

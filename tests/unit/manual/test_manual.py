@@ -15,7 +15,7 @@ from manual.surface import PROGRAMS
 from pmxcfs_lab import cli
 from typer.testing import CliRunner
 
-from pmxcfs.errors import ExitStatus
+from pmxcfs.core.errors import ExitStatus
 from pmxcfs.tools import ctl, db
 
 ROOT = Path(__file__).parents[3]

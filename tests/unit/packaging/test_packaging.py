@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.tree.operations import Create
+from pmxcfs.core.tree.operations import Create
 from tests.support.crashed_state import crash_after
 
 pytestmark = pytest.mark.tier("ci")

@@ -2,8 +2,8 @@
 
 import copy
 
-from pmxcfs.tools.diagnosis import explain
-from pmxcfs.tools.diagnosis.facts import CorosyncState, Facts
+from pmxcfs.tools.explain import explain
+from pmxcfs.tools.explain.facts import CorosyncState, Facts
 
 WORKS = CorosyncState("works", 11, votes={"expected": 3, "present": 3, "needed": 2})
 LONELY = CorosyncState("works", 11, votes={"expected": 3, "present": 1, "needed": 2})

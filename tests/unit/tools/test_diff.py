@@ -4,10 +4,10 @@ import subprocess
 
 import pytest
 
-from pmxcfs.pve.secrets import is_private_file
+from pmxcfs.core.pve.secrets import is_private_file
 from pmxcfs.tools.diff import difference, unified
-from pmxcfs.tools.plans import wording
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.wording import text as wording
 from tests.support.planted_secrets import IN_TREE, MARKER, ON_HOST, ordinary, planted
 
 TEMPLATES = IN_TREE | ON_HOST

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from pmxcfs.tree.operations import Create
+from pmxcfs.core.tree.operations import Create
 from tests.support.crashed_state import crash_after
 
 pytestmark = pytest.mark.tier("ci")
@@ -14,8 +14,7 @@ WITHOUT_THE_DAEMON = """
 import sys
 for name in ("cffi", "prometheus_client", "pyfuse3", "rrdtool", "trio"):
     sys.modules[name] = None
-for name in ("_corosync", "_libfuse", "daemon", "launch"):
-    sys.modules[f"pmxcfs.{name}"] = None
+sys.modules["pmxcfs.daemon"] = None
 """
 
 WITHOUT_LINUX = """

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from operator import attrgetter
 
-from pmxcfs.tree.locks import LOCK_LIFETIME_S
+from pmxcfs.core.tree.locks import LOCK_LIFETIME_S
 from pmxcfs_lab.runs.durability import LossRules
 from pmxcfs_lab.runs.run_data import Call, Finding, Interval, Recording, grouped
 

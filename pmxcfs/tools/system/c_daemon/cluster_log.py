@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Any, Final
 
-from pmxcfs.options import MOUNTPOINT, RUN_DIR
-from pmxcfs.tools.output import notes
+from pmxcfs.core.options import MOUNTPOINT, RUN_DIR
+from pmxcfs.core.terminal.output import notes
 from pmxcfs.tools.system.client import ANSWER_WAIT_S_MAX, UnreachableError
 from pmxcfs.tools.system.worker import Worker
 

@@ -12,12 +12,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from pmxcfs.admin.conf_state import conf_state, read_host_conf
-from pmxcfs.admin.node_report import BackupReport, ConfReport
-from pmxcfs.conf.parser import Host, settings_of
-from pmxcfs.conf.this_host import interface_addresses, text_in_use
-from pmxcfs.corosync import running
-from pmxcfs.options import (
+from pmxcfs.core.control.conf_state import conf_state, read_host_conf
+from pmxcfs.core.control.node_report import BackupReport, ConfReport
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf.parser import Host, settings_of
+from pmxcfs.core.corosync_conf.this_host import interface_addresses, text_in_use
+from pmxcfs.core.host import procfs, proxmox
+from pmxcfs.core.host.files import mount_on
+from pmxcfs.core.options import (
     BACKUP_STAMP_NAME,
     BACKUP_TIMER,
     COROSYNC_CONF,
@@ -26,8 +28,6 @@ from pmxcfs.options import (
     STATE_DIR,
     host_name,
 )
-from pmxcfs.process import procfs, proxmox
-from pmxcfs.process.files import mount_on
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.logs import LogLine, lines_of_process
 from pmxcfs.tools.system.worker import Worker, sleep_of

@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.options import DATABASE_NAME, RUN_DIR, STATE_DIR
-from pmxcfs.process import procfs
+from pmxcfs.core.host import procfs
+from pmxcfs.core.options import DATABASE_NAME, RUN_DIR, STATE_DIR
 
 PID_FILE: Final = RUN_DIR.with_suffix(".pid")
 DELETED: Final = " (deleted)"

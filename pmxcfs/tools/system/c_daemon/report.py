@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from pmxcfs.admin.node_report import (
+from pmxcfs.core.control.node_report import (
     ClusterReport,
     ConfReport,
     DatabaseReport,
@@ -16,7 +16,8 @@ from pmxcfs.admin.node_report import (
     TreeReport,
     WaitReport,
 )
-from pmxcfs.options import MOUNTPOINT
+from pmxcfs.core.options import MOUNTPOINT
+from pmxcfs.core.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.tools.system.c_daemon.probes import (
     DATABASE,
     MODES,
@@ -26,7 +27,6 @@ from pmxcfs.tools.system.c_daemon.probes import (
     Files,
     Observation,
 )
-from pmxcfs.tree.locks import LOCK_LIFETIME_S
 
 FREE_BYTES_NEEDED: Final = 8 << 20
 """Room for a write-ahead log of SQLite's usual size, and for its checkpoint."""

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.advice import MANUAL_DIR
-from pmxcfs.options import DATABASE_NAME, RUN_DIR, STATE_DIR
+from pmxcfs.core.advice import MANUAL_DIR
+from pmxcfs.core.options import DATABASE_NAME, RUN_DIR, STATE_DIR
 from pmxcfs.tools.system.c_daemon import process
 
 _COMPARE: Final = (

@@ -6,9 +6,9 @@ import textwrap
 
 import pytest
 
-from pmxcfs.conf import editing as conf
-from pmxcfs.conf.parser import Host
-from pmxcfs.errors import CommandError
+from pmxcfs.core.corosync_conf import editing as conf
+from pmxcfs.core.corosync_conf.parser import Host
+from pmxcfs.core.errors import CommandError
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.ctl import main
 from pmxcfs.tools.system import host

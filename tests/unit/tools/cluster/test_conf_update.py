@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pmxcfs.errors import CommandError
+from pmxcfs.core.errors import CommandError
 from pmxcfs.tools.cluster import conf_update
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pmxcfs.conf import editing
-from pmxcfs.conf.editing import parse
-from pmxcfs.tools.plans.impact import (
+from pmxcfs.core.corosync_conf import editing
+from pmxcfs.core.corosync_conf.editing import parse
+from pmxcfs.tools.plans.conf_impact import (
     ClusterView,
     awaits_restart,
     changes_to_confirm,

@@ -10,10 +10,10 @@ import sys
 import apsw
 import pytest
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 from pmxcfs.tools.database import archives, sql_dump
 from pmxcfs.tools.database.import_extract import extract
-from pmxcfs.tools.hosts.observing import read_source
+from pmxcfs.tools.restore.observing import read_source
 
 pytestmark = pytest.mark.tier("ci")
 

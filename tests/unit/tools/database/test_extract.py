@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 from pmxcfs.tools.database.import_extract import extract, write_file
 from pmxcfs.tools.database.snapshots import build
 

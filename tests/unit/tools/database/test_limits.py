@@ -10,10 +10,10 @@ import tarfile
 
 import pytest
 
-from pmxcfs.options import host_name
+from pmxcfs.core.options import host_name
+from pmxcfs.core.tree.entry import Entry, EntryType
 from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, NESTED
 from pmxcfs.tools.database.snapshots import build
-from pmxcfs.tree.entry import Entry, EntryType
 
 pytestmark = pytest.mark.tier("ci")
 
@@ -24,7 +24,7 @@ CAPPED = """
 import json, sys
 from pathlib import Path
 from pmxcfs.tools import ctl, db
-from pmxcfs.tools.database import host_backups
+from pmxcfs.tools.backup import host_backups
 from pmxcfs.tools.system import host
 
 host_backups.ROOT, host.require_root = Path.cwd(), lambda: None

@@ -5,7 +5,7 @@ import struct
 import apsw
 import pytest
 
-from pmxcfs.storage.wal import read_log
+from pmxcfs.core.storage.wal import read_log
 
 FRAME = 24 + 4096
 

@@ -11,8 +11,8 @@ WATCHED = """
 import os, sys
 from pathlib import Path
 from pmxcfs.tools import ctl, db
-from pmxcfs.tools.database import host_backups
-from pmxcfs.tools.executor import restore_points
+from pmxcfs.tools.backup import host_backups
+from pmxcfs.tools.restore import restore_points
 from pmxcfs.tools.system import host
 
 def look(event, _arguments):

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.errors import FullDiskError, StorageError
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.logs import REDO_SUFFIX
+from pmxcfs.core.errors import FullDiskError, StorageError
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.logs import REDO_SUFFIX
+from pmxcfs.core.tree.operations import Create
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import copy_database, private_copy, restore, take_snapshot
-from pmxcfs.tree.operations import Create
 from tests.support.crashed_state import crash_after
 
 ROOT = Path(__file__).parents[4]
@@ -21,9 +21,9 @@ ROOT = Path(__file__).parents[4]
 OWNER = """
 import os, sys
 from pathlib import Path
-from pmxcfs.storage.database import Database
-from pmxcfs.tree.state import Memdb
-from pmxcfs.tree.operations import Create, Write
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.operations import Create, Write
 database = Database.open(Path(sys.argv[1]), 5)
 memdb = Memdb(database.load(), 0)
 if sys.argv[2] == "forked" and os.fork():

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from pmxcfs.errors import StorageError
+from pmxcfs.core.errors import StorageError
 from pmxcfs.tools.database.snapshots import publish, temporary_file_for
 
 

@@ -5,14 +5,14 @@ import os
 import apsw
 import pytest
 
-from pmxcfs.errors import StorageError
-from pmxcfs.process import instance
-from pmxcfs.storage.database import Database
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.host import instance
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.tree.index import index_of
+from pmxcfs.core.tree.operations import Create
+from pmxcfs.core.tree.state import Memdb
 from pmxcfs.tools.database import snapshots
 from pmxcfs.tools.database.snapshots import build, restore, take_snapshot
-from pmxcfs.tree.index import index_of
-from pmxcfs.tree.operations import Create
-from pmxcfs.tree.state import Memdb
 
 LOCK_NAME = ".pmxcfs.lockfile"
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from pmxcfs.errors import StorageError
-from pmxcfs.storage.database import Database
-from pmxcfs.storage.logs import spool_of
+from pmxcfs.core.errors import StorageError
+from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.logs import spool_of
+from pmxcfs.core.tree.operations import Create, Delete
 from pmxcfs.tools.database.snapshots import settle
-from pmxcfs.tree.operations import Create, Delete
 from tests.support.crashed_state import crash_after, options_for
 
 

@@ -9,16 +9,16 @@ from unittest import mock
 import pytest
 from typer.testing import CliRunner
 
-from pmxcfs.errors import CommandError
-from pmxcfs.ids import NodeId
-from pmxcfs.storage.database import write_database
-from pmxcfs.storage.effects import KeepTree, Loss, StoreCommonTree
-from pmxcfs.storage.kept.merge_bases import CommonTreeFiles, read_metadata
-from pmxcfs.storage.kept.trees import KeptTrees
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.ids import NodeId
+from pmxcfs.core.storage.database import write_database
+from pmxcfs.core.storage.effects import KeepTree, Loss, StoreCommonTree
+from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles, read_metadata
+from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.merge import command_line as command
-from pmxcfs.tree.comparison import Fork
 from tests.support.scenes.merge import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})

@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 from pmxcfs.tools.status.report import show_advice
-from pmxcfs.advice import Advice
+from pmxcfs.core.advice import Advice
 words = " ".join(["synchronisation"] * 12)
 show_advice(Advice("code", words, (words,), (f"cat {words}",)), "")
 """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
+from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.tools.undo.revisions import format_author
 
 

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.tools.plans.undo.reasons import Ambiguity
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.tools.plans.undo_reasons import Ambiguity
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
 GUEST = b"nodes/a/qemu-server/100.conf"

@@ -16,9 +16,9 @@ from random import Random
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.tree.operations import Create, Delete, Rename, Write
-from pmxcfs.tree.paths import is_within
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.tree.operations import Create, Delete, Rename, Write
+from pmxcfs.core.tree.paths import is_within
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
 pytestmark = pytest.mark.tier("ci")

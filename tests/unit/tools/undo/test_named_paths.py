@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.tree.operations import Delete
+from pmxcfs.core.tree.operations import Delete
 from tests.support.scenes.history import printed_commands
 
 

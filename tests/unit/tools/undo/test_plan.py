@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from pmxcfs.history.author_lookup import MOVE_NAME, OWN_PROGRAMS, Author
-from pmxcfs.tree.operations import Create, Delete, Mkdir, Rename, Write
+from pmxcfs.core.history.author_lookup import MOVE_NAME, OWN_PROGRAMS, Author
+from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
 HERE, THERE = b"nodes/a/qemu-server/100.conf", b"nodes/b/qemu-server/100.conf"

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from pmxcfs.history.author_lookup import Author
-from pmxcfs.pve.guests import guest_of
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.tree.operations import Delete, Rename, Write
 from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tree.operations import Delete, Rename, Write
 from tests.support.scenes.history import ANN, printed_commands
 
 VM, RENUMBERED = b"nodes/a/qemu-server/100.conf", b"nodes/a/qemu-server/1100.conf"

@@ -44,7 +44,7 @@ dpkg --install /{STAGE}.deb
 rm -r /{STAGE} /{STAGE}.deb
 ldconfig
 systemctl enable pve-cluster
-/{HOME}/bin/python -I -c 'import pmxcfs.daemon, pmxcfs._corosync, pmxcfs._libfuse' || {{
+/{HOME}/bin/python -I -c 'from pmxcfs.daemon import _corosync, _libfuse, main' || {{
     echo "E: this environment's pmxcfs does not run in the image; pass a .deb with --package"
     exit 1
 }}

@@ -1,0 +1,1 @@
+"""Queries corosync with its own programs, without its libraries."""

@@ -1,0 +1,1 @@
+"""Reads ``history.db``, and identifies authors. ``pmxcfs.daemon.history`` records it."""

@@ -1,0 +1,1 @@
+"""This host: its files, processes and mounts, and the daemon that owns a database."""

@@ -1,0 +1,191 @@
+"""Reads and replaces the entries of a file, whatever its format. All other bytes stay.
+
+An entry has a name and a text. It is a section, a record of user.cfg, one user's secret, an SSH
+key, or a line of vzdump.cron.
+"""
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, Final
+
+from pmxcfs.core.pve import references, users
+from pmxcfs.core.pve.files import Syntax, kind_of
+from pmxcfs.core.pve.sections import is_significant, sections_of, seen_by_proxmox, split_list
+
+Changes = Mapping[bytes, bytes | None]
+"""The new text of each entry by its name. None removes the entry."""
+
+_SSH_KEY: Final = re.compile(rb"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(AAAA[A-Za-z0-9+/]+=*)(?!\S)")
+
+
+def has_entries(path: bytes) -> bool:
+    """Whether a file consists of entries."""
+    return kind_of(path).syntax in (Syntax.SECTIONS, Syntax.USERS, *_NAME_OF_LINE)
+
+
+@lru_cache(maxsize=256)
+def entries_of(path: bytes, content: bytes) -> Mapping[bytes, bytes]:
+    """Return the text of each entry that Proxmox VE would find, by name."""
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.SECTIONS:
+        return {name: each.text for name, each in seen_by_proxmox(content).items()}
+    if syntax is Syntax.USERS:
+        return {name: each.text for name, each in users.records_in(content).items()}
+    if _is_json(path, content):
+        factors = _factors(content)["users"].items()
+        return {name.encode(): json.dumps(x, sort_keys=True).encode() for name, x in factors}
+    lines: dict[bytes, list[bytes]] = {}
+    for line in content.split(b"\n") if has_entries(path) else ():
+        if name := name_of_line(path, line):
+            lines.setdefault(name, []).append(line)
+    return {name: b"\n".join(each) for name, each in lines.items()}
+
+
+def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
+    """Return the text that is in no entry, apart from comments."""
+    syntax = kind_of(path).syntax
+    lines = [*filter(is_significant, content.split(b"\n"))]
+    if syntax is Syntax.SECTIONS:
+        entries = entries_of(path, content)
+        others = (x.text for x in sections_of(content) if entries.get(x.name) != x.text)
+        return [text for text in others if any(map(is_significant, text.split(b"\n")))]
+    if syntax is Syntax.USERS:
+        return [line for line in lines if users.records_of_line(line) is None]
+    if _is_json(path, content):
+        return [] if _parsed_factors(content) else [content]
+    return [line for line in lines if not name_of_line(path, line)]
+
+
+def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:
+    """Return a file in which entries are replaced in their place, added at the end, or removed."""
+    if not changes:
+        return content
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.SECTIONS:
+        sections = [(each.name, each.text) for each in sections_of(content)]
+        return _replaced(sections, changes, b"\n\n")
+    if syntax is Syntax.USERS:
+        records = {x: users.record_of(x, text) if text else None for x, text in changes.items()}
+        return users.with_records(content, records)
+    if any(_is_json(path, text or b"") for text in (content, *changes.values())):
+        factors = _factors(content)
+        for name, text in changes.items():
+            factors["users"].pop(name.decode(), None)
+            if text is not None and _is_json(path, text):
+                factors["users"][name.decode()] = json.loads(text)
+        return json.dumps(factors).encode()
+    lines = [(name_of_line(path, line), line) for line in re.findall(rb".*\n|.+", content)]
+    return _replaced(lines, {x: text and text + b"\n" for x, text in changes.items()}, b"\n")
+
+
+def meaning_of(path: bytes, text: bytes) -> Hashable:
+    """Return a value that is equal for two texts of an entry if Proxmox VE reads the same."""
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.SECTIONS:
+        return tuple(each.meaning for each in sections_of(text) if each.name)
+    if syntax is Syntax.USERS:
+        return tuple((each.kind, each.fields) for each in users.records_of_line(text) or ())
+    return text.strip()
+
+
+def guests_of(path: bytes, name: bytes, text: bytes) -> set[int]:
+    """Return the VMIDs that an entry names."""
+    match kind_of(path).syntax:
+        case Syntax.SECTIONS:
+            return references.guests_named(path, sections_of(text)[0])
+        case Syntax.USERS:
+            return {vmid} if (vmid := users.record_of(name, text).guest) else set()
+        case Syntax.CRON:
+            lists = re.findall(rb"(?:\bvzdump|--?exclude|--?vmid)[ =]['\"]?([\d, ]+)", text)
+            return {int(each[:10]) for each in split_list(b",".join(lists))}
+    return set()
+
+
+def login_of(path: bytes, name: bytes, text: bytes) -> bytes | None:
+    """Return the user to whom an entry belongs, as a password, a token or a membership does."""
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.USERS:
+        return users.record_of(name, text).login
+    is_secret = syntax in (Syntax.PASSWORDS, Syntax.TOKENS, Syntax.FACTORS)
+    return name.partition(b"!")[0] if is_secret else None
+
+
+def name_of_line(path: bytes, line: bytes) -> bytes:
+    """Return the name of the entry in a file with one per line; nothing if the line has none."""
+    return _NAME_OF_LINE[kind_of(path).syntax](line.strip()) if is_significant(line) else b""
+
+
+def _replaced(pieces: list[tuple[bytes, bytes]], changes: Changes, separator: bytes) -> bytes:
+    """Join the pieces of a file. A new text gets the separator on both sides, if it lacks it."""
+
+    def texts() -> Iterator[tuple[bytes | None, bool]]:
+        remaining = dict(changes)
+        for name, text in pieces:
+            yield (remaining.pop(name, None), True) if name in changes else (text, False)
+        yield from ((text, True) for text in remaining.values())
+
+    result = bytearray()
+    follows_new = False
+    for text, is_new in texts():
+        if not text:
+            continue
+        while result and (is_new or follows_new) and not result.endswith(separator):
+            result += b"\n"
+        result += text
+        follows_new = is_new
+    return bytes(result)
+
+
+def _is_json(path: bytes, content: bytes) -> bool:
+    """Before Proxmox VE 7.1, the file of second factors had one line for each user."""
+    return kind_of(path).syntax is Syntax.FACTORS and content.lstrip().startswith(b"{")
+
+
+def _parsed_factors(content: bytes) -> dict[str, Any] | None:
+    with suppress(ValueError, RecursionError):
+        parsed = json.loads(content)
+        if isinstance(parsed, dict) and isinstance(parsed.setdefault("users", {}), dict):
+            return parsed
+    return None
+
+
+def _factors(content: bytes) -> dict[str, Any]:
+    return _parsed_factors(content) or {"users": {}}
+
+
+def _first_word(separator: bytes, line: bytes) -> bytes:
+    found = re.match(rb"([^\s%b]+)%b" % (separator, separator), line)
+    return found[1] if found else b""
+
+
+def _password_owner(line: bytes) -> bytes:
+    name = _first_word(b":", line)
+    return name and name.removesuffix(b"@pve") + b"@pve"
+
+
+def _key_fingerprint(line: bytes) -> bytes:
+    """A key stays the same entry if its options or its comment change."""
+    if key := _SSH_KEY.search(line):
+        with suppress(ValueError):
+            return b"SHA256:" + b64encode(sha256(b64decode(key[1])).digest()).rstrip(b"=")
+    return b""
+
+
+def _hosts_and_key_type(line: bytes) -> bytes:
+    key = _SSH_KEY.search(line)
+    return b" ".join(line[: key.start(1)].split()) if key else b""
+
+
+_NAME_OF_LINE: Final[Mapping[Syntax, Callable[[bytes], bytes]]] = {
+    Syntax.PASSWORDS: _password_owner,
+    Syntax.TOKENS: lambda line: _first_word(b" ", line),
+    Syntax.FACTORS: lambda line: _first_word(b":", line),
+    Syntax.AUTHORIZED_KEYS: _key_fingerprint,
+    Syntax.KNOWN_HOSTS: _hosts_and_key_type,
+    Syntax.CRON: lambda line: line,
+}

@@ -1,0 +1,313 @@
+"""The table of Proxmox VE's files. A new kind of file is one new row."""
+
+import re
+from enum import Enum
+from functools import cache, lru_cache
+from typing import Final, NamedTuple
+
+from pmxcfs.core.tree.entry import is_private
+
+
+class Role(Enum):
+    """What a file is, which decides whether it may go back to an older content."""
+
+    SETTING = "a setting"
+    SECRET = "a password, a key or a certificate that is in use"
+    IDENTITY = "part of the cluster's identity"
+    STATE = "state that only moves forward"
+    RUNTIME = "the state of a running service"
+
+
+class Syntax(Enum):
+    """The format of a file. An opaque file is only replaced as a whole."""
+
+    OPAQUE = "opaque"
+    TEXT = "lines"
+    SECTIONS = "sections"
+    OPTIONS = "options"
+    GUEST = "guest"
+    FIREWALL = "firewall"
+    CRON = "crontab"
+    USERS = "users"
+    PASSWORDS = "passwords"
+    TOKENS = "tokens"
+    FACTORS = "second factors"
+    AUTHORIZED_KEYS = "ssh keys"
+    KNOWN_HOSTS = "ssh hosts"
+    ID_RANGES = "id ranges"
+
+
+class Claim(NamedTuple):
+    """What a section takes for itself, so that only one side of a merge may change it.
+
+    A conflict is reported as ``what``, followed by the text that ``pattern`` captures.
+    """
+
+    what: str
+    pattern: str
+
+
+class Kind(NamedTuple):
+    """A row of the table. Lists are separated by spaces.
+
+    Attributes:
+        paths: in each, ``*`` stands for any part of one name.
+        module: the Perl module below ``PVE::`` in which the row was read; empty if unknown.
+        locks: directories in ``priv/lock``, or absolute paths for flock. ``file`` is the name that
+            ``cfs_lock_file`` derives from the path, and ``*`` is the path's last ``*``.
+        defines: what each section is.
+        named_by: the fields with which other files' sections depend on one of these.
+        prefix: what other files put before a section's name when they refer to it.
+        is_global: whether every firewall can use the aliases, IP sets and groups of this one.
+        owner: what the path's last ``*`` names.
+        nodes: the fields that name a node. ``map.node`` is a member of a property string.
+        guests: the fields that name a guest. ``id`` is the section's name.
+        storages: the fields that name a storage.
+        pools: the fields that name a pool.
+        ha_resources: the fields that name an HA resource.
+        secrets: the fields that are a secret, or belong to one.
+        mention: a pattern for references to ``NODE`` that only the owner can change.
+        claims: what no two sections may have.
+        independent: the fields of one section or user that a merge may take from different sides.
+            Those joined by ``+`` must fit each other. Leave out what identifies the object, such as
+            a storage's path: once that has changed, the other side's edit is for another storage.
+        suboptions: a pattern for options that Proxmox VE reads or checks together with another
+            option, whose name it captures.
+    """
+
+    paths: str
+    module: str
+    role: Role = Role.SETTING
+    syntax: Syntax = Syntax.OPAQUE
+    locks: str = ""
+    defines: str = ""
+    named_by: str = ""
+    prefix: str = ""
+    is_global: bool = False
+    owner: str = ""
+    nodes: str = ""
+    guests: str = ""
+    storages: str = ""
+    pools: str = ""
+    ha_resources: str = ""
+    secrets: str = ""
+    mention: str = ""
+    claims: Claim | None = None
+    independent: str = ""
+    suboptions: str = ""
+
+    @property
+    def description(self) -> str:
+        """What the file is, to follow "it is"."""
+        return self.role.value if self.module else "an unknown file that may hold a key in use"
+
+
+ROOT_CERTIFICATE: Final = b"pve-root-ca.pem"
+ROOT_KEY: Final = b"priv/pve-root-ca.key"
+WEB_KEY: Final = b"pve-www.key"
+STORAGES: Final = b"storage.cfg"
+REPLICATION: Final = b"replication.cfg"
+SDN_ZONES: Final = b"sdn/zones.cfg"
+SDN_VNETS: Final = b"sdn/vnets.cfg"
+HA_RESOURCES: Final = b"ha/resources.cfg"
+HA_STATUS: Final = b"ha/manager_status"
+TICKET_KEY: Final = (b"priv/authkey.key", b"authkey.pub")
+"""The key pair that signs login tickets. Proxmox VE rotates it daily."""
+
+HA_LOCK: Final = "domain-ha"
+GUEST_IDENTITY_LOCK: Final = "domain-guest-identity"
+"""Held while a guest adopts a ``uid``, which no other may have. Source: PVE::GuestIdentity."""
+
+RULES_OF_GUEST: Final = "the HA rules of guest"
+PLACEMENT_OF_GUEST: Final = "the location or replication of guest"
+
+_SDN: Final = "domain-sdn"
+_SETTING: Final = Role.SETTING
+_SECRET: Final = Role.SECRET
+_IDENTITY: Final = Role.IDENTITY
+_STATE: Final = Role.STATE
+_RUNTIME: Final = Role.RUNTIME
+_SECTIONS: Final = Syntax.SECTIONS
+
+# fmt: off
+TABLE: Final = (
+    # Guests
+    Kind("nodes/*/qemu-server/*.conf", "QemuConfig", _SETTING, Syntax.GUEST,
+         "/run/lock/qemu-server/lock-*.conf"),
+    Kind("nodes/*/lxc/*.conf nodes/*/openvz/*.conf", "LXC::Config", _SETTING, Syntax.GUEST,
+         "/run/lock/lxc/pve-config-*.lock"),
+    Kind("virtual-guest/used-guest-ids", "GuestID", _STATE, Syntax.ID_RANGES, "file"),
+    Kind("virtual-guest/cpu-models.conf", "QemuServer::CPUConfig", _SETTING, _SECTIONS, "file",
+         "CPU model", prefix="custom-"),
+    Kind("virtual-guest/profiles.cfg", "Cluster", _SETTING, _SECTIONS, "file"),
+    Kind("mapping/pci.cfg", "Mapping::PCI", _SETTING, _SECTIONS, "file", "PCI mapping",
+         nodes="map.node"),
+    Kind("mapping/usb.cfg", "Mapping::USB", _SETTING, _SECTIONS, "file", "USB mapping",
+         nodes="map.node"),
+    Kind("mapping/directory.cfg", "Mapping::Dir", _SETTING, _SECTIONS, "file", "directory mapping",
+         nodes="map.node"),
+    # The cluster and its nodes
+    Kind("cluster-id", "Cluster", _IDENTITY),
+    Kind("corosync.conf", "Corosync", _IDENTITY, locks="file", mention=r"_addr:\s*NODE"),
+    Kind("datacenter.cfg", "DataCenterConfig", _SETTING, Syntax.OPTIONS, "file",
+         suboptions=r"(migration)_unsecure"),
+    Kind("nodes/*/config", "NodeConfig", _SETTING, Syntax.OPTIONS, "/run/lock/pvenode.lock",
+         mention=r"^acme.*[ =;]NODE\.", suboptions=r"(acme)domain\d+"),
+    Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file",
+         secrets="token otel-headers"),
+    Kind("priv/metricserver/*", "Status::InfluxDB", _SECRET, locks="file-status_cfg"),
+    Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", mention=r"hostname=NODE"),
+    Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
+    # Storage and jobs
+    Kind("storage.cfg", "Storage::Plugin", _SETTING, _SECTIONS, "file", "storage",
+         named_by="storage fleecing.storage", nodes="nodes",
+         secrets="username fingerprint encryption-key master-pubkey",
+         independent="content nodes disable shared bwlimit format preallocation prune-backups "
+         "max-protected-backups sparse krbd fuse nocow nowritecache tagged_only is_mountpoint "
+         "mkdir+create-base-path+create-subdirs options+smbversion "
+         "fingerprint+skip-cert-verification saferemove+saferemove_throughput+saferemove-stepsize"),
+    Kind("priv/storage/*.master.pem priv/storage/*.pw priv/storage/*.enc", "Storage::PBSPlugin",
+         _SECRET, locks="file-storage_cfg", owner="storage"),
+    Kind("priv/ceph/*.keyring priv/ceph/*.secret priv/ceph/*.conf", "CephConfig", _SECRET,
+         locks="file-storage_cfg", owner="storage"),
+    Kind("priv/*.keyring ceph/*.keyring", "Ceph::Tools", _SECRET),
+    Kind("priv/zfs/*", "Storage::ZFSPlugin", _SECRET),
+    Kind("ceph.conf", "CephConfig", _STATE, Syntax.TEXT, "file",
+         mention=r"^\s*(\[(mon|mds|mgr)\.|host\s*=\s*)NODE"),
+    Kind("multipath.cfg", "Multipath::Config", _SETTING, _SECTIONS, "file", nodes="nodes"),
+    Kind("multipath-overrides.conf", "Multipath::Config", locks="file"),
+    Kind("replication.cfg", "ReplicationConfig", _SETTING, _SECTIONS, "file",
+         nodes="source target", guests="id", claims=Claim(PLACEMENT_OF_GUEST, r"^\w+: *(\d+)-"),
+         independent="comment disable rate schedule"),
+    Kind("jobs.cfg", "Jobs", _SETTING, _SECTIONS, "file", nodes="node", guests="vmid exclude",
+         storages="storage fleecing.storage", pools="pool",
+         independent="comment enabled schedule repeat-missed mode bwlimit ionice fleecing "
+         "performance notes-template vmid+all+exclude+pool+node compress+pigz+zstd "
+         "mailto+mailnotification+notification-mode "
+         # Retention settings meant for another storage would delete the wrong backups.
+         "storage+dumpdir+prune-backups+maxfiles+remove+protected"),
+    Kind("vzdump.cron", "VZDump::Common", _SETTING, Syntax.CRON, "file", nodes="node"),
+    Kind("vzdump.conf", "Cluster", _SETTING, Syntax.TEXT, "file"),
+    Kind("priv/jobs/*", "Jobs::RealmSync", _STATE, locks="domain-realm-sync"),
+    # HA
+    Kind("ha/resources.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA resource",
+         guests="id",
+         independent="comment state group failback max_restart max_relocate"),
+    Kind("ha/groups.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA group",
+         named_by="group", nodes="nodes",
+         independent="comment nofailback nodes+restricted"),
+    Kind("ha/rules.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, nodes="nodes",
+         guests="resources", ha_resources="resources",
+         claims=Claim(RULES_OF_GUEST, r"^[ \t]+resources[ \t]+(.*\S)")),
+    Kind("ha/fence.cfg", "HA::Config", locks=HA_LOCK, mention=r"\bnode=NODE"),
+    Kind("ha/manager_status ha/crm_commands nodes/*/lrm_status", "HA::Config", _RUNTIME,
+         locks=HA_LOCK, mention=r'[" ]NODE'),
+    # Logins
+    Kind("user.cfg", "AccessControl", _SETTING, Syntax.USERS, "file",
+         mention=r"^acl:\d:/nodes/NODE",
+         independent="enable expire firstname lastname email comment keys"),
+    Kind("domains.cfg", "Auth::Plugin", _SETTING, _SECTIONS, "file", "realm", secrets="client-key",
+         claims=Claim("the realm that is the", r"^[ \t]+(default)[ \t]+1")),
+    Kind("priv/realm/*.pw priv/ldap/*.pw", "Auth::LDAP", _SECRET, locks="file-domains_cfg",
+         owner="realm"),
+    Kind("priv/shadow.cfg", "Auth::PVE", _SECRET, Syntax.PASSWORDS, "file"),
+    Kind("priv/token.cfg", "TokenConfig", _SECRET, Syntax.TOKENS, "file"),
+    Kind("priv/tfa.cfg", "AccessControl", _SECRET, Syntax.FACTORS, "file"),
+    # Keys and certificates
+    Kind("authkey.pub authkey.pub.old priv/authkey.key", "AccessControl", _SECRET, locks="authkey"),
+    Kind("pve-root-ca.pem priv/pve-root-ca.key pve-www.key", "Cluster::Setup", _SECRET),
+    Kind("priv/pve-root-ca.srl", "Cluster::Setup", _STATE),
+    Kind("nodes/*/pve-ssl.* nodes/*/pveproxy-ssl.*", "CertHelpers", _SECRET,
+         locks="/run/lock/pve-certs.lock"),
+    Kind("nodes/*/ssh_known_hosts", "SSHInfo", _SECRET),
+    Kind("priv/authorized_keys", "Cluster::Setup", _SECRET, Syntax.AUTHORIZED_KEYS),
+    Kind("priv/known_hosts", "Cluster::Setup", _SECRET, Syntax.KNOWN_HOSTS),
+    Kind("priv/acme/plugins.cfg", "API2::ACMEPlugin", _SECRET, _SECTIONS, "file", nodes="nodes"),
+    Kind("priv/acme/*", "API2::ACMEAccount", _SECRET, locks="acme-*"),
+    # The firewall
+    Kind("firewall/cluster.fw", "Firewall", _SETTING, Syntax.FIREWALL, "firewall-cluster",
+         is_global=True),
+    Kind("firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vm-*",
+         owner="guest"),
+    Kind("nodes/*/host.fw", "Firewall", _SETTING, Syntax.FIREWALL, "firewall-host-*"),
+    Kind("sdn/firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vnet-*"),
+    # SDN. Its changes wait until they are applied, together with whatever else is pending.
+    Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
+         named_by="zone",
+         mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
+         independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
+         "dns+reversedns+dnszone"),
+    Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet",
+         claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)")),
+    Kind("sdn/controllers.cfg", "Network::SDN::Controllers", _SETTING, _SECTIONS, f"{_SDN} file",
+         "controller", mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
+    Kind("sdn/ipams.cfg", "Network::SDN::Ipams", _SETTING, _SECTIONS, _SDN, "IPAM",
+         secrets="token"),
+    Kind("sdn/dns.cfg", "Network::SDN::Dns", _SETTING, _SECTIONS, _SDN, "DNS server",
+         secrets="key"),
+    Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN,
+         mention=r"^\w+_node:.*_NODE"),
+    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN),
+    Kind("sdn/route-maps.cfg sdn/prefix-lists.cfg", "Cluster", _SETTING, _SECTIONS, _SDN),
+    Kind("priv/wg-keys.cfg", "Cluster", _SECRET, locks=_SDN),
+    Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN),
+    Kind("sdn/.lock", "Network::SDN", _RUNTIME, locks=_SDN),
+    Kind("sdn/pve-ipam-state.json priv/ipam.db", "Network::SDN::Ipams::PVEPlugin", _STATE,
+         locks="file"),
+    Kind("sdn/mac-cache.json priv/macs.db", "Network::SDN::Ipams", _STATE, locks="file"),
+)
+"""The first row that matches a path applies."""
+# fmt: on
+
+_UNKNOWN: Final = Kind("", "", mention=r"(?<![\w@/.-])NODE")
+_KEY: Final = re.compile(rb"(.*?)\.(key|pem|crt|pub|csr)(\.old)?", re.DOTALL)
+
+
+def kind_of(path: bytes) -> Kind:
+    """Return the row for a path."""
+    return _find(path)[0]
+
+
+def owner_of(path: bytes) -> tuple[str, bytes] | None:
+    """Return what a whole file belongs to, such as ``("guest", b"100")``."""
+    kind, name = _find(path)
+    return (kind.owner, name) if kind.owner else None
+
+
+def locks_of(path: bytes) -> list[str]:
+    """Return the locks that Proxmox VE holds while it changes a file."""
+    kind, name = _find(path)
+    own = b"file-" + re.sub(rb"[./]", b"_", path)
+    names = (
+        own if each == b"file" else each.replace(b"*", name) for each in kind.locks.encode().split()
+    )
+    return [each.decode(errors="surrogateescape") for each in names]
+
+
+def pair_of(path: bytes) -> bytes | None:
+    """Return the stem that identifies a key pair; None if ``path`` is no key or certificate.
+
+    For example, both ``priv/authkey.key`` and ``authkey.pub`` give ``authkey``.
+    """
+    found = _KEY.fullmatch(path.removeprefix(b"priv/"))
+    return found[1] if found is not None else None
+
+
+def is_ticket_key(path: bytes) -> bool:
+    """Whether a file is a part of the present or the previous key that signs login tickets."""
+    return pair_of(path) == pair_of(TICKET_KEY[0])
+
+
+@lru_cache(maxsize=2**16)
+def _find(path: bytes) -> tuple[Kind, bytes]:
+    for pattern, kind in _patterns():
+        if found := pattern.fullmatch(path):
+            return kind, found[found.lastindex or 0]
+    return _UNKNOWN._replace(role=Role.SECRET if is_private(path) else Role.SETTING), b""
+
+
+@cache
+def _patterns() -> list[tuple[re.Pattern[bytes], Kind]]:
+    patterns = ("|".join(map(re.escape, kind.paths.split())) for kind in TABLE)
+    compiled = (re.compile(each.replace(r"\*", "([^/]+)").encode()) for each in patterns)
+    return [*zip(compiled, TABLE, strict=True)]

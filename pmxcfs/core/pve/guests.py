@@ -1,0 +1,234 @@
+"""Says what a guest's configuration means: the guest's identity, and what it has on storages."""
+
+import re
+from collections.abc import Iterator
+from enum import Enum, auto
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple
+
+from pmxcfs.core.pve.guest_config import BLANK, Block, Line, blocks_of, text_of, volume_name
+
+_MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
+_UID: Final = re.compile(r"[a-z2-7]{20}")
+
+
+class AssetKind(Enum):
+    """What a guest's file records, although it exists outside /etc/pve."""
+
+    VOLUME = auto()
+    """A disk, a saved state, or a device or directory of the host that serves as a disk."""
+    SNAPSHOT = auto()
+    PENDING = auto()
+    LOCK = auto()
+
+
+class Asset(NamedTuple):
+    """A volume, snapshot, pending change or lock.
+
+    Attributes:
+        name: the result of ``volume_name``, the snapshot's name, the pending key, or the lock.
+        slot: a volume's key, a snapshot's time, or the pending value.
+        section: the snapshot or other section that has the volume; empty for the main one.
+    """
+
+    kind: AssetKind
+    name: str
+    slot: str = ""
+    section: str = ""
+
+    def __str__(self) -> str:
+        return f"snapshot {self.name}" if self.kind is AssetKind.SNAPSHOT else self.name
+
+
+class Identity(NamedTuple):
+    """What distinguishes a guest from an earlier one with its VMID. A missing value is empty.
+
+    The name is no part of it, because people recreate a guest under the same name.
+    """
+
+    uid: str
+    uuid: str
+    creation_time: str
+    mac_addresses: frozenset[str]
+
+    @property
+    def marks(self) -> set[str]:
+        """What no two guests should have in common. A clone may keep the creation time."""
+        marks = {f"MAC address {each}" for each in self.mac_addresses}
+        return marks | {f"{x} {y}" for x, y in (("uid", self.uid), ("UUID", self.uuid)) if y}
+
+
+class Disk(NamedTuple):
+    """A disk in a guest's configuration. ``key`` is its option, such as ``scsi0``."""
+
+    key: str
+    volume: str
+    size: str | None
+
+    def __str__(self) -> str:
+        """Format the disk for messages, as its configuration key and volume id."""
+        return f"{self.key} ({self.volume})"
+
+    @property
+    def storage(self) -> bytes:
+        """The name of the storage that has the volume."""
+        return self.volume.partition(":")[0].encode()
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the disk is attached to the guest, i.e. not ``unusedN``."""
+        return not self.key.startswith("unused")
+
+
+class Guest:
+    """A guest's file. Get it from ``guest_of``, so that each text is parsed once."""
+
+    def __init__(self, text: bytes) -> None:
+        self.blocks: Final = tuple(blocks_of(text))
+        self.lines: Final = {x.key: x for x in self.blocks[0].lines if x.key != BLANK}
+        """The lines of the main section by key. The last one with a key counts."""
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The values in the main section by key."""
+        return {key: line.value for key, line in self.lines.items()}
+
+    @property
+    def lock(self) -> str | None:
+        """The lock that a task holds, such as "backup". A guest that is only suspended has none."""
+        lock = self.lines["lock"].value if "lock" in self.lines else ""
+        return None if lock in ("", "suspended") else lock
+
+    @cached_property
+    def identity(self) -> Identity:
+        """The values that ``is_same_guest`` compares."""
+        meta, smbios = (self.lines.get(key, Line(b"", key)) for key in ("meta", "smbios1"))
+        uid = meta.option("uid")
+        interfaces = (line.value for key, line in self.lines.items() if key.startswith("net"))
+        addresses = frozenset(map(str.upper, _MAC.findall(",".join(interfaces))))
+        uuid = smbios.option("uuid").lower()
+        return Identity(uid if _UID.fullmatch(uid) else "", uuid, meta.option("ctime"), addresses)
+
+    @cached_property
+    def assets(self) -> frozenset[Asset]:
+        """The assets in all sections."""
+        return frozenset(asset for block in self.blocks for asset in _assets_in(block))
+
+    @cached_property
+    def volumes(self) -> frozenset[str]:
+        """The names of the volumes in all sections."""
+        return frozenset(each.name for each in self.assets if each.kind is AssetKind.VOLUME)
+
+    @property
+    def exclusive_volumes(self) -> set[str]:
+        """The volumes that no other guest should have. Several may mount a host's directory."""
+        return {x for x in self.volumes if x.startswith("/dev/") or not x.startswith("/")}
+
+    @cached_property
+    def marks(self) -> frozenset[str]:
+        """What no other guest should have: these volumes, and the marks of its identity."""
+        return frozenset(self.identity.marks | self.exclusive_volumes)
+
+    @cached_property
+    def disks(self) -> dict[str, Disk]:
+        """The disks of the main section by volume ID. A CD-ROM holds no data of the guest."""
+        drives = (x for x in self.lines.values() if x.is_disk and x.option("media") != "cdrom")
+        return {
+            x.source: Disk(x.key, x.source, x.option("size") or None) for x in drives if x.source
+        }
+
+    @property
+    def snapshots(self) -> list[str]:
+        """The names of its snapshots."""
+        return [block.name for block in self.blocks if block.is_snapshot]
+
+    @property
+    def attached(self) -> set[str]:
+        """The volume IDs of the disks that are attached."""
+        return {volume for volume, disk in self.disks.items() if disk.is_attached}
+
+    @property
+    def bridges(self) -> set[bytes]:
+        """The bridges and VNets to which its network interfaces are connected."""
+        interfaces = (line for key, line in self.lines.items() if key.startswith("net"))
+        return {bridge.encode() for line in interfaces if (bridge := line.option("bridge"))}
+
+    @property
+    def devices(self) -> list[str]:
+        """The settings with which it uses its host's hardware, such as ``hostpci0``."""
+        lines = (line for line in self.lines.values() if line.is_device)
+        return [line.key for line in lines if line.option("", "host") != "spice"]
+
+
+@lru_cache(maxsize=2**16)
+def guest_of(text: bytes) -> Guest:
+    """Return the meaning of a guest's file."""
+    return Guest(text)
+
+
+def is_same_guest(one: bytes, other: bytes) -> bool | None:
+    """Whether two files describe the same guest; None if they have no mark to compare.
+
+    The most reliable mark that both have decides. A guest gets its ``uid`` late, and an older node
+    drops it. A container has only MAC addresses besides.
+    """
+    first, second = guest_of(one).identity, guest_of(other).identity
+    if first.uid and second.uid:
+        return first.uid == second.uid
+    if first.uuid and second.uuid:
+        return first.uuid == second.uuid
+    if first.creation_time and second.creation_time and not (first.uuid or second.uuid):
+        return first.creation_time == second.creation_time
+    if first.mac_addresses and second.mac_addresses:
+        return not first.mac_addresses.isdisjoint(second.mac_addresses)
+    return None
+
+
+def _assets_in(block: Block) -> Iterator[Asset]:
+    if block.is_snapshot:
+        yield Asset(AssetKind.SNAPSHOT, block.name, block.value("snaptime"))
+    for line in block.lines:
+        if block.is_pending and line.key != BLANK:
+            yield Asset(AssetKind.PENDING, line.key, line.value)
+        if line.key == "lock" and line.value and not block.name:
+            yield Asset(AssetKind.LOCK, line.value)
+        volumes = line.volumes
+        if "/" in line.value and line.is_disk and line.option("media") != "cdrom":
+            volumes = [line.source] if line.source.startswith("/") else volumes
+        for volume in volumes:
+            slot = "unused" if line.key.startswith("unused") else line.key
+            yield Asset(AssetKind.VOLUME, volume_name(volume), slot, block.name)
+
+
+def uid_of(text: bytes) -> bytes:
+    """Return the random id that newer versions of Proxmox VE give each guest; empty if none."""
+    return guest_of(text).identity.uid.encode() if b"uid=" in text else b""
+
+
+def with_uid_of(now: bytes, old: bytes) -> bytes:
+    """Return an old configuration with the ``uid`` that the guest has been given since."""
+    if not uid_of(now) or uid_of(old) or is_same_guest(now, old) is False:
+        return old
+    main, *others = guest_of(old).blocks
+    return text_of([main.with_setting("meta", [guest_of(now).lines["meta"]]), *others])
+
+
+def lock_of(text: bytes) -> str | None:
+    """Return ``Guest.lock``. Most files need not be parsed for that."""
+    return guest_of(text).lock if b"lock:" in text else None
+
+
+def without_backup_lock(text: bytes) -> bytes:
+    """Return an old configuration without the lock of a backup job, which has long ended."""
+    return re.sub(rb"(?m)^lock: *backup\n", b"", text)
+
+
+def size_bytes(size: str) -> int:
+    """Convert a disk's size, such as ``8G``; 0 if it is malformed."""
+    found = re.fullmatch(r"(\d{1,18}(?:\.\d{1,18})?)([KMGT]?)", size)
+    return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
+
+
+def is_replicable(disk: Disk, text: bytes) -> bool:
+    """Whether a guest's configuration lets replication include one of its disks."""
+    return guest_of(text).lines[disk.key].option("replicate") not in ("0", "no", "off", "false")

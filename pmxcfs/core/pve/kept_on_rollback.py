@@ -1,0 +1,108 @@
+"""Decides what stays of a file when it goes back to an older content.
+
+A secret that exists stays, because something outside has it too. One that is missing returns.
+Where a file has several secrets, that holds for each of them.
+"""
+
+import base64
+import json
+import re
+from contextlib import suppress
+
+from pmxcfs.core.pve.files import Role, Syntax, kind_of
+from pmxcfs.core.pve.guests import with_uid_of
+from pmxcfs.core.pve.sections import Section, by_name, joined, sections_of
+
+_PEER_FIELDS = ("server", "datastore", "monhost", "url", "issuer-url", "client-id")
+
+
+def rolled_back(path: bytes, now: bytes, old: bytes) -> bytes:
+    """Return a file's old content, with all that has to stay of its present one."""
+    kind = kind_of(path)
+    if not now.strip() or now == old:
+        return old
+    if kind.syntax is Syntax.ID_RANGES:
+        return united_ids(now, old)
+    if kind.syntax is Syntax.GUEST:
+        return with_uid_of(now, old)
+    if kind.role is not Role.SETTING:
+        return _with_missing_secrets(path, now, old)
+    if not kind.secrets:
+        return old
+    present = by_name(now)
+    return joined(_with_fields(kind.secrets, present.get(x.name), x) for x in sections_of(old))
+
+
+def secrets_in(path: bytes, content: bytes) -> dict[bytes, bytes]:
+    """Return the text of each secret by its owner, if a file consists of several."""
+    match kind_of(path).syntax:
+        case Syntax.PASSWORDS:
+            lines = re.finditer(rb"(?m)^([^\s:]+):.*", content)
+            return {each[1].removesuffix(b"@pve") + b"@pve": each[0] for each in lines}
+        case Syntax.TOKENS:
+            return {each[1]: each[0] for each in re.finditer(rb"(?m)^(\S+) .*", content)}
+        case Syntax.SECTIONS:
+            return {name: each.text.strip() for name, each in by_name(content).items()}
+        case Syntax.FACTORS:
+            with suppress(ValueError, LookupError, TypeError, AttributeError):
+                users = json.loads(content)["users"].items()
+                return {name.encode(): json.dumps(x, sort_keys=True).encode() for name, x in users}
+    return {}
+
+
+def is_key_of(key: bytes, certificate: bytes) -> bool:
+    """Whether a certificate is for this RSA key, as after a renewal. Both are in PEM format."""
+    try:
+        private, public = (base64.b64decode(each.split(b"-----")[2]) for each in (key, certificate))
+    except (IndexError, ValueError):
+        return False
+    part_of_modulus = private[48:112]  # in PKCS #1 and in PKCS #8
+    return len(part_of_modulus) == 64 and part_of_modulus in public
+
+
+def united_ids(now: bytes, other: bytes) -> bytes:
+    """Return a list of used guest ids that also has those of another list."""
+    ranges = _id_ranges(now + b"\n" + other)
+    if ranges == _id_ranges(now):
+        return now
+    return b"".join(b"%d\n" % a if a == b else b"%d-%d\n" % (a, b) for a, b in ranges)
+
+
+def _id_ranges(content: bytes) -> list[tuple[int, int]]:
+    lines = re.findall(rb"(?m)^(\d{1,18})(?:-(\d{1,18}))?$", content)
+    ranges: list[tuple[int, int]] = []
+    for first, last in sorted((int(first), int(last or first)) for first, last in lines):
+        if ranges and first <= ranges[-1][1] + 1:
+            ranges[-1] = (ranges[-1][0], max(last, ranges[-1][1]))
+        elif first <= last:
+            ranges.append((first, last))
+    return ranges
+
+
+def _with_fields(keys: str, present: Section | None, old: Section) -> Section:
+    """Give a section its present credentials. If they are another server's, all of it stays."""
+    if present is None or present.type != old.type:
+        return old
+    section = old
+    for key in keys.split():
+        for value in present.values(key):
+            section = section.with_value(key, value)
+    has_moved = any(present.values(key) not in ([], old.values(key)) for key in _PEER_FIELDS)
+    return present if has_moved and section != old else section
+
+
+def _with_missing_secrets(path: bytes, now: bytes, old: bytes) -> bytes:
+    present = secrets_in(path, now)
+    earlier = secrets_in(path, old)
+    syntax = kind_of(path).syntax
+    missing = {name: text for name, text in earlier.items() if name not in present}
+    if not missing:
+        return now
+    if present.items() <= earlier.items():
+        return old
+    if syntax is Syntax.FACTORS:
+        factors = json.loads(now)
+        factors["users"] |= {name.decode(): json.loads(text) for name, text in missing.items()}
+        return json.dumps(factors).encode()
+    separator = b"\n\n" if syntax is Syntax.SECTIONS else b"\n"
+    return separator.join([now.rstrip(b"\n"), *missing.values()]) + b"\n"

@@ -1,0 +1,166 @@
+"""Says what a guest or an entry needs from other files, and whether a tree provides it."""
+
+import re
+from collections.abc import Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple
+
+from pmxcfs.core.pve import references
+from pmxcfs.core.pve.entries import entries_of, guests_of
+from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, TABLE, Syntax, kind_of
+from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.sections import Section, sections_of, seen_by_proxmox
+from pmxcfs.core.tree.guests import parse_guest_path
+
+USERS: Final = b"user.cfg"
+
+GUEST: Final = "guest"
+NODE: Final = "node"
+POOL: Final = "pool"
+STORAGE: Final = "storage"
+HA_RESOURCE: Final = "HA resource"
+
+DEFINED_IN: Final = {x.defines: x.paths.encode() for x in TABLE if x.defines} | {POOL: USERS}
+"""The file whose entries define each kind of object."""
+
+_CONTENT_OF_DISK: Final = {b"vm": (b"images", b"vm-vol"), b"ct": (b"rootdir", b"ct-vol")}
+_CONTENT_OF_STATE: Final = (b"images", b"vm-state")
+_MAPPINGS: Final = {
+    "hostpci": ("PCI mapping", ("mapping",)),
+    "usb": ("USB mapping", ("mapping",)),
+    "virtiofs": ("directory mapping", ("", "dirid")),
+}
+_FILE_ON_STORAGE: Final = re.compile(r"([\w.-]+):(iso|snippets|import)/")
+
+
+class Need(NamedTuple):
+    """A reference to a storage, node, pool, mapping, guest or another object.
+
+    Attributes:
+        node: where the storage or the mapping must be available; empty for anywhere.
+        types: the content types of which the storage must have one, or the guest's type.
+    """
+
+    what: str
+    name: bytes
+    node: bytes = b""
+    types: tuple[bytes, ...] = ()
+
+    @property
+    def entry(self) -> bytes:
+        """The name of the entry that defines the object."""
+        return b"pool:" + self.name if self.what == POOL else self.name
+
+
+class Configuration:
+    """The files of /etc/pve, and the objects that they define. Without members, any node exists."""
+
+    def __init__(
+        self, files: Mapping[bytes, bytes], members: AbstractSet[str] = frozenset()
+    ) -> None:
+        self.files = files
+        self._members = {each.encode() for each in members}
+        self._sections: dict[bytes, dict[bytes, Section]] = {}
+        self._answers: dict[Need, bool] = {}
+
+    @cached_property
+    def places(self) -> dict[int, bytes]:
+        """The path of each guest."""
+        return {guest.vmid: path for path in self.files if (guest := parse_guest_path(path))}
+
+    def guest(self, vmid: int) -> bytes:
+        """Return the text of a guest's file; nothing if there is none."""
+        return self.files[self.places[vmid]] if vmid in self.places else b""
+
+    def entries(self, path: bytes) -> Mapping[bytes, bytes]:
+        """Return the text of a file's entries by name."""
+        return entries_of(path, self.files.get(path, b""))
+
+    def sections(self, path: bytes) -> Mapping[bytes, Section]:
+        """Return the sections of a file by name."""
+        if path not in self._sections:
+            self._sections[path] = seen_by_proxmox(self.files.get(path, b""))
+        return self._sections[path]
+
+    def provides(self, need: Need) -> bool:
+        """Whether a reference resolves."""
+        if need not in self._answers:
+            self._answers[need] = self._provides(need)
+        return self._answers[need]
+
+    def _provides(self, need: Need) -> bool:
+        if need.what == NODE:
+            return not self._members or need.name in self._members
+        if need.what == GUEST:
+            own_type = references.resource_type(self.places.get(int(need.name), b""))
+            return own_type in (need.types or _CONTENT_OF_DISK)
+        if need.what == POOL:
+            return need.entry in self.entries(USERS)
+        section = self.sections(DEFINED_IN[need.what]).get(need.name)
+        if section is None:
+            return (need.what, need.name) == (STORAGE, b"local")  # Proxmox VE adds it
+        if need.what != STORAGE:
+            return not need.node or need.node in section.items("map.node")
+        content = {*section.items("content")}  # without this list, the plugin has a default
+        has_content = not (need.types and content) or not content.isdisjoint(need.types)
+        is_on_node = references.is_offered(self.sections(STORAGES), need.name, need.node)
+        return has_content and (is_on_node or not need.node) and not references.is_disabled(section)
+
+
+@lru_cache(maxsize=2**16)
+def needs_of_guest(path: bytes, text: bytes) -> AbstractSet[Need]:
+    """Return what a guest needs to start. An unused disk and a snapshot need nothing."""
+    node = path.split(b"/")[1]
+    guest = guest_of(text)
+    of_disk = _CONTENT_OF_DISK[references.resource_type(path)]
+    needs = {Need("vnet", bridge) for bridge in guest.bridges}
+    for key, line in guest.lines.items():
+        family = key.rstrip("0123456789")
+        if family in _MAPPINGS and (name := line.option(*_MAPPINGS[family][1])):
+            needs.add(Need(_MAPPINGS[family][0], name.encode(), node))
+        elif key == "cpu" and (model := line.option("", "cputype")).startswith("custom-"):
+            needs.add(Need("CPU model", model.removeprefix("custom-").encode()))
+        elif ":" not in line.value or family in ("unused", "description"):
+            continue
+        elif files := _FILE_ON_STORAGE.findall(line.value):
+            needs |= {Need(STORAGE, x.encode(), node, (content.encode(),)) for x, content in files}
+        else:
+            types = _CONTENT_OF_STATE if key == "vmstate" else of_disk
+            needs |= {
+                Need(STORAGE, x.partition(":")[0].encode(), node, types) for x in line.volumes
+            }
+    return needs
+
+
+def needs_of_entry(path: bytes, name: bytes, text: bytes) -> set[Need]:
+    """Return what a job, a rule, a permission or another entry refers to."""
+    needs = {Need(GUEST, b"%d" % vmid) for vmid in guests_of(path, name, text)}
+    kind = kind_of(path)
+    if kind.syntax is Syntax.CRON:
+        options = re.findall(rb"\s--?(storage|pool)[ =]+['\"]?([\w./-]+)", text)
+        return needs | {_need_of_job(what.decode(), value) for what, value in options}
+    if kind.syntax is not Syntax.SECTIONS:
+        return needs
+    section = sections_of(text)[0]
+    if path == HA_RESOURCES:
+        needs = {each._replace(types=(section.type,)) for each in needs}
+    return needs | {*_needs_of_section(path, section)}
+
+
+def _needs_of_section(path: bytes, section: Section) -> Iterator[Need]:
+    kind = kind_of(path)
+    for what, keys in ((STORAGE, kind.storages), (POOL, kind.pools)):
+        for key in keys.split():
+            names = section.items(key)
+            yield from (Need(what, x) if "." in key else _need_of_job(what, x) for x in names)
+    for key in kind.ha_resources.split():
+        yield from (Need(HA_RESOURCE, each.rpartition(b":")[2]) for each in section.items(key))
+    for key in kind.nodes.split() if kind.guests else ():
+        yield from (Need(NODE, each.partition(b":")[0]) for each in section.items(key))
+    if path == HA_RESOURCES:
+        yield from (Need("HA group", each) for each in section.items("group"))
+
+
+def _need_of_job(what: str, name: bytes) -> Need:
+    return Need(what, name, types=(b"backup",) if what == STORAGE else ())

@@ -1,0 +1,254 @@
+"""Finds the secrets in a file, so that it can be printed without them.
+
+There are three rules, and none needs a file's exact path, so they also cover renamed copies:
+
+1. A private file is secret as a whole. So is a file of the host whose format we do not know.
+2. In any text, a value is secret if its name says so, or if it has the form of a credential.
+3. In a guest's file, and in those that describe other servers, only the values of known keys are
+   public. A plugin or a later Proxmox VE may store a secret under any name.
+
+Source: the schemas of Proxmox VE 9.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from pmxcfs.core.tree.paths import CLUSTER_ID, is_secret
+
+HIDDEN: Final = b"HIDDEN"
+HIDDEN_NEW: Final = b"HIDDEN-NEW"
+"""Replaces a secret that the older version of the file does not have in the same place."""
+
+_PRIVATE_PATH: Final = re.compile(
+    rb"(^|/)(priv|private)([^a-z/][^/]*)?/|[._-]priv/|^sdn/\.lock"
+    rb"|(\.(pw|enc|secret|p12|pfx)|keyring|(shadow|token|tfa|wg-keys)\.cfg)([^a-z/][^/]*)?$"
+    rb"|(^|/)\.?(authkey|g?shadow|passwords?|secrets?|token|credentials)(?!\.pub)([^a-z/][^/]*)?$"
+)
+_KNOWN_HOST_FILE: Final = re.compile(
+    rb"/etc/(hostname|hosts|resolv\.conf|fstab|timezone|mailname|modules|sysctl\.conf|vzdump\.conf"
+    rb"|(sub[ug]id)|network/interfaces(\.d/.*)?|corosync/corosync\.conf|default/(grub|pmxcfs)"
+    rb"|kernel/cmdline|(modprobe|modules-load|sysctl)\.d/.*|apt/sources\.list(\.d/.*)?"
+    rb"|systemd/network/.*\.link)\Z"
+)
+_PRIVATE_CONTENT: Final = re.compile(
+    rb'PRIVATE KEY( BLOCK)?-----|PuTTY-User-Key-File|AGE-SECRET-KEY-|"(kdf|totp|yubico)"\s*:'
+)
+
+# Rule 2
+
+_NAME: Final = re.compile(
+    rb"(?<![\w.-])(?P<name>[\w.-]++)[\"']?(?P<sign>[ \t]*+(?:=>?|:|%3[AD])[ \t]*+|[ \t]++)"
+)
+_PASSWORD_NAME: Final = re.compile(rb"(?i)pass(word|wd|phrase)s?(?![a-z])|secret|psk$")
+_KEY_NAME: Final = re.compile(
+    rb"(?i)token(?![a-z])|(api|access|auth|private|preshared|account|license)key$"
+    rb"|(^|[_.-])(keys?|key\d|pass|pwd?|auth|authorization|credentials?|community|headers)$"
+)
+_NO_SECRET: Final = re.compile(rb"(?i)(0|1|yes|no|on|off|true|false)\s*")
+_PUBLIC_TOKEN: Final = re.compile(  # a timeout of corosync, and a token's entry in user.cfg
+    rb"\s*token\w*:(\s*\d{1,6}\s*$|[^\s:]+![^\s:]+:)"
+)
+_WORD: Final = re.compile(rb""""(\\.|[^"\\])*"(?!\w)|'[^']*'(?!\w)|["'].*|\S*?(?=,[\w-]+=|\s|$)""")
+_LOGIN_IN_URL: Final = r"(?<=//)(\S{1,1000})(?=@)"
+_CREDENTIALS: Final = tuple(
+    re.compile(pattern)
+    for pattern in (
+        _LOGIN_IN_URL.encode(),
+        rb"\buser(?:name)?[= ][^\s,%]{1,200}%(\S+)",  # mount.cifs accepts USER%PASSWORD
+        rb"(\$(?:[1567y]|2[abxy]|gy|apr1|argon2\w*)\$[^\s:]+)",  # a password's hash
+        rb"![\w.-]{1,100}[ =]([0-9a-f]{8}-[0-9a-f-]{27})",  # an API token
+        rb"\b(AQ[A-Za-z0-9+/]{36}==)",  # a key of Ceph
+        rb"^\s*+(?=\D*\d)([A-Za-z0-9+][A-Za-z0-9+/]{39,}=*)$",  # a line of an encoded key
+        rb"\b(?:Bearer |otpauth://)(\S+)",
+        rb"\bsecret,\S{0,200}?\bdata=(\S+)",  # QEMU's -object
+        rb"^[#\s]*+(?:env|lxc\.environment[.\w]*)(?:\s*(?:[:=]|%3A)\s*|\s+(?=\w+=))(\S.*)",
+        # A user's second factors. An "x" only says that they are in priv/tfa.cfg.
+        rb"^(?:[^:]*+:|user)[^:@]*+@(?:[^:]*+:){7}(?!x?(?:![a-z0-9]+)?:?\s*$)(.*[^:\s])",
+    )
+)
+
+_LONE_WORD: Final = re.compile(rb"(?=\S*[0-9])(?=\S*[A-Za-z])[^\s:]{8,}\s*")
+"""A file with nothing else in it may be the copy of a password file."""
+
+# Rule 3
+
+_GUEST_PATH: Final = re.compile(rb"(qemu-server|lxc|openvz)/[^/]+$|(^|/)\.?\d{3,}\.conf[^/]*$")
+_GUEST_CONTENT: Final = re.compile(rb"(?m)^(smbios1|vmgenid|rootfs): ")
+_GUEST_SETTING: Final = re.compile(rb"\s*([A-Za-z][\w.-]*+)[\s:=]++(\S.*)")
+_GUEST_KEYS: Final = """
+    acpi affinity agent allow-ksm amd-sev arch args audio autostart balloon bios boot bootdisk cdrom
+    cicustom citype ciupgrade ciuser cmode console cores cpu cpulimit cpuunits debug delete
+    description dev efidisk entrypoint features fleecing-images force-delete freeze hookscript
+    hostname hostpci hotplug hugepages ide intel-tdx ipconfig ivshmem keephugepages keyboard kvm
+    localtime lock lxc machine memory meta migrate_downtime migrate_speed mp name nameserver net
+    numa onboot ostype parallel parent protection reboot rng rootfs running-nets-host-mtu runningcpu
+    runningmachine sata scsi scsihw searchdomain serial shares smbios smp snapstate snaptime sockets
+    spice_enhancements sshkeys startdate startup swap tablet tags tdf template timezone tpmstate tty
+    uid unprivileged unused usb vcpus vga virtio virtiofs vmgenid vmstate vmstatestorage watchdog
+"""
+
+_SERVERS_PATH: Final = re.compile(rb"(storage|status|domains|notifications|ipams|dns)\.cfg[^/]*$")
+_SERVERS_CONTENT: Final = re.compile(
+    rb"(?m)^(dir|lvmthin|zfspool|pbs|cifs|influxdb|opentelemetry|ldap|ad|openid|webhook|gotify|smtp"
+    rb"|netbox|phpipam|powerdns|dns): \S+\s*\n\t"
+)
+_SERVER_SETTING: Final = re.compile(rb"(?:#?[ \t]+|#?(?=[\w.-]++[ \t]))([\w.-]++)[ \t=:]+(\S.*)")
+_SERVER_KEYS: Final = """
+    authsupported base blocksize bwlimit comstar_hg comstar_tg content content-dirs create-base-path
+    create-subdirs data-pool datastore disable domain export fingerprint format fs-name fuse
+    is_mountpoint iscsiprovider krbd lio_tpg master-pubkey max-protected-backups maxfiles mkdir
+    monhost mountpoint namespace nocow nodes nowritecache options path pool port portal
+    preallocation prune-backups saferemove saferemove-stepsize saferemove_throughput server share
+    shared skip-cert-verification smbversion snapshot-as-volume-chain sparse subdir tagged_only
+    target thinpool username vgname zfs-base-path
+
+    api-path-prefix bucket influxdbproto max-body-size mtu organization otel-compression
+    otel-max-body-size otel-path otel-protocol otel-resource-attributes otel-timeout otel-verify-ssl
+    proto timeout verify-certificate
+
+    acr-values audiences autocreate base_dn bind_dn capath case-sensitive cert certkey client-id
+    comment default filter group_classes group_dn group_filter group_name_attr groups-autocreate
+    groups-claim groups-overwrite issuer-url mode prompt query-userinfo scopes secure sslversion
+    sync-defaults-options sync_attributes tfa user_attr user_classes username-claim verify
+
+    author from-address invert-match mailto mailto-user match-calendar match-field match-severity
+    method origin reversemaskv reversev6mask section ttl url
+"""
+_WEBHOOK_PATH: Final = re.compile(rb"^[#\s]*+url\s+[\w:]*//[^/\s]*+/(\S.*)")
+"""Chat services accept a message from anyone who knows the path of a webhook."""
+
+_PUBLIC_KEYS: Final = {
+    _GUEST_SETTING: frozenset(_GUEST_KEYS.encode().split()),
+    _SERVER_SETTING: frozenset(_SERVER_KEYS.encode().split()),
+}
+
+_HEADING: Final = re.compile(rb"\[.*\]|[\w-]+: \S+(?=\s*\n[ \t])")
+_LINE_KEY: Final = re.compile(rb"\s*(user:[^:]*|[^\s:=]*)")
+_OPENS_BLOCK: Final = re.compile(rb"[:=]\s*([|>][-+]?|[\[{(])?\s*$")
+
+
+class _Span(NamedTuple):
+    start: int
+    end: int
+
+
+def is_private_file(path: bytes, content: bytes = b"") -> bool:
+    """Whether a whole file is secret: a private file, a key, or a copy of one."""
+    is_copy = _PRIVATE_PATH.search(path) or _PRIVATE_CONTENT.search(content)
+    is_word = _LONE_WORD.fullmatch(content) and not path.startswith((b"/", CLUSTER_ID))
+    is_unknown = path.startswith(b"/") and not _KNOWN_HOST_FILE.search(path)
+    return is_secret(path, content) or bool(is_copy or is_word or is_unknown)
+
+
+def has_secret(path: bytes, content: bytes) -> bool:
+    """Whether any part of a file is secret."""
+    return is_private_file(path, content) or without_secrets(path, content, b"")[0] != content
+
+
+def without_login(name: str) -> str:
+    """Hide the login in a name, such as that of a disk which is given as a URL."""
+    return re.sub(_LOGIN_IN_URL, HIDDEN.decode(), name)
+
+
+def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:
+    """Replace the secret values in two versions of a file that is not private, line for line.
+
+    The result reveals whether a value has changed, but neither its length nor a hash of it.
+    """
+    setting = _setting_pattern(path, old + b"\n" + new)
+    before, after = ([*_pieces(text, setting)] for text in (old, new))
+    known = set(before)
+    return (
+        b"".join(text if place is None else HIDDEN for place, text in before),
+        b"".join(
+            text if place is None else HIDDEN if (place, text) in known else HIDDEN_NEW
+            for place, text in after
+        ),
+    )
+
+
+def _setting_pattern(path: bytes, content: bytes) -> re.Pattern[bytes] | None:
+    """Return the form of a file's settings, if only those with known keys are public."""
+    if _GUEST_PATH.search(path) or _GUEST_CONTENT.search(content):
+        return _GUEST_SETTING
+    if _SERVERS_PATH.search(path) or _SERVERS_CONTENT.search(content):
+        return _SERVER_SETTING
+    return None
+
+
+def _pieces(
+    text: bytes, setting: re.Pattern[bytes] | None
+) -> Iterator[tuple[tuple[bytes, bytes] | None, bytes]]:
+    """Split a text into public pieces and secrets. A secret comes with its section and key."""
+    lines = text.splitlines(keepends=True)
+    has_webhook = b"webhook" in text
+    heading = b""
+    block_indent = None  # of the secret key whose value continues on the following lines
+    for line, following in zip(lines, [*lines[1:], b""], strict=False):
+        if found := _HEADING.match(line + following[:1]):
+            heading = found[0]
+        body = line.rstrip()
+        indent = len(body) - len(body.lstrip())
+        if block_indent is not None and (indent > block_indent or not body):
+            spans = [_Span(indent, len(body))]
+        else:
+            spans, opens_block = _secrets_in(body, setting, has_webhook)
+            block_indent = indent if opens_block else None
+        position = 0
+        key = _LINE_KEY.match(body) if spans else None
+        for start, end in _joined(spans):
+            yield None, line[position:start]
+            yield (heading, key[1] if key else b""), line[start:end]
+            position = end
+        yield None, line[position:]
+
+
+@lru_cache(maxsize=4096)  # the versions of a file share most lines
+def _secrets_in(
+    line: bytes, setting: re.Pattern[bytes] | None, has_webhook: bool
+) -> tuple[list[_Span], bool]:
+    """Return the secrets in a line, and whether the last one continues on the next lines."""
+    named = [*_named_secrets(line)]
+    is_open = named and named[-1].end == len(line) and _OPENS_BLOCK.search(line[-20:])
+    patterns = (*_CREDENTIALS, _WEBHOOK_PATH) if has_webhook else _CREDENTIALS
+    spans = [_Span(*found.span(1)) for each in patterns for found in each.finditer(line)]
+    if setting and (found := setting.match(line)):
+        key = found[1].partition(b".")[0].rstrip(b"0123456789")
+        if key not in _PUBLIC_KEYS[setting]:
+            spans.append(_Span(*found.span(2)))
+    return [*named, *spans], bool(is_open)
+
+
+def _named_secrets(line: bytes) -> Iterator[_Span]:
+    """Yield the values whose names are those of secrets."""
+    if _PUBLIC_TOKEN.match(line):
+        return
+    first = len(line) - len(line.lstrip(b" \t#;\xef\xbb\xbf"))
+    position = 0
+    while found := _NAME.search(line, position):
+        name, sign, position = found["name"], found["sign"], found.end()
+        is_field = found[0] == name + b":" and found.start() > first and b"#" not in line[:first]
+        if is_field:  # as in a volume's name, or in a line of user.cfg
+            continue
+        is_key = sign.strip() or found.start() == first or name.startswith(b"--")
+        if not (_PASSWORD_NAME.search(name) or (is_key and _KEY_NAME.search(name))):
+            continue
+        is_option = found.start() > first and (sign == b"=" or line.startswith(b'"', position))
+        word = _WORD.match(line, position) if is_option else None
+        end = word.end() if word else len(line)
+        if not _NO_SECRET.fullmatch(line, position, end):
+            yield _Span(position, end)
+        position = end
+
+
+def _joined(spans: list[_Span]) -> list[_Span]:
+    """Sort spans, join those that overlap, and drop empty ones."""
+    result: list[_Span] = []
+    for span in sorted(spans):
+        if result and span.start <= result[-1].end:
+            result[-1] = _Span(result[-1].start, max(span.end, result[-1].end))
+        elif span.start < span.end:
+            result.append(span)
+    return result

@@ -1,0 +1,326 @@
+"""An open ``config.db``: the table in its files, on a disk that can be full.
+
+``table.py`` has the rows, ``connection.py`` SQLite, ``checkpoints.py`` the write-ahead log, and
+``open_files.py`` the files. None of them is compiled: they work long in a thread (see ``writer``),
+and compiled code would keep the event loop from running.
+
+Only modules of this package may open the file. If any other code in the process opens and closes
+the file or its ``-shm``, the POSIX locks are lost, and another process that reads the database may
+delete the write-ahead log.
+
+**A failed sync is fatal until a restart.** The kernel may have dropped the dirty pages, and a
+second sync would wrongly succeed.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, nullcontext, suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+
+import apsw
+
+from pmxcfs.core.errors import (
+    DamagedDatabaseError,
+    FullDiskError,
+    ReplacedDatabaseError,
+    StorageError,
+    TemporaryStorageError,
+)
+from pmxcfs.core.host.files import sync
+from pmxcfs.core.storage import schema, wal
+from pmxcfs.core.storage.checkpoints import Checkpoints
+from pmxcfs.core.storage.connection import (
+    PAGE_BYTES,
+    SIGNS_OF_DAMAGE,
+    Connection,
+    connect,
+    connect_beside,
+    connecting,
+    prepare,
+)
+from pmxcfs.core.storage.open_files import OpenFiles, make_private, wal_bytes
+from pmxcfs.core.storage.schema import Row, connect_without_writing, examine, storage_error_class
+from pmxcfs.core.storage.table import Table, damaged_error
+from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry
+
+_SIGNS_OF_ANOTHER_FILE = (*SIGNS_OF_DAMAGE, apsw.SQLError)
+
+
+class Database(Table):
+    """An open connection to ``config.db``. Open it only after the process has forked.
+
+    Attributes:
+        mark: the number of the last transaction; 0 in a new or cleanly closed database.
+    """
+
+    def __init__(self, connection: Connection, now_s: int, *, has_cluster: bool) -> None:
+        super().__init__(connection, now_s, has_cluster=has_cluster)
+        self.mark = int(connection.sqlite.pragma("user_version"))
+        self._is_abandoned = False
+        self._files = OpenFiles(self.path)
+        self.checkpoints = Checkpoints(connection, self._files, self.check)
+
+    @classmethod
+    def open(cls, path: Path, now_s: int, *, has_cluster: bool = False) -> "Database":
+        """Open the database, and create it if it is missing.
+
+        Raises:
+            StorageError: the database is unusable; the message says how to check and repair it.
+        """
+        try:
+            make_private(path)
+            wal.set_aside_if_foreign(path, now_s)
+            is_new = not path.stat().st_size
+        except OSError as error:
+            raise storage_error_class(error)(f"cannot open {path}: {error}") from error
+        try:
+            try:
+                return cls._open(path, now_s, has_cluster, connect)
+            except FullDiskError:
+                if is_new:
+                    raise
+                return cls._open(path, now_s, has_cluster, connect_without_writing)
+        except DamagedDatabaseError as error:
+            raise damaged_error(path, error, has_cluster=has_cluster) from error
+        except StorageError as error:
+            raise type(error)(f"cannot use {path}: {error}") from error
+
+    @classmethod
+    def _open(
+        cls, path: Path, now_s: int, has_cluster: bool, how: Callable[[Path], apsw.Connection]
+    ) -> "Database":
+        with connecting(path, how) as sqlite:
+            sqlite.set_busy_timeout(schema.BUSY_TIMEOUT_MS)
+            schema.harden(sqlite)
+            data_version = sqlite.pragma("data_version")  # before the rows are read
+            found = examine(sqlite, partial(connect_beside, path, is_writable=how is connect))
+            if how is connect:
+                prepare(sqlite)
+            connection = Connection(sqlite, path)
+            database = cls(connection, now_s, has_cluster=has_cluster)
+            database._preloaded = found
+            database._data_version = (connection.is_writable, data_version)
+        return database
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the pages that await a checkpoint, as of the last commit."""
+        return self.connection.log_bytes
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of all pages that were written to the write-ahead log."""
+        return self.connection.written_bytes
+
+    @property
+    def _is_of_daemon(self) -> bool:
+        return self.fingerprint is not None
+
+    # Writing.
+
+    def commit(
+        self, changes: Iterable[Change], mark: int | None = None, optional: Iterable[int] = ()
+    ) -> None:
+        """Write all changes in one transaction, or none if it fails. It is not synced.
+
+        Args:
+            changes: in the order in which they were made; an inode may occur several times.
+            mark: the number of this transaction; None keeps the stored one.
+            optional: the inodes to leave out if another program has deleted their directory.
+
+        Raises:
+            TemporaryStorageError: the database is locked or the disk full; nothing was written.
+            StorageError: it is damaged, or the changes don't fit an edit; nothing was written.
+        """
+        pending = list(changes)
+        size_bytes = log_bytes_for(pending)
+        statements = list(schema.statements_for(pending))
+
+        def attempt(*, is_prepared: bool = False) -> None:
+            if not is_prepared:  # on btrfs, this costs as much as the transaction
+                self.connection.prepare_write(size_bytes)
+            self._store(chain(statements, self._marking(mark)), optional)
+
+        is_prepared = False
+        with suppress(TemporaryStorageError):  # the commit may fit nevertheless
+            is_prepared = self.checkpoints.make_room(size_bytes)
+        try:
+            attempt(is_prepared=is_prepared)
+        except FullDiskError:
+            if not self._try_to_free_log():
+                raise
+            try:
+                attempt()
+            except FullDiskError:
+                self._try_to_free_log()  # the attempt has taken the disk's last blocks
+                raise
+        if mark is not None:
+            self.mark = mark
+        with suppress(TemporaryStorageError):  # a retry would repeat the transaction
+            self._save_lost_log()
+
+    def mark_as_closed(self) -> None:
+        """Commit the mark 0. The last mark stays beside it, so that the log fits no other file."""
+        self.check()
+        self.connection.prepare_write(PAGE_BYTES)
+        self._store(_header_statements(0, self.mark))
+        self.mark = 0
+
+    def _marking(self, mark: int | None) -> Iterator[tuple[str, Row]]:
+        """Yield the statements that store a mark. This runs within the transaction."""
+        if mark is None:
+            return
+        # The file's own mark lets the next start check that a log belongs to this file.
+        with self.connection.storage_errors():
+            in_file = wal.mark_in_open(self._files.main) if mark else 0
+        yield from _header_statements(mark, in_file)
+
+    def _store(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()) -> None:
+        """Run a transaction, right after ``Connection.prepare_write``."""
+        connection = self.connection
+        # An empty log has no old frames that a torn header could bring back.
+        needs_no_sync = self._is_of_daemon and self._files.is_log_empty
+        try:
+            with connection.without_syncs() if needs_no_sync else nullcontext():
+                self._transact(statements, optional)
+        except FullDiskError:
+            self._note_write()  # or each retry would parse the log for another program's writes
+            raise
+        self.checkpoints.note_commit()
+        with suppress(TemporaryStorageError):  # the next transaction makes up for it
+            self._note_write()
+
+    def _note_write(self) -> None:
+        with self.connection.storage_errors():
+            if self._is_of_daemon and not self.checkpoints.keeps_blocks:
+                self.checkpoints.keep_blocks()
+            self._files.note_write()
+
+    def _try_to_free_log(self) -> bool:
+        with suppress(StorageError):
+            self.checkpoint()
+            return True
+        return False
+
+    def _save_lost_log(self) -> None:
+        if self._files.has_lost_log and self.log_bytes:
+            self.checkpoint()
+
+    def sync(self) -> None:
+        """Make all commits survive a power failure. Any thread may call this, at any time."""
+        self._files.sync()
+
+    def checkpoint(self) -> None:
+        """Make the main file complete without the write-ahead log, or raise StorageError."""
+        self.checkpoints.run()
+
+    # Other programs.
+
+    def check(self) -> None:
+        """Check that the database's files are still in place, and were not overwritten.
+
+        Raises:
+            TemporaryStorageError: the file cannot be read now.
+            ReplacedDatabaseError: another database has replaced the file.
+            StorageError: the file was removed.
+        """
+        if not self._is_abandoned:
+            with self.connection.storage_errors():
+                self._files.check(self.mark, self._check_pages)
+
+    def follow_others(self) -> None:
+        """Like ``check``, and catch up with what other programs have done to the files."""
+        self.check()
+        if self.connection.is_writable and not self._is_abandoned:
+            self.connection.prepare_write()
+            if not self._is_pristine:
+                self._notice_edits()
+            if not wal_bytes(self.path):  # its truncation has freed its blocks
+                self.checkpoints.keep_blocks()
+            self._save_lost_log()
+
+    def _check_pages(self) -> None:
+        how = connect if self.connection.is_writable else connect_without_writing
+        try:
+            # Use a new connection: the open one does not notice that its file was overwritten.
+            with closing(how(self.path)) as other:
+                examine(other, partial(connect_beside, self.path, is_writable=how is connect))
+        except _SIGNS_OF_ANOTHER_FILE as error:
+            reason = f"{self.path} was overwritten while in use: {error}"
+            raise ReplacedDatabaseError(reason) from error
+        except apsw.Error as error:
+            raise TemporaryStorageError(f"cannot read {self.path}: {error}") from error
+
+    # Closing.
+
+    def abandon_file(self) -> None:
+        """Make ``close`` skip the checkpoint, e.g. because another program replaced the file."""
+        self._is_abandoned = True
+        if self.connection.is_writable:
+            self.connection.sqlite.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+
+    def close(self) -> None:
+        """Close the database. SQLite removes its WAL files unless another process is reading it."""
+        if self.connection.is_writable and not self._is_abandoned:
+            try:
+                self.checkpoints.run_before_close()
+            except StorageError:
+                self.abandon_file()
+        self._is_abandoned = True
+        self.checkpoints.close()
+        super().close()
+        self._files.close()
+
+
+def log_bytes_for(changes: Iterable[Change]) -> int:
+    """Return roughly what a commit adds to the write-ahead log. Old content is overwritten."""
+    size_bytes = PAGE_BYTES
+    for change in changes:
+        size_bytes += PAGE_BYTES
+        for entry in (change.before, change.after):
+            if entry is not None:
+                size_bytes += len(entry.data)
+    return size_bytes
+
+
+def _header_statements(mark: int, file_mark: int) -> list[tuple[str, Row]]:
+    return [(f"PRAGMA application_id = {file_mark}; PRAGMA user_version = {mark}", ())]
+
+
+def write_database(path: Path, entries: Iterable[Entry]) -> None:
+    """Write all entries of a valid tree to a new database, as a single synced file.
+
+    It is written once, and synced once. So a crash may leave it damaged: use a temporary name.
+    """
+    changes = (Change(each if each.inode == ROOT_INODE else None, each) for each in entries)
+    try:
+        make_private(path)
+        with connecting(path, connect) as sqlite:
+            sqlite.pragma("page_size", PAGE_BYTES)
+            sqlite.pragma("synchronous", "off")
+            sqlite.pragma("journal_mode", "memory")
+            Table(Connection(sqlite, path), now_s=0).commit(changes)
+            sqlite.pragma("journal_mode", "wal")
+        sqlite.close()
+        sync(path)
+    except (OSError, StorageError) as error:
+        raise storage_error_class(error)(f"cannot write {path}: {error}") from error
+
+
+def read_database(path: Path) -> tuple[Entry, ...]:
+    """Return the entries of a database that no daemon uses; raise StorageError if that fails."""
+    database = Database.open(path, now_s=0)
+    try:
+        entries = tuple(database.load().entries())
+        if wal_bytes(path):
+            database.checkpoint()
+        return entries
+    finally:
+        # apsw holds the GIL while it closes a connection, so SQLite must have nothing to do then.
+        database.abandon_file()
+        database.close()
+        if not wal_bytes(path):
+            for suffix in ("-wal", "-shm"):
+                with suppress(OSError):
+                    Path(f"{path}{suffix}").unlink()

@@ -1,0 +1,1 @@
+"""The options, help and output that the command-line programs share. The daemon uses none."""

@@ -1,0 +1,1 @@
+"""The daemon: ``launch`` starts the process, and ``main`` connects its parts."""

@@ -1,0 +1,155 @@
+"""Runs coroutines directly, to save the CPU time of starting a trio task for each.
+
+This suits the handlers of FUSE requests, most of which never wait. A ``CoroutineRunner`` runs one
+coroutine. If the coroutine awaits a ``Future``, it is resumed when the result arrives.
+"""
+
+from collections.abc import Callable, Coroutine, Generator
+from errno import EINTR
+from functools import partial
+from typing import Any, Final, Generic, TypeVar
+
+import trio
+
+from pmxcfs.core.errors import OperationError
+
+Result = TypeVar("Result")
+
+
+class Future(Generic[Result]):
+    """A result that may arrive later. It can be awaited in a trio task or a CoroutineRunner."""
+
+    __slots__ = ("_error", "_on_done", "is_done", "result")
+
+    result: Result
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self._error: Exception | None = None
+        self._on_done: Callable[[], None] | None = None
+
+    def set(self, result: Result) -> None:
+        """Set the result; call this only once.
+
+        The completion callback runs inside this call, so a coroutine that waits in a
+        ``CoroutineRunner`` resumes before this returns. A waiting trio task is only woken.
+        """
+        self.is_done = True
+        self.result = result
+        if self._on_done is not None:
+            self._on_done()
+
+    def fail(self, error: Exception) -> None:
+        """Like ``set``, but make the ``await`` raise an exception."""
+        self.is_done = True
+        self._error = error
+        if self._on_done is not None:
+            self._on_done()
+
+    def then(self, on_done: Callable[[], None]) -> None:
+        """Set the callback to run on completion. The future must not be done yet."""
+        self._on_done = on_done
+
+    def __await__(self) -> Generator[Any, Any, Result]:
+        if not self.is_done:
+            if _running:
+                yield self
+            else:
+                yield from self._wait_in_task().__await__()
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None  # its traceback refers to this object
+        return self.result
+
+    async def _wait_in_task(self) -> None:
+        done = trio.Event()
+        self.then(done.set)
+        await done.wait()
+
+
+_running: "Final[list[CoroutineRunner]]" = []
+"""The stack of the runners that are active right now. It is empty while a task runs."""
+
+
+def is_in_runner() -> bool:
+    """Whether the caller runs in a ``CoroutineRunner``, and so can only await futures."""
+    return bool(_running)
+
+
+class CoroutineRunner:
+    """Runs a coroutine directly, without the overhead of a trio task.
+
+    The coroutine must deliver its result itself, for example by replying to a FUSE request. Return
+    values are not supported, because each would cost a StopIteration exception.
+
+    Args:
+        coroutine: may only await futures, and must not return a value or raise.
+        call_soon: schedules its resumption. Without that, it resumes inside ``Future.set``.
+
+    Attributes:
+        awaited: the future that it waits for; None while it runs, and after it has finished.
+    """
+
+    __slots__ = ("_call_soon", "_parts", "awaited")
+
+    def __init__(
+        self,
+        coroutine: Coroutine[Future[Any], None, None],
+        call_soon: Callable[[Callable[[], None]], None] | None = None,
+    ) -> None:
+        self._call_soon = call_soon
+        self._parts = coroutine.__await__()
+        self.awaited: Future[Any] | None = None
+
+    def run(self) -> None:
+        """Run until the coroutine awaits a pending future, or finishes."""
+        _running.append(self)
+        try:
+            awaited = next(self._parts, None)
+        finally:
+            _running.pop()
+        self.awaited = None
+        if awaited is not None:
+            self._wait_for(awaited)
+
+    def interrupt(self) -> None:
+        """Raise ``OperationError(EINTR)`` in the waiting coroutine, at its ``await``.
+
+        If the awaited future completes later, its result is ignored.
+        """
+        assert self.awaited is not None, "only a waiting coroutine can be interrupted"
+        self.awaited.then(_ignore)
+        self._raise(OperationError(EINTR))
+
+    def _raise(self, error: Exception) -> None:
+        """Resume the waiting coroutine by raising an exception in it."""
+        _running.append(self)
+        try:
+            awaited = self._parts.throw(error)
+        except StopIteration:
+            awaited = None
+        finally:
+            _running.pop()
+        self.awaited = None
+        if awaited is not None:
+            self._wait_for(awaited)
+
+    def _wait_for(self, awaited: object) -> None:
+        """Arrange for the coroutine to resume when the future that it awaits has a result."""
+        if isinstance(awaited, Future):
+            self.awaited = awaited
+            awaited.then(
+                self.run if self._call_soon is None else partial(self._call_soon, self.run)
+            )
+        else:
+            self._raise(
+                TypeError(
+                    f"a coroutine outside a trio task can only await a Future, not {awaited!r}"
+                )
+            )
+
+
+def _ignore() -> None:
+    """Do nothing; the completion callback of a future whose waiting coroutine was interrupted."""

@@ -1,0 +1,53 @@
+"""The queue of kept trees and merge bases that have yet to be written or deleted."""
+
+import trio
+
+from pmxcfs.core.storage.effects import DropCommonTrees, KeepTree, StoreCommonTree
+from pmxcfs.core.storage.kept.trees import KeptTrees
+
+MergeJob = StoreCommonTree | DropCommonTrees | KeepTree
+
+_QUEUED_MAX = {StoreCommonTree: 6, DropCommonTrees: 256}
+"""The limits while the disk is stalled. Beyond them the oldest and the newest jobs remain, which at
+worst leaves a kept tree without a merge base. A kept tree itself is never dropped."""
+
+
+class MergeJobs:
+    """A first-in, first-out queue: a kept tree needs the common trees that a later job deletes.
+
+    Attributes:
+        loss_kept: set when a tree with lost changes has been saved. Its waiter replaces it.
+    """
+
+    def __init__(self) -> None:
+        self.queue: list[MergeJob] = []
+        self.loss_kept = trio.Event()
+
+    @property
+    def unsaved_trees(self) -> int:
+        """The number of kept trees that are only in memory."""
+        return sum(isinstance(job, KeepTree) for job in self.queue)
+
+    def put(self, job: MergeJob) -> None:
+        """Add a job."""
+        self.queue.append(job)
+        places = [index for index, each in enumerate(self.queue) if type(each) is type(job)]
+        if len(places) > _QUEUED_MAX.get(type(job), len(places)):
+            del self.queue[places[len(places) // 2]]
+
+    def finish_first(self) -> None:
+        """Remove the first job, after ``do_job`` has succeeded."""
+        job = self.queue.pop(0)
+        if isinstance(job, KeepTree) and job.loss is not None:
+            self.loss_kept.set()
+
+
+def do_job(job: MergeJob, kept_trees: KeptTrees) -> None:
+    """Do a job, which blocks. Raise StorageError if a kept tree cannot be saved."""
+    match job:
+        case KeepTree():
+            kept_trees.keep(job)
+        case StoreCommonTree():
+            kept_trees.common.store(job)
+        case DropCommonTrees(nodes, are_all):
+            kept_trees.common.drop(nodes, are_all=are_all)

@@ -1,0 +1,175 @@
+"""Checks what a plan does to the guests' volumes, snapshots, locks and identities."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+
+from pmxcfs.core.pve import storages
+from pmxcfs.core.pve.files import STORAGES
+from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest
+from pmxcfs.tools.check.comparison import Comparison, Finding
+from pmxcfs.tools.check.inventory import storage_of
+from pmxcfs.tools.plans.decisions import Decision, Kind
+from pmxcfs.tools.plans.plan import node_of
+
+_Findings = Iterator[tuple[Kind, Finding, str]]
+"""Each finding with the asset that it is about."""
+
+
+def check_guests(comparison: Comparison) -> Iterator[Decision]:
+    """Yield the findings about each guest whose file the plan changes."""
+    check = _Check(comparison)
+    for vmid in comparison.guests:
+        if comparison.present.guest(vmid) != comparison.after.guest(vmid):
+            yield from check.duplicates(vmid)
+            details = defaultdict(set)
+            for kind, reason, asset in check.findings(vmid):
+                details[kind, reason].add(asset)
+            for (kind, reason), assets in details.items():
+                yield kind.of(vmid, reason, sorted(assets - {""}))
+
+
+class _Check:
+    def __init__(self, comparison: Comparison) -> None:
+        self._trees = comparison
+        self._inventory = comparison.context.inventory
+        self._is_newer = comparison.context.is_newer
+        old, new = (each.sections(STORAGES) for each in (comparison.present, comparison.after))
+        self._moving_storages = storages.moved(old, new)
+
+    def findings(self, vmid: int) -> _Findings:
+        """Compare a guest's file with the one that it replaces."""
+        trees = self._trees
+        before, after = trees.before.guest(vmid), trees.after.guest(vmid)
+        has_other_identity = is_same_guest(before, after) is False and not self._is_newer
+        dropped = guest_of(before).assets - guest_of(after).assets
+        if (dropped or has_other_identity) and self._lives_on(vmid, before):
+            before, dropped, has_other_identity = b"", frozenset(), False
+        if has_other_identity:
+            yield Kind.WARNING, Finding.IDENTITY_CHANGES, ""
+        for asset in sorted(dropped, key=str):
+            yield from self._dropped(vmid, asset)
+        present = trees.present.guest(vmid) if before else b""
+        returning = guest_of(after).assets - guest_of(present).assets
+        for asset in sorted(returning, key=str):
+            yield from self._returning(vmid, asset, before)
+        # Then a disk that was added since may be missing from both versions.
+        if guest_of(after).volumes - guest_of(before).volumes and not self._is_newer:
+            yield from self._unnamed_volumes(vmid)
+
+    def duplicates(self, vmid: int) -> Iterator[Decision]:
+        """Yield the other guests with which a guest would newly share an identity or a volume."""
+        trees = self._trees
+        shared = defaultdict(list)
+        volumes = guest_of(trees.after.guest(vmid)).volumes
+        for mark in sorted(_marks(trees.after.guest(vmid)) - _marks(trees.present.guest(vmid))):
+            for other in self._holders[mark]:
+                is_intended = all(mark in _marks(trees.origin.guest(x)) for x in (vmid, other))
+                if other == vmid or is_intended:
+                    continue
+                reason = Finding.DUPLICATE_VOLUME if mark in volumes else Finding.DUPLICATE_IDENTITY
+                shared[reason, other].append(mark)
+                break
+        for (reason, other), marks in shared.items():
+            yield Kind.WARNING.of(vmid, reason, marks, other=str(other))
+
+    def _dropped(self, vmid: int, asset: Asset) -> _Findings:
+        if asset.kind is not AssetKind.VOLUME:
+            if not self._is_newer:
+                yield Kind.WARNING, _reason_for(asset, Finding.ASSET_LOST), str(asset)
+            return
+        exists = self._exists(self._trees.before.places[vmid], asset.name)
+        if self._is_newer:
+            if exists and not self._holders.get(asset.name):
+                yield Kind.WARNING, Finding.ASSET_LOST, asset.name
+        elif exists is False:
+            return
+        elif asset.name not in guest_of(self._trees.after.guest(vmid)).volumes:
+            yield Kind.WARNING, Finding.ASSET_LOST, asset.name
+        elif not asset.section or self._has_section(vmid, asset.section):
+            yield Kind.WARNING, Finding.VOLUME_MOVES, asset.name
+
+    def _returning(self, vmid: int, asset: Asset, before: bytes) -> _Findings:
+        """Without any later version of a lost file, there is nothing that contradicts the asset."""
+        needs_proof = bool(before.strip()) and not self._is_newer
+        if asset.kind is not AssetKind.VOLUME:
+            if needs_proof and asset not in guest_of(before).assets:
+                yield Kind.WARNING, _reason_for(asset, Finding.ASSET_UNCONFIRMED), str(asset)
+            return
+        path = self._trees.after.places[vmid]
+        exists = self._exists(path, asset.name)
+        is_new = asset.name not in guest_of(before).volumes
+        if exists is None and is_new and needs_proof and self._inventory.has_proxmox:
+            yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
+        elif exists is None:
+            yield Kind.UNCHECKED, Finding.STORAGE_NOT_ASKED, asset.name
+        elif not exists:
+            at_backup = self._inventory.at_backup
+            never_existed = at_backup and at_backup.has(node_of(path), asset.name) is False
+            if (needs_proof and is_new) or not never_existed:
+                yield Kind.WARNING, Finding.ASSET_DELETED, asset.name
+        elif is_new:
+            owner = self._inventory.volume(node_of(path), asset.name).vmid
+            if owner and owner != vmid and self._trees.is_later_guest(owner):
+                yield Kind.WARNING, Finding.VOLUME_OF_ANOTHER, asset.name
+
+    def _unnamed_volumes(self, vmid: int) -> _Findings:
+        """A volume that is newer than the plan's content is dropped. Others are old orphans."""
+        node = node_of(self._trees.after.places[vmid])
+        reported = guest_of(self._trees.before.guest(vmid)).volumes
+        for storage in {*self._trees.after.sections(STORAGES), b"local"}:
+            for volume in self._inventory.owned_by(node, storage, vmid):
+                if self._holders.get(volume) or volume in reported or _is_archive(volume):
+                    continue
+                if self._is_later(node, volume):
+                    yield Kind.WARNING, Finding.ASSET_LOST, volume
+                else:
+                    yield Kind.EFFECT, Finding.VOLUME_UNUSED, volume
+
+    def _is_later(self, node: str, volume: str) -> bool:
+        at_backup = self._inventory.at_backup
+        if at_backup is None:
+            return volume in self._trees.context.later_volumes
+        old_storages = (b"local", *self._trees.origin.sections(STORAGES))
+        return storage_of(volume) not in old_storages or at_backup.has(node, volume) is False
+
+    def _exists(self, guest: bytes, volume: str) -> bool | None:
+        """A storage that the plan points elsewhere cannot show that a volume is gone."""
+        exists = self._inventory.has(node_of(guest), volume)
+        return exists or None if storage_of(volume) in self._moving_storages else exists
+
+    def _has_section(self, vmid: int, name: str) -> bool:
+        return any(each.name == name for each in guest_of(self._trees.after.guest(vmid)).blocks)
+
+    def _lives_on(self, vmid: int, text: bytes) -> bool:
+        """Whether another VMID has all that a file describes, as after a copy or a renumbering."""
+        guest = guest_of(text)
+        others = {x for mark in _marks(text) for x in self._holders.get(mark, [])[:2]} - {vmid}
+        texts = (self._trees.after.guest(other) for other in others)
+        return any(
+            guest.assets <= guest_of(each).assets and is_same_guest(text, each) is not False
+            for each in texts
+        )
+
+    @cached_property
+    def _holders(self) -> Mapping[str, list[int]]:
+        """The guests that have each volume and each mark of an identity after the plan."""
+        holders = defaultdict(list)
+        for vmid in sorted(self._trees.after.places):
+            for mark in _marks(self._trees.after.guest(vmid)):
+                holders[mark].append(vmid)
+        return holders
+
+
+def _marks(text: bytes) -> frozenset[str]:
+    return guest_of(text).marks
+
+
+def _is_archive(volume: str) -> bool:
+    """A storage lists a guest's backups under its VMID too."""
+    return ":backup/" in volume
+
+
+def _reason_for(asset: Asset, of_snapshot: Finding) -> Finding:
+    reasons = {AssetKind.PENDING: Finding.PENDING_CHANGES, AssetKind.LOCK: Finding.LOCK_CHANGES}
+    return reasons.get(asset.kind, of_snapshot)

@@ -1,0 +1,211 @@
+"""Checks that guests, jobs and rules still find what they refer to, and do not conflict."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from itertools import combinations
+from typing import Final
+
+from pmxcfs.core.pve import references, storages, users
+from pmxcfs.core.pve.entries import guests_of
+from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, owner_of
+from pmxcfs.core.pve.needs import (
+    DEFINED_IN,
+    GUEST,
+    NODE,
+    STORAGE,
+    USERS,
+    Configuration,
+    Need,
+    needs_of_entry,
+    needs_of_guest,
+)
+from pmxcfs.core.pve.sections import Section
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.tools.check.comparison import Comparison, Finding
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
+from pmxcfs.tools.plans.plan import node_of
+
+_HA_RULES: Final = b"ha/rules.cfg"
+_JOBS: Final = b"jobs.cfg"
+_REFERRING: Final = (HA_RESOURCES, _HA_RULES, _JOBS, b"replication.cfg", b"vzdump.cron", USERS)
+
+_Deprived = defaultdict[tuple[int | Entry, Finding], list[str]]
+"""Who would lose each object that the plan changes or removes."""
+
+
+def check_references(trees: Comparison) -> Iterator[Decision]:
+    """Yield the findings about references, storages and HA rules."""
+    deprived: _Deprived = defaultdict(list)
+    changes_definitions = not trees.paths.isdisjoint(DEFINED_IN.values())
+    for vmid in sorted(trees.after.places) if changes_definitions else trees.guests:
+        if vmid in trees.after.places:
+            yield from _of_guest(trees, vmid, deprived)
+    loses_guests = not trees.present.places.items() <= trees.after.places.items()
+    for path in _REFERRING:
+        if path in trees.paths or (path != USERS and (changes_definitions or loses_guests)):
+            for name in trees.after.entries(path):
+                yield from _of_entry(trees, Entry(path, name), deprived)
+    for (subject, reason), dependants in deprived.items():
+        yield Kind.WARNING.of(subject, reason, dict.fromkeys(dependants))
+    yield from _files_of_other_guests(trees)
+    yield from _dropped_later_guests(trees)
+    if STORAGES in trees.paths:
+        yield from _duplicate_storages(trees)
+        yield from _moving_storages(trees)
+    if _HA_RULES in trees.paths:
+        yield from _conflicting_rules(trees)
+
+
+def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Decision]:
+    path = trees.after.places[vmid]
+    node = node_of(path)
+    # A guest that is lost, or on another node, cannot start there now either.
+    arrives = trees.present.places.get(vmid) != path or not trees.present.guest(vmid).strip()
+    is_written = path in trees.paths
+    if is_written and arrives and not trees.after.provides(Need(NODE, node.encode())):
+        yield Kind.EFFECT.of(vmid, Finding.NOT_A_MEMBER, node=node)
+    for need in sorted(needs_of_guest(path, trees.after.guest(vmid))):
+        if trees.after.provides(need):
+            continue
+        is_old = not is_written or need in needs_of_guest(path, trees.before.guest(vmid))
+        if is_old and trees.before.provides(need):
+            reason = Finding.STORAGE_TAKEN if need.what == STORAGE else Finding.STILL_NEEDED
+            name = str(vmid) if need.what == STORAGE else f"guest {vmid}"
+            deprived[_definition_of(need), reason].append(name)
+        elif need.what == "vnet" or not is_written:  # it may be a bridge of the host
+            continue
+        elif arrives and need.what == STORAGE:
+            storage = printable(need.name)
+            yield Kind.EFFECT.of(vmid, Finding.STORAGE_UNAVAILABLE, storage=storage, node=node)
+        elif arrives:
+            yield Kind.EFFECT.of(vmid, Finding.CANNOT_START, [_name_of(need)])
+        elif not is_old and (trees.origin.provides(need) or not trees.context.is_newer):
+            yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [_name_of(need)])
+
+
+def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[Decision]:
+    def needs_in(tree: Configuration) -> set[Need]:
+        text = tree.entries(entry.path).get(entry.name)
+        return needs_of_entry(*entry, text) if text else set()
+
+    needs = needs_in(trees.after)
+    is_written = entry.path in trees.paths
+    old = needs_in(trees.before) if is_written else needs
+    for need in sorted(needs):
+        if trees.after.provides(need):
+            if need.what == GUEST and need not in old and trees.is_another_guest(int(need.name)):
+                yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [_name_of(need)])
+        elif entry.path == HA_RESOURCES and need.what == GUEST:
+            # One such resource makes Proxmox's HA manager fail in every round, for all guests.
+            if need not in needs_in(trees.present):
+                yield Kind.WARNING.of(entry, Finding.HA_WITHOUT_GUEST)
+            elif trees.present.provides(need):
+                yield Kind.WARNING.of(int(need.name), Finding.HA_WITHOUT_GUEST)
+        elif _dangled_before(trees, entry, need, old):
+            continue
+        elif need not in old:
+            yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [_name_of(need)])
+        elif entry.path != USERS:
+            dependant = f"{printable(entry.name)} in {printable(entry.path)}"
+            deprived[_definition_of(need), Finding.STILL_NEEDED].append(dependant)
+
+
+def _dangled_before(trees: Comparison, entry: Entry, need: Need, old: set[Need]) -> bool:
+    """People grant permissions for future VMIDs, and keep jobs for guests that are long gone."""
+    if need in old and not trees.before.provides(need):
+        return True
+    in_origin = entry.name in trees.origin.entries(entry.path) and not trees.origin.provides(need)
+    return in_origin and (trees.context.is_newer or not old)
+
+
+def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
+    """Yield each firewall that was written for an earlier guest with its VMID."""
+    for path in sorted(trees.paths & trees.after.files.keys()):
+        what, name = owner_of(path) or ("", b"")
+        is_known = trees.after.files[path] == trees.before.files.get(path)
+        if what == GUEST and name.isdigit() and not is_known and trees.is_another_guest(int(name)):
+            yield Kind.WARNING.of(path, Finding.MEANT_FOR_ANOTHER, [f"guest {int(name)}"])
+
+
+def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:
+    """An old version of a job or a rule says nothing about a guest that did not exist then."""
+    for path in sorted(trees.paths & {_JOBS, _HA_RULES}) if not trees.context.is_newer else ():
+        old = trees.before.sections(path)
+        for name, section in trees.after.sections(path).items():
+            if name in old and old[name] != section:
+                dropped = _selected(trees.before, path, old[name])
+                dropped -= _selected(trees.after, path, section)
+                if later := sorted(filter(trees.is_later_guest, dropped)):
+                    reason = Finding.NEWER_GUEST_DROPPED
+                    yield Kind.WARNING.of(Entry(path, name), reason, map(str, later))
+
+
+def _selected(tree: Configuration, path: bytes, section: Section) -> set[int]:
+    if {*section.values("all")} - {b"0"}:
+        return tree.places.keys() - {int(x) for x in section.items("exclude") if x.isdigit()}
+    if pools := section.values("pool"):
+        members = users.pools_in(tree.files.get(USERS, b""))
+        return {vmid for vmid, pool in members.items() if pool in pools}
+    return guests_of(path, section.name, section.text)
+
+
+def _duplicate_storages(trees: Comparison) -> Iterator[Decision]:
+    """Two storages on one pool list each other's volumes, which then look unused."""
+    old, new, origin = (x.sections(STORAGES) for x in (trees.before, trees.after, trees.origin))
+    by_location = defaultdict(list)
+    for name, section in new.items():
+        by_location[storages.location_of(section) or name].append(name)
+    for one, other in (pair for names in by_location.values() for pair in combinations(names, 2)):
+        is_intended = any(storages.overlap(x.get(one), x.get(other)) for x in (old, origin))
+        if storages.overlap(new[one], new[other]) and not is_intended:
+            changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
+            subject = Entry(STORAGES, changed)
+            yield Kind.WARNING.of(subject, Finding.DUPLICATE_STORAGE, other=printable(unchanged))
+
+
+def _moving_storages(trees: Comparison) -> Iterator[Decision]:
+    """A storage that has volumes where it is now would lose them. A mistyped path has none."""
+    moving = storages.moved(trees.before.sections(STORAGES), trees.after.sections(STORAGES))
+    inventory = trees.context.inventory
+    nodes = sorted({inventory.node, *map(node_of, trees.present.places.values())} - {""})
+    for name in sorted(moving) if not trees.context.is_newer else ():
+        listings = [inventory.listing(node, name) for node in nodes]
+        is_lost = name not in trees.present.sections(STORAGES)  # then its last version was right
+        if any(listings) or is_lost:
+            yield Kind.WARNING.of(Entry(STORAGES, name), Finding.STORAGE_MOVES)
+        elif all(each is None for each in listings):
+            yield Kind.UNCHECKED.of(Entry(STORAGES, name), Finding.STORAGE_NOT_ASKED)
+
+
+def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:
+    """Proxmox VE ignores all node affinity rules that share a resource."""
+    old, new = trees.before.sections(_HA_RULES), trees.after.sections(_HA_RULES)
+    origin = trees.origin.sections(_HA_RULES)
+    known = {*_rules_sharing_a_resource(old), *_rules_sharing_a_resource(origin)}
+    for one, other in sorted({*_rules_sharing_a_resource(new)} - known):
+        changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
+        subject = Entry(_HA_RULES, changed)
+        yield Kind.WARNING.of(subject, Finding.RULES_CONFLICT, other=printable(unchanged))
+
+
+def _rules_sharing_a_resource(rules: Mapping[bytes, Section]) -> Iterator[tuple[bytes, bytes]]:
+    names = defaultdict(list)
+    for name, rule in sorted(rules.items()):
+        if rule.type == b"node-affinity" and not references.is_disabled(rule):
+            for vmid in references.guests_named(_HA_RULES, rule):
+                names[vmid].append(name)
+    return (pair for each in names.values() for pair in combinations(each, 2))
+
+
+def _is_unchanged(old: Mapping[bytes, Section], new: Mapping[bytes, Section], name: bytes) -> bool:
+    return name in old and old[name].meaning == new[name].meaning
+
+
+def _definition_of(need: Need) -> int | Entry:
+    return int(need.name) if need.what == GUEST else Entry(DEFINED_IN[need.what], need.entry)
+
+
+def _name_of(need: Need) -> str:
+    content = f" with the content type {printable(need.types[0])}" if need.types else ""
+    node = f" on {printable(need.node)}" if need.node else ""
+    return f"{need.what} {printable(need.name)}{content if need.what == STORAGE else ''}{node}"

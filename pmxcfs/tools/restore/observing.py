@@ -1,0 +1,181 @@
+"""Gathers the facts for a restore: from the backup, this host, corosync and the history."""
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+from pmxcfs.core.corosync import running
+from pmxcfs.core.corosync_conf import this_host
+from pmxcfs.core.corosync_conf.parser import Host, version_of
+from pmxcfs.core.errors import CommandError, StorageError
+from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.core.terminal.output import path_argument
+from pmxcfs.tools.backup.host_backups import installation
+from pmxcfs.tools.database import catalog, guests
+from pmxcfs.tools.database.archives import HOST_FILES, KEY
+from pmxcfs.tools.database.backups import open_backup
+from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.plans.plan import (
+    Files,
+    Snapshot,
+    places_of,
+)
+from pmxcfs.tools.restore.plans.evidence import Observed, pasts_in
+from pmxcfs.tools.restore.plans.installations import (
+    Source,
+    ThisHost,
+    snapshot_of,
+)
+from pmxcfs.tools.restore.replacement import DATABASE
+from pmxcfs.tools.system import host, task_log
+from pmxcfs.tools.system.c_daemon import process
+from pmxcfs.tools.system.mount import Mount
+from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
+from pmxcfs.tools.undo.plans.timeline import Timeline
+from pmxcfs.tools.undo.revisions import open_history
+
+
+def read_source(path: Path, node: str | None) -> Source:
+    """Read a backup in any form; fail if it is damaged."""
+    with open_backup(path, node=node.encode() if node else None) as backup:
+        found = backup.examine()
+    sentences = list(dict.fromkeys(problem.sentence for problem in found.problems))
+    if not found.is_sound:
+        if backup.lacks_node and backup.found.is_sound:
+            raise guests.unknown_node_error(found)
+        if backup.hint:
+            way = backup.hint
+        elif found.is_readable:
+            way = f"Repair it first: pmxcfs-db repair {path_argument(backup.name)} repaired.db"
+        else:
+            way = "Use another backup"
+        raise CommandError(f"{backup.name} cannot be restored: {'; '.join(sentences[:3])}. {way}")
+    host_files = dict(backup.host_files)
+    key = host_files.pop(KEY, b"")
+    warnings = [*sentences, *guests.left_out(found)]
+    archive = catalog.describe(path, installation()) if path.is_file() else None
+    return Source(
+        found.tree,
+        snapshot_of(found.tree),
+        key,
+        host_files,
+        warnings,
+        path_argument(path),
+        is_own=archive is not None and archive.is_own,
+        time_s=archive.time_s if archive else None,
+        volumes=backup.volumes,
+    )
+
+
+def files_in_restore_point(place: Path) -> Files:
+    """Return the files in a restore point's snapshot; none if it is unreadable."""
+    try:
+        return snapshot_of(examine(place / DATABASE_NAME, is_complete=True).tree).files
+    except StorageError:
+        return {}
+
+
+def read_restore_point(place: Path) -> tuple[Source, bytes]:
+    """Return what a restore point has kept of a whole host, and that host's corosync.conf."""
+    found = examine(place / DATABASE_NAME, is_complete=True)
+    if found.is_refused:
+        raise CommandError(f"{place / DATABASE_NAME} is damaged: see pmxcfs-db check")
+    key = this_host.read_conf(place / host.KEY.name)
+    conf = this_host.text_in_use(place / host.CONF.name)
+    return Source(found.tree, snapshot_of(found.tree), key, {}, []), conf
+
+
+def host_by_database() -> ThisHost:
+    """Read this host, whether or not its daemon runs."""
+    try:
+        found = examine(DATABASE)
+    except StorageError:  # a lost database is the usual reason for a restore
+        return _this_host(host_name(), Snapshot({}), is_sound=False)
+    return _this_host(host_name(), snapshot_of(found.tree), is_sound=found.is_sound)
+
+
+def host_by_mount(node: str, mount: Mount) -> ThisHost:
+    """Read this host through its running daemon."""
+    return _this_host(node, mount.snapshot(), is_sound=True)
+
+
+def _this_host(name: str, snapshot: Snapshot, *, is_sound: bool) -> ThisHost:
+    conf = this_host.text_in_use(host.CONF)
+    key = this_host.read_conf(host.KEY)
+    others = {
+        path: this_host.read_conf(Path("/", path.decode())) for path in HOST_FILES if path != KEY
+    }
+    return ThisHost(name, snapshot, is_sound, conf, key, others)
+
+
+def has_usable_database() -> bool:
+    """Whether this host's database has the present files, and a daemon could start from it."""
+    with suppress(StorageError):
+        return not (process.has_lost(DATABASE) or examine(DATABASE, is_complete=True).is_refused)
+    return False
+
+
+def own_links(node: Host, address: str | None) -> dict[int, str]:
+    """Return this host's address for each link, when it takes the place of a backup's node."""
+    if address:
+        if not this_host.has_address(address):
+            raise CommandError(f"no interface of this host has the address {address}")
+        return {node.links[0]: address}
+    unchanged = {link: each for link, each in node.by_link.items() if this_host.has_address(each)}
+    return unchanged or {node.links[0]: host.own_address()}
+
+
+def is_rejoining() -> bool:
+    """Whether corosync has reached the cluster, and still runs with a backup's node list."""
+    return len(running.versions_of_nodes()) > 1 and not running.version()
+
+
+def observe(here: ThisHost, source: Source, mount: Mount, *, is_ha_armed: bool) -> Observed:
+    """Return what a rollback can see of the cluster from this host."""
+    is_in_use = version_of(here.conf) == max(running.versions_of_nodes().values(), default=None)
+    observed = Observed(
+        node=here.name,
+        conf=here.conf if is_in_use else b"",
+        running_here=guests_running_here(),
+        running=GuestActivity(mount.text).reported_running(),
+        tasks={} if source.is_single_file else _tasks_since(source, mount),
+        is_standalone=here.is_standalone,
+        is_ha_armed=is_ha_armed,
+    )
+    return observed if process.is_in_use() else _with_history(observed, source)
+
+
+def _tasks_since(source: Source, mount: Mount) -> dict[int, list[str]]:
+    """Return the types of each guest's tasks that began after the backup.
+
+    Times are in whole seconds. A task that the backup shows began no later than its file changed.
+    """
+    tree = source.tree
+    entries = {vmid: tree.find(path) for vmid, path in places_of(source.snapshot.files).items()}
+    tasks = defaultdict(list)
+    for task in task_log.read_tasks(mount.text(b".clusterlog")):
+        entry = entries.get(task.vmid) or tree.root
+        is_after_archive = source.time_s is not None and task.start_s >= source.time_s
+        if task.vmid and (task.start_s > entry.mtime or is_after_archive):
+            tasks[task.vmid].append(task.type)
+    return dict(tasks)
+
+
+def _with_history(observed: Observed, source: Source) -> Observed:
+    """Add what the history has recorded since the backup, unless it lacks the latest changes."""
+    root = source.tree.root
+    with suppress(CommandError), open_history(STATE_DIR) as (history, is_current):
+        if is_current:
+            timeline = Timeline(history.revisions(), cache(history.content), history.begins_ms)
+            if source.is_single_file:  # its age is unknown, so no VMID counts as used again
+                guests, files = pasts_in(timeline, 0, 0)
+                guests = {vmid: replace(past, created=0) for vmid, past in guests.items()}
+                return replace(observed, guests=guests, files=files)
+            guests, files = pasts_in(timeline, root.version, root.mtime)
+            backup_ms = ((source.time_s or root.mtime) + 1) * 1000
+            has_gap = any(each.version > root.version for each in timeline.gaps)
+            is_whole = history.begins_ms <= backup_ms and not has_gap
+            return replace(observed, guests=guests, files=files, has_whole_history=is_whole)
+    return observed

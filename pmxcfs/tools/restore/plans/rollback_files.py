@@ -1,0 +1,390 @@
+"""The units of a restore other than guests, and which of them only return if they are named."""
+
+import re
+from collections.abc import Iterator, Mapping
+from collections.abc import Set as AbstractSet
+from functools import cached_property
+from typing import Final
+
+from pmxcfs.core.pve import references, users
+from pmxcfs.core.pve.entries import (
+    entries_of,
+    has_entries,
+    login_of,
+    meaning_of,
+    unreadable_in,
+    with_entries,
+)
+from pmxcfs.core.pve.files import (
+    REPLICATION,
+    Role,
+    Syntax,
+    is_ticket_key,
+    kind_of,
+    owner_of,
+    pair_of,
+)
+from pmxcfs.core.pve.guest_keys import changed_keys, keys_in, with_keys_of
+from pmxcfs.core.pve.kept_on_rollback import is_key_of
+from pmxcfs.core.pve.needs import DEFINED_IN, USERS
+from pmxcfs.core.pve.sections import changed_settings, sections_of
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.tools.check import Finding
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
+from pmxcfs.tools.plans.plan import is_restorable, node_of
+from pmxcfs.tools.restore.plans.evidence import Past
+from pmxcfs.tools.restore.plans.rollback_guests import Guests
+from pmxcfs.tools.restore.plans.selection import Scene, Unit
+
+LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
+
+_WORD: Final = re.compile(rb"[\w.-]+")
+_FIREWALL_OBJECT: Final = re.compile(rb"(?m)^\[(?:group|ipset)\s+([\w-]+)\]")
+_FIREWALL_REFERENCE: Final = re.compile(rb"(?:\bgroup\s+|\+(?:dc/)?)([\w-]+)")
+
+_CREDENTIAL_OPTIONS: Final = frozenset({"http_proxy", "u2f", "webauthn"})
+"""The keys of datacenter.cfg with a password, or on which registered security keys depend."""
+
+
+class OtherFiles:
+    """The files that are neither a guest's configuration nor corosync.conf."""
+
+    def __init__(self, scene: Scene, guests: Guests) -> None:
+        self._scene = scene
+        self._guests = guests
+        self._selection = scene.selection
+        self._backup = scene.backup.files
+
+    @cached_property
+    def paths(self) -> list[bytes]:
+        """Those that are selected, or have an entry that is named."""
+        known = {*self._scene.present.files, *self._backup, *self._scene.observed.files}
+        selected = {path for path in known if self._selection.covers(path)}
+        selected |= {each.path for each in self._selection.entries}
+        return sorted(x for x in selected - {COROSYNC_CONF} if not parse_guest_path(x))
+
+    def units(self) -> list[Unit]:
+        """Return the selected units that differ from the backup or are lost, and what they need."""
+        units = [unit for path in self.paths for unit in self._units_in(path)]
+        returning = [x.subject for x in units if isinstance(x.subject, Entry) and x.wanted]
+        returning += (
+            Entry(unit.path, name)
+            for unit in units
+            if unit.subject == unit.path and unit.wanted and has_entries(unit.path)
+            for name in entries_of(unit.path, unit.wanted)
+        )
+        returning = [x for x in returning if x.name not in self._entries(x.path)]
+        secrets = [*self._secrets_of_logins(returning), *self._keys_of(returning)]
+        return [*{unit.subject: unit for unit in (*units, *secrets)}.values()]
+
+    def past(self, path: bytes) -> Past:
+        """Return what the history knows of a file."""
+        return self._scene.observed.files.get(path, Past())
+
+    def newest(self, path: bytes) -> bytes:
+        """Return the present file or, if that is lost, its last revision."""
+        is_lost = self._scene.is_lost(path)
+        return self.past(path).previous if is_lost else self._scene.present.files[path]
+
+    def content_with(self, path: bytes, changes: Mapping[bytes, bytes | None]) -> bytes:
+        """Return a file with changed entries, and without the unreadable remains of old ones."""
+        newest = self.newest(path)
+        in_backup = self._backup.get(path, b"")
+        if changes or self._selection.covers(path):
+            newest = _without_remnants(path, newest, in_backup, changes.keys())
+        content = with_entries(path, newest, changes)
+        is_changed = content != self._scene.present.files.get(path)
+        return in_backup if is_changed and _say_the_same(path, content, in_backup) else content
+
+    def _entries(self, path: bytes) -> Mapping[bytes, bytes]:
+        return entries_of(path, self.newest(path))
+
+    def _units_in(self, path: bytes) -> Iterator[Unit]:
+        is_named = path in self._selection.named
+        in_backup = self._backup.get(path)
+        is_exact = self._selection.is_exact and self._selection.covers(path)
+        if not is_restorable(path):
+            if is_named:
+                yield Unit(path, path, None, None, [_stays(path, Reason.WRITTEN_BY_SERVICE)])
+        elif in_backup is not None and in_backup == self._scene.present.files.get(path):
+            return
+        elif has_entries(path) and not is_exact:
+            yield from self._entry_units(path)
+        elif (unit := self._file_unit(path)).version is not None or unit.objections:
+            yield unit
+
+    # Whole files
+
+    def _file_unit(self, path: bytes) -> Unit:
+        newest = self.newest(path)
+        wanted = self._backup.get(path)
+        if wanted is not None and self._selection.keys:
+            wanted = with_keys_of(newest, wanted, self._selection.keys)
+        # Newer keys and unknown files are removed on purpose, such as a certificate or a draft.
+        may_return = wanted is not None or self._is_setting_or_needed(path)
+        is_lost = self._scene.is_lost(path) and may_return
+        unit = Unit(path, path, wanted, newest if is_lost and newest else None)
+        if wanted is not None and wanted != newest:
+            unit.reject(*self._objections_to_file(path, newest, wanted))
+        return unit
+
+    def _is_setting_or_needed(self, path: bytes) -> bool:
+        what, name = owner_of(path) or ("", b"")
+        if kind_of(path).role is not Role.SECRET:
+            return bool(kind_of(path).module)
+        is_in_use = what in DEFINED_IN and name in self._entries(DEFINED_IN[what])
+        return is_in_use and path.rpartition(b"/")[0] not in self._scene.present.directories
+
+    def _objections_to_file(self, path: bytes, newest: bytes, wanted: bytes) -> Iterator[Decision]:
+        kind = kind_of(path)
+        is_named = path in self._selection.named
+        is_state = kind.role is Role.STATE and kind.syntax is not Syntax.TEXT
+        if (is_named or not newest) and (half := self._renewed_half(path)):
+            yield _stays(path, Reason.OTHER_HALF_RENEWED, half=printable(half))
+        elif self._selection.keys and not newest:
+            yield _stays(path, Reason.NOTHING_TO_MIX)
+        elif not newest:
+            return
+        elif kind.syntax is Syntax.ID_RANGES or (
+            not is_named and (is_state or is_ticket_key(path))
+        ):
+            outcome = Kind.IMPOSSIBLE if is_named else Kind.KEPT
+            yield outcome.of(path, Reason.SECRET_IN_USE)
+        elif kind.is_global and (users_of_groups := self._firewalls_needing(newest, wanted)):
+            yield Kind.IMPOSSIBLE.of(path, Finding.STILL_NEEDED, users_of_groups)
+        elif is_named:
+            return
+        elif kind.role is not Role.SETTING or not kind.module:
+            yield _stays(path, Reason.SENSITIVE)
+        elif kind.syntax is Syntax.OPTIONS:
+            keys = _CREDENTIAL_OPTIONS & keys_in(newest) & {*changed_keys(newest, wanted)}
+            if keys:
+                yield Kind.IMPOSSIBLE.of(path, Reason.SENSITIVE, sorted(keys))
+
+    def _firewalls_needing(self, newest: bytes, wanted: bytes) -> list[str]:
+        """Return the firewalls that use a security group or an IP set which would disappear."""
+        now, then = ({*_FIREWALL_OBJECT.findall(each.lower())} for each in (newest, wanted))
+        return [
+            printable(path)
+            for path, text in sorted(self._scene.present.files.items())
+            if path.endswith(b".fw")
+            and not kind_of(path).is_global
+            and not self._selection.is_exact
+            if (now - then) & {*_FIREWALL_REFERENCE.findall(text.lower())}
+        ]
+
+    def _renewed_half(self, path: bytes) -> bytes | None:
+        """Return a key's certificate, or a certificate's key, if it stays and no longer fits."""
+        pair = pair_of(path)
+        if pair is None or not kind_of(path).module or path.endswith(b".old"):
+            return None
+        for half in self._halves.get(pair, ()):
+            current = self.newest(half)
+            is_renewed = current and current != self._backup[half]
+            is_staying = half != path and half not in self._selection.named
+            if is_renewed and is_staying and not is_key_of(self._backup[path], current):
+                return half
+        return None
+
+    @cached_property
+    def _halves(self) -> Mapping[bytes, list[bytes]]:
+        halves: dict[bytes, list[bytes]] = {}
+        for path in self._backup:
+            if not path.endswith((b".conf", b".old")) and (pair := pair_of(path)):
+                halves.setdefault(pair, []).append(path)
+        return halves
+
+    # Entries
+
+    def _entry_units(self, path: bytes) -> Iterator[Unit]:
+        newest = self._entries(path)
+        in_backup = entries_of(path, self._backup.get(path, b""))
+        is_lost = self._scene.is_lost(path)
+        for name in dict.fromkeys([*in_backup, *newest]):
+            entry = Entry(path, name)
+            current = newest.get(name)
+            wanted = in_backup.get(name)
+            if wanted and not (self._selection.covers(path) or self._is_named(entry, wanted)):
+                wanted = None
+            if wanted and self._selection.keys:
+                wanted = current and _with_settings(current, wanted, self._selection.keys)
+                if not wanted:
+                    yield Unit(entry, path, None, None, [_stays(entry, Reason.NOTHING_TO_MIX)])
+                    continue
+            if wanted and current and _is_same_entry(path, wanted, current):
+                wanted = None
+            unit = Unit(entry, path, wanted, current if is_lost else None)
+            if unit.version:
+                if wanted:
+                    unit.reject(*self._objections_to_entry(entry, current, wanted))
+                yield unit
+
+    def _is_named(self, entry: Entry, text: bytes) -> bool:
+        """A user's name also stands for its tokens, groups, password and second factors."""
+        named = self._selection.entries
+        if not named:
+            return False
+        login = login_of(entry.path, entry.name, text)
+        owners = (login, entry.name) if login else ()
+        return entry in named or any(Entry(USERS, each) in named for each in owners)
+
+    def _objections_to_entry(
+        self, entry: Entry, current: bytes | None, wanted: bytes
+    ) -> Iterator[Decision]:
+        path = entry.path
+        kind = kind_of(path)
+        is_named = self._is_named(entry, wanted)
+        if path == REPLICATION:
+            yield from self._objections_to_replication(entry, current, wanted, is_named=is_named)
+        elif is_named or not self.newest(path):
+            return
+        elif kind.syntax is Syntax.CRON:
+            # Its jobs have no names, so a job that was edited would run twice.
+            if self._entries(path).keys() - entries_of(path, self._backup[path]).keys():
+                yield _stays(path, Reason.MAY_BE_EDITED_JOB)
+        elif kind.syntax is Syntax.USERS:
+            if _grants_access(entry.name, current, wanted):
+                yield _stays(entry, Reason.SENSITIVE)
+        elif kind.role is Role.SECRET:
+            if current or kind.syntax is not Syntax.SECTIONS:
+                yield _stays(entry, Reason.SENSITIVE)
+        elif current:
+            now, then = (sections_of(each)[0] for each in (current, wanted))
+            secrets = (key for key in changed_settings(now, then) if key in kind.secrets.split())
+            if keys := [key for key in secrets if now.values(key)]:
+                yield Kind.IMPOSSIBLE.of(entry, Reason.SENSITIVE, keys)
+
+    def _objections_to_replication(
+        self, entry: Entry, current: bytes | None, wanted: bytes, *, is_named: bool
+    ) -> Iterator[Decision]:
+        """Start no replication that may run the wrong way, and so overwrite the newer copy.
+
+        The place of a guest's file proves nothing, since an earlier restore may have put it there.
+        """
+        job = sections_of(wanted)[0]
+        vmid = min(references.guests_named(REPLICATION, job), default=0)
+        if vmid not in self._scene.backup_places:
+            return
+        origin = node_of(self._scene.backup_places[vmid])
+        node = node_of(self._guests.path_of(vmid))
+        is_placed = self._guests.is_running(vmid) or self._scene.observed.has_whole_history
+        starts = references.is_disabled(sections_of(current)[0]) if current else not is_placed
+        if node != origin and not self._selection.keys:
+            yield _stays(entry, Reason.JOB_HAS_MIGRATED, old=origin, new=node)
+        elif starts and not is_named and not references.is_disabled(job):
+            yield _stays(entry, Reason.MAY_OVERWRITE_REPLICA)
+
+    # What belongs to an entry in other files
+
+    def _secrets_of_logins(self, returning: list[Entry]) -> Iterator[Unit]:
+        """Yield the password, the second factors and the tokens' secrets of returning users."""
+        logins = {each.name for each in returning if each.path == USERS}
+        for path in LOGIN_SECRETS:
+            newest = self._entries(path)
+            # Deleting the last user empties the file. Its last revision then lets nobody in.
+            in_use = {} if self._scene.is_lost(path) else newest
+            for name, wanted in entries_of(path, self._backup.get(path, b"")).items():
+                entry = Entry(path, name)
+                is_named = self._is_named(entry, wanted)
+                if in_use.get(name) == wanted or not (is_named or name in logins):
+                    continue
+                is_exact = self._selection.is_exact and self._selection.covers(USERS)
+                # A missing second factor would let a user in more easily than in the backup.
+                is_needed = name not in in_use and (is_exact or path == b"priv/tfa.cfg")
+                unit = Unit(entry, path, wanted, newest.get(name))
+                if not (is_named or is_needed or not self.newest(path)):
+                    if name in newest:
+                        continue
+                    unit.reject(_stays(entry, Reason.SENSITIVE))
+                yield unit
+
+    def _keys_of(self, returning: list[Entry]) -> Iterator[Unit]:
+        """Yield the missing passwords and keys of the storages and realms that return."""
+        owners = {(kind_of(each.path).defines, each.name) for each in returning}
+        if not owners or self._selection.is_everything:
+            return
+        for path in self._backup:
+            if path.startswith(b"priv/") and self._scene.is_lost(path) and owner_of(path) in owners:
+                yield self._file_unit(path)
+
+
+def _stays(subject: Entry | bytes, reason: Reason, **facts: str) -> Decision:
+    return Kind.IMPOSSIBLE.of(subject, reason, **facts)
+
+
+def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
+    """Whether the backup's version of an entry of user.cfg lets anybody do more than now."""
+    old = users.record_of(name, wanted)
+    now = users.record_of(name, current) if current else None
+    if old.kind == b"user" and current and now:
+        is_enabled = users.logins_in(wanted) - users.logins_in(current)
+        is_extended = users.expiries_in(wanted)[name] > users.expiries_in(current)[name]
+        has_other_keys = old.fields[7:] != now.fields[7:]
+        return bool(is_enabled) or is_extended or has_other_keys
+    if old.kind == b"role":
+        return bool(now and {*old.fields[1].split(b",")} - {*now.fields[1].split(b",")})
+    return old.kind in (b"user", b"token", b"member", b"acl")
+
+
+def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> bytes:
+    section = sections_of(current)[0]
+    for key in keys:
+        section = section.with_values(key, sections_of(source)[0].values(key))
+    return section.text
+
+
+def _without_remnants(
+    path: bytes, content: bytes, in_backup: bytes, returning: AbstractSet[bytes]
+) -> bytes:
+    """Drop the unreadable remains of the backup's entries, and stray words.
+
+    Any other unreadable text may be all that is left of a newer entry.
+    """
+    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
+    if kind_of(path).syntax is not Syntax.SECTIONS:
+        old = [b" ".join(_WORD.findall(line)) for line in in_backup.split(b"\n")]
+        words = {line: b" ".join(_WORD.findall(line)) for line in unreadable}
+        remnants = {x for x in words if b" " not in words[x] or _begins_any(words[x], old)}
+        return b"\n".join(line for line in content.split(b"\n") if line not in remnants)
+    old_names = entries_of(path, in_backup).keys()
+    kept: list[bytes] = []
+    above = b""
+    for section in sections_of(content):
+        is_word = len(section.text.split()) == 1 and not section.type
+        is_stray = is_word and section.name and section.name not in old_names
+        header = _WORD.findall(section.text.strip().partition(b"\n")[0])
+        if above and not section.type:  # a setting of the section above has lost its indentation
+            is_remnant = is_stray or (above in old_names and section.text in unreadable)
+        else:
+            above = next((each for each in reversed(header) if each in old_names), section.name)
+            is_remnant = is_stray or (section.text in unreadable and above in returning)
+        if not is_remnant:
+            kept.append(section.text)
+        elif kept and section.text.endswith(b"\n\n") and not kept[-1].endswith(b"\n\n"):
+            kept.append(b"\n")
+        if section.text.endswith(b"\n\n"):
+            above = b""
+    return b"".join(kept)
+
+
+def _begins_any(start: bytes, lines: list[bytes]) -> bool:
+    return any(each.startswith(start) for each in lines)
+
+
+def _is_same_entry(path: bytes, one: bytes, other: bytes) -> bool:
+    """Proxmox VE reorders lists. It does not find the end of a section in a file with CRLF."""
+    if kind_of(path).syntax is Syntax.SECTIONS and (b"\r" in one) != (b"\r" in other):
+        return False
+    return meaning_of(path, one) == meaning_of(path, other)
+
+
+def _say_the_same(path: bytes, content: bytes, in_backup: bytes) -> bool:
+    """Whether the backup's file has the same entries, and nothing else would be lost with it."""
+    ours, theirs = (
+        {name: meaning_of(path, text) for name, text in entries_of(path, each).items()}
+        for each in (content, in_backup)
+    )
+    others = [*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)]
+    return ours == theirs and all(each in in_backup for each in others)

@@ -1,0 +1,319 @@
+"""Explains a restore's plan: where each unit comes from, what stays, and what damage remains.
+
+Nothing here changes what is written.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from pmxcfs.core.pve import references
+from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, meaning_of, unreadable_in
+from pmxcfs.core.pve.files import (
+    HA_RESOURCES,
+    REPLICATION,
+    STORAGES,
+    Role,
+    Syntax,
+    kind_of,
+    owner_of,
+)
+from pmxcfs.core.pve.guest_keys import keys_in
+from pmxcfs.core.pve.guests import AssetKind, guest_of
+from pmxcfs.core.pve.needs import USERS
+from pmxcfs.core.pve.sections import by_name
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.tools import check as result_check
+from pmxcfs.tools.check import Context, Finding
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
+from pmxcfs.tools.plans.plan import Files, is_restorable, node_of, places_of
+from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
+from pmxcfs.tools.restore.plans.rollback_guests import DESTROYING_TASKS, Guests
+from pmxcfs.tools.restore.plans.selection import Scene, Unit, members_of
+
+
+class Report:
+    """The decisions about a plan whose units are settled, and which writes these files."""
+
+    def __init__(
+        self, scene: Scene, guests: Guests, files: OtherFiles, context: Context, written: Files
+    ) -> None:
+        self._scene = scene
+        self._guests = guests
+        self._files = files
+        self._context = context
+        self._written = written
+        self._backup = scene.backup.files
+        self._result = {**scene.present.files, **written}
+        self._places = places_of(self._result)
+        self._selected = guests.selected
+
+    def decisions(self, units: Sequence[Unit], findings: Sequence[Decision]) -> list[Decision]:
+        """Return them together with the check's remaining findings."""
+        decisions = [
+            *map(self._as_failure_if_node_is_gone, findings),
+            *(each for unit in units for each in self._of_unit(unit)),
+            *self._newer_units(),
+            *self._ineffective_keys(),
+            *self._newer_parts_that_are_lost(units),
+            *self._unreadable_files(),
+            *self._guests_without_any_version(),
+            *self._broken_references(),
+            *self._effects_on_ha(),
+            *self._belongings(),
+        ]
+        failures = {x.as_kind(Kind.EFFECT) for x in decisions if x.kind is Kind.IMPOSSIBLE}
+        return [each for each in decisions if each not in failures]
+
+    def _of_unit(self, unit: Unit) -> Iterator[Decision]:
+        scene = self._scene
+        is_lost = scene.is_lost(unit.path)
+        if unit.version is None:
+            is_newer = isinstance(unit.subject, int) and unit.subject not in scene.backup_places
+            was_deleted = is_newer and Finding.ASSET_DELETED in {x.reason for x in unit.objections}
+            yield from (x.as_kind(Kind.NOTE) if was_deleted else x for x in unit.objections)
+            return
+        if unit.wanted is None:
+            if unit.path not in self._written:
+                return
+            if unit.objections or not self._is_in_backup(unit):
+                yield Kind.EFFECT.of(unit.subject, Reason.FROM_HISTORY)
+            yield from (each.as_kind(Kind.NOTE) for each in unit.objections)
+        elif is_lost and unit.last is None and not self._files.past(unit.path).previous:
+            subject = unit.subject if isinstance(unit.subject, int) else unit.path
+            yield Kind.UNCHECKED.of(subject, Reason.FROM_BACKUP_ONLY)
+        elif unit.subject == unit.path and self._replaces_what_may_be_in_use(unit):
+            what = kind_of(unit.path).description
+            yield Kind.UNCHECKED.of(unit.path, Reason.REPLACED_ON_REQUEST, what=what)
+        if isinstance(unit.subject, int):
+            yield from self._caveats_of_guest(unit.subject, unit)
+
+    def _replaces_what_may_be_in_use(self, unit: Unit) -> bool:
+        is_setting = kind_of(unit.path).role is Role.SETTING
+        return not is_setting and unit.wanted != self._files.newest(unit.path)
+
+    def _is_in_backup(self, unit: Unit) -> bool:
+        if isinstance(unit.subject, Entry):
+            return unit.subject.name in entries_of(unit.path, self._backup.get(unit.path, b""))
+        return False
+
+    def _caveats_of_guest(self, vmid: int, unit: Unit) -> Iterator[Decision]:
+        guests = self._guests
+        node = node_of(unit.path)
+        origin = node_of(self._scene.backup_places.get(vmid, unit.path))
+        if not guests.known_node(vmid):
+            yield Kind.UNCHECKED.of(vmid, Reason.MAY_HAVE_MIGRATED, node=origin)
+            if vmid in references.replication_jobs(self._backup.get(REPLICATION, b"")):
+                yield Kind.UNCHECKED.of(vmid, Reason.REPLICA_UNKNOWN)
+        elif vmid not in self._scene.places and node != origin:
+            yield Kind.EFFECT.of(vmid, Reason.HAS_MIGRATED, old=origin, new=node)
+        elif vmid in self._scene.places and node in self._scene.nodes - {self._scene.observed.node}:
+            yield Kind.UNCHECKED.of(vmid, Reason.LOCK_IS_REMOTE, node=node)
+        if lock := guest_of(unit.version or b"").lock:
+            yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
+        if guests.is_running(vmid) and unit.version != unit.last:
+            yield Kind.EFFECT.of(vmid, Reason.IS_RUNNING)
+
+    def _newer_units(self) -> Iterator[Decision]:
+        for vmid in self._selected:
+            if vmid in self._scene.places and vmid not in self._scene.backup_places:
+                if self._places[vmid] not in self._scene.selection.named:
+                    yield Kind.NOTE.of(self._places[vmid], Reason.NEWER_FILE)
+                elif self._places[vmid] not in self._written:
+                    yield Kind.IMPOSSIBLE.of(vmid, Reason.NOT_IN_BACKUP)
+        for path in filter(self._scene.selection.covers, self._files.paths):
+            if path not in self._backup:
+                if path in self._scene.present.files and is_restorable(path):
+                    yield Kind.NOTE.of(path, Reason.NEWER_FILE)
+            elif has_entries(path) and not self._scene.is_lost(path):
+                old = entries_of(path, self._backup[path])
+                newer = [x for x in entries_of(path, self._result[path]) if x not in old]
+                if kind_of(path).syntax is Syntax.CRON and newer:  # its lines can have secrets
+                    newer = [b"jobs"]
+                yield from (Kind.KEPT.of(Entry(path, x), Reason.NEWER_ENTRY) for x in newer)
+
+    def _ineffective_keys(self) -> Iterator[Decision]:
+        """Yield the keys of ``--only`` that no version has, or that a pending change overrides."""
+        selection = self._scene.selection
+        if not selection.keys:
+            return
+        trees = (self._scene.present.files, self._backup, self._result)
+        paths = {*selection.scopes, *map(self._guests.path_of, self._selected)}
+        known = {key for tree in trees for x in paths for key in keys_in(tree.get(x, b""))}
+        for path, name in selection.entries:
+            sections = (by_name(tree.get(path, b"")).get(name) for tree in trees)
+            known |= {key for each in sections if each for key in each.keys}
+        yield from (Kind.IMPOSSIBLE.of(x, Reason.NO_SUCH_KEY) for x in {*selection.keys} - known)
+        for vmid in self._selected:
+            assets = guest_of(self._guests.current(vmid)).assets
+            pending = {x.name: x.slot for x in assets if x.kind is AssetKind.PENDING}
+            if keys := {*selection.keys} & {*pending, *pending.get("delete", "").split(",")}:
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.OVERRIDDEN_BY_PENDING, sorted(keys))
+
+    # Damage that remains
+
+    def _newer_parts_that_are_lost(self, units: Sequence[Unit]) -> Iterator[Decision]:
+        """Yield what the last change of a damaged file took, and only the history has."""
+        for vmid in self._selected:
+            if removed := self._guests.removed_by_last_change(vmid, self._context.inventory):
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+        differing = {unit.subject for unit in units}
+        for path in filter(self._scene.selection.covers, self._files.paths):
+            if not has_entries(path) or self._scene.is_lost(path) or self._scene.selection.is_exact:
+                continue
+            previous = entries_of(path, self._files.past(path).previous)
+            present = entries_of(path, self._scene.present.files[path])
+            hit = {
+                name
+                for name, text in previous.items()
+                if name not in present or meaning_of(path, text) != meaning_of(path, present[name])
+            }
+            newer = hit - entries_of(path, self._backup.get(path, b"")).keys()
+            is_suspect = path in self._scene.selection.named and path not in self._written
+            if newer and (is_suspect or any(Entry(path, name) in differing for name in hit)):
+                yield Kind.IMPOSSIBLE.of(
+                    path, Reason.NEWER_PARTS_LOST, sorted(map(printable, newer))
+                )
+
+    def _unreadable_files(self) -> Iterator[Decision]:
+        """Yield the selected files of which Proxmox VE rejects a line that the backup lacks."""
+        subjects: dict[bytes, int | bytes] = {x: x for x in self._files.paths}
+        subjects |= {self._places[x]: x for x in self._selected if x in self._places}
+        texts = {
+            path: self._result[path]
+            for path in subjects
+            if self._result.get(path) and self._result[path] != self._in_backup(subjects[path])
+        }
+        texts = {x: text for x, text in texts.items() if self._scene.selection.covers(x)}
+        verdicts = self._context.read(texts) if self._context.read and texts else {}
+        for path, text in texts.items():
+            lines = [b"", *text.split(b"\n")]
+            known = {*self._in_backup(subjects[path]).split(b"\n")} - {b""}
+            numbers = {x.line for x in verdicts.get(path, ()) if lines[x.line] not in known}
+            for part in unreadable_in(path, text) if has_entries(path) else ():
+                if part not in unreadable_in(path, self._backup.get(path, b"")):
+                    numbers.add(text.count(b"\n", 0, text.index(part)) + 1)
+            if numbers:
+                places = [f"line {each}" for each in sorted(numbers) if each]
+                yield Kind.IMPOSSIBLE.of(subjects[path], Reason.STILL_DAMAGED, places)
+
+    def _in_backup(self, subject: int | bytes) -> bytes:
+        if isinstance(subject, int):
+            return self._guests.in_backup(subject) or b""
+        return self._backup.get(subject, b"")
+
+    def _guests_without_any_version(self) -> Iterator[Decision]:
+        """Yield the guests that are newer than the backup, and of which only traces are left."""
+        scene = self._scene
+        for vmid in self._selected:
+            is_empty = vmid in scene.places and not self._guests.newest(vmid)
+            if is_empty and vmid not in scene.backup_places:
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.NO_VERSION)
+        directories = scene.selection.scopes & scene.backup.directories
+        if not (scene.selection.is_everything or any(x.startswith(b"nodes") for x in directories)):
+            return
+        for vmid in scene.backup_places.keys() - self._places.keys() - {*self._selected}:
+            if not self._guests.known_node(vmid):
+                yield Kind.KEPT.of(vmid, Reason.MAY_BE_IN_DIRECTORY)
+        observed = scene.observed
+        traces = {*observed.running, *observed.running_here, *observed.tasks}
+        if not observed.has_whole_history:
+            traces |= {*self._owners_of_newer_volumes()}
+        traces -= {vmid for vmid, tasks in observed.tasks.items() if tasks[-1] in DESTROYING_TASKS}
+        for vmid in sorted(traces - {*self._guests.vmids} - observed.guests.keys()):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.NO_VERSION)
+
+    def _owners_of_newer_volumes(self) -> Iterator[int]:
+        inventory = self._context.inventory
+        if inventory.at_backup is None:
+            return
+        old_storages = {b"local", *entries_of(STORAGES, self._backup.get(STORAGES, b""))}
+        for node in sorted(self._scene.nodes):
+            for storage in {b"local", *entries_of(STORAGES, self._result.get(STORAGES, b""))}:
+                for name, volume in (inventory.listing(node, storage) or {}).items():
+                    existed = storage in old_storages and inventory.at_backup.has(node, name)
+                    if volume.vmid and existed is False and ":backup/" not in name:
+                        yield volume.vmid
+
+    def _broken_references(self) -> Iterator[Decision]:
+        """Yield the guests that still lack a storage, and the HA resources that lack a guest."""
+        selection = self._scene.selection
+        concerned = {*self._places} if selection.covers(STORAGES) else {*self._selected}
+        if self._result.get(STORAGES) == self._backup.get(STORAGES):
+            files = self._result.items() - self._backup.items()
+            concerned = concerned & places_of(dict(files)).keys()
+        if STORAGES in self._backup:
+            now = _unavailable_storages(self._result, self._places, concerned)
+            then = _unavailable_storages(self._backup, self._scene.backup_places, now.keys())
+            for vmid, names in now.items():
+                for name in sorted(names - then.get(vmid, set())):
+                    facts = {"storage": printable(name), "node": node_of(self._places[vmid])}
+                    yield Kind.IMPOSSIBLE.of(vmid, Finding.STORAGE_UNAVAILABLE, **facts)
+        if selection.covers(HA_RESOURCES):
+            for name in result_check.orphaned_resources(self._result):
+                yield Kind.IMPOSSIBLE.of(Entry(HA_RESOURCES, name), Reason.ORPHANED_RESOURCE)
+
+    def _as_failure_if_node_is_gone(self, finding: Decision) -> Decision:
+        """A guest that could start in the backup, but cannot afterwards, is not fully restored."""
+        if finding.reason is not Finding.NOT_A_MEMBER:
+            return finding
+        observed = self._scene.observed
+        was_removed = dict(finding.facts)["node"] in members_of(self._backup)
+        home = b"nodes/" + observed.node.encode()
+        was_renamed = observed.is_standalone and home not in self._scene.backup.directories
+        return finding.as_kind(Kind.IMPOSSIBLE) if was_removed or was_renamed else finding
+
+    # Around the restored files
+
+    def _effects_on_ha(self) -> Iterator[Decision]:
+        """Yield what an armed HA does as soon as the files are written."""
+        if not self._scene.observed.is_ha_armed:
+            return
+        before = references.managed_guests(self._scene.present.files.get(HA_RESOURCES, b""))
+        after = references.managed_guests(self._result.get(HA_RESOURCES, b""))
+        for vmid, state in sorted(after.items()):
+            is_returning = vmid in self._places and vmid not in self._scene.places
+            if is_returning or state != before.get(vmid):
+                yield Kind.EFFECT.of(vmid, Reason.HA_ACTS, state=printable(state))
+        for path in self._written:
+            if path.startswith(b"ha/") and kind_of(path).nodes:
+                yield Kind.EFFECT.of(path, Reason.HA_MAY_MIGRATE)
+
+    def _belongings(self) -> Iterator[Decision]:
+        """Yield what the restored guests and users had in files that were not selected."""
+        if self._scene.selection.is_everything:
+            return
+        had, has = _files_by_guest(self._backup), _files_by_guest(self._result)
+        for vmid in places_of(self._written):
+            if self._guests.in_backup(vmid) and not self._guests.is_replaced(vmid):
+                for path in sorted(had[vmid] - has[vmid]):
+                    if not self._scene.selection.covers(path):
+                        yield Kind.NOTE.of(vmid, Reason.ALSO_HAD, path=printable(path))
+        named = {each.name for each in self._scene.selection.entries if each.path == USERS}
+        present = entries_of(USERS, self._result.get(USERS, b""))
+        for name in entries_of(USERS, self._backup.get(USERS, b"")) if named else ():
+            holder = name.split(b":")[2] if name.startswith(b"acl:") else b""
+            if holder.partition(b"!")[0] in named and name not in present:
+                yield Kind.KEPT.of(Entry(USERS, name), Reason.SENSITIVE)
+
+
+def _unavailable_storages(
+    files: Files, places: Mapping[int, bytes], vmids: Iterable[int]
+) -> dict[int, set[bytes]]:
+    paths = (STORAGES, *(places[vmid] for vmid in vmids if vmid in places))
+    found = result_check.unavailable_storages({path: files.get(path, b"") for path in paths})
+    return {vmid: names for vmid, names in found.items() if names}
+
+
+def _files_by_guest(files: Files) -> defaultdict[int, set[bytes]]:
+    """Return the files, besides its configuration, that have something for each guest."""
+    found: defaultdict[int, set[bytes]] = defaultdict(set)
+    for path, content in files.items():
+        if path.startswith(b"nodes/"):
+            continue
+        what, owner = owner_of(path) or ("", b"")
+        if what == "guest" and owner.isdigit():
+            found[int(owner)].add(path)
+        for name, text in entries_of(path, content).items():
+            for vmid in guests_of(path, name, text):
+                found[vmid].add(path)
+    return found

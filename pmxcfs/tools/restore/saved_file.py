@@ -1,0 +1,83 @@
+"""Reads a saved copy of one file, such as storage.cfg.bak, as a backup."""
+
+import codecs
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.options import MOUNTPOINT, host_name
+from pmxcfs.core.pve.files import TABLE, Syntax, kind_of
+from pmxcfs.core.terminal.output import path_argument
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.paths import find_typed
+from pmxcfs.tools.plans.plan import Snapshot, is_restorable, places_of
+from pmxcfs.tools.system.mount import Mount
+
+BYTES_MAX: Final = 1 << 20
+"""No file in /etc/pve is larger."""
+
+_SQL: Final = re.compile(rb"(?im)^(PRAGMA|BEGIN TRANSACTION|CREATE TABLE|INSERT INTO)\b")
+_FIXED_PATHS: Final = [x.encode() for kind in TABLE for x in kind.paths.split() if "*" not in x]
+
+
+def read_saved_file(place: Path) -> bytes | None:
+    """Return the content of a text file; None for an archive, a database, a dump or a directory."""
+    if MOUNTPOINT in place.absolute().parents:
+        path = bytes(place.absolute().relative_to(MOUNTPOINT))
+        if kind_of(path).module:
+            return None  # it is the file to restore, and the backup was left out
+        content = Mount(MOUNTPOINT).text(path)
+    elif place.is_file():
+        with place.open("rb") as file:
+            content = file.read(BYTES_MAX + 1)
+    else:
+        return None
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise CommandError(f"{place} is in UTF-16, which Proxmox VE cannot read: save it as UTF-8")
+    is_binary = re.search(rb"[\0-\x08\x0e-\x1f]", content)
+    if not content.strip() or len(content) > BYTES_MAX or is_binary or _SQL.search(content):
+        return None
+    return content.removeprefix(codecs.BOM_UTF8)
+
+
+def as_backup(
+    place: Path, content: bytes, names: Sequence[str], present: Snapshot
+) -> tuple[bytes, Snapshot]:
+    """Return the path that a saved file is for, and the present files with it at that path."""
+    known = {*present.files, *_FIXED_PATHS}
+    words = {name.partition(":")[0] for name in names} or {_original_name(place)}
+    paths = {_path_named(word, content, known) for word in words}
+    path = paths.pop()
+    if paths or not path or not is_restorable(path):
+        raise CommandError(
+            f"{place} is a single file, and not a backup of /etc/pve. Name the one file or guest "
+            f"that it is a copy of: pmxcfs-ctl restore {path_argument(place)} WHAT"
+        )
+    if kind_of(path).syntax not in (Syntax.OPAQUE, Syntax.GUEST):
+        content = content.replace(b"\r\n", b"\n")
+    return path, Snapshot({**present.files, path: content}, present.directories)
+
+
+def _original_name(place: Path) -> str:
+    """Return ``storage.cfg`` for ``storage.cfg.bak``, and the whole path of a copy in /etc/pve."""
+    found = re.match(r".+?\.(cfg|conf|fw|cron)(?![a-z])", place.name)
+    if found and MOUNTPOINT in place.absolute().parents:
+        return str(place.absolute().with_name(found[0]))
+    return found[0] if found else ""
+
+
+def _path_named(word: str, content: bytes, known: set[bytes]) -> bytes:
+    if found := find_typed(word, known, MOUNTPOINT):
+        return found[0] if len(found) == 1 and found[0] in known else b""
+    typed = os.fsencode(word.removeprefix(f"{MOUNTPOINT}/"))
+    vmid = re.fullmatch(rb"(?:(?:local/)?(?:lxc|qemu-server)/)?(\d{1,9})(?:\.conf)?", typed)
+    if vmid is None:
+        is_lost_guest = (guest := parse_guest_path(typed)) and guest.vmid not in places_of(
+            dict.fromkeys(known, b"")
+        )
+        return typed if is_lost_guest or (kind_of(typed).module and not guest) else b""
+    directory = b"lxc" if re.search(rb"(?m)^rootfs:", content) else b"qemu-server"
+    return b"nodes/%b/%b/%b.conf" % (host_name().encode(), directory, vmid[1])

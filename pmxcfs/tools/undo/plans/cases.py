@@ -1,0 +1,212 @@
+"""Lists the reasons why an undo leaves one path unchanged, and the consent that overrides each.
+
+An *obstacle* cannot be overridden. A *risk* can, and is then shown as a warning. Most risks are
+accepted by naming the exact path on the command line. Those that can cost a guest its data also
+need ``--force``. Who made a change is only shown.
+
+Source: docs/protocol/history.md, "Files that need consent".
+"""
+
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Final
+
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
+from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
+from pmxcfs.core.pve.guests import Disk, guest_of, is_same_guest, lock_of, size_bytes
+from pmxcfs.core.pve.kept_on_rollback import rolled_back
+from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
+from pmxcfs.tools.plans.decisions import Decision, Kind
+from pmxcfs.tools.plans.plan import node_of
+from pmxcfs.tools.plans.replicas import replica_objection
+from pmxcfs.tools.plans.undo_reasons import UndoReason
+from pmxcfs.tools.undo.plans.differences import Difference, Facts, GuestPast, Request
+from pmxcfs.tools.undo.plans.timeline import ABSENT, DIRECTORY, BeforeRevision, ToRevision
+
+_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
+_ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
+_LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
+
+
+def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
+    """Return the reason why no option can undo this path."""
+    path = difference.path
+    guest = difference.guest
+    refuse = Kind.IMPOSSIBLE.of
+    if difference.only_advances:
+        return refuse(path, UndoReason.ONLY_ADVANCES, what=kind_of(path).description)
+    if difference.goal.gap is not None:
+        return refuse(path, UndoReason.STATE_UNKNOWN)
+    if difference.source:
+        files = (facts.text_at(REPLICATION), facts.text_at(COROSYNC_CONF))
+        if replica_objection(difference.source, path, *files) is not None:
+            return refuse(path, UndoReason.REPLICA_OUTDATED, path=as_fact(difference.source))
+    elif guest and guest.now_at:
+        reason = UndoReason.VMID_TAKEN if guest.is_reused else UndoReason.GUEST_LEFT
+        return refuse(path, reason, path=as_fact(guest.now_at))
+    elif guest and guest.came_from and difference.goal.state == difference.present:
+        return refuse(path, UndoReason.GUEST_ARRIVED, path=as_fact(guest.came_from))
+    if difference.content is None:
+        return refuse(path, UndoReason.CONTENT_NOT_KEPT)
+    return None
+
+
+def is_skipped_swap_file(path: bytes, request: Request) -> bool:
+    """Whether a path is an editor's swap file that the operator has not asked for."""
+    return is_swap_file(path) and path not in request.named and not request.is_exact
+
+
+def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator[Decision]:
+    """Yield a warning for each way in which undoing this path may do harm."""
+    path = difference.path
+    warn = Kind.WARNING.of
+    displaced = difference.displaced_guest
+    if displaced and (objection := facts.objection(displaced)):
+        yield warn(path, UndoReason.GUEST_IN_USE, [objection], path=as_fact(displaced))
+    if difference.source:  # the guest only moves back, with its present content
+        return
+    if not difference.is_recorded:
+        yield warn(path, UndoReason.CHANGE_NOT_RECORDED)
+    if difference.changes_type:
+        yield warn(path, UndoReason.CHANGES_TYPE)
+    if _loses_secret_or_state(difference, request):
+        kind = kind_of(path)
+        if kind.secrets:
+            yield warn(path, UndoReason.CREDENTIALS_IN_USE)
+        else:
+            yield warn(path, UndoReason.LASTING_FILE, what=kind.description)
+    if kind_of(path).syntax is Syntax.USERS and difference.content:
+        yield from _login_risks(difference, difference.content, facts, request)
+    if reason := _mixed_authors(difference):
+        yield warn(path, reason)
+    if path == COROSYNC_CONF and difference.content != difference.last_text:
+        yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
+    if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
+        yield from _guest_risks(difference, difference.guest)
+        yield from _disk_risks(difference, difference.guest, facts)
+
+
+def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
+    """Whether the command line gives the consent that a risk needs."""
+    is_named = path in request.named
+    if reason in _ONLY_SHOWN:
+        return True
+    if reason is UndoReason.CHANGE_NOT_RECORDED:
+        return request.is_forced or isinstance(request.target, ToRevision)
+    if reason is UndoReason.CHANGES_TYPE:
+        return request.is_exact
+    return is_named and (request.is_forced or reason not in _NEED_FORCE)
+
+
+def as_fact(path: bytes) -> str:
+    """Convert a path into the value of a decision's fact, without losing a byte."""
+    return path.decode(errors="surrogateescape")
+
+
+def related_path(decision: Decision) -> bytes | None:
+    """Return the other path that a decision involves, if any."""
+    path = dict(decision.facts).get("path")
+    return None if path is None else path.encode(errors="surrogateescape")
+
+
+def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
+    path = difference.path
+    stays_anyway = difference.goal.state is ABSENT and not request.is_exact
+    has_own_rule = path == COROSYNC_CONF or kind_of(path).syntax in (Syntax.ID_RANGES, Syntax.GUEST)
+    if stays_anyway or has_own_rule:
+        return False
+    old = difference.content or b""
+    if kind_of(path).role is Role.SECRET and has_entries(path) and difference.text.strip():
+        return entries_of(path, old) != entries_of(path, difference.text)
+    return rolled_back(path, difference.text, old) != old
+
+
+def _login_risks(
+    difference: Difference, old: bytes, facts: Facts, request: Request
+) -> Iterator[Decision]:
+    """A revoked login only returns on request, and then with its password and second factors."""
+    path, now = difference.path, difference.last_text
+    logins = logins_in(old) - logins_in(now)
+    ends_now = expiries_in(now)
+    extended = {name for name, end in expiries_in(old).items() if end > ends_now.get(name, end)}
+    if revoked := logins | extended | (grants_in(old) - grants_in(now)):
+        yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
+    users = {name.partition(b"!")[0] for name in logins}
+    target = request.target
+    if isinstance(target, ToRevision):
+        target = BeforeRevision(difference.goal.undone[0].revision.number)
+    for goal in facts.timeline.goals(_LOGIN_SECRETS, target) if users else ():
+        present = facts.text_at(goal.path)
+        returns_too = goal.path in request.named or (request.covers(goal.path) and not present)
+        if returns_too or goal.state is ABSENT or goal.state == facts.state_at(goal.path):
+            continue
+        secrets = entries_of(goal.path, facts.timeline.text_of(goal.state))
+        missing = secrets.keys() - entries_of(goal.path, present).keys()
+        is_unknown = (
+            not isinstance(goal.state, bytes) or facts.timeline.content_of(goal.state) is None
+        )
+        if is_unknown or any(login_of(goal.path, x, secrets[x]) in users for x in missing):
+            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(goal.path))
+
+
+def _mixed_authors(difference: Difference) -> UndoReason | None:
+    if difference.goal.state is DIRECTORY and difference.present is ABSENT:
+        return None  # creating a directory discards nobody's work
+    revisions = (each.revision for each in difference.goal.undone)
+    people = {_person(each) for each in revisions if each.action != "touch"}
+    if sum(isinstance(each, str) for each in people) > 1:
+        return UndoReason.SEVERAL_AUTHORS
+    return UndoReason.UNKNOWN_AUTHOR if len(people) > 1 else None
+
+
+def _person(revision: Revision) -> str | int | None:
+    """Return the name of the person who made a change; the node's id if the author is unknown."""
+    author = revision.author
+    if author.program is None:
+        return revision.writer
+    name = author.guess or ("web" if author.is_web else author.account or author.user or "root")
+    if author.user not in (None, "root@pam"):
+        name = author.user
+    return name.removesuffix("@pam")
+
+
+def _guest_risks(difference: Difference, guest: GuestPast) -> Iterator[Decision]:
+    path = difference.path
+    warn = Kind.WARNING.of
+    if difference.goal.state is ABSENT:
+        yield warn(path, UndoReason.GUEST_IS_NEW)
+        return
+    if guest.came_from:
+        yield warn(path, UndoReason.GUEST_STAYS_ON_NODE)
+    elif difference.present is ABSENT and guest.changes[-1].path != path:
+        yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
+    if guest.is_reused and is_same_guest(difference.content or b"", difference.last_text) is None:
+        yield warn(path, UndoReason.VMID_REUSED)  # which the result check cannot see
+
+
+def _disk_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
+    """Yield the risks that concern a volume's data. The result check only sees its name."""
+    if not difference.content:
+        return
+    path = difference.path
+    disks = guest_of(difference.content).disks.values()
+    if any(lock_of(facts.timeline.text_of(each.after)) == "rollback" for each in guest.changes):
+        attached = [f"{disk.key}={disk.volume}" for disk in disks if disk.is_attached]
+        yield Kind.WARNING.of(path, UndoReason.SNAPSHOT_ROLLBACK, attached)
+    if resized := [*_resized_disks(difference, disks, facts)]:
+        yield Kind.WARNING.of(path, UndoReason.DISK_RESIZED, resized)
+
+
+def _resized_disks(difference: Difference, old: Iterable[Disk], facts: Facts) -> Iterator[str]:
+    """A size that was only mistyped is no risk, if the storage shows that."""
+    last = guest_of(difference.last_text).disks
+    for disk in old:
+        size = last[disk.volume].size if disk.volume in last else None
+        if disk.size and size not in (None, disk.size):
+            inventory = facts.ask(facts.present.files, {}).inventory
+            volume = inventory.volume(node_of(difference.path), disk.volume)
+            if volume.size_bytes != size_bytes(disk.size):
+                yield f"{disk.key} stays {size}"

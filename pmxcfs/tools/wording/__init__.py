@@ -1,0 +1,1 @@
+"""Turns plans into text and JSON. No planner imports this package."""

@@ -1,0 +1,284 @@
+"""Turns the decisions and changes of a plan into text and JSON. No planner imports this module.
+
+``sentences`` has a template for each reason. Decisions that differ only in their subjects and
+details share one line, so that a plan states each caveat once.
+"""
+
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Final
+
+from pmxcfs.core.terminal.output import guest_counts, join_words, plural, printable
+from pmxcfs.tools.diff import difference, shown_names, unified
+from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, NextStep, Plan
+from pmxcfs.tools.plans.undo_reasons import Advice
+from pmxcfs.tools.wording.sentences import KEPT_PARTS, SENTENCES
+from pmxcfs.tools.wording.sentences_undo import ADVICE
+
+ITEMS_MAX: Final = 20
+"""A line lists at most this many items. JSON has all of them."""
+
+STEPS_MAX: Final = 10
+"""More changes than this in one directory are shown as one line."""
+
+PREFIXES: Final = {
+    Kind.WARNING: "warning: ",
+    Kind.IMPOSSIBLE: "not possible: ",
+    Kind.UNCHECKED: "not checked: ",
+    Kind.KEPT: "note: ",
+    Kind.NOTE: "note: ",
+}
+
+
+def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
+    """Yield the sentences of a plan in the order of their kinds, without the kind's prefix."""
+    groups: defaultdict[object, list[Decision]] = defaultdict(list)
+    for each in sorted(dict.fromkeys(decisions), key=lambda each: each.kind.value):
+        is_shared = "{subject}" not in SENTENCES[each.reason]
+        groups[(each.kind, each.reason, each.facts) if is_shared else each].append(each)
+    for group in groups.values():
+        yield group[0].kind, _sentence(group)
+
+
+def text_of(decisions: Iterable[Decision]) -> list[str]:
+    """Return the lines of a plan as they are printed."""
+    return [PREFIXES.get(kind, "") + line for kind, line in lines_of(decisions)]
+
+
+def notes_of(decisions: Iterable[Decision]) -> list[str]:
+    """Return the lines of a plan for the JSON key ``notes``, in which a note has no prefix."""
+    return [
+        line if kind in (Kind.KEPT, Kind.NOTE) else PREFIXES.get(kind, "") + line
+        for kind, line in lines_of(decisions)
+    ]
+
+
+def sentence_of(decision: Decision) -> str:
+    """Return the sentence for a single decision."""
+    return _sentence([decision])
+
+
+def advice_for_undo(advice: Advice, **facts: str) -> str:
+    """Return the text of an undo's advice."""
+    return ADVICE[advice].format(**facts)
+
+
+def as_json(decision: Decision) -> dict[str, object]:
+    """Return a decision as a JSON object."""
+    subject: dict[str, object]
+    match decision.subject:
+        case int(vmid):
+            subject = {"guest": vmid}
+        case bytes(path):
+            subject = {"path": printable(path)}
+        case Entry(path, name):
+            subject = {"path": printable(path), "entry": printable(name)}
+        case str(name):
+            subject = {"name": name}
+        case _:
+            subject = {}
+    return {
+        "kind": decision.kind.name.lower(),
+        "subject": subject,
+        "reason": decision.reason.name.lower(),
+        "details": list(shown_names(decision.details)),
+        "facts": _shown_facts(decision),
+    }
+
+
+def stayed(decisions: Iterable[Decision]) -> list[str]:
+    """Name each thing that stays on purpose."""
+    kept = (each for each in decisions if each.kind is Kind.KEPT)
+    return [*dict.fromkeys(_kept_part(each, name_of(each.subject)) for each in kept)]
+
+
+def summary_of_stayed(decisions: Iterable[Decision]) -> str:
+    """Name what stays on purpose in one phrase, for a command's last line."""
+    groups: defaultdict[str, list[Decision]] = defaultdict(list)
+    for each in decisions:
+        if each.kind is Kind.KEPT:
+            groups[KEPT_PARTS.get(each.reason, "{}")].append(each)
+    parts = (_kept_part(group[0], names_of(x.subject for x in group)) for group in groups.values())
+    return "; ".join(parts)
+
+
+def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
+    """Say how to get what a restore has left, where its next steps do not."""
+    if plan.next_steps:
+        return ""
+    if names := _arguments_for(plan, {Reason.STATE_IN_USE}):
+        restore = f"pmxcfs-ctl restore {backup} {shlex.join(names)}"
+        return f"If {listed(names)} is damaged, name it: {restore}"
+    if any(each.reason is Reason.SECRET_IN_USE for each in plan.of_kind(Kind.KEPT)):
+        return f"If one of those files is damaged, name it: pmxcfs-ctl restore {backup} FILE"
+    if is_named and (newer := _arguments_for(plan, {Reason.NEWER_FILE})):
+        return f"The backup lacks {listed(newer)}: remove it, if that is the damage"
+    if is_named and not (plan.changes or plan.failures):
+        return "If this backup has the damage too, choose an older one: pmxcfs-ctl backup --list"
+    return ""
+
+
+def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
+    """Return the command lines for a restore's next steps. One line serves all that it can."""
+    undos: dict[int, list[str]] = {}
+    for step in sorted(steps, key=lambda each: each.undo_before[-1] if each.undo_before else 0):
+        if step.undo_before:
+            number = next((x for x in undos if x in step.undo_before), step.undo_before[-1])
+            undos.setdefault(number, []).append(f"/etc/pve/{_argument(step.subject)}")
+    restores: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+    for step in dict.fromkeys(steps):
+        if not step.undo_before:
+            restores[step.options].append(_argument(step.subject))
+    lines = [f"undo --before {number} {shlex.join(paths)}" for number, paths in undos.items()]
+    for options in sorted(restores, key=lambda each: ("--dry-run" in each, "--exact" in each)):
+        lines.append(
+            f"{shlex.join(['restore', *options])} {backup} {shlex.join(restores[options])}"
+        )
+    return [f"pmxcfs-ctl {line}" for line in lines]
+
+
+def _argument(subject: int | bytes | Entry) -> str:
+    """Return a unit as the operator would type it."""
+    if isinstance(subject, Entry):
+        return printable(b":".join(subject))
+    return str(subject) if isinstance(subject, int) else printable(subject)
+
+
+def name_of(subject: Subject) -> str:
+    """Return a subject as it appears in a sentence."""
+    match subject:
+        case int(vmid):
+            return f"guest {vmid}"
+        case bytes(path):
+            return printable(path)
+        case Entry(path, name):
+            return f"{printable(name)} in {printable(path)}"
+        case _:
+            return subject or ""
+
+
+def names_of(subjects: Iterable[Subject]) -> str:
+    """List subjects, as in "guests 100-104 and 200"."""
+    distinct = [*dict.fromkeys(subjects)]
+    vmids = [each for each in distinct if isinstance(each, int)]
+    entries: defaultdict[bytes, list[str]] = defaultdict(list)
+    for each in distinct:
+        if isinstance(each, Entry):
+            entries[each.path].append(printable(each.name))
+    names = [f"{listed(names)} in {printable(path)}" for path, names in entries.items()]
+    names += (name_of(each) for each in distinct if isinstance(each, bytes | str))
+    if vmids:
+        names.insert(0, f"{'guests' if len(vmids) > 1 else 'guest'} {vmid_list(vmids)}")
+    return listed(names)
+
+
+def vmid_list(vmids: Iterable[int]) -> str:
+    """List VMIDs. More than three consecutive ones are shown as a range."""
+    items = []
+    for _, pairs in groupby(enumerate(sorted(vmids)), key=lambda pair: pair[1] - pair[0]):
+        run = [str(vmid) for _, vmid in pairs]
+        items += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
+    return listed(items, 5 * ITEMS_MAX)
+
+
+def listed(items: Sequence[str], limit: int = ITEMS_MAX) -> str:
+    """Join items into an English list of limited length, without their secrets."""
+    items = shown_names(items)
+    if len(items) > limit:
+        return join_words([*items[:limit], f"{len(items) - limit} more"])
+    return join_words(items) if items else ""
+
+
+def step_of(step: Decision | Change) -> str:
+    """Return the line for one step."""
+    if isinstance(step, Decision):
+        return sentence_of(step)
+    name = printable(step.path)
+    if step.source:
+        return f"move {printable(step.source)} to {name}"
+    if step.shows_lines:
+        edits = difference(step.path, *step.texts, _edited_lines)
+        return f"edit {name}: {printable(b'; '.join(edits))}"
+    if step.after is DIRECTORY:
+        return f"create {name}/"
+    return f"{'remove' if step.after is None else 'write'} {name}"
+
+
+def short_steps(steps: Iterable[Decision | Change]) -> Iterator[str]:
+    """Yield the lines for steps. Many similar changes in one directory share a line."""
+    groups: defaultdict[object, list[Decision | Change]] = defaultdict(list)
+    for step in steps:
+        is_file = isinstance(step, Change) and isinstance(step.after, bytes)
+        groups[_directories_of(step) if isinstance(step, Change) and is_file else step].append(step)
+    for group in groups.values():
+        first = group[0]
+        if len(group) <= STEPS_MAX or isinstance(first, Decision):
+            yield from map(step_of, group)
+            continue
+        source, target = _directories_of(first)
+        files = plural(len(group), "file")
+        yield f"move {files} from {source} to {target}" if source else f"write {files} in {target}"
+
+
+def difference_of(change: Change) -> list[bytes]:
+    """Return the lines of a change's diff."""
+    name = printable(change.path)
+    layout = unified((f"{name} (now)", f"{name} (afterwards)"))
+    return difference(change.path, *change.texts, layout, source=change.source)
+
+
+def _edited_lines(before: bytes, after: bytes) -> Iterator[bytes]:
+    pairs = zip(before.split(b"\n"), after.split(b"\n"), strict=True)
+    return (b"%s -> %s" % (old.strip(), new.strip()) for old, new in pairs if old != new)
+
+
+def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
+    """Return the subjects of some decisions as the operator would type them."""
+    subjects = (each.subject for each in plan.decisions if each.reason in reasons)
+    whole = dict.fromkeys(each.path if isinstance(each, Entry) else each for each in subjects)
+    return [str(each) if isinstance(each, int) else name_of(each) for each in whole]
+
+
+def _shown_facts(decision: Decision) -> dict[str, str]:
+    facts = dict(decision.facts)
+    return dict(zip(facts, shown_names(facts.values()), strict=True))
+
+
+def _sentence(group: Sequence[Decision]) -> str:
+    first = group[0]
+    by_details: defaultdict[tuple[str, ...], list[Subject]] = defaultdict(list)
+    for each in group:
+        by_details[each.details].append(each.subject)
+    parts = []
+    numbers = []
+    for details, subjects in by_details.items():
+        suffix = f" ({listed(details)})" if details else ""
+        parts.append(names_of(subjects) + suffix)
+        numbers.append(vmid_list(x for x in subjects if isinstance(x, int)) + suffix)
+    return SENTENCES[first.reason].format(
+        subject=name_of(first.subject),
+        vmid=first.subject,
+        details=listed(first.details),
+        guest_counts=guest_counts(first.details),
+        subjects=_joined_parts(parts),
+        vmids=_joined_parts(numbers),
+        **_shown_facts(first),
+    )
+
+
+def _joined_parts(parts: Sequence[str]) -> str:
+    rest = [f"and {len(parts) - ITEMS_MAX} more"] if len(parts) > ITEMS_MAX else []
+    return "; ".join([*parts[:ITEMS_MAX], *rest])
+
+
+def _kept_part(decision: Decision, names: str) -> str:
+    return KEPT_PARTS.get(decision.reason, "{}").format(names)
+
+
+def _directories_of(change: Change) -> tuple[str, str]:
+    """Return the directories from which and into which a change puts a file."""
+    source, target = (path.rpartition(b"/")[0] for path in (change.source or b"", change.path))
+    return printable(source), printable(target) or "/etc/pve"

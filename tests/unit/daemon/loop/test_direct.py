@@ -1,0 +1,161 @@
+"""A direct job behaves alike in the daemon's event loop and under plain trio, as in simulators."""
+
+import ast
+import threading
+from contextlib import closing
+from pathlib import Path
+from time import monotonic
+
+import pytest
+import trio
+
+from pmxcfs.daemon.loop import event_loop
+from pmxcfs.daemon.loop.direct import Alarm, FairLock, run_directly
+from pmxcfs.daemon.loop.threads import ReserveThread, in_thread
+from tests.support.polling import until_async
+
+
+@pytest.fixture(params=[event_loop.run, trio.run], ids=["daemon", "trio"])
+def run(request):
+    return request.param
+
+
+@pytest.fixture
+def thread():
+    with closing(ReserveThread()) as thread:
+        yield thread
+
+
+def test_results_and_errors_of_a_thread_reach_the_job_and_its_caller(run, thread):
+    async def job():
+        assert await in_thread(int, "7", thread=thread) == 7
+        await in_thread(int, "seven", thread=thread)
+
+    with pytest.raises(ValueError, match="seven"):
+        run(run_directly, job, lambda: None)
+
+
+def test_a_cancellation_waits_for_the_call_that_has_begun(run, thread):
+    steps, may_end = [], threading.Event()
+
+    async def job():
+        steps.append("begun")
+        await in_thread(may_end.wait, thread=thread)
+        steps.append("ended")
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_directly, job, lambda: None)
+            await until_async(lambda: steps)
+            nursery.cancel_scope.cancel()
+            threading.Timer(0.05, may_end.set).start()
+        assert steps == ["begun", "ended"]
+
+    run(main)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.01])
+def test_an_earlier_deadline_wakes_the_job_after_its_caller_has_finished(run, delay_s):
+    steps, deadlines_s = [], [monotonic() + 3600]
+    alarm = Alarm(lambda: deadlines_s[-1], monotonic)
+
+    async def job():
+        steps.append("sleeps")
+        await alarm.wait()
+        assert monotonic() >= deadlines_s[-1]
+        steps.append("woken")
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_directly, job, lambda: None)
+            await until_async(lambda: steps)
+            deadlines_s.append(monotonic() + delay_s)
+            alarm.update()
+            steps.append("updated")
+
+    run(main)
+    assert steps == ["sleeps", "updated", "woken"]
+
+
+def test_a_cancelled_task_passes_the_lock_on(run):
+    steps, lock = [], FairLock()
+
+    async def job():
+        steps.append("waits")
+        async with lock:
+            steps.append("has it")
+
+    async def main():
+        async with trio.open_nursery() as nursery, lock:
+            with trio.move_on_after(0):
+                await job()
+            nursery.start_soon(run_directly, job, lambda: None)
+            await until_async(lambda: len(steps) == 2)
+            steps.append("releases")
+
+    run(main)
+    assert steps == ["waits", "waits", "releases", "has it"]
+
+
+def test_a_job_cannot_await_trio_under_either_loop(run):
+    with pytest.raises(TypeError, match="can only await a Future"):
+        run(run_directly, trio.lowlevel.checkpoint, lambda: None)
+
+
+WRITER = Path(__file__).parents[4] / "pmxcfs/daemon/storage/writer.py"
+DIRECT_WAITS = {"in_thread", "alarm.wait", "step", "self._database_lane.lock", "self._merge_lock"}
+"""What the commit job may wait for, apart from its module's own coroutines. ``step`` is one."""
+
+
+def waits_of_the_commit_job(source):
+    return waits_of(source, ["_repeat", "_update"])
+
+
+def waits_of(source, names):
+    """Return all that any branch of these methods awaits or enters, outside of their module."""
+    functions = [each for each in ast.walk(ast.parse(source)) if type(each) is ast.AsyncFunctionDef]
+    own = {function.name: function for function in functions}
+    reached, waits = [*names], set()
+    for name in reached:
+        for awaited in _awaited_in(own[name]):
+            target = ast.unparse(awaited.func if isinstance(awaited, ast.Call) else awaited)
+            owner, _, method = target.rpartition(".")
+            if method not in own or owner not in ("self", "lane", "self._database_lane"):
+                waits.add(target)
+            elif method not in reached:
+                reached.append(method)
+    return waits
+
+
+def _awaited_in(function):
+    for node in ast.walk(function):
+        if isinstance(node, ast.Await):
+            yield node.value
+        elif isinstance(node, ast.AsyncFor):
+            yield node.iter
+        elif isinstance(node, ast.AsyncWith | ast.With):  # such as a cancel scope
+            yield from (item.context_expr for item in node.items)
+
+
+def test_no_branch_of_the_commit_job_awaits_trio():
+    assert waits_of_the_commit_job(WRITER.read_text()) == DIRECT_WAITS
+
+
+def test_no_branch_of_the_job_that_commits_first_awaits_trio():
+    source = WRITER.parents[1].joinpath("node/commit_first.py").read_text()
+    waits = waits_of(source, ["_work"])
+    assert waits == {"self._has_work", "use_disk"}
+    of_storage = {"storage.catch_up", "storage.database_lock", "storage.store_ahead"}
+    assert waits_of(source, ["_store"]) == of_storage
+    used = ["catch_up", "store_ahead", "try_to_allocate"]
+    assert waits_of(WRITER.read_text(), used) - {"self.call"} == {
+        "in_thread",
+        "waiter",
+        "self.lock",
+    }
+
+
+@pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.merge_jobs.finish_first()"])
+def test_an_await_in_a_rare_branch_of_the_commit_job_is_found(line):
+    planted = WRITER.read_text().replace(line, f"{line}; await trio.lowlevel.checkpoint()")
+    assert waits_of_the_commit_job(planted) - DIRECT_WAITS == {"trio.lowlevel.checkpoint"}

@@ -1,0 +1,282 @@
+"""The result check objects to each kind of harm, and names the unit that causes it."""
+
+import pytest
+
+from pmxcfs.core.merge.files import ThreeTrees
+from pmxcfs.core.pve.answers import Complaint, Volume
+from pmxcfs.tools.check import Context, Finding, check_result
+from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.merge.merging import plan_merge
+from pmxcfs.tools.plans.decisions import Entry, Kind
+from pmxcfs.tools.plans.plan import Change, Snapshot
+from pmxcfs.tools.restore.plans.reverting import plan_revert
+from pmxcfs.tools.wording.sentences import SENTENCES
+from tests.support.scenes import merge
+
+VM = b"nodes/n1/qemu-server/100.conf"
+CT = b"nodes/n1/lxc/200.conf"
+STORAGE = b"lvmthin: thin\n\tthinpool data\n\tvgname pve\n\tcontent images,rootdir\n\n"
+DISK = "thin:vm-100-disk-0"
+SECOND = "thin:vm-100-disk-1"
+LUN = "san:0.0.1.scsi-36001"
+BARE = b"memory: 512\nsmbios1: uuid=1\n"
+GUEST = BARE + b"scsi0: thin:vm-100-disk-0,size=8G\n"
+TREE = {b"storage.cfg": STORAGE + b"iscsi: san\n\ttarget t\n\tcontent images\n", VM: GUEST}
+SLOTS = [
+    "ide1",
+    "sata5",
+    "scsi30",
+    "virtio15",
+    "efidisk0",
+    "tpmstate0",
+    "unused3",
+    "rootfs",
+    "mp0",
+    "vmstate",
+]
+
+
+def listing(*volumes, offline=()):
+    def list_volumes(_node, storage):
+        own = (each for each in volumes if each.encode().startswith(storage + b":"))
+        found = {x: Volume(int(x.split("-")[1]) if ":vm-" in x else None, 0) for x in own}
+        return None if storage in offline else found
+
+    return list_volumes
+
+
+def having(*volumes, offline=(), recorded=None):
+    return Inventory(listing(*volumes, offline=offline), "n1", recorded)
+
+
+def found(before, after, inventory=None, kind=Kind.WARNING, **context):
+    """The arguments are changes to TREE. The plan's content comes from the tree after it."""
+    old, new = ({k: v for k, v in (TREE | x).items() if v is not None} for x in (before, after))
+    context = Context(inventory or having(DISK), {"n1"}, **{"origin": new} | context)
+    return [(x.subject, x.reason) for x in check_result(old, new, context) if x.kind is kind]
+
+
+def test_each_finding_has_a_sentence():
+    assert {*Finding} <= SENTENCES.keys()
+
+
+@pytest.mark.parametrize("slot", SLOTS)
+def test_a_volume_in_any_slot_is_only_dropped_if_it_is_absent(slot):
+    more = {VM: GUEST + f"{slot}: {SECOND}\n".encode()}
+    assert found(more, {}, having(DISK, SECOND)) == [(100, Finding.ASSET_LOST)]
+    assert found(more, {}, having(offline=[b"thin"])) == [(100, Finding.ASSET_LOST)]
+    assert found(more, {}, Inventory()) == [(100, Finding.ASSET_LOST)]
+    assert found(more, {}) == []
+
+
+@pytest.mark.parametrize("slot", SLOTS)
+def test_a_volume_in_any_slot_only_returns_if_it_is_present(slot):
+    more = {VM: GUEST + f"{slot}: {SECOND}\n".encode()}
+    assert found({}, more, having(DISK, SECOND)) == []
+    assert found({}, more) == [(100, Finding.ASSET_DELETED)]
+    assert found({}, more, having(offline=[b"thin"])) == [(100, Finding.ASSET_UNCONFIRMED)]
+    assert found({}, more, Inventory()) == []
+    assert found({}, more, Inventory(), Kind.UNCHECKED) == [(100, Finding.STORAGE_NOT_ASKED)]
+
+
+@pytest.mark.parametrize("disk", [LUN, "/dev/disk/by-id/ata-1", "local:iso/a.img"])
+def test_a_disk_without_a_vmid_is_not_replaced_by_an_outdated_one(disk):
+    moved = {VM: BARE + f"scsi0: {disk}\n".encode()}
+    assert found(moved, {}, having(DISK, disk)) == [(100, Finding.ASSET_LOST)]
+
+
+def test_a_volume_does_not_move_to_another_slot():
+    assert found({VM: GUEST.replace(b"scsi0", b"sata0")}, {}) == [(100, Finding.VOLUME_MOVES)]
+
+
+@pytest.mark.parametrize(
+    ("text", "dropped", "returning"),
+    [
+        (b"\n[s]\nscsi0: thin:vm-100-disk-0\n", Finding.ASSET_LOST, Finding.ASSET_UNCONFIRMED),
+        (b"\n[PENDING]\ncores: 2\n", Finding.PENDING_CHANGES, Finding.PENDING_CHANGES),
+        (b"lock: suspended\n", Finding.LOCK_CHANGES, Finding.LOCK_CHANGES),
+    ],
+)
+def test_snapshots_pending_changes_and_locks_stay_as_they_are(text, dropped, returning):
+    more = {VM: GUEST + text}
+    assert found(more, {}) == [(100, dropped)]
+    assert found({}, more) == [(100, returning)]
+    assert found({VM: None}, more) == []
+    assert found({VM: b""}, more, last=more) == []
+    assert found({VM: None}, {}, last=more) == [(100, dropped)]
+    assert found(more, {}, is_newer=True) == found({}, more, is_newer=True) == []
+
+
+@pytest.mark.parametrize(
+    "text", [GUEST.replace(b"\n", b"\r\n"), GUEST.strip(), GUEST + b"boot: \n[special:cloudinit]\n"]
+)
+def test_other_spellings_are_the_same_guest_with_the_same_disks(text):
+    assert found({VM: text}, {}) == found({}, {VM: text}) == []
+
+
+def test_a_lost_guest_does_not_return_without_its_volumes():
+    assert found({VM: None}, {}, having(), last={VM: GUEST}) == [(100, Finding.ASSET_DELETED)]
+    assert found({VM: None}, {}, having(offline=[b"thin"])) == []
+
+
+def test_only_a_volume_that_is_newer_than_the_backup_keeps_a_lost_guest_from_returning():
+    lost = {VM: None}
+    assert found(lost, {}, having(DISK, SECOND, recorded=listing(DISK, SECOND))) == []
+    assert found(lost, {}, having(DISK, SECOND), Kind.EFFECT) == [(100, Finding.VOLUME_UNUSED)]
+    newer = having(DISK, SECOND, recorded=listing(DISK))
+    assert found(lost, {}, newer) == [(100, Finding.ASSET_LOST)]
+
+
+def test_a_volume_of_a_later_guest_does_not_return():
+    other = {b"nodes/n1/qemu-server/101.conf": b"smbios1: uuid=2\n"}
+    old = {VM: GUEST + b"scsi1: thin:vm-101-disk-0\n"}
+    inventory = having(DISK, "thin:vm-101-disk-0")
+    assert found(other, other | old, inventory) == []
+    assert found(other, other | old, inventory, origin=old) == [(100, Finding.VOLUME_OF_ANOTHER)]
+
+
+def test_a_guest_keeps_its_identity_unless_its_file_is_a_copy_of_another():
+    other = b"smbios1: uuid=2\nscsi0: thin:vm-100-disk-0\n"
+    assert found({VM: other}, {}) == [(100, Finding.IDENTITY_CHANGES)]
+    original = {b"nodes/n1/qemu-server/101.conf": other.replace(b"-100-", b"-101-")}
+    copy = {VM: other.replace(b"-100-", b"-101-")}
+    assert found(original | copy, original, having(DISK, "thin:vm-101-disk-0")) == []
+
+
+def test_a_renumbered_guest_does_not_return_twice():
+    renumbered = {b"nodes/n1/qemu-server/101.conf": GUEST}
+    assert found(renumbered | {VM: None}, renumbered, origin=TREE, last={VM: GUEST}) == [
+        (100, Finding.DUPLICATE_IDENTITY),
+        (100, Finding.DUPLICATE_VOLUME),
+    ]
+
+
+@pytest.mark.parametrize("content", [b"images", b"images,rootdir\n\tnodes n2", b"vm-vol"])
+def test_a_storage_stays_available_to_a_container(content):
+    container = {CT: b"rootfs: thin:vm-200-disk-0\n", VM: None}
+    old = container | {b"storage.cfg": STORAGE.replace(b"images,rootdir", content)}
+    assert found(container, old) == [(Entry(b"storage.cfg", b"thin"), Finding.STORAGE_TAKEN)]
+    assert (
+        found(container, container | {b"storage.cfg": STORAGE.replace(b"rootdir", b"ct-vol")}) == []
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "path", "entry"),
+    [
+        (b"hostpci0: mapping=gpu,pcie=1\n", b"mapping/pci.cfg", b"gpu\n\tmap id=1:1,node=n1\n"),
+        (b"cpu: custom-gpu\n", b"virtual-guest/cpu-models.conf", b"cpu-model: gpu\n"),
+    ],
+)
+def test_a_reference_of_a_guest_is_checked_in_both_directions(line, path, entry):
+    using = {VM: GUEST + line}
+    assert found({}, using) == [(100, Finding.REFERENCE_BROKEN)]
+    assert found({}, using | {path: entry}) == []
+    assert found(using | {path: entry}, using) == [(Entry(path, b"gpu"), Finding.STILL_NEEDED)]
+    assert found({VM: None}, using, kind=Kind.EFFECT) == [(100, Finding.CANNOT_START)]
+
+
+@pytest.mark.parametrize("setting", [b"vmid 101", b"storage thin", b"pool web", b"node n2"])
+def test_a_job_does_not_get_a_reference_that_does_not_resolve(setting):
+    job = b"vzdump: j\n\tenabled 1\n"
+    assert found({b"jobs.cfg": job}, {b"jobs.cfg": job + b"\t" + setting}, origin=TREE) == [
+        (Entry(b"jobs.cfg", b"j"), Finding.REFERENCE_BROKEN)
+    ]
+
+
+def test_references_do_not_pass_to_a_later_guest_with_the_same_vmid():
+    old = {
+        b"user.cfg": b"pool:web::100::\nacl:1:/vms/100:ann@pve:PVEVMUser:\n",
+        b"jobs.cfg": b"vzdump: j\n\tall 1\n\texclude 100\n",
+        b"firewall/100.fw": b"[OPTIONS]\n",
+    }
+    assert found({}, old) == []
+    assert {x for x, _ in found({}, old, origin=old | {VM: b"smbios1: uuid=0\n"})} == {
+        Entry(b"user.cfg", b"pool-of:100"),
+        Entry(b"user.cfg", b"acl:/vms/100:ann@pve:PVEVMUser"),
+        Entry(b"jobs.cfg", b"j"),
+        b"firewall/100.fw",
+    }
+
+
+def test_a_job_keeps_a_later_guest():
+    old, new = ({b"jobs.cfg": b"vzdump: j\n\t" + x, CT: b"a: 1\n"} for x in (b"vmid 100", b"all 1"))
+    assert found(new, old) == []
+    assert found(new, old, origin=TREE) == [(Entry(b"jobs.cfg", b"j"), Finding.NEWER_GUEST_DROPPED)]
+
+
+def test_an_ha_resource_needs_its_guest():
+    managed = {b"ha/resources.cfg": b"ct: 200\n\tstate started\n"}
+    entry = Entry(b"ha/resources.cfg", b"200")
+    assert found({}, managed, last=managed) == [(entry, Finding.HA_WITHOUT_GUEST)]
+    assert found(managed | {CT: b"a: 1\n"}, managed) == [(200, Finding.HA_WITHOUT_GUEST)]
+
+
+def test_a_resource_does_not_get_two_node_affinity_rules():
+    def rules(*names):
+        text = b"".join(b"node-affinity: %b\n\tnodes n1\n\tresources vm:100\n\n" % x for x in names)
+        return {b"ha/resources.cfg": b"vm: 100\n", b"ha/rules.cfg": text}
+
+    assert found(rules(b"a"), rules(b"a", b"b"), origin=TREE | rules(b"b")) == [
+        (Entry(b"ha/rules.cfg", b"b"), Finding.RULES_CONFLICT)
+    ]
+
+
+def test_storages_neither_share_a_pool_nor_leave_their_volumes():
+    twice = {b"storage.cfg": STORAGE.replace(b": thin", b": old") + STORAGE}
+    assert found({}, twice, origin=TREE) == [
+        (Entry(b"storage.cfg", b"old"), Finding.DUPLICATE_STORAGE)
+    ]
+    elsewhere = {b"storage.cfg": STORAGE.replace(b"pve", b"ssd")}
+    assert found(elsewhere, {}) == [(Entry(b"storage.cfg", b"thin"), Finding.STORAGE_MOVES)]
+    assert found(elsewhere, {}, having(offline=[b"thin"])) == []
+
+
+def test_only_a_new_complaint_of_proxmox_is_an_objection_to_its_unit():
+    def read(files):
+        return {
+            path: [Complaint(at, "bad") for at, x in enumerate(text.split(b"\n"), 1) if b"?" in x]
+            for path, text in files.items()
+        }
+
+    bad = {VM: GUEST + b"?\n", b"storage.cfg": STORAGE + b"dir: d\n\tpath ?"}
+    assert found({}, bad, read=read) == [
+        (100, Finding.REJECTED),
+        (Entry(b"storage.cfg", b"d"), Finding.REJECTED),
+    ]
+    assert found(bad, bad | {VM: b"cores: 2\n" + bad[VM]}, read=read) == []
+    unchecked = found({}, bad, kind=Kind.UNCHECKED, read=lambda _: {})
+    assert unchecked == [(None, Finding.PARSER_NOT_ASKED)]
+
+
+@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize("is_added", [True, False])
+def test_a_merge_takes_a_change_of_disks_unless_the_storage_contradicts_it(is_added, exists):
+    texts = [GUEST, GUEST + f"sata1: {SECOND}\n".encode()][:: 1 if is_added else -1]
+    path = f"{merge.GUESTS}/100.conf"
+    base = merge.edited(
+        merge.base(), merge.write("storage.cfg", STORAGE), merge.write(path, texts[0])
+    )
+    kept = merge.edited(base, merge.write(path, texts[1]))
+    current = merge.edited(base, merge.write("priv/lock/a", ""))
+    context = Context(having(DISK, SECOND) if exists else having(DISK))
+    trees = ThreeTrees([base.tree], kept.tree, current.tree)
+    plan, conflicts = plan_merge(trees, ask=lambda *_: context)
+    assert (len(plan.changes), len(conflicts)) == ((1, 0) if is_added == exists else (0, 1))
+
+
+def test_a_revert_does_not_remove_a_storage_that_a_later_guest_needs():
+    origin = {b"storage.cfg": b"dir: local\n\tpath /a\n\n", VM: GUEST}
+    restored = origin | {b"storage.cfg": origin[b"storage.cfg"] + STORAGE}
+    changes = [Change(b"storage.cfg", origin[b"storage.cfg"], restored[b"storage.cfg"])]
+    assert plan_revert(Snapshot(restored), changes, origin=origin).changes
+    later = Snapshot(restored | {CT: b"rootfs: thin:vm-200-disk-0\n"})
+    plan = plan_revert(later, changes, origin=origin)
+    assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.STORAGE_TAKEN])
+
+
+def test_a_revert_does_not_restore_a_volume_that_was_freed_since():
+    origin = TREE | {VM: GUEST + f"sata1: {SECOND}\n".encode()}
+    changes = [Change(VM, origin[VM], GUEST)]
+    plan = plan_revert(Snapshot(TREE), changes, origin=origin, ask=lambda *_: Context(having(DISK)))
+    assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.ASSET_DELETED])

@@ -1,0 +1,187 @@
+"""What the contract test cannot see from outside: when locks are held, and failures halfway."""
+
+import fcntl
+import io
+import os
+from errno import EBADF, EBADMSG, EIO
+from unittest.mock import Mock, patch
+
+import pytest
+
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import RESTORE_NAME
+from pmxcfs.tools.executor import run
+from pmxcfs.tools.executor.dialogue import require_confirmation
+from pmxcfs.tools.executor.locks import Locks
+from pmxcfs.tools.plans.decisions import Kind, Reason
+from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.system.mount import Mount
+from tests.unit.tools.reports import status
+
+GUEST = Change(b"nodes/a/lxc/100.conf", None, b"meta: uid=" + b"a" * 20)
+MOVE = Change(b"nodes/b/lxc/100.conf", GUEST.after, GUEST.after, GUEST.path)
+RULES, USERS = (Change(path, None, b"new") for path in (b"ha/rules.cfg", b"user.cfg"))
+
+
+class WatchedMount(Mount):
+    """A directory that records the locks at each write and fsync."""
+
+    def __init__(self, root):
+        super().__init__(root, root)
+        self.locks, self.held = root / "priv/lock", []
+        self.locks.mkdir(parents=True)
+
+    def write(self, change):
+        self.sync()
+        super().write(change)
+
+    def sync(self):
+        self.held.append({each.name for each in self.locks.iterdir()})
+
+
+@pytest.fixture
+def mount(tmp_path):
+    return WatchedMount(tmp_path)
+
+
+def execute(mount, *changes, **own):
+    return run.execute(Plan([*changes]), run.Job("pytest", lock_wait_s=0.01, **own), mount)
+
+
+def test_the_lock_of_ha_is_only_held_for_its_own_file(mount):
+    execute(mount, GUEST, RULES)
+    identity = {"domain-guest-identity"}
+    assert mount.held == [identity, {*identity, "domain-ha"}, identity]
+
+
+def test_a_long_plan_lets_go_of_its_locks(mount, monkeypatch):
+    monkeypatch.setattr(run, "HOLD_S_MAX", 0)
+    execute(mount, USERS, RULES)
+    assert mount.held == [{"file-user_cfg"}, {"domain-ha"}, set()]
+
+
+def test_nothing_of_a_move_begins_while_the_lock_of_ha_is_held(mount):
+    execute(mount, GUEST)
+    (mount.locks / "domain-ha").mkdir()
+    with pytest.raises(CommandError, match="holds the lock"):
+        execute(mount, USERS, MOVE)
+    assert mount.read(USERS.path) is None
+
+
+def test_a_lock_on_the_host_is_respected(mount):
+    with (mount.root / "lock").open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        with pytest.raises(OSError, match="holds the lock"):
+            Locks(mount, 0).take([held.name])
+
+
+def test_a_lock_that_has_passed_to_another_program_stays(mount):
+    lock = mount.locks / "file-user_cfg"
+    execute(mount, USERS, settle=lambda: os.utime(lock, (1, 1)))
+    assert lock.exists()
+
+
+def test_a_failure_ends_a_command_unless_it_goes_on(mount):
+    mount.write(GUEST)
+    mount.write(Change(MOVE.path, None, b"in the way"))
+    with pytest.raises(CommandError, match="has changed since the plan"):
+        execute(mount, MOVE, USERS)
+    assert mount.read(USERS.path) is None
+    assert [*execute(mount, MOVE, USERS, goes_on=lambda *_: True)] == [MOVE]
+    assert (mount.read(USERS.path), mount.read(MOVE.path)) == (b"new", b"in the way")
+
+
+@pytest.mark.parametrize(
+    "rest", [Plan([RULES]), Plan([], [Kind.IMPOSSIBLE.of(100, Reason.LOCKED)])]
+)
+def test_what_is_left_to_do_in_the_end_is_a_failure(mount, rest):
+    with pytest.raises(CommandError, match="still to do"):
+        execute(mount, USERS, remaining=lambda: rest)
+
+
+def test_a_read_only_node_waits_for_no_lock(mount, monkeypatch):
+    report = status(mountpoint=str(mount.root), writable=False)
+    monkeypatch.setattr("pmxcfs.tools.executor.locks.status_of", lambda _: report)
+    (mount.locks / "file-user_cfg").mkdir()
+    with pytest.raises(CommandError, match="read-only"):
+        execute(mount, USERS)
+
+
+def test_an_fsync_that_only_reports_the_split_brain_is_no_failure(tmp_path):
+    (tmp_path / "priv/lock").mkdir(parents=True)
+    with patch("os.fsync", side_effect=[OSError(EIO, "Input/output error"), None]) as fsync:
+        assert execute(Mount(tmp_path, tmp_path), GUEST) == {}
+    assert fsync.call_count == 2
+
+
+def test_a_second_failed_fsync_is_reported(tmp_path):
+    (tmp_path / "priv/lock").mkdir(parents=True)
+    failing = patch("os.fsync", side_effect=OSError(EIO, "Input/output error"))
+    with failing, pytest.raises(CommandError, match="were written, but fsync failed"):
+        execute(Mount(tmp_path, tmp_path), GUEST)
+
+
+@pytest.mark.parametrize(
+    ("program", "is_running", "age_s", "is_freed"),
+    [
+        (None, False, 5, True),
+        (None, True, 5, False),
+        (None, False, 115, False),
+        ("qm", False, 5, False),
+    ],
+)
+def test_only_a_young_lock_of_our_own_killed_command_is_freed(
+    mount, monkeypatch, program, is_running, age_s, is_freed
+):
+    holder = {"program": program or RESTORE_NAME, "is_running": is_running}
+    lock = {"path": "priv/lock/file-user_cfg", "node_id": None, "age_s": age_s, "process": holder}
+    report = status(mountpoint=str(mount.root), locks={"held": [lock], "lifetime_s": 120})
+    monkeypatch.setattr("pmxcfs.tools.executor.locks.status_of", lambda _: report)
+    (mount.root / lock["path"]).mkdir()
+    Locks(mount, 0).free_abandoned()
+    assert (mount.root / lock["path"]).exists() != is_freed
+
+
+def test_without_a_terminal_the_question_is_printed_once(monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    with pytest.raises(CommandError, match="no terminal") as error:
+        require_confirmation("Restore?", assume_yes=False)
+    assert f"{capsys.readouterr().err}{error.value}".count("Restore?") == 1
+
+
+@pytest.mark.parametrize("answer", [b"n\n", b"\n", b"yes please\n"])
+def test_any_answer_but_yes_declines(monkeypatch, answer):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(answer)))
+    with pytest.raises(CommandError, match=r"^nothing was changed"):
+        require_confirmation("Restore?", assume_yes=False)
+
+
+def test_an_unreadable_input_is_no_answer(monkeypatch, capsys):
+    """nohup makes standard input unreadable."""
+    stdin = Mock(closed=False, isatty=lambda: False)
+    stdin.buffer.readline.side_effect = OSError(EBADF, "Bad file descriptor")
+    monkeypatch.setattr("sys.stdin", stdin)
+    with pytest.raises(CommandError, match="no terminal"):
+        require_confirmation("Restore?", assume_yes=False)
+    assert "Restore?" in capsys.readouterr().err
+
+
+def test_nothing_is_written_if_the_plan_is_outdated(mount):
+    with pytest.raises(run.OutdatedPlanError):
+        execute(mount, USERS, plan_again=lambda: Plan([USERS, RULES]))
+    assert mount.read(USERS.path) is None
+    assert list(mount.locks.iterdir()) == []
+
+
+def test_a_held_lock_only_fails_its_own_file_if_the_command_goes_on(mount):
+    (mount.locks / "file-user_cfg").mkdir()
+    failures = execute(mount, USERS, RULES, goes_on=lambda *_: True)
+    assert [*failures] == [USERS]
+    assert "holds the lock" in failures[USERS]
+    assert mount.read(RULES.path) == b"new"
+
+
+def test_content_that_the_daemon_refuses_is_reported_with_advice(mount):
+    refusing = patch.object(mount, "write", side_effect=OSError(EBADMSG, "Bad message"))
+    with refusing, pytest.raises(CommandError, match="refuses this content"):
+        execute(mount, USERS)

@@ -1,0 +1,286 @@
+"""An entry gets a whole version, newer ones stay, and sensitive ones only return by name."""
+
+import json
+import shlex
+
+import pytest
+
+from pmxcfs.core.errors import CommandError
+from tests.support.scenes.plans import reasons, said_by
+from tests.unit.tools.restore.scene import (
+    CT,
+    DISK,
+    STORAGES,
+    TANK,
+    VM,
+    advised,
+    another_vm,
+    past,
+    restored,
+    vm,
+)
+
+PBS = "pbs: pbs\n\tdatastore d\n\tserver s\n\tusername a@pbs\n\n"
+USB = "dir: usb\n\tpath /usb\n\n"
+ROOT = "user:root@pam:1:0::::::\n"
+ANN = "user:ann@pve:1:0:::::x:\ntoken:ann@pve!ci:0:1::\n"
+LOGINS = {
+    "user.cfg": f"{ANN}{ROOT}group:ops:ann@pve::\nacl:1:/:ann@pve:Administrator:\n",
+    "priv/shadow.cfg": "ann:$5$hash:\n",
+    "priv/token.cfg": "ann@pve!ci secret\n",
+    "priv/tfa.cfg": json.dumps({"users": {"ann@pve": {"totp": [1]}}}),
+}
+WITHOUT_ANN = {
+    "user.cfg": f"{ROOT}group:ops:::\n",
+    "priv/shadow.cfg": "",
+    "priv/token.cfg": "",
+    "priv/tfa.cfg": '{"users": {}}',
+}
+
+
+def test_a_matcher_goes_back_whole():
+    old = "matcher: m\n\tmatch-field exact:type=vzdump\n\tmatch-severity error\n\tmode any\n"
+    present = {"notifications.cfg": "matcher: m\n\tmatch-severity error\n\tmode all\n"}
+    files, plan = restored(present, {"notifications.cfg": old}, "notifications.cfg")
+    assert (files["notifications.cfg"], plan.failures) == (old, [])
+
+
+def test_a_later_guest_gets_nothing_that_was_made_for_its_vmid():
+    job = "vzdump: job\n\tall 1\n"
+    backup = {
+        VM: vm(),
+        "user.cfg": f"{ROOT}pool:p::100::\nacl:1:/vms/100:root@pam:NoAccess:\n",
+        "jobs.cfg": f"{job}\texclude 100\n",
+        "firewall/100.fw": "[RULES]\n",
+        "ha/resources.cfg": "vm: 100\n",
+    }
+    present = {VM: another_vm(), "user.cfg": f"{ROOT}pool:p::::\n", "jobs.cfg": job}
+    files, plan = restored(present | {"ha/resources.cfg": "", "firewall/cluster.fw": ""}, backup)
+    assert (plan.changes, bool(plan.failures)) == ([], True)
+    assert files[VM] == another_vm()
+
+
+def test_a_later_guest_gets_nothing_from_the_last_revision_of_an_emptied_file():
+    history = {b"ha/resources.cfg": past("ha/resources.cfg", "vm: 100\n", changed=3)}
+    facts = {"files": history, "guests": {100: past(VM, "", created=5)}}
+    assert restored({VM: another_vm(), "ha/resources.cfg": ""}, {}, **facts)[1].changes == []
+
+
+def test_a_storage_keeps_the_content_type_that_a_newer_container_needs():
+    old = TANK.replace("\n\n", "\n\tcontent images\n")
+    present = {
+        "storage.cfg": old.replace("images", "images,rootdir"),
+        CT: "rootfs: tank:subvol-100-disk-0\n",
+    }
+    _, plan = restored(present, {"storage.cfg": old}, "storage.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"storage_taken"})
+
+
+def test_a_guest_does_not_end_up_in_two_node_affinity_rules():
+    other = "nodes/pve/qemu-server/101.conf"
+    common = {VM: vm(), other: another_vm(101), "ha/resources.cfg": "vm: 100\n\nvm: 101\n"}
+    rule = "node-affinity: {}\n\tnodes pve\n\tresources {}\n\n".format
+    present = common | {"ha/rules.cfg": rule("a", "vm:101") + rule("b", "vm:100")}
+    _, plan = restored(present, common | {"ha/rules.cfg": rule("a", "vm:100,vm:101")})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"rules_conflict"})
+
+
+@pytest.mark.parametrize("names", [[], ["user.cfg"], ["user.cfg", "priv"]])
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("token:ann@pve!ci:0:1::\n", "", "ann@pve!ci"),
+        ("ann@pve:1:0", "ann@pve:0:0", "ann@pve"),
+        ("ann@pve:1:0", "ann@pve:1:5", "ann@pve"),
+        ("ops:ann@pve:", "ops::", "group:ops:ann@pve"),
+        ("acl:1:/:ann@pve:Administrator:\n", "", "acl:/:ann@pve:Administrator"),
+    ],
+)
+def test_revoked_access_only_returns_by_name(old, new, name, names):
+    present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace(old, new)}
+    if "!" in name:
+        present["priv/token.cfg"] = ""
+    _, plan = restored(present, LOGINS, *names)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"sensitive"})
+    assert advised(plan) == [shlex.join(["restore", "B", f"user.cfg:{name}"])]
+    files, plan = restored(present, LOGINS, f"user.cfg:{name}")
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_revoked_token_stays_revoked_if_the_history_has_the_lost_file():
+    last = LOGINS["user.cfg"].replace("token:ann@pve!ci:0:1::\n", "")
+    history = {b"user.cfg": past("user.cfg", last)}
+    files, _ = restored(LOGINS | {"user.cfg": ""}, LOGINS, files=history)
+    assert files["user.cfg"] == last
+
+
+def test_the_secret_of_the_last_token_does_not_return_from_the_history():
+    history = {b"priv/token.cfg": past("priv/token.cfg", LOGINS["priv/token.cfg"])}
+    _, plan = restored(WITHOUT_ANN, WITHOUT_ANN | {"priv/token.cfg": None}, files=history)
+    assert (plan.changes, "history" in said_by(plan)) == ([], False)
+
+
+def test_a_deleted_user_returns_whole_with_the_printed_command():
+    _, plan = restored(WITHOUT_ANN, LOGINS, "user.cfg")
+    assert plan.changes == []
+    [command] = advised(plan)
+    files, plan = restored(WITHOUT_ANN, LOGINS, *shlex.split(command)[2:])
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_named_user_returns_with_its_secrets_and_its_permissions_are_offered():
+    files, plan = restored(WITHOUT_ANN, LOGINS, "user.cfg:ann@pve")
+    assert files["user.cfg"].split() == [ROOT.strip(), *ANN.split(), "group:ops:ann@pve::"]
+    assert all(files[path] == LOGINS[path] for path in LOGINS if path != "user.cfg")
+    assert advised(plan) == ["restore B user.cfg:acl:/:ann@pve:Administrator"]
+
+
+@pytest.mark.parametrize(("name", "is_exact"), [("user.cfg:ann@pve", False), ("user.cfg", True)])
+def test_the_only_user_returns_with_the_secrets_that_the_history_has_too(name, is_exact):
+    emptied = ("priv/shadow.cfg", "priv/token.cfg")
+    history = {path.encode(): past(path, LOGINS[path]) for path in emptied}
+    files, _ = restored(WITHOUT_ANN, LOGINS, name, files=history, is_exact=is_exact)
+    assert [files[path] for path in emptied] == [LOGINS[path] for path in emptied]
+
+
+@pytest.mark.parametrize("options", [{"is_exact": True}, {}])
+def test_no_user_returns_without_its_second_factor(options):
+    present = WITHOUT_ANN | ({} if options else {"user.cfg": None})
+    files, _ = restored(present, LOGINS, "user.cfg", **options)
+    assert (files["user.cfg"], files["priv/tfa.cfg"]) == (
+        LOGINS["user.cfg"],
+        LOGINS["priv/tfa.cfg"],
+    )
+
+
+def test_all_logins_return_after_the_loss_of_all_files():
+    files, plan = restored({}, LOGINS)
+    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
+
+
+def test_a_rotated_key_and_a_newer_job_stay():
+    job = "0 2 * * * root vzdump --all 1\n"
+    backup = {"certs/app.key": "old", "vzdump.cron": job}
+    present = {"certs/app.key": "new", "vzdump.cron": job + job.replace("2", "3")}
+    _, plan = restored(present, backup)
+    assert (plan.changes, advised(plan)) == ([], ["restore B certs/app.key"])
+    assert restored(present, backup, "certs/app.key")[0]["certs/app.key"] == "old"
+
+
+def test_a_lost_key_returns_as_it_was_last_and_a_removed_draft_does_not():
+    history = {x.encode(): past(x, "new") for x in ("certs/app.key", "storage.cfg.bak")}
+    files, plan = restored({}, {"certs/app.key": "old"}, files=history)
+    assert (files, plan.failures) == ({"storage.cfg": STORAGES, "certs/app.key": "new"}, [])
+
+
+def test_an_edited_job_of_vzdump_cron_does_not_run_twice():
+    job = "0 2 * * * root vzdump --all 1\n"
+    _, plan = restored({"vzdump.cron": job.replace("2", "3")}, {"vzdump.cron": job})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"may_be_edited_job"})
+
+
+def test_one_entry_returns_with_its_password_and_no_other_changes():
+    pruned = USB.replace("\n\n", "\n\tprune-backups keep-last=9\n\n")
+    backup = {"storage.cfg": USB + PBS, "priv/storage/pbs.pw": "hush"}
+    files, plan = restored({"storage.cfg": pruned}, backup, "storage.cfg:pbs")
+    assert (files, plan.failures) == (backup | {"storage.cfg": pruned + PBS}, [])
+
+
+def test_an_entry_that_the_backup_lacks_is_an_error_that_lists_the_others():
+    with pytest.raises(CommandError, match=r"no entry tnak\. It has tank and thin"):
+        restored({}, {}, "storage.cfg:tnak")
+
+
+def test_an_ha_resource_can_be_named_with_its_type():
+    backup = {VM: vm(), "ha/resources.cfg": "vm: 100\n"}
+    assert restored({VM: vm()}, backup, "ha/resources.cfg:vm:100")[0].items() >= backup.items()
+
+
+def test_only_takes_single_keys_of_an_entry():
+    present = {"storage.cfg": "dir: usb\n\tpath /usb\n\tdisable 1\n\tshared 1\n"}
+    files, _ = restored(present, {"storage.cfg": USB}, "storage.cfg:usb", keys=["disable"])
+    assert files["storage.cfg"] == "dir: usb\n\tpath /usb\n\tshared 1\n"
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new", "name"),
+    [
+        ("storage.cfg", PBS, PBS.replace("a@", "b@"), "storage.cfg:pbs"),
+        ("datacenter.cfg", "keyboard: de\n", "webauthn: id=a\n", "datacenter.cfg"),
+    ],
+)
+def test_a_credential_is_only_replaced_by_name(path, old, new, name):
+    _, plan = restored({path: new}, {path: old})
+    assert (plan.changes, advised(plan)) == ([], [f"restore B {name}"])
+    assert restored({path: new}, {path: old}, name)[0][path] == old
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("zfspool: ", "zfspool "),
+        ("\tpool", "\tpol"),
+        ("\tpool", "pool"),
+        ("tank\n\n", "tank\n"),
+        ("lvmthin", "x\nlvmthin"),
+        ("data\n\tvgname pve\n", "da"),
+        ("\n", "\r\n"),
+    ],
+)
+def test_a_broken_storage_cfg_is_repaired_in_one_command_and_keeps_a_newer_entry(old, new):
+    for newer in ("", USB):
+        present = {VM: vm(), "storage.cfg": newer + STORAGES.replace(old, new)}
+        files, plan = restored(present, {VM: vm()}, "storage.cfg")
+        sections, wanted = (
+            x.strip().split("\n\n") for x in (files["storage.cfg"], newer + STORAGES)
+        )
+        assert (sorted(sections), plan.failures) == (sorted(wanted), [])
+
+
+@pytest.mark.parametrize("newer", [USB.replace(":", ""), "zfspool: new\npool tank\n\n"])
+def test_a_broken_entry_that_no_version_has_stays_and_is_a_failure(newer):
+    present = {"storage.cfg": newer + STORAGES}
+    _, plan = restored(present, {}, "storage.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"still_damaged"})
+
+
+@pytest.mark.parametrize("lost", [None, ""])
+def test_a_lost_file_starts_from_its_last_revision(lost):
+    history = {b"storage.cfg": past("storage.cfg", USB + TANK.replace("\n\n", "\n\tsparse 1\n\n"))}
+    files, plan = restored({"storage.cfg": lost}, {}, "storage.cfg", files=history)
+    assert (files["storage.cfg"], plan.failures) == (USB + STORAGES, [])
+    assert "history: usb in storage.cfg" in said_by(plan)
+
+
+def test_a_guest_that_still_lacks_its_storage_is_a_failure():
+    present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": ""}
+    files, plan = restored(present, {}, "storage.cfg")
+    assert (files["storage.cfg"], reasons(plan.failures)) == (STORAGES, {"storage_unavailable"})
+
+
+def test_newer_entries_that_the_same_accident_took_are_left_to_undo():
+    history = {b"storage.cfg": past("storage.cfg", f"{STORAGES}\n{USB}")}
+    files, plan = restored({"storage.cfg": TANK}, {}, files=history)
+    assert files["storage.cfg"] == STORAGES
+    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
+
+
+def test_a_storage_does_not_go_back_to_a_location_that_is_outdated():
+    present = {VM: vm(), "storage.cfg": STORAGES.replace("pool tank", "pool new")}
+    _, plan = restored(present, {VM: vm()}, volumes=[DISK])
+    assert (plan.changes, reasons(plan.failures)) == ([], {"storage_moves"})
+
+
+def test_a_job_does_not_drop_a_newer_guest():
+    job = "vzdump: job\n\tvmid 100\n"
+    present = {VM: vm(), "nodes/pve/lxc/101.conf": "cores: 1\n", "jobs.cfg": f"{job[:-1]},101\n"}
+    _, plan = restored(present, {VM: vm(), "jobs.cfg": job})
+    assert (plan.changes, reasons(plan.failures)) == ([], {"newer_guest_dropped"})
+
+
+def test_the_clusters_firewall_keeps_a_newer_group_that_a_guest_uses():
+    old = {VM: vm(), "firewall/cluster.fw": "[OPTIONS]\nenable: 1\n"}
+    present = old | {"firewall/cluster.fw": "[OPTIONS]\nenable: 0\n\n[group web]\nIN ACCEPT\n"}
+    assert restored(present, old)[0].items() >= old.items()
+    _, plan = restored(present | {"firewall/100.fw": "[RULES]\nGROUP web\n"}, old)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"still_needed"})

@@ -1,0 +1,281 @@
+"""A guest gets a whole version that has existed, or stays as it is."""
+
+import pytest
+
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.pve import guest_config, guests
+from pmxcfs.core.pve.answers import Complaint
+from pmxcfs.tools.plans.decisions import Reason
+from pmxcfs.tools.wording.sentences import SENTENCES
+from tests.support.scenes.plans import reasons, said_by
+from tests.unit.tools.restore.scene import (
+    CT,
+    DISK,
+    STORAGES,
+    VM,
+    advised,
+    another_vm,
+    past,
+    restored,
+    vm,
+)
+
+SECOND = "tank:vm-100-disk-1"
+ROOT = "hostname: a\nmemory: 512\nrootfs: tank:subvol-100-disk-0,size=8G\n"
+SNAPSHOT = f"\n[before]\nscsi0: {DISK},size=8G\nsnaptime: 1\n"
+VM_SLOTS = ("ide0", "ide3", "sata0", "sata5", "scsi1", "scsi30", "virtio0", "virtio15")
+SLOTS = [
+    *((VM, x) for x in (*VM_SLOTS, "efidisk0", "tpmstate0", "unused0", "vmstate")),
+    *((CT, x) for x in ("mp0", "mp255", "unused0")),
+]
+
+
+def base_of(path):
+    return vm() if path == VM else ROOT
+
+
+def test_settings_that_depend_on_each_other_go_back_together():
+    present = vm(machine="q35", hostpci0="0000:01:00,pcie=1", memory=5)
+    files, plan = restored({VM: present}, {VM: vm()}, "100", volumes=[DISK])
+    assert (files[VM], plan.failures) == (vm(), [])
+
+
+@pytest.mark.parametrize(("path", "slot"), SLOTS)
+def test_a_newer_volume_in_any_slot_keeps_the_guest_as_it_is(path, slot):
+    old = base_of(path)
+    present = {path: old.replace("512", "5") + f"{slot}: {SECOND}\n"}
+    files, plan = restored(present, {path: old}, "100", volumes=[DISK, SECOND])
+    assert (files[path], reasons(plan.failures)) == (present[path], {"asset_lost"})
+    assert advised(plan) == ["restore --only memory B 100"]
+    files, plan = restored(present, {path: old}, "100", keys=["memory"], volumes=[DISK, SECOND])
+    assert (files[path], plan.failures) == (f"{old}{slot}: {SECOND}\n", [])
+
+
+@pytest.mark.parametrize(("path", "slot"), SLOTS)
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_lost_line_in_any_slot_only_returns_with_its_volume(path, slot, exists):
+    present, old = base_of(path), base_of(path) + f"{slot}: {SECOND}\n"
+    files, plan = restored({path: present}, {path: old}, volumes=[DISK, *[SECOND] * exists])
+    assert (files[path], not plan.failures) == (old if exists else present, exists)
+
+
+def test_an_enlarged_disk_does_not_get_its_old_size():
+    _, plan = restored({VM: vm(memory=5, scsi0=f"{DISK},size=9G")}, {VM: vm()}, volumes=[DISK])
+    assert (plan.changes, advised(plan)) == ([], ["restore --only memory B 100"])
+
+
+def test_a_line_that_was_removed_at_the_end_is_not_taken_for_a_truncation():
+    present = vm() + "scsi1: /dev/disk/by-id/a\n"
+    newer = {"nodes/pve/lxc/101.conf": "rootfs: tank:subvol-101-disk-0\n"}
+    [(path, text)] = newer.items()
+    pasts = {
+        100: past(VM, present + "scsi2: /dev/disk/by-id/b\n"),
+        101: past(path, text + "lxc.apparmor.profile: unconfined\n"),
+    }
+    history = {b"storage.cfg": past("storage.cfg", STORAGES + "\ndir: usb\n\tpath /usb\n")}
+    _, plan = restored({VM: present} | newer, {VM: vm()}, guests=pasts, files=history, volumes=[])
+    assert (plan.changes, [each.subject for each in plan.failures]) == ([], [100])
+
+
+@pytest.mark.parametrize(
+    ("volume", "offline"), [("san:0.0.1.scsi-36001", ()), ("vg:vm-100-disk-0", ["vg"])]
+)
+def test_a_guest_on_a_lun_or_an_offline_storage_does_not_get_its_outdated_disk(volume, offline):
+    storages = {"storage.cfg": f"{STORAGES}\niscsi: san\n\tportal a\n\nlvm: vg\n\tvgname vg\n"}
+    moved = vm(scsi0=volume)
+    facts = {"volumes": [DISK, volume], "offline": offline}
+    present = storages | {VM: vm(scsi0=volume, memory=5)}
+    files, plan = restored(present, storages | {VM: vm()}, "100", **facts)
+    assert (files, advised(plan)) == (present, ["restore --only memory B 100"])
+    files, plan = restored(storages, storages | {VM: moved}, "100", **facts)
+    assert (files[VM], plan.failures) == (moved, [])
+
+
+def test_a_lost_guest_that_is_newer_than_the_backup_returns_or_is_a_failure():
+    facts = {"volumes": ["tank:subvol-100-disk-0"], "recorded": []}
+    files, plan = restored({}, {}, guests={100: past(CT, ROOT)}, **facts)
+    assert (files[CT], plan.failures, "from_history" in reasons(plan.decisions)) == (ROOT, [], True)
+    assert reasons(restored({}, {}, **facts)[1].failures) == {"no_version"}
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_only_a_volume_that_is_newer_than_the_backup_keeps_a_lost_guest_away(is_old):
+    recorded = [DISK, *[SECOND] * is_old]
+    files, plan = restored({}, {VM: vm()}, "100", volumes=[DISK, SECOND], recorded=recorded)
+    assert (VM in files, not plan.failures) == (is_old, is_old)
+    assert said_by(plan).count("Any such change is lost") == is_old
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        vm() + "running-nets-host-mtu:\n",
+        vm(boot=""),
+        vm(sections="\n[special:cloudinit]\n"),
+        vm().removesuffix("\n"),
+        vm().replace("\n", "\r\n"),
+    ],
+)
+def test_what_proxmox_reads_is_healthy(text):
+    for backup in ({VM: text}, {}):
+        _, plan = restored({VM: text}, backup, volumes=[DISK])
+        assert (plan.changes, plan.failures) == ([], [])
+    assert restored({}, {VM: text}, volumes=[DISK])[0][VM] == text
+
+
+def test_each_version_of_a_guest_is_parsed_once(monkeypatch):
+    paths = {vmid: f"nodes/pve/qemu-server/{vmid}.conf" for vmid in range(101, 151)}
+    present, backup = ({x: another_vm(n, memory=m) for n, x in paths.items()} for m in (77, 78))
+    parsed = []
+
+    def blocks_of(text):
+        parsed.append(text)
+        return guest_config.blocks_of(text)
+
+    monkeypatch.setattr(guests, "blocks_of", blocks_of)
+    guests.guest_of.cache_clear()
+    assert backup.items() <= restored(present, backup)[0].items()
+    assert len(parsed) == len({*parsed}) >= 100
+
+
+@pytest.mark.parametrize("lost", [None, ""])
+@pytest.mark.parametrize(
+    ("last", "is_from_backup"),
+    [
+        (vm(memory=5), True),
+        (vm(memory=5, sata0=SECOND), False),
+        (vm(sections=SNAPSHOT), False),
+        (another_vm(), False),
+    ],
+)
+def test_a_lost_guest_gets_the_backups_version_or_its_last_revision(lost, last, is_from_backup):
+    facts = {"guests": {100: past(VM, last)}, "volumes": [DISK, SECOND]}
+    files, plan = restored({VM: lost}, {VM: vm()}, "100", **facts)
+    assert (files[VM], plan.failures) == (vm() if is_from_backup else last, [])
+
+
+@pytest.mark.parametrize("lost", [SNAPSHOT, f"virtio0: {SECOND}\n"])
+def test_a_truncation_that_took_newer_parts_is_left_to_undo(lost):
+    facts = {"guests": {100: past(VM, vm(memory=5) + lost)}, "volumes": [DISK, SECOND]}
+    _, plan = restored({VM: vm(memory=5)}, {VM: vm()}, "100", **facts)
+    assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 /etc/pve/{VM}"])
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"guests": {100: past(VM, "lock: destroyed\n")}},
+        {"tasks": {100: ["qmdestroy"]}},
+        {"guests": {100: past(VM, vm())}, "volumes": []},
+    ],
+)
+def test_a_destroyed_guest_does_not_return_and_only_fails_if_the_backup_has_it(facts):
+    backup = {VM: vm(), "firewall/100.fw": "[RULES]\n", "ha/resources.cfg": "vm: 100\n"}
+    files, plan = restored({"ha/resources.cfg": ""}, backup, **facts)
+    assert (files.keys() & backup, files["ha/resources.cfg"]) == ({"ha/resources.cfg"}, "")
+    assert 100 in {each.subject for each in plan.failures}
+    _, plan = restored({}, {}, **facts)
+    assert (plan.failures, plan.changes) == ([], [])
+
+
+@pytest.mark.parametrize(
+    "facts", [{"guests": {100: past(CT, "", created=3)}}, {"tasks": {100: ["vzcreate"]}}]
+)
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_container_without_an_identity_that_reuses_a_vmid_stays(facts, is_exact):
+    backup = {CT: ROOT, "firewall/100.fw": "[RULES]\n"}
+    names = ["100"] * is_exact
+    present = {CT: ROOT + "swap: 0\n", "firewall/cluster.fw": ""}
+    _, plan = restored(present, backup, *names, is_exact=is_exact, **facts)
+    assert (plan.changes, "another_guest" in reasons(plan.failures)) == ([], True)
+
+
+def test_a_lost_guest_that_was_renumbered_returns_under_its_new_vmid():
+    new = "nodes/pve/qemu-server/200.conf"
+    files, _ = restored({}, {VM: vm()}, guests={100: past(VM, ""), 200: past(new, vm())})
+    assert (VM in files, new in files) == (False, True)
+
+
+@pytest.mark.parametrize("lock", ["migrate", "suspended"])
+@pytest.mark.parametrize("keys", [[], ["memory"]])
+def test_a_locked_or_hibernated_guest_stays(lock, keys):
+    _, plan = restored({VM: vm(memory=5, lock=lock)}, {VM: vm()}, "100", keys=keys)
+    assert (plan.changes, len(plan.failures)) == ([], 1)
+
+
+def test_only_replaces_removes_and_repairs_the_named_keys():
+    present = vm(cores=4, onboot=1, sections=SNAPSHOT).replace("memory: ", "memory=")
+    files, _ = restored({VM: present}, {VM: vm()}, "100", keys=["memory", "onboot"])
+    assert files[VM] == vm(cores=4, sections=SNAPSHOT)
+
+
+@pytest.mark.parametrize(
+    ("present", "keys", "reason"),
+    [
+        (vm(memory=5), ["memroy"], "no_such_key"),
+        (vm(memory=5, sections="\n[PENDING]\nmemory: 6\n"), ["memory"], "overridden_by_pending"),
+        (vm(sata1=SECOND), ["sata1"], "asset_lost"),
+        (None, ["memory"], "nothing_to_mix"),
+    ],
+)
+def test_only_fails_if_a_key_does_not_get_the_backups_value(present, keys, reason):
+    _, plan = restored({VM: present}, {VM: vm()}, "100", keys=keys, volumes=[DISK, SECOND])
+    assert reasons(plan.failures) == {reason}
+
+
+def test_only_is_refused_for_a_file_without_keys():
+    with pytest.raises(CommandError, match="--only cannot be used for storage"):
+        restored({}, {}, "storage.cfg", keys=["path"])
+
+
+def test_exact_writes_the_old_file_and_warns_of_what_is_lost():
+    present = {VM: vm(sata0=SECOND, sections=SNAPSHOT)}
+    files, plan = restored(present, {VM: vm()}, "100", is_exact=True, volumes=[DISK, SECOND])
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert "warning: volumes or snapshots would stay" in said_by(plan)
+
+
+def test_exact_replaces_an_edited_uuid_but_no_later_guest():
+    assert restored({VM: vm(smbios1="uuid=2")}, {VM: vm()}, "100", is_exact=True)[0][VM] == vm()
+    for is_exact in (False, True):
+        _, plan = restored({VM: another_vm()}, {VM: vm()}, "100", is_exact=is_exact)
+        assert (plan.changes, advised(plan)) == ([], [])
+        assert reasons(plan.failures) == {"identity_changes"}
+
+
+def test_a_newer_guest_that_proxmox_cannot_read_is_a_failure():
+    def read(files):
+        return {x: [Complaint(1, "unable to parse")] * (b"cores=" in y) for x, y in files.items()}
+
+    present = {VM: vm().replace("cores: ", "cores=")}
+    _, plan = restored(present, {}, read=read, guests={100: past(VM, vm())})
+    assert reasons(plan.failures) == {"still_damaged"}
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+
+
+def test_a_named_guest_that_only_the_history_has_returns_or_is_left_to_undo():
+    facts = {"guests": {100: past(VM, vm())}, "later_guests": [VM.encode()]}
+    assert restored({}, {}, "100", **facts)[0][VM] == vm()
+    _, plan = restored({VM: vm(memory=5)}, {}, "100", **facts)
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+
+
+def test_a_setting_that_was_pending_for_a_moment_is_not_left_to_undo():
+    history = {100: past(VM, vm(sata0=SECOND, sections="[PENDING]\nmemory: 5\n"))}
+    _, plan = restored({VM: vm(sata0=SECOND, memory=5)}, {VM: vm()}, "100", guests=history)
+    assert advised(plan) == ["restore --only memory B 100"]
+
+
+@pytest.mark.parametrize("tasks", [{}, {100: ["qmstart", "qmsuspend"]}])
+def test_a_hibernated_guest_only_gets_a_version_of_the_same_hibernation(tasks):
+    present, backup = ({VM: vm(lock="suspended", vmstate=SECOND, memory=x)} for x in (5, 6))
+    assert bool(restored(present, backup, tasks=tasks)[1].changes) == (not tasks)
+
+
+def test_a_guest_of_a_renamed_host_is_not_called_restored():
+    _, plan = restored({}, {"nodes/old/lxc/100.conf": ROOT})
+    assert reasons(plan.failures) == {"not_a_member"}
+
+
+def test_each_reason_has_a_sentence():
+    assert {*Reason} <= SENTENCES.keys()

@@ -1,0 +1,104 @@
+"""The questions to Proxmox VE, answered by a mock. tests/pve has its real Perl modules."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from pmxcfs.core.pve.answers import Complaint, RecordedVolumes, Volume
+from pmxcfs.tools.system import parsers, perl, volumes
+from tests.support.polling import until
+from tests.support.proxmox_mock import install_perl_mock
+
+
+@pytest.fixture
+def proxmox(tmp_path, monkeypatch):
+    monkeypatch.setenv("PERL5LIB", install_perl_mock(tmp_path))
+    monkeypatch.setenv("MOCK_FOLDER", str(tmp_path))
+    return tmp_path
+
+
+def lister(*storages):
+    return volumes.VolumeLister("pve", "\n".join(storages).encode())
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_a_listing_includes_volumes_without_a_guest():
+    assert lister("full")("pve", b"full") == {
+        "full:vm-100-disk-0": Volume(100, 4096),
+        "full:iso/a.iso": Volume(None, 0),
+    }
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_only_a_storage_that_is_evidently_there_can_be_empty():
+    names = ["empty", "inactive", "failing", "warning", "unmounted", "disabled"]
+    listing = lister(*names)
+    assert [listing("pve", name.encode()) for name in (*names, "undefined")] == [{}, *[None] * 6]
+
+
+def test_a_hanging_storage_is_unknown_and_does_not_hide_the_others(proxmox, monkeypatch):
+    monkeypatch.setattr(volumes, "ANSWER_S_MAX", 3)
+    began_s = time.monotonic()
+    listing = lister("hanging", "full")
+    assert listing("pve", b"hanging") is None
+    assert "full:vm-100-disk-0" in listing("pve", b"full")
+    assert time.monotonic() - began_s < 30
+    status = Path("/proc", (proxmox / "hanging.pid").read_text(), "status")
+    until(lambda: not status.exists() or "zombie" in status.read_text())
+
+
+def test_another_node_is_only_asked_for_what_this_one_cannot_list(proxmox):
+    listing = lister("shared", "full")
+    assert "shared:vm-100-disk-0" in listing("other", b"shared")
+    assert not (proxmox / "ssh.log").exists()
+    assert "full:vm-100-disk-0" in listing("other", b"full")
+    assert (listing("offline", b"full"), listing("stranger", b"full")) == (None, None)
+    assert (proxmox / "ssh.log").read_text() == "other\n"
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_recorded_volumes_survive_a_backup():
+    recorded = volumes.record_volumes("pve", ["pve", "other", "offline"], b"shared\nempty\nfailing")
+    stored = RecordedVolumes.from_json(recorded.to_json())
+    assert stored == recorded
+    assert stored("offline", b"shared") == stored("pve", b"shared") != {}
+    assert [stored(node, b"empty") for node in ("pve", "other", "offline")] == [{}, {}, None]
+    assert stored("pve", b"failing") is None
+
+
+@pytest.mark.parametrize(
+    "text", [b"", b"[]", b'{"a": 1}', b'{"a": {"s": {}}}', b'{"a": {"s": [1]}}', b"[" * 100_000]
+)
+def test_a_malformed_record_is_refused(text):
+    with pytest.raises(ValueError, match=r"malformed|Expecting"):
+        RecordedVolumes.from_json(text)
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_a_complaint_has_its_line_but_not_the_value():
+    files = {
+        b"a.cfg": b"good: \xc3\xa4\nbad: hunter2\ngood: 2\nbad:\n",
+        b"valid.cfg": b"good: 1",
+        b"priv/a.cfg": b"hunter2: 1\n",
+        b"no-parser": b"bad: 1",
+    }
+    assert parsers.ask_parsers(files, ["pve"]) == {
+        b"a.cfg": [Complaint(2, "cannot parse bad: ...")],
+        b"valid.cfg": [],
+        b"priv/a.cfg": [Complaint(1, "the line is not valid")],
+    }
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_a_hanging_parser_leaves_the_files_unchecked(monkeypatch):
+    monkeypatch.setattr(parsers, "ANSWER_S_MAX", 1)
+    assert parsers.ask_parsers({b"a.cfg": b"hang: 1\n"}, ["pve"]) == {}
+
+
+def test_without_proxmox_nothing_is_known(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert not perl.has_proxmox_modules()
+    assert parsers.ask_parsers({b"a.cfg": b"bad: 1"}, ["pve"]) == {}
+    assert lister("full")("pve", b"full") is None
+    assert volumes.record_volumes("pve", ["pve"], b"full") is None
