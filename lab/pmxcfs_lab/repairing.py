@@ -60,12 +60,12 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     names = lab.plan.names
     if Capability.POWER in lab.provider.capabilities:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
-    on_all(names, lambda name: lab.signal(name, ALL, "SIGCONT"))
+    on_all(lab.plan.hosts, lambda name: lab.signal(name, ALL, "SIGCONT"))
     Active(lab).heal_all(waits=False)
     for name in names:  # of faults that were injected without `Active`
         Overrides(lab.layout, name).clear()
     on_all(names, lambda name: lab.kill(name, unusual_services(lab.provider, name)))
-    on_all(names, lab.start)
+    on_all(lab.plan.hosts, lab.start)
     lab.wait(within_s=within_s, give_up_on_exit=True)
     lab.injected.clear()
     if Capability.WATCHDOG in lab.provider.capabilities:

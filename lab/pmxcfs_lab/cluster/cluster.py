@@ -76,7 +76,8 @@ class Cluster:
     progress message.
 
     Methods take a node by its name or number, as "node2", "2" or 2, and several as a list or as
-    "1,2". A `nodes` argument defaults to all nodes.
+    "1,2". A `nodes` argument defaults to all nodes. On the host "qnetd", the service "corosync" is
+    corosync-qnetd.
     """
 
     def __init__(
@@ -229,13 +230,13 @@ class Cluster:
             program=program,
             environment=environment,
         )
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         on_all(names, start)
         self._note_services("started", names, services)
 
     def stop(self, node: Nodes, services: Services = ALL) -> None:
         """Stop the services of nodes cleanly, pmxcfs first."""
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         on_all(names, partial(daemons.stop, self.provider, services=services))
         self._note_services("stopped", names, services)
 
@@ -244,14 +245,14 @@ class Cluster:
 
         During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
         """
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         on_all(names, partial(daemons.kill, self.provider, services=services))
         self._note_services("killed", names, services)
 
     def signal(self, node: Nodes, services: Services, signal: str) -> None:
         """Send a signal, for example "SIGSTOP", to the services of nodes, if they are running."""
         send = partial(daemons.signal, self.provider, services=services, signal=signal)
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         on_all(names, send)
         self._note_services(f"sent {signal} to", names, services)
 
@@ -272,7 +273,7 @@ class Cluster:
         Unlike a real power cut, this loses no written data, not even data that was never fsynced.
         """
         power = self.provider.power()
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         time.sleep(WRITE_BEHIND_S)
         on_all(names, power.power_off)
         self.note(f"powered off {', '.join(names)}")
@@ -282,7 +283,7 @@ class Cluster:
 
         Network faults that were active for the machine still apply after the boot.
         """
-        on_all(self._some(node), self._boot)
+        on_all(self._some(node, allow_witness=True), self._boot)
 
     def _boot(self, node: str) -> None:
         plan = self.plan
@@ -293,16 +294,14 @@ class Cluster:
         # Only special setups need the lab to start the daemons. Otherwise the image's systemd
         # units start them, in their own order and only if enabled.
         needs_lab = plan.local or options.disk or options.qdevice or machine.binary
-        if machine.name == WITNESS:
-            daemons.start_quorum_device(self.provider, WITNESS)
-        elif needs_lab and not options.bare:
+        if machine.name == WITNESS or (needs_lab and not options.bare):
             self.start(machine.name)
         self.provider.finish_booting([machine.name])
         own_services.start(self.provider, [machine.name])
 
     def reboot(self, node: Nodes) -> None:
         """Run `systemctl reboot` on machines, and wait until their services have started again."""
-        names = self._some(node)
+        names = self._some(node, allow_witness=True)
         on_all(names, self.provider.power().reboot)
         self.note(f"rebooted {', '.join(names)}")
         self.provider.finish_booting(names)
@@ -489,9 +488,9 @@ class Cluster:
         names = services if isinstance(services, str) else " and ".join(services)
         self.note(f"{what} {names} on {', '.join(nodes)}")
 
-    def _some(self, nodes: Nodes | None) -> tuple[str, ...]:
+    def _some(self, nodes: Nodes | None, *, allow_witness: bool = False) -> tuple[str, ...]:
         self.before_use()
-        if not (names := self.plan.select(nodes)):
+        if not (names := self.plan.select(nodes, allow_witness=allow_witness)):
             raise LabError("The list of nodes is empty, so nothing would be done or checked.")
         return names
 

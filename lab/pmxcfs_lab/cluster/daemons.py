@@ -10,7 +10,7 @@ from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
-from pmxcfs_lab.plan import WITNESS
+from pmxcfs_lab.plan import ONLY_QNETD, WITNESS
 from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service, ServiceName
 
 STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
@@ -21,6 +21,7 @@ Services = ServiceName | Sequence[ServiceName]
 """One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]."""
 
 START_ONCE = 'pidof "$1" >/dev/null || { mkdir -p "/run/$1" && exec "$@"; }'
+SIGNAL_QNETD = 'pids=$(pidof corosync-qnetd) || exit 0; kill -"$1" $pids'
 
 
 def start(
@@ -34,7 +35,12 @@ def start(
 ) -> None:
     """Start the stopped services of a node, corosync first."""
     plan = provider.plan
-    services = _parse_services(services)
+    services = _services_on(node, services)
+    if node == WITNESS:
+        if local or program or environment:
+            raise LabError(ONLY_QNETD, "Start it without settings.")
+        start_quorum_device(provider, WITNESS)
+        return
     if Service.COROSYNC in services and not plan.local:
         launch(provider, node, Override(Service.COROSYNC, program, environment))
         wait_for_corosync(provider, node)
@@ -117,7 +123,7 @@ def unusual_services(provider: Provider, node: str) -> list[Service]:
 def stop(provider: Provider, node: str, services: Services = ALL) -> None:
     """Stop a node's services cleanly, pmxcfs first."""
     for service in reversed(Service):
-        if service in _parse_services(services):
+        if service in _services_on(node, services):
             signal(provider, node, [service], "SIGTERM")
             wait_for_exit(provider, node, [service], STOPPED_WITHIN_S)
 
@@ -127,7 +133,7 @@ def kill(provider: Provider, node: str, services: Services = ALL) -> None:
 
     While the node's disk is stalled they may be unable to exit, so the wait is short.
     """
-    services = _parse_services(services)
+    services = _services_on(node, services)
     signal(provider, node, services, "SIGKILL")
     if provider.layout.is_stalled(node):
         with suppress(LabError):
@@ -140,7 +146,11 @@ def signal(provider: Provider, node: str, services: Services, signal: str) -> No
     """Send a signal, for example "SIGSTOP", to a node's services, if they are running."""
     if signal not in Signals.__members__:
         raise LabError(f"{signal!r} is not the name of a signal.", 'Write it like "SIGSTOP".')
-    provider.ask(node, "signal", services=_parse_services(services), signal=signal)
+    services = _services_on(node, services)
+    if node == WITNESS:
+        provider.run(node, "sh", "-c", SIGNAL_QNETD, "sh", str(Signals[signal].value))
+    else:
+        provider.ask(node, "signal", services=services, signal=signal)
 
 
 def wait_for_exit(
@@ -149,6 +159,9 @@ def wait_for_exit(
     """Wait until a node's services have exited after a signal."""
 
     def reason() -> str | None:
+        if node == WITNESS:
+            is_running = provider.exec(node, "pidof", "corosync-qnetd").exit_status == 0
+            return "corosync-qnetd is still running" if is_running else None
         states = provider.ask(node, "states")
         running = [service for service in services if states[service]["pid"] is not None]
         return f"{running[0]} is still running" if running else None
@@ -167,10 +180,15 @@ def start_quorum_device(provider: Provider, host: str) -> None:
     provider.run(host, "sh", "-c", START_ONCE, "sh", *command.split())
 
 
-def _parse_services(services: Services) -> list[Service]:
-    """Convert one or several service names to `Service`s; LabError for an unknown name."""
+def _services_on(node: str, services: Services) -> list[Service]:
+    """Convert service names to a node's `Service`s. On the witness, corosync is corosync-qnetd."""
     try:
-        return [Service(name) for name in ([services] if isinstance(services, str) else services)]
+        named = [Service(name) for name in ([services] if isinstance(services, str) else services)]
     except (ValueError, TypeError):
         advice = 'The services are "corosync" and "pmxcfs". Write several nodes as "1,2".'
         raise LabError(f"{services!r} is not a valid Service, or list of them.", advice) from None
+    if node != WITNESS:
+        return named
+    if Service.COROSYNC not in named:
+        raise LabError(ONLY_QNETD, 'Omit the service, or specify "corosync".')
+    return [Service.COROSYNC]

@@ -129,7 +129,7 @@ class ManagedCluster(Cluster):
         self, plan: Plan, databases: Mapping[str, Path], is_owned: bool, within_s: float
     ) -> None:
         for node, path in databases.items():
-            plan.node(node)
+            plan.select(node)
             if not path.is_file():
                 raise LabError(f"There is no file {path}.")
             if not path.read_bytes().startswith(b"SQLite format 3\0"):

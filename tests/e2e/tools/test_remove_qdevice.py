@@ -24,10 +24,6 @@ def lab(make_lab):
     lab.down()
 
 
-def end_device(lab):
-    lab.run(WITNESS, "sh", "-c", "kill $(cat /run/corosync-qnetd/corosync-qnetd.pid)")
-
-
 def refusal(cook, node, command):
     before = cook.run(node, CONF)
     ended = cook.shell(node, f"pmxcfs-ctl cluster {command} --yes")
@@ -42,7 +38,7 @@ def assert_writable_after_restart(cook):
 
 def test_a_dead_host_is_only_removed_together_with_the_dead_qdevice(lab):
     cook = Cook(lab)
-    end_device(lab)
+    lab.stop(WITNESS)
     cook.until("node2", VOTES.format(3, 2))
     assert "QDevice, which is not voting" in refusal(cook, "node2", "leave")
     lab.kill("node2")
@@ -64,7 +60,7 @@ def test_the_last_node_names_its_dead_qdevice_and_the_recipe_removes_it(lab):
     cook.until("node1", f"{VOTES.format(3, 2)} && touch /etc/pve/notes")
     assert "First start node2" in refusal(cook, "node1", "remove --qdevice")
     assert b"whenever the QDevice fails" in cook.run("node1", "pmxcfs-ctl cluster remove node2")
-    end_device(lab)
+    lab.stop(WITNESS)
     cook.until("node1", f"{VOTES.format(2, 1)} && pmxcfs-ctl explain | grep 'no quorum'")
     [cause] = json.loads(cook.shell("node1", "pmxcfs-ctl explain --json").stdout)["causes"]
     assert "because the quorum device (QDevice) casts no vote" in cause["sentence"]
@@ -78,7 +74,7 @@ def test_the_last_node_names_its_dead_qdevice_and_the_recipe_removes_it(lab):
 def test_two_nodes_keep_quorum_without_their_qdevice(lab, is_dead):
     cook = Cook(lab)
     if is_dead:
-        end_device(lab)
+        lab.stop(WITNESS)
     cook.carry_out(RECIPE)
     for node in ("node1", "node2"):
         cook.until(node, f"{VOTES.format(2, 2)} && touch /etc/pve/notes")
