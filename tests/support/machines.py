@@ -28,6 +28,7 @@ RELEASED = (
     "ffbc299",
     "867155f",
     "344a9e0",
+    "8408e43",
 )
 """The commits of earlier releases, oldest first."""
 FETCHED = (
