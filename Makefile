@@ -171,10 +171,7 @@ e2e-compiled: compile ## run the part of make test-all that needs a lab, with th
 test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
 	@$(RUN_SUITE)
 
-test-machines: setup ## test on machines with systemd: the lab, an Ansible playbook, the manual's main recipes and a power loss during a reinstallation
-	@ci/suite.sh e2e-machines $(ARGS) && ci/suite.sh deb-test-quick $(ARGS)
-
-suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, staleness or sim-programs. ci/suite.sh describes them
+suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, diagnosis, staleness or sim-programs. ci/suite.sh describes them
 	@ci/suite.sh '$(SUITE)' $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin
@@ -229,9 +226,6 @@ vagrant-test: setup ## test with Vagrant and libvirt, with KVM or emulated: quor
 
 test-versions: setup ## test a mount and a cluster with each Python version, and with the lowest dependencies: VERSIONS='3.11 3.12 3.13 3.14 lowest'
 	@ci/versions.sh $(ARGS)
-
-diagnosis: setup ## compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes
-	@$(RUN_SUITE)
 
 ### Randomized tests
 

@@ -108,14 +108,14 @@ suite_test-kernels() {
     done
 }
 
-# The part of `make test-machines` that tests the lab.
+# Test the lab and an Ansible playbook on machines with systemd.
 suite_e2e-machines() {
     want_machines
     env -C examples/ansible "$BIN/pytest" -p no:cacheprovider --pmxcfs-evidence="$PWD/build/evidence"
     pytest root,fuse,corosync --tier=ci -m machines tests/e2e
 }
 
-# The part of `make test-machines` that tests the package.
+# The part of `make deb-test` that CI runs: the main recipes, and a power loss during a reinstallation.
 suite_deb-test-quick() {
     want_machines
     pytest root,fuse -v --tier=ci tests/package --release "${RELEASE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}"
@@ -200,6 +200,7 @@ suite_vagrant-test() {
         tests/e2e/lab/test_provider_contract.py
 }
 
+# Compare status, explain, metrics and alerts with real writes, under every fault and in the recovery recipes.
 suite_diagnosis() {
     pytest root,fuse,corosync tests/e2e/{diagnosis/test_diagnosis,tools/test_recipes,tools/test_edit_confirmations}.py
 }

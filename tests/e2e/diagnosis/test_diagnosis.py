@@ -1,6 +1,6 @@
 """For every fault of the lab the diagnosis is correct, and its advice heals the cluster.
 
-`make test-all` runs a few faults, and `make diagnosis` all of them.
+`make test-all` runs a few faults, and `make suite SUITE=diagnosis` all of them.
 """
 
 import shlex

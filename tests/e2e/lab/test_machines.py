@@ -1,4 +1,4 @@
-"""Nodes that are full machines with systemd, and their images. Run by `make test-machines`."""
+"""Nodes that are full machines with systemd, and their images."""
 
 import errno
 import json
