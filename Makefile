@@ -38,7 +38,7 @@ RUN_SUITE = ci/suite.sh $@ $(ARGS)
 BROWSER := dependencies/apt-install.sh chromedriver chromium chromium-driver fonts-dejavu-core
 quoted = '$(subst ','\'',$(1))'
 
-# The parts of Proxmox VE that the long suites need, see docs/testing.md. A variable that is set takes precedence.
+# The parts of Proxmox VE that the long suites need, see CONTRIBUTING.md. A variable that is set takes precedence.
 ifeq ($(MAKELEVEL) $(origin OUTSIDE),0 command line)
 $(if $(wildcard $(OUTSIDE)/.),,$(error OUTSIDE=$(OUTSIDE) is not a folder))
 endif

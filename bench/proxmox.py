@@ -40,7 +40,7 @@ def both_daemons(parser: argparse.ArgumentParser) -> Programs:
     """Return the C daemon and ours. Exit if a part of Proxmox is missing."""
     for name in ("PMXCFS_REFERENCE", "PVE_PERL_LIB"):
         if not os.environ.get(name):
-            parser.error(f"set {name} or OUTSIDE: see docs/testing.md")
+            parser.error(f"set {name} or OUTSIDE: see CONTRIBUTING.md")
     return {C_DAEMON: os.environ["PMXCFS_REFERENCE"], "Python pmxcfs": None}
 
 

@@ -122,7 +122,7 @@ def main() -> None:
     add("--case", nargs="+", choices=CASES, default=CASES, help="after-peer: node2 restarts first")
     wanted = parser.parse_args()
     if not os.environ.get("PMXCFS_REFERENCE"):
-        parser.error("set PMXCFS_REFERENCE or OUTSIDE: see docs/testing.md")
+        parser.error("set PMXCFS_REFERENCE or OUTSIDE: see CONTRIBUTING.md")
     programs = {"C daemon": os.environ["PMXCFS_REFERENCE"], "this daemon": None}
     table = take_turns("Restarts", programs, partial(_measure_all, wanted), wanted.turns)
     print(as_markdown(table))

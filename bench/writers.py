@@ -268,7 +268,7 @@ def main() -> int:
     needs_perl = any(case.is_locked for case in cases.values())
     for variable in ["PMXCFS_REFERENCE"] + needs_perl * ["PVE_PERL_LIB"]:
         if not os.environ.get(variable):
-            parser.error(f"set {variable} or OUTSIDE: see docs/testing.md")
+            parser.error(f"set {variable} or OUTSIDE: see CONTRIBUTING.md")
     has_failed = False
     for name, drawn in cases.items():
         case = replace(drawn, page_bytes=wanted.page_bytes)

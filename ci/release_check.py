@@ -1,4 +1,4 @@
-"""Run the suites that a release must pass; see docs/release.md.
+"""Run the suites that a release must pass; see CONTRIBUTING.md.
 
 Results are recorded for the content of the checked-out commit. So an interrupted check resumes
 with the suites that have not passed, and a check of changed code starts from the beginning.
@@ -228,7 +228,7 @@ def print_missing(suites: list[str]) -> None:
     for suite in suites:
         for description in SUITES[suite].missing():
             blocked.setdefault(description, []).append(suite)
-    print("Missing on this machine (see docs/testing.md):" if blocked else "Nothing is missing.")
+    print("Missing on this machine (see CONTRIBUTING.md):" if blocked else "Nothing is missing.")
     for description, names in blocked.items():
         print(f"  {description}: for {', '.join(names)}")
 

@@ -11,5 +11,5 @@ if ! command -v actionlint >/dev/null; then
     micromamba create --quiet --yes --prefix "$PWD/build/actionlint" --channel conda-forge actionlint
 fi
 actionlint .github/workflows/*.yml examples/*/.github/workflows/*.yml lab/ci-job.yml
-sed -n '/^## GitHub Actions/,/^## GitLab/s/^    //p' docs/lab-ci.md | actionlint -stdin-filename docs/lab-ci.md -
+sed -n '/^### GitHub Actions/,/^### GitLab/s/^    //p' docs/lab-tests.md | actionlint -stdin-filename docs/lab-tests.md -
 echo 'workflows: actionlint found no problems'

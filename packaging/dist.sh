@@ -29,7 +29,7 @@ commit=$(git rev-parse HEAD) || fail "a release is built from the last commit: i
 version=$(packaging/version.sh)
 for tag in ${TAG:-} $(git tag --points-at HEAD --list 'v[0-9]*'); do
     [ "$tag" = "v$version" ] ||
-        fail "the tag $tag does not match this commit's version $version: see docs/release.md"
+        fail "the tag $tag does not match this commit's version $version: see CONTRIBUTING.md"
 done
 packaging/repository.sh --check-key
 [ -z "${MERGE:-}" ] || check_merge

@@ -139,9 +139,9 @@ PROBES = {
     "chromium": _has_chromium,
     # The C daemon, for mixed clusters: PMXCFS_REFERENCE=/path/to/its/pmxcfs
     "reference": _has_reference,
-    # Upstream's Perl client, see docs/testing.md: PVE_PERL_LIB=/path/to/lib
+    # Upstream's Perl client, see CONTRIBUTING.md: PVE_PERL_LIB=/path/to/lib
     "perl": _has_perl_library,
-    # An image with Proxmox VE, and a checkout of community.proxmox, see docs/testing.md
+    # An image with Proxmox VE, and a checkout of community.proxmox, see CONTRIBUTING.md
     "pve-image": partial(_is_set, "PVE_IMAGE"),
     "pve-collection": partial(_is_set, "PVE_COLLECTION"),
     # An image with Proxmox's HA stack and the C daemon

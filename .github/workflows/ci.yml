@@ -1,4 +1,4 @@
-# Runs the stages of .ci/run side by side, for each change. See docs/testing.md, "Continuous integration".
+# Runs the stages of .ci/run side by side, for each change. See CONTRIBUTING.md, "Continuous integration".
 name: ci
 on:
   push:

@@ -1,4 +1,4 @@
-# Runs CI and `make dist` for a tag, and publishes the lab's image, for amd64 and arm64. See docs/release.md.
+# Runs CI and `make dist` for a tag, and publishes the lab's image, for amd64 and arm64. See CONTRIBUTING.md, "Make a release".
 name: release
 on:
   push:

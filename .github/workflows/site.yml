@@ -1,4 +1,4 @@
-# Publishes the manual on GitHub Pages. See docs/building.md, "The manual".
+# Publishes the manual on GitHub Pages. See CONTRIBUTING.md, "The manual".
 name: site
 on:
   workflow_dispatch:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make test-arm64: build and test the last commit in an emulated Debian 13 for arm64. See docs/testing.md, "arm64".
+# make test-arm64: build and test the last commit in an emulated Debian 13 for arm64. See CONTRIBUTING.md, "arm64".
 #
 # A run skips the parts that this commit has passed. PARTS names parts to run in any case, after those that they need.
 set -euo pipefail

@@ -11,7 +11,7 @@ SECRETS = "/etc/pve/priv/token.cfg"
 
 
 def environment(lab: Lab, node: str, *, for_packer: bool = False) -> dict[str, str]:
-    """Return the variables that lead clients to a node's API. docs/proxmox.md names the clients."""
+    """Return the variables that point clients to a node's API; see docs/lab-tests.md."""
     access = lab.access(node)
     secret = _secret(lab, node)
     api = f"{access.api_url}/api2/json"
@@ -47,7 +47,7 @@ def _secret(lab: Lab, node: str) -> str:
     if not lab.exec(node, "sh", "-c", "command -v pveum"):
         advice = (
             "The lab does not emulate the API. To get an image with Proxmox VE, see "
-            "docs/proxmox.md."
+            "docs/lab-tests.md."
         )
         raise LabError(f"The image has no Proxmox VE: pveum is not installed on {node}.", advice)
     path = lab.layout.secrets / "token"

@@ -163,7 +163,7 @@ def _attributes(kind: type) -> Iterator[tuple[str, str]]:
 def file_page() -> Blocks:
     """Describe the keys of a lab file, from its JSON Schema."""
     yield "# Keys of a lab file"
-    yield "[Lab files](../lab-files.md) has examples. A key is optional unless it says otherwise."
+    yield "[Lab files](../lab.md#lab-files) has examples. Keys are optional unless stated."
     sections = schema()["$defs"]
     for name, heading in FILE_SECTIONS.items():
         yield f"## {heading}"

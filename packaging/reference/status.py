@@ -34,7 +34,7 @@ def page() -> Blocks:
         "Names that end in `_s` are UNIX seconds or durations, sizes are bytes, and null is "
         "unknown. Releases may add keys, and a daemon of an earlier one may omit those that are "
         "marked optional. [The control socket](../protocol/interfaces.md#the-control-socket) and "
-        "[the lab](../lab-scripts.md) have JSON of their own."
+        "[the lab](../lab-tests.md#json) have JSON of their own."
     )
     yield "## Explain"
     yield "`pmxcfs-ctl explain --json` prints `writable`, and three lists of findings:"

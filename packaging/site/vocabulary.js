@@ -109,7 +109,7 @@ backup.html#list-the-backups
   verify or test a backup, did the last backup work
 backup.html#restore
   reinstall Proxmox and keep the VMs, migrate the host to a new server or boot disk, disaster recovery
-building.html#release-files
+CONTRIBUTING.html#release-files
   download, verify the signature or checksum of a package
 cluster.html#a-host-was-removed
   separate a node without reinstalling, remove the old cluster configuration
@@ -256,24 +256,26 @@ index.html#what-you-gain-and-what-it-costs
   why switch, advantages, benefits and disadvantages over the original daemon, is it worth it
 install.html#debian-package
   offline or air gapped installation, download the deb, installed files and paths
-lab-ci.html
+lab-tests.html#in-your-ci
   continuous integration pipeline, Jenkins, runner
-lab-ci.html#without-privileges
+lab-tests.html#an-unprivileged-runner
   Kubernetes pod, unprivileged runner, Codespaces
-lab-extending.html#add-a-fault
+lab-tests.html#add-a-fault
   custom failure of my own
-lab-files.html
+lab.html#lab-files
   reproducible lab definition, load a copy of my real cluster's configuration or config.db into the lab
-lab-files.html#files-and-guests
+lab.html#files-and-guests
   seed, preload or populate the lab with fake or dummy VMs, test data, fixtures
-lab-files.html#nodes
+lab.html#nodes
   port forwarding, reach a lab node from the host
-lab-files.html#your-own-services
+lab.html#your-own-services
   run my agent or program on the lab's nodes
-lab-scripts.html
+lab-tests.html#scripts-in-any-language
   use the lab from Go, Rust, JavaScript, bash or a shell script, without Python or pytest
-lab-tests.html#between-tests-and-after-them
-  run tests in parallel, isolation, clean state, debug a failed test, collect its logs
+lab-tests.html#between-tests
+  run tests in parallel, isolation, clean state
+lab-tests.html#when-a-test-fails
+  debug a failed test, collect its logs
 lab-tests.html#wait-for-the-cluster
   wait for a change to reach all nodes, without sleep
 lab-tests.html#whole-machines
@@ -294,7 +296,7 @@ licences.html
   license, AGPL, open source, commercial use, free of charge, cost
 limitations.html#never-run
   how was it tested, tested on a real Proxmox installation, known issues, maturity
-machines.html#log-in
+lab.html#log-in
   default root password, credentials, test an Ansible playbook or role against the lab
 monitoring.html
   Prometheus exporter, Grafana dashboard, scrape metrics
@@ -308,17 +310,17 @@ protocol/filesystem.html#where-this-is-not-posix
   restrictions, what does not work in the folder, SQLite or git inside it
 protocol/hardening.html#supply-chain
   SBOM, third party dependencies
-protocol/lab.html#faults-that-clients-meet
+lab.html#port-and-lock-faults
   test that my client or provider retries after an error or timeout
 protocol/system-calls.html
   atomic write, temporary file and rename, half written or partial file
 protocol/system-calls.html#consistency-under-a-lock
   use a cluster lock in my script, mutex, run a job on only one node at a time
-proxmox.html#endpoints-and-a-token
+lab-tests.html#endpoints-and-a-token
   API URL, port 8006, web interface of the lab, test a Terraform provider or API client
-proxmox.html#get-an-image
+lab-tests.html#get-an-image
   choose or pin the version of Proxmox VE in the lab
-proxmox.html#what-differs-with-proxmoxs-packages
+lab-tests.html#what-differs-with-proxmoxs-packages
   start real VMs or containers in the lab, test an HA failover
 recovery.html#dead-node
   server died, get its VMs onto another node

@@ -150,7 +150,7 @@ def test_help_checks_and_simulations_need_no_nested_kernel(root):
 
 
 def test_the_job_for_ci_passes_beside_a_dead_engine_and_another_python():
-    job = yaml.safe_load(blocks("docs/lab-ci.md", "Without privileges")[0])["cluster"]
+    job = yaml.safe_load(blocks("docs/lab-tests.md", "An unprivileged runner")[0])["cluster"]
     with plain_container("bookworm") as root:
         client = Path(shutil.which("docker")).resolve()
         docker("cp", client, f"{root.container}:/usr/bin/docker").check_returncode()

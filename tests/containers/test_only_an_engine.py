@@ -72,8 +72,8 @@ def test_make_test_runs_the_working_tree_in_a_container(docker_user):
 
 
 def test_the_jobs_for_github_and_gitlab_pass_and_keep_the_evidence_of_a_failure(docker_user, name):
-    github = yaml.safe_load(blocks("docs/lab-ci.md", "GitHub Actions")[0])["jobs"]["cluster"]
-    gitlab = yaml.safe_load(blocks("docs/lab-ci.md", "GitLab CI")[0])["cluster"]
+    github = yaml.safe_load(blocks("docs/lab-tests.md", "GitHub Actions")[0])["jobs"]["cluster"]
+    gitlab = yaml.safe_load(blocks("docs/lab-tests.md", "GitLab CI")[0])["cluster"]
     assert [step["run"] for step in github["steps"] if "run" in step] == gitlab["script"]
     docker_user.run("cp -r /srv/origin/examples/shell project")
     docker_user.folder += "/project"

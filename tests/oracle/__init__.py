@@ -8,5 +8,5 @@
     judge.py       compares the tree after the repair with the one just before the accident
 
 Nothing here imports the product's parsers or its table of Proxmox's files, whose blind spots it is
-meant to find. docs/testing.md describes the method and its limits.
+meant to find. CONTRIBUTING.md describes the method and its limits.
 """

@@ -32,7 +32,7 @@ def parse_arguments():
         parser.error("--histories and --nodes must be at least 1")
     needed = ["PVE_PERL_LIB", *([] if arguments.daemon == "python" else ["PMXCFS_REFERENCE"])]
     if missing := [name for name in needed if not os.environ.get(name)]:
-        parser.error(f"set {' and '.join(missing)}: see Parts of Proxmox VE in docs/testing.md")
+        parser.error(f"set {' and '.join(missing)}: see Parts of Proxmox VE in CONTRIBUTING.md")
     return arguments
 
 

@@ -1,6 +1,6 @@
 """Our daemon and the C daemon under Proxmox's CRM, LRM and watchdog-mux, with real fencing.
 
-docs/testing.md describes PVE_HA_IMAGE and PVE_HA_PACKAGE. Each run leaves its outcome, timeline and
+CONTRIBUTING.md describes PVE_HA_IMAGE and PVE_HA_PACKAGE. Each run leaves its outcome, timeline and
 logs in build/ha/DAEMONS/CASE. Ours are compared with the C daemon's latest outcome there.
 """
 

@@ -53,7 +53,7 @@ SYMPTOMS = [
     ("audit trail", "undo.html", "who changed"),
     ("threat model", "security.html", "Security"),
     ("where to report a bug", "faq.html", "report a bug"),
-    ("seed fake vms", "lab-files.html", "Files and guests"),
+    ("seed fake vms", "lab.html", "Files and guests"),
     ("split brain", "merge.html", "Split brain"),
     ("PmxcfsDiskBehind", "reference/alerts.html", "PmxcfsDiskBehind"),
 ]

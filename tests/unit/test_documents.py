@@ -51,7 +51,7 @@ def test_a_dead_link_is_found(tmp_path):
 
 
 def test_the_tests_and_scenarios_that_the_guarantees_name_exist():
-    text = (REPOSITORY / "docs/protocol/verification.md").read_text()
+    text = (REPOSITORY / "CONTRIBUTING.md").read_text()
     sources = "".join(path.read_text() for path in REPOSITORY.glob("tests/**/test_*.py"))
     tests = set(re.findall(r"`(test_\w+)`", text))
     files = set(re.findall(r"`(tests/[\w/.]+)`", text))

@@ -6,7 +6,7 @@ daemon, so one that hangs cannot excuse itself.
 
 A stall explains a missed deadline if the deadline was met in running time.
 
-Source: docs/protocol/lab.md, "Host stalls".
+Source: docs/lab.md, "Host stalls".
 """
 
 import hashlib

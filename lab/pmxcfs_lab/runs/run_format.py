@@ -1,6 +1,6 @@
 """The file formats of the folder in which a fault-injection run is recorded.
 
-docs/protocol/lab.md lists the files. Times `t` are seconds since the start. Folders written by
+docs/formats.md lists the files. Times `t` are seconds since the start. Folders written by
 earlier releases lack the fields that were added since.
 """
 

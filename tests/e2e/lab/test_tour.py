@@ -1,4 +1,4 @@
-"""docs/tour.md is typed, and prints what it shows."""
+"""The tour of docs/lab.md is typed, and prints what it shows."""
 
 import os
 import secrets
@@ -22,7 +22,7 @@ def steps():
     """Yield each command with the output that the page shows."""
     yield "pmxcfs-lab up", ""
     for heading in SECTIONS:
-        for block in blocks("docs/tour.md", heading):
+        for block in blocks("docs/lab.md", heading):
             for step in f"\n{block}".split("\n# ")[1:]:
                 command, _, shown = step.partition("\n")
                 yield command, shown

@@ -1,6 +1,6 @@
 """The Perl library of a Proxmox node against a real daemon: every call, as root and as www-data.
 
-Needs upstream's client: PVE_PERL_LIB names a directory that has it, see docs/testing.md.
+Needs upstream's client: PVE_PERL_LIB names a directory that has it, see CONTRIBUTING.md.
 """
 
 import json

@@ -25,7 +25,7 @@ from pmxcfs_lab.runs.traffic import EVERYDAY, orders_of
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
 
 PLAN = make_plan("lab", 5, options=Options(switch=True, disk=True))
-MANUAL = (Path(__file__).parents[4] / "docs" / "lab-extending.md").read_text()
+MANUAL = (Path(__file__).parents[4] / "docs" / "lab-tests.md").read_text()
 
 TEN_LINES = """
 from pmxcfs_lab.runs.scenario import During, Scenario
