@@ -119,13 +119,13 @@ setup: ## install Debian packages, and build .venv with the C extensions (other 
 compile: setup ## compile pmxcfs with mypyc, in a separate environment: build/compiled/bin/pmxcfs
 	@ci/compile.sh
 
-install: ## install commands, manual pages and the service: PREFIX=/usr/local, DESTDIR=, PYTHON=python3 (docs/building.md)
+install: ## install commands, manual pages and the service: PREFIX=/usr/local, DESTDIR=, PYTHON=python3 (docs/install.md)
 	@packaging/install.sh install
 
 uninstall: ## remove the files of make install, and keep the data
 	@packaging/install.sh uninstall
 
-install-tools: ## build the Debian package pmxcfs-tools and install it, as root. This is safe on a Proxmox VE host (docs/tools.md)
+install-tools: ## build the Debian package pmxcfs-tools and install it, as root. This is safe on a Proxmox VE host (docs/install.md)
 	@packaging/tools/install-deb.sh
 
 deb-tools: ## build only the Debian package pmxcfs-tools in build/deb, within a minute and without a compiler: RELEASE=bookworm or trixie

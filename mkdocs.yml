@@ -32,20 +32,15 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Run it:
-      - requirements.md
-      - tools.md
-      - try.md
       - install.md
       - upgrade.md
       - administration.md
       - backup.md
       - undo.md
-      - monitoring.md
-      - watch.md
       - ha.md
       - Nodes and corosync.conf: cluster.md
   - When it breaks:
-      - faq.md
+      - troubleshooting.md
       - network.md
       - recovery.md
       - merge.md
@@ -92,6 +87,5 @@ nav:
       - architecture.md
       - glossary.md
       - design.md
-      - building.md
       - licences.md
   - CHANGELOG.md

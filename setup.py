@@ -107,7 +107,7 @@ def check() -> None:
             "pmxcfs needs a C compiler and the headers of Python, libfuse 3, corosync, libqb and "
             "librrd. Install the missing Debian packages:\n"
             f"    apt-get install {' '.join(packages)}\n"
-            'See docs/building.md: "Libraries" for other systems, and "Without a compiler".\n'
+            'See docs/install.md: "Libraries" for other systems, and "Without a compiler".\n'
             "pmxcfs-db and pmxcfs-ctl need none of this. To install only these tools, install the "
             "directory packaging/tools, or append #subdirectory=packaging/tools to the git URL."
         )

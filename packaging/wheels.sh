@@ -13,7 +13,7 @@ say() { printf 'wheels: %s (%s s)\n' "$*" "$SECONDS" >&2; }
 fail() { printf 'wheels: %s\n' "$*" >&2; exit 1; }
 fingerprint() { cat dependencies/locked/build.txt dependencies/locked/daemon.txt packaging/wheels.sh | sha256sum; "$PYTHON" --version; echo "$INTO"; }
 
-command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found: install the packages in docs/building.md, \"Libraries\"."
+command -v "$PYTHON" >/dev/null || fail "$PYTHON was not found: install the packages in docs/install.md, \"Libraries\"."
 "$PYTHON" -c 'import ensurepip' 2>/dev/null || fail "$PYTHON cannot create a virtual environment: install python3-venv."
 
 if [ "$(cat "$INTO/done" 2>/dev/null)" != "$(fingerprint)" ]; then

@@ -97,7 +97,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "nodes of {{ $labels.cluster }} have had different tree versions for five minutes"
-      # [Name each node](../monitoring.md#set-up) in `prometheus.yml`.
+      # [Name each node](../administration.md#prometheus) in `prometheus.yml`.
       - alert: PmxcfsSameInstance
         expr: count by (instance) (pmxcfs_info) > 1
         for: 10m # a node that gets another name has both for a while

@@ -25,7 +25,7 @@ def page() -> Blocks:
         "`pmxcfs-ctl explain`, `status`, `preflight` and a failed start report findings. Each has "
         "a stable `code` in [JSON](json.md#explain), while its wording may change. The next step "
         "depends on what else the node observes, so run `explain` to get it. "
-        "[Troubleshooting](../faq.md) is ordered by symptom."
+        "[Troubleshooting](../troubleshooting.md) is ordered by symptom."
     )
     yield "## Findings of a node"
     yield f"Each code is followed by its messages. {VARIES} stands for a part that varies."

@@ -76,7 +76,7 @@ add_control_files() {
 
 COMMIT=$(git rev-parse HEAD) || fail "the package is built from the last commit: install git, and run this in a clone that git accepts"
 VERSION=$(packaging/version.sh "$NUMBER")
-ARCHITECTURE=$(dpkg --print-architecture) || fail "building a package needs dpkg: on other systems use pipx, see docs/tools.md"
+ARCHITECTURE=$(dpkg --print-architecture) || fail "building a package needs dpkg: on other systems use pipx, see docs/install.md"
 SOURCE_DATE_EPOCH=$(git log -1 --format=%at)
 export SOURCE_DATE_EPOCH
 [ -z "$(git status --porcelain)" ] || say "uncommitted changes are not included"

@@ -8,7 +8,7 @@ fail() { printf 'install-tools: %s\n' "$*" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || fail "only root can install a package. To use the tools without installing them, run ./pmxcfs-db or ./pmxcfs-ctl"
 # apt would remove that package, and so restart pve-cluster.
 [ "$(dpkg-query -W -f='${db:Status-Status}' pmxcfs 2>/dev/null)" != installed ] ||
-    fail "the package pmxcfs is installed, and already contains the tools. To replace it, see docs/tools.md"
+    fail "the package pmxcfs is installed, and already contains the tools. To replace it, see docs/upgrade.md"
 package=$(packaging/tools/build-deb.sh)
 # apt reads the package as the user _apt, who cannot enter /root.
 public=$(mktemp -d)

@@ -13,7 +13,6 @@ from tests.support.pages import for_release, install_libraries, typed
 pytestmark = pytest.mark.needs("root", "fuse")
 
 INSTALL = "docs/install.md"
-BUILDING = "docs/building.md"
 
 
 def assert_stores_a_file(machine, restart):
@@ -57,10 +56,10 @@ def test_package_for_the_other_release_runs_on_a_node_without_build_tools(boot, 
 
 
 def test_make_install_runs_and_uninstall_keeps_only_the_data(machine):
-    installation, removal = typed(BUILDING, "make install")
+    installation, removal = typed(INSTALL, "make install")
     status, output = machine.attempt(installation[0])
     assert status != 0
-    assert BUILDING in output
+    assert INSTALL in output
 
     machine.run(install_libraries())
     files = "find /usr/local /etc/default /etc/systemd/system ! -type d | sort"
@@ -88,7 +87,7 @@ def release_files(tmp_path_factory):
 
 def test_the_wheels_of_a_release_run_a_lab_without_a_compiler(release_files, machine):
     shutil.copytree(release_files, machine.path("/root/release"))
-    for command in typed(BUILDING, "Without a compiler")[0]:
+    for command in typed(INSTALL, "Without a compiler")[0]:
         machine.run(command, cwd="/root/release")
     machine.run("! command -v gcc cc")
     modules = "pyfuse3, rrdtool, pmxcfs.daemon._corosync, pmxcfs.daemon._libfuse"
@@ -100,7 +99,7 @@ def test_the_wheels_of_a_release_run_a_lab_without_a_compiler(release_files, mac
 
 def test_pip_installs_a_daemon_that_runs(machine):
     machine.run(install_libraries())
-    (commands,) = typed(BUILDING, "pip install")
+    (commands,) = typed(INSTALL, "pip install")
     for command in commands:
         machine.run(command)
     stop = "kill $(cat /run/pve-cluster.pid) && while mountpoint -q /etc/pve; do sleep 0.1; done"

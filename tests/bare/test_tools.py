@@ -9,7 +9,7 @@ from tests.support.pages import typed
 
 pytestmark = pytest.mark.needs("root")
 
-TOOLS = "docs/tools.md"
+TOOLS = "docs/install.md"
 URL = "file://localhost/srv/pmxcfs"  # pipx needs a host in a URL
 PREPARE = f"""
 set -e

@@ -14,7 +14,7 @@ from tests.support.recipes import recipe_named
 
 pytestmark = pytest.mark.needs("root", "fuse")
 
-RECIPE = recipe_named("monitoring.md", "Alerts by mail")
+RECIPE = recipe_named("administration.md", "Alerts by mail")
 LOCAL_MAIL = """
 echo 'postfix postfix/main_mailer_type select Local only' | debconf-set-selections &&
 apt-get install iproute2 postfix && useradd operator1 -g users &&

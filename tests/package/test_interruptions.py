@@ -13,7 +13,7 @@ from tests.support.recipes import recipes_in
 pytestmark = pytest.mark.needs("root", "fuse")
 
 INSTALL, REMOVE = "dpkg -i /root/pmxcfs.deb", "dpkg --remove pmxcfs"
-[REMEDY] = recipes_in("try.md", "after an interruption")
+[REMEDY] = recipes_in("install.md", "after an interruption")
 
 
 def check_boot_and_remedy(images):

@@ -52,7 +52,7 @@ def test_the_tools_leave_the_host_alone_and_share_the_backup_with_the_daemon(mac
     assert not any(name in needed for name in ("fuse", "libqb", "cpg", "rrd"))
     machine.run(f"apt-get satisfy '{needed}' && dpkg -i {pack(machine, '9.1.6')}")
     before = {*machine.run(HOST).splitlines()}
-    machine.run(f"dpkg -i {TOOLS} && ls /usr/share/doc/pmxcfs/docs/tools.md")
+    machine.run(f"dpkg -i {TOOLS} && ls /usr/share/doc/pmxcfs/docs/install.md")
     during = {*machine.run(HOST).splitlines()}
     assert before - during == set()
     assert [line for line in during - before if not line.startswith("/usr/")] == []
@@ -80,7 +80,7 @@ def stock_image(bare, package):
         offer_tools(machine, package)
         machine.run(f"apt-get install iproute2 {pack_the_c_daemon(machine)}")
         pid = machine.unit("MainPID")
-        type_from("tools.md", "Install a package file", machine)
+        type_from("install.md", "Install a package file", machine)
         assert machine.unit("MainPID") == pid
         machine.run("systemctl stop pve-cluster && rm /var/lib/pve-cluster/*")
         machine.stop()
@@ -93,7 +93,7 @@ def test_the_tour_gets_a_file_back(image, request):
     with booted(request.getfixturevalue(image)) as [node]:
         node.until("systemctl is-active pve-cluster")
         pid = node.unit("MainPID")
-        type_from("tools.md", "A tour in five minutes", node)
+        type_from("install.md", "Practise a restore", node)
         assert node.unit("MainPID") == pid
 
 
@@ -104,7 +104,7 @@ def test_a_service_restarts_along_with_the_c_daemon(stock_image):
         unit = "[Service]\nExecStart=sleep infinity\nBindReadOnlyPaths=/etc/pve:/mnt\n"
         (node.disk / "etc/systemd/system/web.service").write_text(unit)
         node.run("systemctl daemon-reload && systemctl start web")
-        type_from("watch.md", "Restart a service along with the daemon", node)
+        type_from("administration.md", "Restart a service along with the daemon", node)
         node.run("systemctl restart pve-cluster")
         node.until("cat /proc/$(systemctl show --value -p MainPID web)/root/mnt/.version")
 
@@ -143,7 +143,7 @@ def test_a_cluster_of_c_daemons_gets_a_dead_host_back_and_renames_it(stock_image
         type_recipe(with_any_plan(rejoin), [third])
         type_from("cluster.md", "Rename a host", third)
         are_well(*machines)
-        type_from("tools.md", "Remove the tools", first)
+        type_from("install.md", "Remove the tools", first)
         first.run("touch /etc/pve/probe && grep cores /etc/pve/nodes/node4/lxc/300.conf")
 
 
@@ -152,7 +152,7 @@ def test_a_host_switches_to_the_daemon_and_back_as_the_manual_says(stock_image):
     with booted(stock_image) as [node]:
         node.until("echo kept >/etc/pve/notes")
         type_from("backup.md", "Back up", node)
-        type_from("tools.md", "Switch to the daemon and back", node)
+        type_from("upgrade.md", "Switch to the daemon and back", node)
         node.run("systemctl start pmxcfs-backup && pmxcfs-ctl status | grep 'the timer is on'")
 
 

@@ -1,4 +1,4 @@
-"""docs/try.md, typed in a cluster of real pve-cluster 8 and 9 while Proxmox's modules use it."""
+"""The trial on one node, typed beside real pve-cluster 8 and 9 while Proxmox's modules use it."""
 
 import shutil
 import time
@@ -51,7 +51,7 @@ def test_a_trial_on_one_node_keeps_all_writes_and_graphs(bare, package, release,
         zone = f"systemctl set-environment TZ=NOON{time.gmtime().tm_hour - 12}"
         return f"{zone} && {INSTALL} install {packages}"
 
-    check, install, verify, roll_back = recipes_in("try.md")
+    check, install, verify, roll_back = recipes_in("install.md")
     with running(bare, installation_on) as machines:
         first, graphs = machines[0], Graphs(machines, versions)
         first.run(f"{INSTALL} install $(dpkg-deb -f /root/pmxcfs.deb | grep -o 'python3[.0-9]*')")

@@ -1,10 +1,10 @@
-"""The recipes of docs/watch.md, and what a restart of the daemon does to other units."""
+"""The recipes for hooks, and what a restart of the daemon does to other units."""
 
 import pytest
 
 from tests.support.recipes import recipes_in
 
-RECIPES = {each.title: each for each in recipes_in("watch.md", "on machines")}
+RECIPES = {each.title: each for each in recipes_in("administration.md", "on machines")}
 CRASH = "systemctl kill --signal=KILL pve-cluster"
 RESTARTS = (
     "systemctl restart pve-cluster",

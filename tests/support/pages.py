@@ -41,7 +41,7 @@ def for_release(command, release):
 
 
 def install_libraries():
-    """Return the command that installs Debian's column of the table in docs/building.md."""
-    cells = re.findall(r"^\|[^|]*\| `([^`]*)` \|", section("docs/building.md", "Libraries"), re.M)
+    """Return the command that installs Debian's column of the table in docs/install.md."""
+    cells = re.findall(r"^\|[^|]*\| `([^`]*)` \|", section("docs/install.md", "Libraries"), re.M)
     assert cells
     return f"apt-get update && apt-get install --no-install-recommends {' '.join(cells)}"

@@ -86,4 +86,4 @@ def test_the_sections_that_the_build_points_to_exist():
     headings = re.findall(r'"([^"]+)"', words_with(CC="no-such-compiler").partition("See docs")[2])
     assert headings
     for heading in headings:
-        assert f"# {heading}\n" in (ROOT / "docs/building.md").read_text()
+        assert f"# {heading}\n" in (ROOT / "docs/install.md").read_text()

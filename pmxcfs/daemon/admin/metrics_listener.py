@@ -3,7 +3,7 @@
 It supports only as much HTTP as necessary: one request per connection. Clients that are slow or
 send anything other than such a request are disconnected.
 
-Source: docs/monitoring.md.
+Source: docs/administration.md, "Prometheus".
 """
 
 from collections.abc import Awaitable, Callable
