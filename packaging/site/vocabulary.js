@@ -208,8 +208,10 @@ lab-tests.html#add-a-fault
   custom failure of my own
 lab-tests.html#an-unprivileged-runner
   Kubernetes pod, unprivileged runner, Codespaces
-lab-tests.html#between-tests-and-after-them
-  run tests in parallel, isolation, clean state, debug a failed test, collect its logs
+lab-tests.html#between-tests
+  run tests in parallel, isolation, clean state
+lab-tests.html#when-a-test-fails
+  debug a failed test, collect its logs
 lab-tests.html#endpoints-and-a-token
   API URL, port 8006, web interface of the lab, test a Terraform provider or API client
 lab-tests.html#get-an-image
