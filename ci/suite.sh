@@ -227,7 +227,7 @@ suite_sim-programs() {
 # The arguments name bugs. An inconclusive run (status 5) has not found its bug, and gets three attempts.
 suite_run-selftest() {
     local bug bugs attempt status results=() worst=0
-    bugs=${ARGUMENTS[*]:-$("$BIN/python" -m pmxcfs_lab.runs.planted)}
+    bugs=${ARGUMENTS[*]:-$("$BIN/python" -m pmxcfs.daemon.planted)}
     for bug in $bugs; do
         for attempt in 1 2 3; do
             status=0

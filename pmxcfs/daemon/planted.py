@@ -1,9 +1,10 @@
-"""Runs the daemon with an injected bug: `python -m pmxcfs_lab.runs.planted BUG [OPTIONS]`.
+"""Runs the daemon with an injected bug: `python -m pmxcfs.daemon.planted BUG [OPTIONS]`.
 
 Without arguments it lists the bugs.
 
-Each bug breaks one invariant, to test that its validator detects the violation. This module
-monkeypatches the daemon at startup, so the daemon's own code contains none of these bugs.
+`pmxcfs-lab run --plant` starts this program. Each bug breaks one invariant of the lab, to test that
+its validator detects the violation. No module imports this one: it monkeypatches the daemon at
+startup, so the daemon's own code contains none of these bugs.
 """
 
 import itertools
@@ -14,7 +15,6 @@ from collections.abc import Callable
 from errno import EBUSY, EEXIST
 from typing import Any
 
-from pmxcfs.__main__ import main as run_daemon
 from pmxcfs.core.errors import OperationError
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.tree.guests import GuestList
@@ -25,8 +25,10 @@ from pmxcfs.daemon.fuse.attributes import InodeId
 from pmxcfs.daemon.fuse.inodes import Inodes
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.ipc.handlers import Handlers
+from pmxcfs.daemon.launch import launch
 from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.node.driver import Driver
+from pmxcfs.daemon.process import boost
 from pmxcfs.daemon.status.values import Table, Value
 
 Method = Callable[..., Any]
@@ -155,7 +157,8 @@ def main() -> None:
     if node in (None, socket.gethostname()):
         original = getattr(owner, name)
         setattr(owner, name, lambda self, *arguments: replacement(original, self, *arguments))
-    run_daemon()
+    boost.begin_start()
+    launch()
 
 
 if __name__ == "__main__":
