@@ -179,7 +179,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "RRD metrics for graphs are being dropped on {{ $labels.instance }}: check rrdcached"
-      # Restart the daemon that `pmxcfs-ctl status` names, [unless its disk hangs](../ha.md#exceptions).
+      # Restart the daemon that `pmxcfs-ctl status` names, [unless its disk hangs](../guarantees.md#what-gets-the-failing-node-itself-fenced).
       - alert: PmxcfsMemberHangs
         expr: pmxcfs_silent_members > 0
         for: 1m

@@ -33,7 +33,7 @@ def page() -> Blocks:
     yield (
         "Names that end in `_s` are UNIX seconds or durations, sizes are bytes, and null is "
         "unknown. Releases may add keys, and a daemon of an earlier one may omit those that are "
-        "marked optional. [The control socket](../protocol/interfaces.md#the-control-socket) and "
+        "marked optional. [The control socket](../formats.md#the-control-socket) and "
         "[the lab](../lab-tests.md#json) have JSON of their own."
     )
     yield "## Explain"

@@ -170,7 +170,7 @@ guarantees.html
   consistency, is a write visible on other nodes immediately, concurrent or simultaneous edits of the same file, last writer wins, stale reads, atomic rename, CAP theorem, still readable without quorum
 guarantees.html#fsync
   lose a saved change in a power cut, durable, power goes out while saving
-ha.html#measured
+performance.html#fencing-by-ha
   seconds until the others can write again when a node dies
 index.html
   safe, stable, risk, worst case, void the subscription or warranty, official support, who maintains it
@@ -252,19 +252,19 @@ lab.html#your-own-services
   run my agent or program on the lab's nodes
 licences.html
   license, AGPL, open source, commercial use, free of charge, cost
-limitations.html#never-run
+guarantees.html#what-is-untested
   how was it tested, tested on a real Proxmox installation, known issues, maturity
 network.html#no-stable-membership
   one bad node or link takes down the whole cluster, quorum lost in the majority partition
 performance.html
   benchmark, comparison with the original, overhead, latency
-protocol/filesystem.html#where-this-is-not-posix
+formats.html#where-this-is-not-posix
   restrictions, what does not work in the folder, SQLite or git inside it
-protocol/hardening.html#supply-chain
+security.html#supply-chain
   SBOM, third party dependencies
-protocol/system-calls.html
+guarantees.html#system-calls
   atomic write, temporary file and rename, half written or partial file
-protocol/system-calls.html#consistency-under-a-lock
+guarantees.html#consistency-under-a-lock
   use a cluster lock in my script, mutex, run a job on only one node at a time
 recovery.html#dead-node
   server died, get its VMs onto another node

@@ -1,6 +1,6 @@
 """The exception classes that all packages share, and the daemon's exit statuses.
 
-Source: docs/protocol/interfaces.md, "Options and exit status".
+Source: docs/formats.md, "Options and exit status".
 """
 
 # Where the errors for refused changes come from: ``replication.replica`` refuses all changes while

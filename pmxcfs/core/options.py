@@ -1,6 +1,6 @@
 """The daemon's options: settings with their defaults, and the command line.
 
-Source: docs/protocol/interfaces.md, "Options and exit status".
+Source: docs/formats.md, "Options and exit status".
 """
 
 import argparse

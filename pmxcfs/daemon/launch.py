@@ -1,6 +1,6 @@
 """Runs the daemon, in the foreground or in the background.
 
-Source: docs/protocol/interfaces.md, "Process".
+Source: docs/formats.md, "Interfaces".
 """
 
 import ctypes

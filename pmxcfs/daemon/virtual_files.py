@@ -3,7 +3,7 @@
 The mount and the IPC service return the same bytes. The content matches the C daemon's byte for
 byte, except where the C daemon produces invalid JSON.
 
-Source: docs/protocol/status.md, "Status texts".
+Source: docs/formats.md, "Status texts".
 """
 
 import json
@@ -153,7 +153,7 @@ def status_line(
     as "majority" or "this node". A synchronisation only counts as finished once the tree that it
     has replaced is saved, since scripts go on to merge that.
 
-    Source: docs/protocol/interfaces.md, "The control socket".
+    Source: docs/formats.md, "The control socket".
     """
     name_of = status.membership.name_of
     sync = tree_sync_name(replica)

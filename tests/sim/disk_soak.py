@@ -347,7 +347,7 @@ def _check_syncs_of_stop(records):
 def _fits_any_file(log):
     """Whether a write-ahead log can have rows, which began without a mark or at the mark 0.
 
-    docs/protocol/guarantees.md excepts a backup that is copied beside it.
+    docs/guarantees.md excepts a backup that is copied beside it.
     """
     starts = range(32, len(log), 24 + connection.PAGE_BYTES)
     pages = [int.from_bytes(log[start : start + 4]) for start in starts]

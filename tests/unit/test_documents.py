@@ -25,7 +25,7 @@ def test_documents_have_no_dead_links(document):
 
 @pytest.mark.parametrize(
     ("document", "folder"),
-    [("docs/architecture.md", "pmxcfs"), ("lab/INTERNALS.md", "lab/pmxcfs_lab")],
+    [("docs/design.md", "pmxcfs"), ("lab/INTERNALS.md", "lab/pmxcfs_lab")],
 )
 def test_files_listed_in_where_to_change_what_exist(document, folder):
     text = (REPOSITORY / document).read_text().partition("## Where to change what")[2]

@@ -3,7 +3,7 @@
 When nodes synchronise, all copy the /etc/pve tree with the highest version number. Each fault lets
 one node (the "stale node") miss the test clients' changes, but still reach the highest version.
 
-Source: docs/protocol/guarantees.md, "Causes of a lost change".
+Source: docs/guarantees.md, "How a change can still be lost".
 """
 
 import time

@@ -2,7 +2,7 @@
 
 This module runs on the nodes, so it may only import the standard library.
 
-Source: docs/protocol/status.md, "Caching by counters".
+Source: docs/formats.md, "Caching by counters".
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from pmxcfs_lab.runs.session import IpcClient, padded
 
 GET_VERSION, GET_MEMBERS, GET_GUESTS, SET_STATUS, GET_STATUS, GET_FILE = range(1, 7)
-"""The numbers of IPC requests. Source: docs/protocol/interfaces.md."""
+"""The numbers of IPC requests. Source: docs/formats.md."""
 
 
 class _Question(NamedTuple):

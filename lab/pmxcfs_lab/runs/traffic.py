@@ -41,7 +41,7 @@ BOUNDS_S: Mapping[str, float] = {
 }
 """The time limits of calls, by name. All other calls have `BOUND_S`.
 
-A change is answered within 30 s, and an fsync within 10 s (docs/protocol/timeouts.md). An
+A change is answered within 30 s, and an fsync within 10 s (docs/guarantees.md). An
 update consists of two consecutive changes. A read may wait for the kernel's lock on a directory in
 which a change is pending. The remainder is a margin for busy machines.
 """
@@ -54,7 +54,7 @@ LISTS = {
     "log": (8, struct.pack("<I12x", 0) + b"root@pam\0"),
     "members": (GET_MEMBERS, b""),
 }
-"""The number and payload of IPC requests for lists. Source: docs/protocol/interfaces.md."""
+"""The number and payload of IPC requests for lists. Source: docs/formats.md."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

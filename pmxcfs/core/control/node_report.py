@@ -49,7 +49,7 @@ class SyncReport(TypedDict):
     Attributes:
         mode: "synced" as soon as this node has copied the leader's tree; ``database`` says whether
             the disk has it. After a skipped write it can be "unverified"
-            (docs/protocol/c-daemon.md).
+            (docs/compatibility.md).
         status_group: the mode of the group for metrics and the cluster log.
     """
 

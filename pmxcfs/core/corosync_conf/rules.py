@@ -4,7 +4,7 @@ A problem is fatal if corosync does not start on a listed host, if a listed host
 others, or if all of them together have no quorum. The result depends on the file's content alone,
 so all nodes agree. No name is resolved, and no other file is read.
 
-Source: docs/protocol/interfaces.md, "Validation of corosync.conf".
+Source: docs/compatibility.md, "Validation of corosync.conf".
 """
 
 import re

@@ -1,6 +1,6 @@
 """Finds the values in a corosync.conf that every supported version of corosync rejects.
 
-Source: docs/protocol/interfaces.md, "Validation of corosync.conf".
+Source: docs/compatibility.md, "Validation of corosync.conf".
 """
 
 import re

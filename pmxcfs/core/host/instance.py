@@ -7,7 +7,7 @@ also work across mount namespaces and containers, and are always released when t
 The two directories are locked too, in case a lock file is removed while a daemon runs. Ordinary
 users may be able to lock a directory, so a directory lock held by such a user is ignored.
 
-Source: docs/protocol/interfaces.md, "Process".
+Source: docs/formats.md, "Interfaces".
 """
 
 import errno

@@ -3,7 +3,7 @@
 A spool is replayed only onto exactly the rows that it continues, and only if the result is a valid
 tree. Otherwise the database is served as it is, and the spool is kept and reported.
 
-Source: docs/protocol/filesystem.md, "Crash recovery".
+Source: docs/formats.md, "Crash recovery".
 """
 
 import shlex

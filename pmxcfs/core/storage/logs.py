@@ -1,6 +1,6 @@
 """Finds a database's logs, tells their formats apart, and keeps those that are left out.
 
-Source: docs/protocol/filesystem.md, "Crash recovery".
+Source: docs/formats.md, "Crash recovery".
 """
 
 import errno

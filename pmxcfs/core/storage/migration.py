@@ -10,7 +10,7 @@ Of the logs that meet these conditions, the one that reaches furthest is replaye
 - If the redo log has the mark too, a spool must not contradict its messages. If the mark is not the
   spool's first, both must also have the same writer.
 
-Source: docs/protocol/filesystem.md, "Logs of earlier releases".
+Source: docs/formats.md, "Logs of earlier releases".
 """
 
 from collections.abc import Sequence

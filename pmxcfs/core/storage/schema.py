@@ -3,7 +3,7 @@
 A damaged or malicious file must lead to an error message, never to an endless query, to execution
 of code in the file, or to an empty tree. Nothing is written before all checks have passed.
 
-Source: docs/protocol/filesystem.md, "Database".
+Source: docs/formats.md, "Database".
 """
 
 import re

@@ -9,7 +9,7 @@ an edit by ``sqlite3``.
 The spool is rewritten with coalesced changes after each transaction, when it has doubled and grown
 by another 16 MiB, and when it was removed. A clean stop removes it.
 
-Source: docs/protocol/filesystem.md, "Spool".
+Source: docs/formats.md, "Spool".
 """
 
 import os

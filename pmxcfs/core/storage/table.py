@@ -34,7 +34,7 @@ class Table:
         is_edited: whether another program has changed rows since the daemon loaded them.
         was_new: whether the tree had never been changed when the database was opened.
 
-    Source: docs/protocol/filesystem.md, "Database".
+    Source: docs/formats.md, "Database".
     """
 
     def __init__(self, connection: Connection, now_s: int, *, has_cluster: bool = False) -> None:

@@ -4,7 +4,7 @@ A commit can wait for a slow sync or for another program's lock. So the spool is
 database, without a sync: an orderly shutdown flushes the page cache. The next start replays that
 copy. If even the copy fails, an empty marker file reports the loss after the reboot.
 
-Source: docs/protocol/filesystem.md, "Crash recovery".
+Source: docs/formats.md, "Crash recovery".
 """
 
 import os

@@ -4,7 +4,7 @@ Every function takes the Workspace and its operation. On success it returns 0, o
 bytes for a write. If a check fails, it raises OperationError and changes nothing. The order of the
 checks is part of the protocol, since the first one that fails determines the error.
 
-Source: docs/protocol/filesystem.md, "Operations" and "Locks".
+Source: docs/formats.md, "Operations" and "Locks".
 """
 
 from collections.abc import Callable
@@ -101,7 +101,7 @@ class ChangeCounters:
         total: how often any of them has changed.
         text: their part of ``.version``, cached until the next change.
 
-    Source: docs/protocol/filesystem.md, "Change counters".
+    Source: docs/formats.md, "Change counters".
     """
 
     def __init__(self) -> None:
@@ -132,7 +132,7 @@ class Workspace:
     ``version``, ``writer`` and ``time`` are stored in every changed entry and in the root.
     ``now_s`` is this node's clock, used to measure the age of locks.
 
-    Source: docs/protocol/filesystem.md, "Operations".
+    Source: docs/formats.md, "Operations".
     """
 
     def __init__(

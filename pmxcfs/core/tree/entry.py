@@ -33,7 +33,7 @@ class Entry:
     size 0 and no data. ``mtime`` is in seconds. ``mtime`` and ``writer`` are unsigned 32-bit,
     ``version`` is unsigned 64-bit.
 
-    Source: docs/protocol/filesystem.md, "Entries".
+    Source: docs/formats.md, "Entries".
     """
 
     inode: Final[Inode]
@@ -144,7 +144,7 @@ def components(path: bytes) -> list[bytes]:
 
     ``.`` alone means the root; within a path ``.`` and ``..`` are ordinary names.
 
-    Source: docs/protocol/filesystem.md, "Operations".
+    Source: docs/formats.md, "Operations".
     """
     if path == b".":
         return []
@@ -166,7 +166,7 @@ def is_private(path: bytes) -> bool:
 
     The private paths are ``priv`` and ``nodes/NAME/priv``, and everything below them.
 
-    Source: docs/protocol/filesystem.md, "Mount".
+    Source: docs/formats.md, "Mount".
     """
     names = components(path)
     if not names:
@@ -178,6 +178,6 @@ def is_private(path: bytes) -> bool:
 def is_lock_path(path: bytes) -> bool:
     """Whether a directory at this path is a lock: it can expire, and cannot be renamed.
 
-    Source: docs/protocol/filesystem.md, "Locks".
+    Source: docs/formats.md, "Locks".
     """
     return len(path) > len(_LOCK_PREFIX) and path.startswith(_LOCK_PREFIX)

@@ -69,7 +69,7 @@ def parse_guest_path(path: bytes) -> GuestPath | None:
 
     The form is exactly ``nodes/NODE/qemu-server|lxc|openvz/VMID.conf``.
 
-    Source: docs/protocol/filesystem.md, "Guest list".
+    Source: docs/formats.md, "Guest list".
     """
     if not path.startswith(BELOW_NODES):
         return None  # the usual case
@@ -101,7 +101,7 @@ class GuestList:
         version: counts registrations, removals and rebuilds in this process.
         text: the content of ``.vmlist``, cached by ``virtual_files`` until the next change.
 
-    Source: docs/protocol/filesystem.md, "Guest list".
+    Source: docs/formats.md, "Guest list".
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """The index of a tree: a digest for each entry, used to compare and synchronise nodes.
 
-Source: docs/protocol/replication.md, "Synchronisation".
+Source: docs/formats.md, "Synchronisation".
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,7 +31,7 @@ def index_digest(entry: Entry) -> Digest:
 
     Nodes exchange a list of these digests (the index) to find the entries in which they differ.
 
-    Source: docs/protocol/filesystem.md, "Index and checksums".
+    Source: docs/formats.md, "Index and checksums".
     """
     return sha256(_record(entry)).digest()
 
@@ -41,7 +41,7 @@ def entry_checksum(entry: Entry) -> bytes:
 
     Unlock messages carry this checksum, so that a lock that has changed meanwhile is not removed.
 
-    Source: docs/protocol/filesystem.md, "Index and checksums".
+    Source: docs/formats.md, "Index and checksums".
     """
     return sha256(_INODE.pack(entry.inode) + _record(entry)).digest()
 
@@ -51,7 +51,7 @@ def tree_checksum(tree: Tree) -> bytes:
 
     If anything has changed since the last call, this reads the whole tree.
 
-    Source: docs/protocol/filesystem.md, "Index and checksums".
+    Source: docs/formats.md, "Index and checksums".
     """
     if tree.checksum is None:
         total = sha256()
@@ -66,7 +66,7 @@ def fingerprint_of(entries: Iterable[Entry | None]) -> int:
 
     To update a tree's fingerprint, XOR it with that of the old and the new entries.
 
-    Source: docs/protocol/filesystem.md, "Spool".
+    Source: docs/formats.md, "Spool".
     """
     total = 0
     for each in entries:
@@ -88,7 +88,7 @@ class Index:
 
     ``digests`` holds the inode and digest of every entry (40 bytes each), sorted by inode.
 
-    Source: docs/protocol/filesystem.md, "Index and checksums".
+    Source: docs/formats.md, "Index and checksums".
     """
 
     version: int
@@ -220,7 +220,7 @@ def catch_up(
     Raises:
         ProtocolError: the result does not match the leader's index.
 
-    Source: docs/protocol/replication.md, "Synchronisation".
+    Source: docs/formats.md, "Synchronisation".
     """
     try:
         result = Tree.from_entries(_entries_of(tree, leader, updates))

@@ -7,7 +7,7 @@ lowest version that a tree with a corosync.conf can have. C daemons compare tree
 These two values, which are stored in the database, also identify a placeholder. Its first change
 makes it an ordinary tree.
 
-Source: docs/protocol/replication.md, "Newcomers".
+Source: docs/formats.md, "Newcomers".
 """
 
 from typing import Final

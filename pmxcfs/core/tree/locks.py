@@ -23,7 +23,7 @@ class LockTable:
     The methods take the current wall-clock time in seconds as ``now_s``. Call ``follow``
     regularly, or setting that clock will change the ages of locks.
 
-    Source: docs/protocol/filesystem.md, "Locks".
+    Source: docs/formats.md, "Locks".
     """
 
     def __init__(self) -> None:

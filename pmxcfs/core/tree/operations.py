@@ -3,7 +3,7 @@
 Paths are bytes relative to the root, without a leading slash; the empty path is the root. The
 entries that the leader sends in a synchronisation are encoded here too.
 
-Source: docs/protocol/filesystem.md, "Operations".
+Source: docs/formats.md, "Operations".
 """
 
 import struct

@@ -52,7 +52,7 @@ class Memdb:
         StorageError: the loaded tree has a duplicate VMID, or a file where a guest configuration
             directory should be.
 
-    Source: docs/protocol/filesystem.md, "Operations".
+    Source: docs/formats.md, "Operations".
     """
 
     _work: Workspace

@@ -1,6 +1,6 @@
 """The configuration tree: all entries by inode and by name.
 
-Source: docs/protocol/filesystem.md, "Operations".
+Source: docs/formats.md, "Operations".
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -41,7 +41,7 @@ class Tree:
     def new(cls) -> "Tree":
         """Return the tree of a new database: version 1, only the root, with mtime 0.
 
-        Source: docs/protocol/filesystem.md, "Database".
+        Source: docs/formats.md, "Database".
         """
         return cls(Entry(ROOT_INODE, ROOT_INODE, 1, 0, 0, EntryType.DIRECTORY, b""))
 
@@ -49,7 +49,7 @@ class Tree:
     def from_entries(cls, entries: Iterable[Entry]) -> "Tree":
         """Build a tree from its entries, in any order; raise StorageError if they are not a tree.
 
-        Source: docs/protocol/filesystem.md, "Database".
+        Source: docs/formats.md, "Database".
         """
         by_inode: dict[Inode, Entry] = {}
         for entry in entries:

@@ -3,7 +3,7 @@
 A client of ``status.sock`` reads one line of JSON. A client of ``control.sock`` sends a request on
 one line, and reads one line of JSON for each answer.
 
-Source: docs/protocol/interfaces.md, "The control socket".
+Source: docs/formats.md, "The control socket".
 """
 
 import json

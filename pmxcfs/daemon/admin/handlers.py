@@ -2,7 +2,7 @@
 
 Nothing here goes through the mount or waits for quorum. Only the metrics query corosync.
 
-Source: docs/protocol/interfaces.md, "The control socket".
+Source: docs/formats.md, "The control socket".
 """
 
 import json

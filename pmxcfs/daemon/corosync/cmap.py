@@ -1,6 +1,6 @@
 """Reads the cluster name and node list from corosync's configuration map (cmap), and tracks them.
 
-Source: docs/protocol/replication.md, "corosync".
+Source: docs/formats.md, "Replication".
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

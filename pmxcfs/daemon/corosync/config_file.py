@@ -11,7 +11,7 @@ A program's ``write`` or ``rename`` of /etc/pve/corosync.conf waits for corosync
 Proxmox's tools rely on that: ``pvecm qdevice setup`` starts the quorum device right after the
 change, and that fails unless corosync has loaded the new configuration.
 
-Source: docs/protocol/interfaces.md, "The host's corosync.conf".
+Source: docs/formats.md, "The host's corosync.conf".
 """
 
 import subprocess
@@ -96,7 +96,7 @@ def decide_publish(text: bytes, host_text: bytes | None) -> PublishResult:
     Returns:
         WRITTEN if the caller should write the file, and otherwise the reason why not.
 
-    Source: docs/protocol/replication.md, "corosync".
+    Source: docs/formats.md, "Replication".
     """
     if not text:
         return PublishResult.EMPTY

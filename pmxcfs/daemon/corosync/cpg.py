@@ -1,6 +1,6 @@
 """Wraps libcpg, corosync's closed process group (CPG) API, and turns its callbacks into events.
 
-Source: docs/protocol/replication.md, "corosync".
+Source: docs/formats.md, "Replication".
 """
 
 import os

@@ -75,7 +75,7 @@ class CpgGroup(ServiceClient):
     Attributes:
         members: the current members.
 
-    Source: docs/protocol/replication.md, "corosync".
+    Source: docs/formats.md, "Replication".
     """
 
     def __init__(

@@ -1,6 +1,6 @@
 """Tracks whether corosync has quorum, and which nodes are in its membership (ring).
 
-Source: docs/protocol/replication.md, "corosync".
+Source: docs/formats.md, "Replication".
 """
 
 import select

@@ -64,7 +64,7 @@ class ServiceClient:
     Attributes:
         trouble: why the service is unavailable; None while it is available.
 
-    Source: docs/protocol/replication.md, "corosync".
+    Source: docs/formats.md, "Replication".
     """
 
     def __init__(self, log_domain: str) -> None:

@@ -42,5 +42,5 @@ and a directory's id identifies its path.**
 
 ``tests/e2e/consistency/test_turns.py`` tries to break the caching rule, and ``make test-kernels``
 does so on Debian's kernels. ``make races`` lets programs race without a lock.
-docs/protocol/system-calls.md lists the resulting guarantees for programs.
+docs/guarantees.md lists the resulting guarantees for programs.
 """

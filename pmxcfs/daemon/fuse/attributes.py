@@ -4,7 +4,7 @@ Everything is owned by root and the group www-data. Modes depend on the path and
 kernel enforces them. Without quorum there are no write bits, which also shows clients that the
 cluster is read-only.
 
-Source: docs/protocol/filesystem.md, "Modes".
+Source: docs/formats.md, "Owners and permissions".
 """
 
 import re
@@ -219,7 +219,7 @@ def statvfs_of(tree: Tree) -> StatVfs:
     If the files exceed the total size limit, the number of free blocks would be negative. It is
     then reported modulo 2**64, like an unsigned integer in C.
 
-    Source: docs/protocol/filesystem.md, "Entries".
+    Source: docs/formats.md, "Entries".
     """
     blocks = CONTENT_BYTES_MAX // BLOCK_SIZE_BYTES
     used_blocks = -(-tree.content_size_bytes // BLOCK_SIZE_BYTES)

@@ -8,7 +8,7 @@ Anything else that needs the file in the tree *publishes* it first, with the usu
 A timer does so too. If that fails, the draft refuses everything but its removal, so that an
 incomplete file never replaces its target.
 
-Source: docs/protocol/filesystem.md, "Saves".
+Source: docs/formats.md, "Saves".
 """
 
 from collections.abc import Callable, Collection, Coroutine

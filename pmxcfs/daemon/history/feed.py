@@ -38,7 +38,7 @@ BATCH_MAX: Final = 64
 class PathChange(NamedTuple):
     """A change to one file or directory, as it is reported to watching clients.
 
-    Source: docs/protocol/interfaces.md, "The control socket".
+    Source: docs/formats.md, "The control socket".
     """
 
     action: str

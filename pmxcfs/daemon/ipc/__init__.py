@@ -6,5 +6,5 @@ request over a socket pair (``channel.py``) to the daemon (``daemon_channel.py``
 (``handlers.py``), and says how long the proxy may repeat the response (``freshness.py``). The proxy
 isolates the daemon from clients, which share memory with the server.
 
-Source: docs/protocol/interfaces.md, "IPC"; docs/security.md.
+Source: docs/formats.md, "IPC"; docs/security.md.
 """

@@ -3,7 +3,7 @@
 The daemon sends each response to the proxy in one piece. The proxy keeps what does not fit into the
 client's buffer, and the client fetches it with one request per chunk. So nobody waits for a client.
 
-Source: docs/protocol/interfaces.md, "IPC".
+Source: docs/formats.md, "IPC".
 """
 
 import struct

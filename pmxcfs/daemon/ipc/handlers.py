@@ -3,7 +3,7 @@
 No handler blocks. A request either reads from memory, or changes the status data that this node
 publishes. Such a change is sent to the other nodes after the client has received its response.
 
-Source: docs/protocol/interfaces.md, "IPC"; docs/security.md.
+Source: docs/formats.md, "IPC"; docs/security.md.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,7 +3,7 @@
 The web interface requests some properties of all guests every few seconds. So the results are
 cached, and only configurations that have changed are parsed again.
 
-Source: docs/protocol/interfaces.md, "IPC".
+Source: docs/formats.md, "IPC".
 """
 
 import functools

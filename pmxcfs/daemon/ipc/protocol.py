@@ -2,7 +2,7 @@
 
 All decoders raise OperationError with EINVAL for a malformed request.
 
-Source: docs/protocol/interfaces.md, "IPC".
+Source: docs/formats.md, "IPC".
 """
 
 import struct

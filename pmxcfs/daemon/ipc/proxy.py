@@ -10,7 +10,7 @@ frames. The proxy exits when the daemon does.
 This process shares memory with unprivileged clients. So before it accepts one, it drops most
 capabilities, and access to all files except shared memory.
 
-Source: docs/protocol/hardening.md.
+Source: docs/security.md.
 """
 
 import ctypes
@@ -58,9 +58,7 @@ def run(server: LibqbServer) -> None:
     try:
         confine()
     except OSError as error:  # continue like the C daemon, which is never confined
-        print(
-            f"not confined ({error}), see docs/protocol/hardening.md", file=sys.stderr, flush=True
-        )
+        print(f"not confined ({error}), see docs/security.md", file=sys.stderr, flush=True)
     boost.drop()  # never serve clients at the real-time priority inherited from the daemon
     try:
         server.serve()

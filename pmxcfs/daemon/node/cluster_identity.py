@@ -14,7 +14,7 @@ winning:
 
 The rules hold in whatever order corosync and the daemon are configured and started.
 
-Source: docs/protocol/replication.md, "Newcomers".
+Source: docs/formats.md, "Newcomers".
 """
 
 from enum import Enum, auto

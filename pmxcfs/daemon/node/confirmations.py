@@ -4,7 +4,7 @@ corosync delivers a COMMIT_REQUEST after the saves that it concerns. So a member
 only has to commit all that it has, and reply with COMMITTED. Nobody syncs a disk for this. The C
 daemon and earlier releases ignore both messages.
 
-Source: docs/protocol/replication.md, "Commit confirmations".
+Source: docs/formats.md, "Commit confirmations".
 """
 
 from collections.abc import Callable

@@ -1,6 +1,6 @@
 """Prevents a node from replicating /etc/pve while its copy belongs to a different cluster.
 
-Source: docs/protocol/replication.md, "Newcomers".
+Source: docs/formats.md, "Newcomers".
 """
 
 from collections.abc import Mapping

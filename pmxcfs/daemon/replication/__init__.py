@@ -73,4 +73,4 @@ scripts in ``tests/unit/daemon/replication/scripts`` specify how one node reacts
 - ``fsync/``: how ``fsync`` learns that a majority has the changes on disk
 - ``events.py``: all events and effects
 
-Source: docs/protocol/replication.md."""
+Source: docs/formats.md."""

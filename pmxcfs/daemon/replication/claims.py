@@ -11,7 +11,7 @@ since the claim was sent. No other daemon is involved, so a hung daemon causes n
 If the membership changes first, a new ECHO is sent after the synchronisation. On its delivery, the
 claim succeeds if this node still has quorum, and the lock or guest configuration is unchanged.
 
-Source: docs/protocol/replication.md, "Claims".
+Source: docs/formats.md, "Claims".
 """
 
 from collections.abc import Collection, Sequence

@@ -1,6 +1,6 @@
 """Makes and protects the file ``cluster-id``, by which Proxmox VE tells clusters apart.
 
-Source: docs/protocol/filesystem.md, "Cluster id".
+Source: docs/formats.md, "Cluster id".
 """
 
 import re

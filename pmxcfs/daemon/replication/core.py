@@ -7,7 +7,7 @@ A version number does not identify a tree's history: partitioned members continu
 same number. So a ``MessageChain`` starts from the state that a synchronisation agreed on, and
 hashes in each applied message. Equal digests mean the same initial state and the same messages.
 
-Source: docs/protocol/replication.md, "Modes" and "Fsync group".
+Source: docs/formats.md, "Modes" and "Fsync group".
 """
 
 from collections import deque

@@ -504,7 +504,7 @@ class Monitor:
         They may have missed this node's join. Joining again makes corosync announce this node once
         more. This is only tried once, until the group is in sync or another node becomes reachable.
 
-        Source: docs/protocol/replication.md, "What corosync does not report".
+        Source: docs/formats.md, "What corosync does not report".
         """
         if self._has_rejoined or self._stalls.waited_s(wait) < SILENT_MEMBER_S_MAX:
             return

@@ -23,7 +23,7 @@ the round is in step 2 or 3, and no C daemon writes                        is he
 none of these                                                              passes
 =========================================================================  ==========
 
-Source: docs/protocol/replication.md, "Flow control".
+Source: docs/formats.md, "Flow control".
 """
 
 from collections import Counter

@@ -13,7 +13,7 @@ writable. That also fits the C daemon, which never waits and never sends WAITING
 Changes are refused rather than queued during the wait, because a queued ``create`` blocks all
 listings of its directory, and a queued ``rmdir`` leaves its lock held.
 
-Source: docs/protocol/replication.md, "Startup wait".
+Source: docs/formats.md, "Startup wait".
 """
 
 from collections.abc import Collection

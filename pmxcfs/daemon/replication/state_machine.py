@@ -6,7 +6,7 @@ It orders messages and brings all members up to date. It is independent of the r
 A small adapter module for each group connects it to its state. So the protocol can be tested
 without a tree, and the status group uses the same state machine.
 
-Source: docs/protocol/replication.md, "Modes" and "Synchronisation".
+Source: docs/formats.md, "Modes" and "Synchronisation".
 """
 
 from enum import Enum

@@ -7,7 +7,7 @@ group (in the C daemon: kvstore) has no leader: each member sends its own values
 corosync sends the messages of all groups through one queue. So it only gets a few samples of
 metrics at a time, and a change of /etc/pve never waits behind a whole round of them.
 
-Source: docs/protocol/status.md, "Key-value group".
+Source: docs/formats.md, "Key-value group".
 """
 
 from collections import OrderedDict, deque

@@ -8,7 +8,7 @@ and then applied in the same order everywhere.
 For a verification the coordinator sends a request. Every member computes its checksum when the
 request is delivered, and compares it with the coordinator's.
 
-Source: docs/protocol/replication.md, "Modes" and "Synchronisation".
+Source: docs/formats.md, "Modes" and "Synchronisation".
 """
 
 from bisect import insort_right
@@ -423,7 +423,7 @@ def choose_leader(index_of: Mapping[Member, Index]) -> Member:
     The highest version wins, then the latest mtime of the root, then the lowest member. All members
     have the same indexes, so all choose the same leader.
 
-    Source: docs/protocol/replication.md, "Synchronisation".
+    Source: docs/formats.md, "Synchronisation".
     """
     return max(
         sorted(index_of, key=_BY_MEMBER_ID),

@@ -1,6 +1,6 @@
 """Connects the /etc/pve tree to the replication state machine (in the C daemon: dcdb).
 
-Source: docs/protocol/replication.md, "Configuration tree messages" and "Synchronisation".
+Source: docs/formats.md, "Configuration tree messages" and "Synchronisation".
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

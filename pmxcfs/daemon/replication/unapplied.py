@@ -15,7 +15,7 @@ A synchronisation needs the content of each file that has a size. So this daemon
 empty write, which resets the size to 0 on nodes that have stored no content, and only rejoins 3 s
 after the last such truncation.
 
-Source: docs/protocol/c-daemon.md, "Newer versions".
+Source: docs/compatibility.md, "Newer versions".
 """
 
 from collections.abc import Iterable

@@ -9,7 +9,7 @@ synchronisation uses, so the C daemon and earlier releases drop it silently.
 
 Decoders raise ProtocolError if a header is truncated, or a payload has the wrong size.
 
-Source: docs/protocol/replication.md, "Group messages".
+Source: docs/formats.md, "Group messages".
 """
 
 from enum import IntEnum

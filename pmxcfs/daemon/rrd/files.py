@@ -10,7 +10,7 @@ files is limited; otherwise a client that keeps using new keys could fill the di
 librrd loads cairo and pango, which take 6 MiB. With rrdcached it is only needed for new files, so
 it is imported on demand.
 
-Source: docs/protocol/status.md, "RRD files".
+Source: docs/formats.md, "RRD files".
 """
 
 import atexit

@@ -5,7 +5,7 @@ values: the buffer's size, and the offset of the newest entry (0 if there is non
 aligned to eight bytes, and contain the offset of the next older one. New entries overwrite the
 oldest, but links to the overwritten entries remain, so links have to be validated.
 
-Source: docs/protocol/status.md, "Cluster log".
+Source: docs/formats.md, "Cluster log".
 """
 
 import heapq

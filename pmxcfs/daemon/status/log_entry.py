@@ -2,7 +2,7 @@
 
 Its text is printable ASCII, with all other characters escaped.
 
-Source: docs/protocol/status.md, "Cluster log".
+Source: docs/formats.md, "Cluster log".
 """
 
 import struct

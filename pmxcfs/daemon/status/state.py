@@ -3,7 +3,7 @@
 The status consists of the nodes and their addresses, which of them are online, the published
 values, and the cluster log.
 
-Source: docs/protocol/status.md, "Key-value group".
+Source: docs/formats.md, "Key-value group".
 """
 
 from collections.abc import Collection, Iterable
@@ -227,7 +227,7 @@ class ClusterMembers:
     status process group, nodes still count as online until the next membership change is reported.
     Addresses are stored by node name, and remain after a node is removed.
 
-    Source: docs/protocol/status.md, "Status texts".
+    Source: docs/formats.md, "Status texts".
     """
 
     def __init__(self) -> None:

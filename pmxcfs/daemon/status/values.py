@@ -2,7 +2,7 @@
 
 The history of metrics is stored in RRD files; see ``pmxcfs.daemon.rrd``.
 
-Source: docs/protocol/status.md, "Key-value group" and "Status texts".
+Source: docs/formats.md, "Key-value group" and "Status texts".
 """
 
 from enum import IntEnum
@@ -134,7 +134,7 @@ class Metrics:
     def dump(self, now_s: int) -> MetricsDump:
         """Return ``key:value`` lines of all recent metrics; the text is cached for a moment.
 
-        Source: docs/protocol/status.md, "Status texts".
+        Source: docs/formats.md, "Status texts".
         """
         if self._dumped_s is not None and 0 <= now_s - self._dumped_s < DUMP_CACHE_S:
             return MetricsDump(self._text, is_new=False)

@@ -32,7 +32,7 @@ Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for e
 Each transaction also stores its number, the *mark*, by which ``wal.py`` and ``open_files.py``
 recognise a replaced database. ``logs.py`` finds spools, and sets them aside. ``legacy_logs.py``
 and ``migration.py`` read what earlier releases have left. ``kept/`` has the trees that a
-synchronisation has replaced. docs/protocol/filesystem.md has the file formats.
+synchronisation has replaced. docs/formats.md has the file formats.
 
 ``tests/fuse/storage/operator_model.py`` tries to break the rule, and ``tests/sim/disk_soak.py``
 cuts the power at every write.

@@ -102,7 +102,7 @@ class FileCopy:
         All entries get the same mtime, and node id 0 as their writer. Names are added in sorted
         order, so that equal copies give equal trees.
 
-        Source: docs/protocol/filesystem.md, "Operations".
+        Source: docs/formats.md, "Operations".
         """
         memdb = Memdb(Tree.new(), now_s=0)
         for path in sorted(self._contents, key=lambda path: path.split(b"/")):

@@ -366,7 +366,7 @@ def _check_guests(found: Examination) -> None:
     and removed from its in-memory tree. For a duplicate VMID, the file with the highest version
     stays.
 
-    Source: docs/protocol/filesystem.md, "Guest list".
+    Source: docs/formats.md, "Guest list".
     """
     tree = found.tree
 

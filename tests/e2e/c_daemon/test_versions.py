@@ -2,7 +2,7 @@
 
 PMXCFS_OTHER may name the executable of a further daemon, such as another version of the C daemon
 or an earlier release of ours. It then takes the place of our second node. The repeated rename
-fails if 9.1.6 and a newer C daemon are both members: see docs/protocol/c-daemon.md.
+fails if 9.1.6 and a newer C daemon are both members: see docs/compatibility.md.
 """
 
 import json

@@ -10,7 +10,7 @@ After each start of the release under test, the model checks:
 3. The daemon, ``settle``, ``snapshot`` and ``extract`` give the same tree.
 4. A call that has failed has changed nothing.
 
-Their exceptions are in docs/protocol/guarantees.md. A third of the rounds are those of
+Their exceptions are in docs/guarantees.md. A third of the rounds are those of
 ``operator_repairs``, and a third those of ``operator_disks``.
 """
 

@@ -1,6 +1,6 @@
 """Deliberate differences from POSIX: one test for each row of the table.
 
-The same rows are documented in docs/protocol/filesystem.md, "Where this is not POSIX", which says
+The same rows are documented in docs/formats.md, "Where this is not POSIX", which says
 which of them also apply to the C daemon.
 """
 

@@ -1,6 +1,6 @@
 """Renews a lock on each node as Proxmox HA does, and checks how long that takes.
 
-Source of the bounds: docs/protocol/timeouts.md.
+Source of the bounds: docs/guarantees.md.
 """
 
 from contextlib import suppress
@@ -112,7 +112,7 @@ class Renewer:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_TWO_HANGS_S)
             elif not other.awake.is_set() or other.woke_s >= since_s:
                 deadline_s = max(deadline_s, since_s + BOUND_WITH_HANG_S)
-            elif other.is_starved:  # an exception in docs/ha.md
+            elif other.is_starved:  # an exception in docs/guarantees.md
                 deadline_s = inf
             elif other.driver is None or other.defect:
                 began_s = max(host.started_s, corosync.quorate_since_s[host.node_id])

@@ -24,7 +24,7 @@ def survival(recording: Recording, finding: Finding) -> None:
     For each file, the newest write with each of the two guarantees is checked. Finding the content
     of a later write also counts as success.
 
-    docs/protocol/guarantees.md has the exceptions.
+    docs/guarantees.md has the exceptions.
     """
     durability = LossRules(recording)
     syncs = grouped(recording.calls_named("fsync"), attrgetter("client"))

@@ -13,7 +13,7 @@ from pmxcfs_lab.runs.traffic import BOUND_S, BOUNDS_S
 from pmxcfs_lab.runs.validators.availability import STALLS
 
 OWN_DISK_WITHIN_S = 60.0
-"""How long an fsync waits for its own node's disk. Source: docs/protocol/system-calls.md."""
+"""How long an fsync waits for its own node's disk. Source: docs/guarantees.md."""
 
 CLOCK_STEP_S = 1.0
 """The precision of a daemon's start time."""
@@ -57,7 +57,7 @@ def equality(recording: Recording, finding: Finding) -> None:
     The values are the key-value status data that nodes publish through IPC, and exist only in
     memory. When the publishing daemon exits, the other nodes keep its values, but nodes that join
     later do not get them. So a node's values are only compared if its most recently started daemon
-    has published some. Source: docs/protocol/status.md, "Key-value group".
+    has published some. Source: docs/formats.md, "Key-value group".
     """
     final = recording.final
     # A node that the host has made late is not compared. All others must agree regardless.

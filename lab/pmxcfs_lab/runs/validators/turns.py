@@ -3,7 +3,7 @@
 Test clients take turns to lock, read and change a shared folder. They record a digest of that
 folder's content with each read and each change. This module compares those digests.
 
-Source: docs/protocol/system-calls.md, "Consistency under a lock".
+Source: docs/guarantees.md, "Consistency under a lock".
 """
 
 from operator import attrgetter

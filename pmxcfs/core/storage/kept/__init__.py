@@ -67,5 +67,5 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``admin/``, ``tools/diagnosis/``, ``tools/database/``: report kept trees to the operator
 
 The operator's guide is docs/merge.md. The rules and formats are in docs/protocol/merge.md and
-docs/protocol/replication.md.
+docs/formats.md.
 """

@@ -21,7 +21,7 @@ The tree is kept if a path that it has changed since then differs in the winning
 ``config.db.past`` has the lineage and the version at which each node left. It is written when an
 era begins or ends, and flushed to disk before the changes that follow it are written.
 
-Source: docs/protocol/replication.md, "Lineage".
+Source: docs/formats.md, "Lineage".
 """
 
 import json

@@ -18,7 +18,7 @@ in its own era. So the trees also count as the same for as long as their later f
 equal. If those are no longer known, after a crash, 512 more changes in that era or eight more eras,
 the queued messages count as changes of both sides.
 
-Source: docs/protocol/replication.md, "Lineage".
+Source: docs/formats.md, "Lineage".
 """
 
 from collections import deque

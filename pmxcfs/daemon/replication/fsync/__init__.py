@@ -19,5 +19,5 @@ sent until a program calls ``fsync``. Like all of ``replication``, this package 
 - ``guarantee.py``: the votes, and when ``fsync`` falls back to the local disk only
 - ``ping.py``: CALL and HERE, the ping by which ``pmxcfs-ctl status`` finds hung daemons
 
-Source: docs/protocol/replication.md, "Fsync group".
+Source: docs/formats.md, "Fsync group".
 """

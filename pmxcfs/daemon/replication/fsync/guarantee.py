@@ -7,7 +7,7 @@ If too few nodes are online, or too many run the C daemon, no majority can confi
 ``fsync`` then only waits for this node's disk, since an error would help nobody. This fallback
 takes effect after a delay, so that restarting a daemon does not weaken the guarantee.
 
-Source: docs/protocol/replication.md, "Fsync group".
+Source: docs/formats.md, "Fsync group".
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,6 +1,6 @@
 """Encodes and decodes the messages that nodes exchange for a cluster-wide ``fsync``.
 
-Source: docs/protocol/replication.md, "Fsync group".
+Source: docs/formats.md, "Fsync group".
 """
 
 from enum import IntEnum

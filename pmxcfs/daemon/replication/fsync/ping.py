@@ -4,7 +4,7 @@ While all members are in sync, a hung daemon looks just like an idle one. So a m
 others, and those that do not reply are reported. If our own ping is not delivered, the fault is in
 corosync.
 
-Source: docs/protocol/replication.md, "Fsync group".
+Source: docs/formats.md, "Fsync group".
 """
 
 from collections.abc import Collection

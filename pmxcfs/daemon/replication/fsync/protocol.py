@@ -10,7 +10,7 @@ If the reports are late, the member sends a ping. corosync delivers it after the
 member that answers has received them. If a majority does, only its disks are late, and this node's
 suffices.
 
-Source: docs/protocol/replication.md, "Fsync group".
+Source: docs/formats.md, "Fsync group".
 """
 
 from collections.abc import Callable, Mapping

@@ -20,7 +20,7 @@ def chain(*messages, agreement=b"epoch"):
 
 
 def test_point_is_the_digest_of_the_sync_states_and_all_later_messages():
-    """See "Fsync group" in docs/protocol/replication.md."""
+    """See "Fsync group" in docs/formats.md."""
     stage = stage_in(Mode.START_SYNC)
     for member, text in ((LOW, b"wins"), (ME, b"wins"), (HIGH, b"another")):
         stage.hears(member, protocol(MessageType.STATE, text))
