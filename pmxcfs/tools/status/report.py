@@ -51,7 +51,7 @@ _COROSYNC_WORDS = {
 }
 
 _FSYNC_GUARANTEES = {
-    "majority": "returns once a majority of the nodes has the data on disk",
+    "majority": "guarantees this node's disk, and waits for a majority of the nodes",
     "this node": "returns once this node has the data on disk",
     "ignored": "has no effect with this daemon",
     "nothing": "blocks until there is quorum, or until other nodes respond",

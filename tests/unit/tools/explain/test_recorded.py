@@ -24,6 +24,7 @@ from pmxcfs.tools.status.report import show_status
 from pmxcfs.tools.system.c_daemon.probes import Observation
 from pmxcfs.tools.system.c_daemon.report import report_of
 from pmxcfs.tools.system.logs import LogLine
+from tests.support.pages import blocks
 
 FILES = sorted(Path(__file__).with_name("recorded").glob("*.json"))
 RECORDINGS = {path.stem: json.loads(path.read_text()) for path in FILES}
@@ -96,6 +97,18 @@ def test_beside_the_c_daemon_no_advice_counts_on_ours(name, capsys):
     show_status(facts, findings(facts))
     screen = capsys.readouterr().out
     assert (screen.count("Not checked"), "None" in screen) == (1, False)
+
+
+def test_the_manual_shows_the_rows_of_status_and_promises_no_more_of_fsync(capsys):
+    facts = FACTS["healthy-cluster-node1"]
+    show_status(facts, findings(facts))
+    screen = capsys.readouterr().out
+    shown = blocks("docs/administration.md", "Check a node")[0]
+    labels = re.compile(r"^(?!id )[a-z]+(?=  )", re.M)
+    assert {*labels.findall(screen)} <= {*labels.findall(shown)}
+    [fsync] = re.findall(r"^fsync .*", screen, re.M)
+    assert fsync in shown
+    assert "guarantees this node's disk" in fsync
 
 
 def test_other_nodes_are_reached_by_address():
