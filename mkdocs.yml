@@ -48,6 +48,7 @@ nav:
       - compatibility.md
       - security.md
       - security-policy.md
+      - performance.md
   - The lab:
       - lab.md
       - lab-tests.md
@@ -66,7 +67,6 @@ nav:
       - reference/lab-api.md
       - reference/lab-file.md
   - In detail:
-      - performance.md
       - protocol/backups.md
       - protocol/history.md
       - protocol/merge.md
