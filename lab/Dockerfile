@@ -37,6 +37,7 @@ COPY LICENSE pyproject.toml setup.py ./
 COPY pmxcfs/__init__.py pmxcfs/
 COPY pmxcfs/daemon/corosync/ffi_build.py pmxcfs/daemon/corosync/
 COPY pmxcfs/daemon/ipc/relay.c pmxcfs/daemon/ipc/
+COPY pmxcfs/daemon/storage/sigbus.c pmxcfs/daemon/storage/
 COPY pmxcfs/daemon/fuse/ffi_build.py pmxcfs/daemon/fuse/*.c pmxcfs/daemon/fuse/
 RUN mkdir -p lab/pmxcfs_lab && touch README.md pmxcfs/daemon/__init__.py lab/pmxcfs_lab/__init__.py \
     && CFLAGS='-O1 -g0' PYTHONPATH=/build-tools pip install -q --no-deps --no-build-isolation --prefix /own -e . \

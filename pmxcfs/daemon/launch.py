@@ -46,10 +46,12 @@ def _run(options: Options, notify_ready: Callable[[], None]) -> ExitStatus:
     # Imported after the fork, so that --help and usage errors stay fast.
     with unused_modules.left_out():
         from pmxcfs.daemon import main as daemon
+    from pmxcfs.daemon._corosync import lib
     from pmxcfs.daemon.process import logging
 
     # Print a traceback if the daemon crashes, or is aborted by a signal because it hangs.
     faulthandler.enable()
+    lib.pmxcfs_handle_sigbus()
 
     def ready() -> None:
         gc.freeze()

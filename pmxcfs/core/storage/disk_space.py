@@ -4,6 +4,7 @@ SQLite maps the index of a write-ahead log (``-shm``) into memory, and even a re
 If the file system cannot take that write, the kernel cannot return an error, so it kills the
 process with SIGBUS. That happens on a file system that has failed. It also happens on a full one,
 if blocks are smaller than memory pages, or on btrfs, where each write needs a new block.
+The daemon also survives a failure that comes after these checks (``daemon/storage/sigbus.c``).
 """
 
 import ctypes

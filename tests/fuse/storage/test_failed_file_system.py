@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import os
 import shutil
+import signal
 import subprocess
 import threading
 import time
@@ -65,6 +66,28 @@ class Series(threading.Thread):
                 (self._mountpoint / f"new{number}").mkdir()
                 self.acknowledged.append(f"new{number}")
                 time.sleep(0.002)
+
+
+@contextlib.contextmanager
+def held_within_sqlite(daemon, step):
+    """Yield a series that is held after ``step`` calls that lock or unlock the database's index."""
+    calls = ["-e", "trace=fcntl", "-e", f"inject=fcntl:delay_exit=60s:when={step}"]
+    index = daemon.state_dir / "config.db-shm"
+    argv = ["strace", "-f", "-p", str(daemon.pid), "-P", index, *calls]
+    with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as tracer:
+        try:
+            assert "attached" in tracer.stderr.readline()
+            series = Series(daemon)
+            assert any("DELAYED" in line for line in tracer.stderr)
+            yield series
+        finally:
+            tracer.terminate()
+
+
+def assert_serves_reads_and_stops(daemon):
+    assert daemon.mountpoint / "old" in daemon.mountpoint.iterdir()
+    until(lambda: any("the database failed" in line for line in daemon.log))
+    assert daemon.stop() in (0, 255), "a signal has ended it"
 
 
 def names_after_a_reboot(daemon):
@@ -138,7 +161,34 @@ def test_a_series_loses_no_save_when_the_file_system_shuts_down(hangs_s, tmp_pat
         series.join(60)
         assert not series.is_alive()
         assert len(series.acknowledged) <= before + 1  # one answer may have been on its way
-        daemon.kill()
+        assert_serves_reads_and_stops(daemon)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fault"),
+    [
+        pytest.param(*FAULTS[name], marks=pytest.mark.needs(FAULTS[name][0]), id=name)
+        for name in ("aborted", "shut_down")
+    ],
+)
+@pytest.mark.parametrize("step", [1, 2])
+def test_the_daemon_survives_the_failure_within_a_save(kind, fault, step, tmp_path, new_daemon):
+    with mounted(kind, tmp_path) as path:
+        daemon = idle_daemon(new_daemon)
+        with held_within_sqlite(daemon, step) as series:
+            subprocess.run(["sync", "--file-system", path], check=True)
+            before = len(series.acknowledged)
+            subprocess.run(["sh", "-c", fault, path], check=True)
+        series.join(60)
+        assert not series.is_alive()
+        assert len(series.acknowledged) <= before + 1
+        assert_serves_reads_and_stops(daemon)
+
+
+def test_any_other_sigbus_still_ends_the_daemon(new_daemon):
+    daemon = new_daemon()
+    daemon.start("-l")
+    assert daemon.stop(signal.SIGBUS) == -signal.SIGBUS
 
 
 def test_no_save_is_lost_together_with_the_run_directory(new_daemon):
