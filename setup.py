@@ -184,6 +184,8 @@ class BuildWithRevision(build_py):
 
     def run(self) -> None:
         """Build the Python modules, and write the revision module."""
+        for stale in Path(self.build_lib).glob("pmxcfs*/**/*.py"):  # may be gone from the source
+            stale.unlink()
         super().run()
         if not self.editable_mode:
             record_version(self.build_lib)

@@ -67,6 +67,9 @@ make_environment() {
         install --ignore-installed --no-index --no-deps --no-compile --no-warn-script-location "$1"/*.whl
     find "$TARGET/bin" -type f -delete
     find "$TARGET" -name direct_url.json -delete
+    # The wheel also contains the lab, with its pytest plugin and planted bugs, for `pip install 'pmxcfs[lab]'`.
+    rm -rf "$TARGET"/lib/*/site-packages/{pmxcfs_lab,pmxcfs/daemon/planted.py,pmxcfs-*.dist-info/{entry_points,top_level}.txt}
+    find "$TARGET/lib" -path '*/pmxcfs-*.dist-info/RECORD' -exec sed -Ei '/^pmxcfs_lab|planted.py,|(entry_points|top_level).txt,/d' {} +
     # Tests of other packages, SQLite's tools and loadable extensions are not needed.
     find "$TARGET/lib" -depth -type d \( -name _tests -o -name sqlite_extra_binaries \) -exec rm -rf {} +
     rmdir "$TARGET/include"/* "$TARGET/include" 2>/dev/null || true

@@ -1,4 +1,4 @@
-"""Build pmxcfs-tools with the version of pmxcfs, and without the daemon's entry points."""
+"""Build pmxcfs-tools with the version of pmxcfs, and without the daemon's entry point."""
 
 import runpy
 from pathlib import Path
@@ -6,17 +6,15 @@ from pathlib import Path
 from setuptools import setup
 
 SHARED = runpy.run_path("shared_setup.py")
-DAEMON_MODULES = ("__main__", "daemon", "launch")
 
 
 class BuildWithoutDaemon(SHARED["BuildWithRevision"]):
-    """Omits the modules that start the daemon, whose C extensions are not built."""
+    """Omits ``python -m pmxcfs``, which starts the daemon."""
 
     def run(self) -> None:
-        """Build the Python modules, and remove those of the daemon."""
+        """Build the Python modules, and remove that one."""
         super().run()
-        for name in DAEMON_MODULES:
-            Path(self.build_lib, "pmxcfs", f"{name}.py").unlink(missing_ok=True)
+        Path(self.build_lib, "pmxcfs/__main__.py").unlink(missing_ok=True)
 
 
 setup(

@@ -1,5 +1,6 @@
 """Static checks of the .deb file."""
 
+import re
 import subprocess
 
 import pytest
@@ -56,6 +57,17 @@ def test_package_contains_no_bytecode_tests_or_build_paths(package):
     ).stdout
     assert "home = /usr/bin" in environment
     assert str(package.parent) not in environment
+
+
+@pytest.mark.tier("ci")
+def test_each_package_contains_only_its_own_product(package):
+    def parts(deb):
+        found = (re.search(r"site-packages/(pmxcfs\w*/[a-z]\w*)", name) for name in names(deb))
+        return {each[1] for each in found if each} - {"pmxcfs/py"}
+
+    assert parts(tools_beside(package)) == {"pmxcfs/core", "pmxcfs/tools"}
+    assert parts(package) == {"pmxcfs/core", "pmxcfs/daemon", "pmxcfs/tools"}
+    assert [name for name in names(package) if re.search("pmxcfs-.*/entry_points", name)] == []
 
 
 @pytest.mark.tier("ci")

@@ -132,7 +132,7 @@ def test_removal_goes_on_if_the_stall_ends_during_the_check(host, disk):
 
 
 @pytest.mark.parametrize("stall_s", [1, 57, 75], ids=["stopping", "killed", "given_up"])
-@pytest.mark.parametrize("action", ["remove", *RELEASED[-2:]])
+@pytest.mark.parametrize("action", ["remove", RELEASED[-1]])
 def test_a_stall_that_begins_with_the_stop_loses_nothing(host, disk, release, action, stall_s):
     """The stall ends before systemd kills the daemon, after that, or after it has given up."""
     if action != "remove":

@@ -2,4 +2,5 @@
 
 from pmxcfs.tools.db import main
 
-main()
+if __name__ == "__main__":
+    main()

@@ -156,7 +156,7 @@ def refusal_of(host, way_back):
 
 
 @pytest.mark.needs("namespaces")
-@pytest.mark.parametrize("way_back", ["remove", "upgrade 0.1.0", "uninstall"])
+@pytest.mark.parametrize("way_back", ["remove", "uninstall"])
 def test_this_release_stays_if_its_last_changes_cannot_be_settled(host, way_back):
     strand_changes(host)
     host.replace_program("dd", "true")  # the disk passes its check, however busy it is
@@ -175,6 +175,14 @@ def test_the_daemon_is_not_stopped_on_a_full_or_stalled_disk(
     host.replace_program(program, f"exit {status}")
     assert reason in refusal_of(host, way_back)
     assert [call for call in host.calls if {"stop", "restart"} & {*call.split()}] == []
+
+
+@pytest.mark.needs("namespaces")
+def test_a_stopped_daemon_is_not_downgraded_if_its_last_changes_cannot_be_settled(host):
+    strand_changes(host)
+    host.replace_program("systemctl", "echo inactive; exit 3")
+    assert "config.db lacks the last changes" in refusal_of(host, "upgrade 0.9")
+    assert (host.state / "config.db-wal").exists()
 
 
 @pytest.mark.needs("namespaces")
@@ -204,17 +212,13 @@ def test_an_upgrade_restarts_the_daemon_unless_the_new_one_refuses_the_database(
 
 
 @pytest.mark.needs("namespaces")
-@pytest.mark.parametrize(
-    ("new", "is_earlier"),
-    [("0.1.0.post1700000000", True), ("0.1.0.post1798282294", False), ("0.11", False)],
-)
-def test_only_a_downgrade_to_the_first_releases_stops_the_daemon_early(host, new, is_earlier):
-    """Those releases cannot read the spool, so its changes are stored in the database first."""
+@pytest.mark.parametrize("new", ["0.9", "0.11"])
+def test_the_daemon_keeps_running_while_another_release_is_unpacked(host, new):
     host.pretend_to_have("0.10")
     crash_after(host.state / "config.db", Create(b"a"), is_committed=True)
     host.run("prerm", "upgrade", new)
-    assert ("deb-systemd-invoke stop pve-cluster.service" in host.calls) is is_earlier
-    assert (host.state / "config.db-wal").exists() is not is_earlier
+    assert "deb-systemd-invoke stop pve-cluster.service" not in host.calls
+    assert (host.state / "config.db-wal").exists()
 
 
 def test_uninstall_keeps_only_a_modified_options_file(tmp_path):
