@@ -13,7 +13,9 @@ and a directory's id identifies its path.**
 - **Files.** Every access by path causes a LOOKUP, and every ``read`` a READ (direct I/O). So a read
   returns one state of the file, whatever the timing and the kernel version. The kernel attaches
   ``flock``, inotify watches and bind mounts to the id, so they outlast other nodes' writes. A
-  deleted or replaced file remains accessible to its open descriptors as an *orphan*.
+  deleted file remains accessible to its open descriptors as an *orphan*.
+- **Replaced files.** If another node moves, deletes or replaces a file, its former path is the id's
+  *home*. The next file at that path gets the id, so locks follow the path, as with the C daemon.
 - **Moved files.** The kernel lets a rename succeed without a request if both names lead to one id.
   So that two nodes cannot both succeed in the same rename, a file that another node has moved gets
   a new id. If the old id is still open, OPEN sends the kernel back to it.
@@ -31,7 +33,7 @@ and a directory's id identifies its path.**
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
 ``drafts``               keeps a save's temporary file on this node, so that a save is one message
-``status_readers``       gives each descriptor of a status file one whole version
+``descriptors``          gives a program that reads a file in parts one whole version
 ``in_flight``            makes a write wait for earlier changes of its path
 ``requests``             runs requests without tasks, counts them, and aborts them on fatal signals
 ``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_workers`` and ``_hooks``

@@ -37,7 +37,7 @@ void pmxcfs_memory_barrier(void);
 void pmxcfs_begin_turn(void);
 bool pmxcfs_request_follows(int descriptor);
 
-struct pmxcfs_request { int caller; int flags; bool lists; };
+struct pmxcfs_request { int caller; int flags; bool lists; bool is_direct; };
 extern struct pmxcfs_request pmxcfs_request;
 extern bool pmxcfs_hooks_next_session;
 
@@ -64,7 +64,7 @@ _CALLBACKS = """
     fuse_req_t, fuse_ino_t, const char *, fuse_ino_t, const char *, unsigned int);
 {storage} void pmxcfs_on_open(fuse_req_t, fuse_ino_t);
 {storage} void pmxcfs_on_release(fuse_req_t, uint64_t);
-{storage} void pmxcfs_on_read(fuse_req_t, uint64_t, size_t, int64_t);
+{storage} void pmxcfs_on_read(fuse_req_t, uint64_t, size_t, int64_t, int);
 {storage} void pmxcfs_on_write(fuse_req_t, uint64_t, const char *, size_t, int64_t, int);
 {storage} void pmxcfs_on_fsync(fuse_req_t, uint64_t);
 {storage} void pmxcfs_on_opendir(fuse_req_t, fuse_ino_t);

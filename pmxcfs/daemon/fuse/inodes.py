@@ -67,15 +67,17 @@ class Inodes:
 
     Attributes:
         notify: invalidates the attributes of an inode in the kernel; None while unmounted.
-        expected: maps the id of each pending local write or create to its file. These operations
-            came through the kernel, so its cache for that file needs no invalidation.
+        on_replacing: called before an open file gets the content of another file.
+        expected: the pending changes that came through this mount, with the file of each write or
+            create. The kernel's cache for that file needs no invalidation.
         drafts: the files that only this mount has, by path.
         notifications: the number of invalidations sent.
     """
 
     def __init__(self, replica: Replica, virtual: Sequence[VirtualObject], gid: int) -> None:
         self.notify: Callable[[InodeId], None] | None = None
-        self.expected: dict[Ticket, File] = {}
+        self.on_replacing: Callable[[File, Entry], None] | None = None
+        self.expected: dict[Ticket, File | None] = {}
         self.drafts: dict[bytes, Draft] = {}
         self.notifications = 0
         # A replacement keeps the tree's inode, but programs must see that it is another file.
@@ -93,6 +95,7 @@ class Inodes:
         self._known: dict[InodeId, KernelInode] = {ROOT_ID: self._root}
         # The newest is last. Most files have just one, and a list would be twice as large.
         self._by_tree_inode: dict[Inode, tuple[KernelInode, ...]] = {}
+        self._by_home: dict[bytes, File] = {}
         self._orphans: Retained[File] = Retained(ORPHANS_BYTES_MAX, self._evict, ORPHANS_MAX)
         self._closed_orphans: Retained[File] = Retained(
             CLOSED_ORPHANS_BYTES_MAX, self._evict, REMOVED_MAX
@@ -233,6 +236,18 @@ class Inodes:
         file.is_reachable = file.was_reachable = True
         return file
 
+    def created(self, file: File) -> File:
+        """Return the record for the reply to CREATE: ``file``, or one whose home is its path."""
+        earlier = self._by_home.get(file.path)
+        if earlier is None or file.is_orphan or file.is_moved:
+            return file
+        self._drop(file)
+        self._bring_home(earlier, file.entry)
+        earlier.count += file.count
+        earlier.opens += file.opens
+        earlier.untruncated_for = None
+        return earlier
+
     def add_draft(self, path: bytes, target: bytes, parent: Inode, creator: int) -> Draft:
         """Return a new, empty and open file that only this mount has."""
         st_ino = self._new_local_ino()
@@ -338,6 +353,10 @@ class Inodes:
         self.regenerate(file)
         return file
 
+    def status_file(self, name: bytes) -> File | None:
+        """Return the kernel inode of the virtual file or link with this name, if it has one."""
+        return self._newest(self._virtual[name][0]) if name in self._virtual else None
+
     def regenerate(self, file: File) -> None:
         """Bring the content of a virtual file up to date. It keeps its id."""
         item, before = file.virtual, file.entry
@@ -386,6 +405,7 @@ class Inodes:
             if inode.parent is not None and inode.parent.children.get(inode.name) is inode:
                 del inode.parent.children[inode.name]
         elif isinstance(inode, File):
+            self._set_home(inode, b"")
             if inode.is_orphan:
                 self._orphans_like(inode).discard(inode)
             elif not is_draft(inode):
@@ -414,21 +434,27 @@ class Inodes:
         """Invalidate cached attributes and listings after an operation on the file tree.
 
         ``ticket`` is the id of the local request that caused the changes; None if there was none.
-        With ``is_replacement``, the written file becomes an orphan, and a new one takes its place.
+        With ``is_replacement``, the written file is removed, and a new one takes its place.
         """
+        arrivals: list[Entry] = []
+        is_own = ticket is not None and ticket in self.expected
         # The inode through which a local program wrote is up to date, and needs no invalidation.
         writer = None if ticket is None else self.expected.get(ticket)
         for change in changes:
             before, after = change.before, change.after
             if change.inode == ROOT_INODE:  # every change updates the root, but not visibly
                 continue
+            has_moved = before is None or after is None or _location(before) != _location(after)
+            if not is_own and (has_moved or is_replacement):
+                self._displace(change.inode)
+                if after is not None:
+                    arrivals.append(after)
             if after is None:
                 self._local_inos.pop(change.inode, None)
             elif is_replacement:
                 self._replace(after)
             if isinstance(writer, Draft) and writer.is_local and after is not None:
                 self._adopt_draft(writer, after)
-            has_moved = before is None or after is None or _location(before) != _location(after)
             if has_moved:
                 self._drop_listing(before)
                 self._drop_listing(after)
@@ -446,15 +472,52 @@ class Inodes:
                     inode.path = self._path_of(after)
                     # If both names led to this id, the kernel would let the same rename succeed
                     # on this node too, without a request.
-                    if ticket is None:
+                    if not is_own:
                         inode.is_moved = True
                 self._apply_external_change(inode, after)
+        for entry in arrivals:  # last, since a rename also removes its target
+            file = None if entry.is_directory else self._by_home.get(self._path_of(entry))
+            if file is not None:
+                self._bring_home(file, entry)
 
     def _replace(self, entry: Entry) -> None:
         for inode in self._by_tree_inode.get(entry.inode, ()):
             self._apply_external_change(inode, None)
         self._local_inos[entry.inode] = self._new_local_ino()
         self._drop_listing(entry)
+
+    def _displace(self, inode: Inode) -> None:
+        """Note the path of a file that another node is moving, removing or replacing."""
+        file = self._newest(inode)
+        if file is not None:
+            self._set_home(file, file.path)
+
+    def _set_home(self, file: File, home: bytes) -> None:
+        if file.home:
+            del self._by_home[file.home]
+        file.home = home
+        if home:
+            if home in self._by_home:
+                self._by_home[home].home = b""
+            self._by_home[home] = file
+
+    def _bring_home(self, file: File, entry: Entry) -> None:
+        """Give the file that is now at a path the id of the earlier file at that path."""
+        if file.opens and self.on_replacing is not None:
+            self.on_replacing(file, entry)
+        if file.is_orphan:
+            self._orphans_like(file).discard(file)
+            # cp refuses a file whose st_ino changes between its stat and its open.
+            self._local_inos[entry.inode] = file.st_ino
+            self._drop_listing(entry)
+        else:  # the moved file keeps that st_ino
+            self._untrack(file, file.entry)
+            file.st_ino = self._st_ino(entry)
+        file.path, file.entry = file.home, entry
+        file.is_orphan = file.is_moved = False
+        self._set_home(file, b"")
+        self._track(file, entry)
+        self._notify(file)
 
     def invalidate_all(self) -> None:
         """Invalidate the kernel's cached attributes of all files and directories.
@@ -467,7 +530,9 @@ class Inodes:
         self._tree = tree
         if is_replaced:
             self._local_inos = {
-                inode: st_ino for inode, st_ino in self._local_inos.items() if tree.get(inode)
+                inode: st_ino
+                for inode, st_ino in self._local_inos.items()
+                if st_ino > _FIRST_LOCAL_INO and tree.get(inode)
             }
         for draft in self.drafts.values():
             self._notify(draft)
@@ -479,9 +544,29 @@ class Inodes:
                 # It is only the same file if both path and inode number match: nodes in different
                 # network partitions assign the same inode numbers to different entries.
                 now = tree.find(inode.path)
-                if now is not None and (now.inode != inode.entry.inode or now.is_directory):
+                if now is None or now.inode != inode.entry.inode or now.is_directory:
                     now = None
+                    if not inode.is_moved:
+                        self._set_home(inode, inode.path)
+                elif inode.opens and self.on_replacing is not None:
+                    self.on_replacing(inode, now)
             self._apply_external_change(inode, now)
+        if is_replaced:
+            self._renumber()
+
+    def _renumber(self) -> None:
+        """Give files their earlier ids, and their ``st_ino`` in a tree that has replaced ours.
+
+        An earlier ``st_ino`` may belong to another file of this tree.
+        """
+        for home, file in list(self._by_home.items()):
+            entry = self.tree.find(home)
+            if entry is not None and not entry.is_directory and not self._newest(entry.inode):
+                file.st_ino = self._st_ino(entry)
+                self._bring_home(file, entry)
+        for inode in self._known.values():
+            if isinstance(inode, File) and not inode.is_orphan and not is_draft(inode):
+                inode.st_ino = self._st_ino(inode.entry)
 
     def _apply_own_change(self, file: File, after: Entry) -> None:
         """Update a file after a change that was written through its FUSE node id."""
@@ -543,6 +628,7 @@ class Inodes:
             for other in self._by_tree_inode[file.entry.inode]:
                 if isinstance(other, File) and other.opens:
                     other.is_moved = False
+                    self._set_home(other, b"")
                     self._untrack(other, other.entry)
                     self._track(other, other.entry)  # as the newest
                     raise OperationError(ESTALE)
@@ -607,8 +693,6 @@ class Inodes:
         if not inode.is_reachable:
             inode.is_reachable = inode.was_reachable = True
             inode.attributes = None
-        if isinstance(inode, File):
-            self.regenerate(inode)
         return self.attributes(inode)
 
     def attributes_for_setattr(self, inode: KernelInode) -> Stat:

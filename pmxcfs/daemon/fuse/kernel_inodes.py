@@ -42,6 +42,8 @@ class File(KernelInode):
             and for a virtual file or link, this is an entry that is not in the tree.
         st_ino: the inode number that programs see.
         is_moved: whether another node has moved the file, so that LOOKUP gives it a new id.
+        home: the path from which another node has moved or removed the file, or empty. The next
+            file at that path gets this id.
         opens: how often the file is open through this id.
         is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
             rsync do while they copy. A chmod to these modes, normally refused, is then accepted
@@ -59,6 +61,7 @@ class File(KernelInode):
         self.entry = entry
         self.virtual: VirtualObject | None = None
         self.is_moved = False
+        self.home = b""
         self.opens = 0
         self.is_orphan = False
         self.is_temporary_file = False

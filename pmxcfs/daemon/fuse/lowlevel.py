@@ -131,6 +131,10 @@ def _on_lookup(request: "CData", parent: InodeId, name: "CData") -> None:
     began_ns = perf_counter_ns()
     errno = 0
     try:
+        if _fs.descriptors.pins and _fs.must_delay_lookup(parent, _string(name)):
+            waiting = _fs.delayed_lookup(_string(name))
+            _requests.run(request, "lookup", _reply_entry, waiting, _caller(request))
+            return
         stat = _fs.lookup(parent, _string(name))
         if stat is None:
             errno = ENOENT
@@ -217,8 +221,8 @@ def _on_release(request: "CData", handle: int) -> None:
     _requests.answer(request, "release", _reply_done, _fs.release, handle)
 
 
-def _on_read(request: "CData", handle: int, size: int, offset: int) -> None:
-    _requests.answer(request, "read", _reply_data, _fs.read, handle, offset, size)
+def _on_read(request: "CData", handle: int, size: int, offset: int, is_direct: int) -> None:
+    _requests.answer(request, "read", _reply_data, _fs.read, handle, offset, size, bool(is_direct))
 
 
 def _on_write(

@@ -49,11 +49,11 @@ from pmxcfs.daemon.fuse.attributes import (
     portable_mode,
     statvfs_of,
 )
+from pmxcfs.daemon.fuse.descriptors import Descriptors, content_of
 from pmxcfs.daemon.fuse.drafts import Drafts
 from pmxcfs.daemon.fuse.in_flight import InFlight
 from pmxcfs.daemon.fuse.inodes import SNAPSHOTS_BYTES_MAX, Inodes, is_draft
 from pmxcfs.daemon.fuse.kernel_inodes import Directory, Draft, File, Retained
-from pmxcfs.daemon.fuse.status_readers import StatusReaders
 from pmxcfs.daemon.history.author_tracker import AuthorTracker
 from pmxcfs.daemon.node.driver import Driver
 from pmxcfs.daemon.process.counters import RequestCounts
@@ -95,6 +95,7 @@ class PmxcfsOperations:
 
     Attributes:
         inodes: maps the FUSE node ids that were given to the kernel to files and directories.
+        descriptors: the open files.
         requests: statistics about the FUSE requests served.
         authors: records which local process changed a file or took a lock, for the change history
             and the status report; None disables this.
@@ -110,6 +111,7 @@ class PmxcfsOperations:
         is_strict: bool = False,
     ) -> None:
         self.inodes = Inodes(driver.replica, virtual, gid)
+        self.descriptors = Descriptors(self.inodes)
         self.requests = RequestCounts()
         self.authors: AuthorTracker | None = None
         self.is_strict = is_strict
@@ -117,7 +119,6 @@ class PmxcfsOperations:
         self._ignores_chmod = ignores_chmod
         self._in_flight = InFlight()
         self._drafts = Drafts(self.inodes, driver.replica, self._in_flight, self._change)
-        self._status_readers = StatusReaders(self.inodes)
         self._open_directories: dict[int, tuple[Directory, Listing | None]] = {}
         self._listed: Retained[Listing] = Retained(SNAPSHOTS_BYTES_MAX, Listing.drop)
         self._last_handle = 0
@@ -132,9 +133,28 @@ class PmxcfsOperations:
         """Look up a name in a directory. If it is missing, return None instead of an error."""
         return self.inodes.lookup(self.inodes.directory(parent), name)
 
+    def must_delay_lookup(self, parent: InodeId, name: bytes) -> bool:
+        """Whether the name is that of a status file that another program may be copying."""
+        file = self.inodes.status_file(name) if parent == ROOT_ID else None
+        return file is not None and self.descriptors.is_pinned(file)
+
+    async def delayed_lookup(self, name: bytes) -> Stat:
+        """Look up a pinned status file. If it has changed, first wait for the end of its pins."""
+        file = self.inodes.status_file(name)
+        assert file is not None
+        assert isinstance(file.virtual, VirtualFile)
+        if file.virtual.read() != file.entry.data:
+            await self.descriptors.unpinned(file)
+        found = self.lookup(ROOT_ID, name)
+        assert found is not None, "status files always exist"
+        return found
+
     def getattr(self, number: InodeId) -> Stat:
         """Return the attributes of an inode."""
-        return self.inodes.attributes_for_getattr(self.inodes.get(number))
+        inode = self.inodes.get(number)
+        if isinstance(inode, File) and inode.virtual and not self.descriptors.is_pinned(inode):
+            self.inodes.regenerate(inode)
+        return self.inodes.attributes_for_getattr(inode)
 
     async def setattr(self, number: InodeId, wanted: AttributeChanges, caller: int) -> Stat:
         """Set the size and the mtime. Changes of mode and owner can succeed, but have no effect.
@@ -315,30 +335,24 @@ class PmxcfsOperations:
             except BaseException:
                 self.inodes.forget(file.number, 1)
                 raise
+            file = self.inodes.created(file)
         file.is_temporary_file = is_temporary_mode(stat.S_IMODE(mode))
         return self.inodes.attributes(file)
 
     def open(self, number: InodeId) -> int:
         """Open a file, and return its handle."""
         file = self.inodes.file(number)
-        if file.virtual is not None:
-            return self._status_readers.open(file)
-        self.inodes.open(file)
+        handle = self.descriptors.open(file)
         file.untruncated_for = None
-        return number
+        return handle
 
     def release(self, handle: int) -> None:
         """Close an open file."""
-        if self._status_readers.has(handle):
-            self._status_readers.release(handle)
-        else:
-            self.inodes.release(InodeId(handle))
+        self.descriptors.release(handle)
 
-    def read(self, handle: int, offset: int, size: int) -> bytes:
+    def read(self, handle: int, offset: int, size: int, is_direct: bool = True) -> bytes:
         """Return up to ``size`` bytes of a file from ``offset``; empty at the end of the file."""
-        if self._status_readers.has(handle):
-            return self._status_readers.read(handle, offset, size)
-        return _content_of(self.inodes.file(InodeId(handle)).entry)[offset : offset + size]
+        return self.descriptors.read(handle, offset, size, is_direct)
 
     async def write(self, handle: int, offset: int, data: bytes, appends: bool, caller: int) -> int:
         """Write to a file, and return the number of bytes written; there are no partial writes.
@@ -346,7 +360,7 @@ class PmxcfsOperations:
         With ``appends`` (O_APPEND), the data goes to the end of the file, even if the kernel took
         ``offset`` from a stale file size. ``caller`` is the pid of the writing process.
         """
-        file = self.inodes.file(self._status_readers.number_of(handle))
+        file = self.descriptors.file(handle)
         if file.virtual is not None:
             write = _writer_of(file.virtual)
             if offset:
@@ -377,7 +391,7 @@ class PmxcfsOperations:
                 file, or if the file is corosync.conf and its content is invalid. Also EIO if the
                 changes could not be made durable.
         """
-        file = self.inodes.file(self._status_readers.number_of(handle))
+        file = self.descriptors.file(handle)
         # If a save fails for lack of quorum, some editors go on to restore the old content. Such an
         # editor would block here until quorum returns, and then overwrite the file, which may have
         # changed meanwhile.
@@ -422,8 +436,7 @@ class PmxcfsOperations:
                 authors.note(ticket, caller)
             else:
                 authors.postpone(ticket, caller)
-        if file is not None:
-            expected[ticket] = file
+        expected[ticket] = file
         try:
             await self._driver.submit(operation)
         except OperationError:
@@ -485,7 +498,7 @@ class PmxcfsOperations:
                 await self._in_flight.ended(file.path)
             write = _write_to(file, offset, data, truncate)
             if file.is_orphan:
-                size, text = content_after_write(_content_of(file.entry), write)
+                size, text = content_after_write(content_of(file), write)
                 self.inodes.replace_orphan(file, replace(file.entry, size=size, data=text))
                 break
             if isinstance(file, Draft) and file.is_local:
@@ -552,12 +565,6 @@ def _write_draft(draft: Draft, write: Write) -> None:
     size, text = content_after_write(old.data, write)
     draft.entry = Entry(old.inode, old.parent, 0, 0, old.mtime, old.type, old.name, size, text)
     draft.attributes = None
-
-
-def _content_of(entry: Entry) -> bytes:
-    """Return a file's content. If the entry has a size but no data, return that many zero bytes."""
-    # A truncate that extends an empty file may set only the size.
-    return entry.data or bytes(entry.size)
 
 
 def _writer_of(item: VirtualObject) -> Callable[[bytes], int]:

@@ -97,6 +97,8 @@ class _Handlers:
     # Each read of a file causes these three requests, so they avoid the overhead of ``_answer``.
 
     async def lookup(self, parent: InodeId, name: bytes, ctx: RequestContext) -> EntryAttributes:
+        if self._fs.descriptors.pins and self._fs.must_delay_lookup(parent, name):
+            return _entry(await self._run("lookup", self._fs.delayed_lookup(name), ctx.pid))
         began_ns = perf_counter_ns()
         self._workers.expects_more = True
         try:
@@ -207,7 +209,7 @@ class _Handlers:
     async def read(self, fh: int, off: int, size: int) -> object:
         if _request.lists:
             return self._answer("readdir", self._fs.readdir, fh, off, size)
-        return self._answer("read", self._fs.read, fh, off, size)
+        return self._answer("read", self._fs.read, fh, off, size, _request.is_direct)
 
     async def write(self, fh: int, off: int, buf: bytes) -> object:
         caller: int = _request.caller

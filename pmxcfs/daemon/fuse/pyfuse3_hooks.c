@@ -10,6 +10,7 @@ static struct pmxcfs_request {
     int caller;
     int flags;
     bool lists;
+    bool is_direct;
 } pmxcfs_request;
 
 static bool pmxcfs_hooks_next_session;  /* set for pyfuse3, and cleared when it has had effect */
@@ -26,6 +27,7 @@ static void hook_read(fuse_req_t request, fuse_ino_t inode, size_t size, off_t o
                       struct fuse_file_info *file)
 {
     pmxcfs_request.lists = false;
+    pmxcfs_request.is_direct = is_direct(file);
     original.read(request, inode, size, offset, file);
 }
 

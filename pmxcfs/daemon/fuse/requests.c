@@ -89,7 +89,7 @@ static void on_read(fuse_req_t request, fuse_ino_t inode, size_t size, off_t off
                     struct fuse_file_info *file)
 {
     expects_more = true;
-    pmxcfs_on_read(give(request), file->fh, size, offset);
+    pmxcfs_on_read(give(request), file->fh, size, offset, is_direct(file));
 }
 
 static void on_write(fuse_req_t request, fuse_ino_t inode, const char *data, size_t size,

@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-enum { PMXCFS_INTERFACE = 16 };  /* see mount.py */
+enum { PMXCFS_INTERFACE = 17 };  /* see mount.py */
 
 /* Choose the reply to INIT. The defaults differ between versions of libfuse, so none is used.
    A test compares all its bytes, with libfuse 3.14 and 3.17. None of this needs fusectl.
@@ -35,6 +35,12 @@ static void on_init(void *userdata, struct fuse_conn_info *connection)
 static void correct_mtime(struct stat *wanted, int fields)
 {
     if (fields & FUSE_SET_ATTR_MTIME_NOW) clock_gettime(CLOCK_REALTIME, &wanted->st_mtim);
+}
+
+/* A READ for the page cache is on behalf of no process. */
+static bool is_direct(const struct fuse_file_info *file)
+{
+    return file->lock_owner != 0;
 }
 
 static int64_t now_us(void)

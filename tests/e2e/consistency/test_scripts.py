@@ -1,4 +1,4 @@
-"""Programs on two nodes see what they would see in one local directory, and with the C daemon.
+"""Programs on two nodes see what they would see with the C daemon, and in one local directory.
 
 A seeded script keeps descriptors open while it locks, writes, truncates, saves and renames. Its
 calls are made one at a time. Locks are local to a node, so only the first node takes any.
@@ -34,7 +34,9 @@ class Script:
     """A list of turns. In each, one node makes some calls.
 
     A portable script avoids the known bugs of the C daemon's mount: it calls ``fstat`` before an
-    append, reopens a new file, and closes a file that is removed, or that another node moves.
+    append, reopens a new file, and only uses a descriptor while the file that it has opened, or
+    one that another node has put there, is at its path. A local directory never gives a descriptor
+    another file, so other scripts close it before that would happen.
     """
 
     def __init__(self, seed, turn_count, *, is_portable):
@@ -42,6 +44,7 @@ class Script:
         self._is_portable = is_portable
         self._files = {}
         self._open = {}
+        self._homes = {}
         self._serial = 0
         self.turns = []
         for turn in range(turn_count):
@@ -63,16 +66,16 @@ class Script:
         elif kind == "list":
             self._call(node, kind)
         elif kind == "save":
-            self._lose(name)
-            self._files[name] = self._serial
+            self._lose(node, name)
+            self._arrive(node, name, self._serial)
             self._call(node, kind, name=name, **data)
         elif kind == "remove":
-            self._lose(name)
+            self._lose(node, name)
             self._call(node, kind, name=name)
         elif kind == "rename":
             if name in self._files:
-                self._lose(target)
-                self._files[target] = self._lose(name, but_on=node)
+                self._lose(node, target)
+                self._arrive(node, target, self._lose(node, name, is_moved=True))
             self._call(node, kind, name=name, target=target)
         else:
             self._add_use(node, kind, data)
@@ -81,7 +84,7 @@ class Script:
         flags = self._choices.choice((0, os.O_APPEND)) | self._choices.choice((0, 0, 0, os.O_TRUNC))
         handle = str(self._serial)
         if name not in self._files:
-            self._files[name] = self._serial
+            self._arrive(node, name, self._serial, is_created=True)
             flags |= os.O_CREAT
             if self._is_portable:
                 self._call(node, "open", handle=handle, name=name, flags=flags)
@@ -97,6 +100,7 @@ class Script:
             handle
             for handle, (owner, _, appends) in self._open.items()
             if owner == node and kind != ("write" if appends else "append")
+            if not (self._is_portable and handle in self._homes)
         ]
         if not handles or (kind == "lock" and node):
             return
@@ -115,16 +119,31 @@ class Script:
         self._call(node, kind, handle=handle, **arguments.get(kind, {}))
 
     def _close(self, handle):
+        self._homes.pop(handle, None)
         self._call(self._open.pop(handle)[0], "close", handle=handle)
 
-    def _lose(self, name, but_on=None):
+    def _lose(self, actor, name, *, is_moved=False):
         file = self._files.pop(name, None)
         for handle, (node, opened, _) in list(self._open.items()):
+            if opened != file:
+                continue
             # A removed file is private to each node, so only one node may keep it open.
-            is_kept = node == but_on if self._is_portable else but_on is not None or not node
-            if opened == file and not is_kept:
+            is_private = not is_moved and (node == actor if self._is_portable else node)
+            if is_private or (self._is_portable and is_moved and node != actor):
                 self._close(handle)
+            elif node != actor:
+                self._homes.setdefault(handle, set()).add(name)
         return file
+
+    def _arrive(self, actor, name, file, *, is_created=False):
+        self._files[name] = file
+        for handle in [handle for handle, homes in self._homes.items() if name in homes]:
+            node, _, appends = self._open[handle]
+            if self._is_portable and (node != actor or is_created):
+                self._open[handle] = node, file, appends
+                del self._homes[handle]
+            else:
+                self._close(handle)
 
     def run(self, commands, pause_s=0.0):
         """Return each call with its result and its error. ``commands`` start the two programs."""
@@ -168,10 +187,9 @@ def test_programs_see_the_same_as_in_a_local_directory(lab, tmp_path, seed):
 
 
 @pytest.mark.needs("reference")
-def test_programs_see_the_same_as_with_the_c_daemon(lab, make_lab, tmp_path):
+def test_programs_see_the_same_as_with_the_c_daemon(lab, make_lab):
     theirs = make_lab(2, binaries=dict.fromkeys(lab.plan.names, os.environ["PMXCFS_REFERENCE"]))
-    script = Script("portable", 16, is_portable=True)
+    script = Script("portable", 30, is_portable=True)
     ours = script.run_in(lab, "portable")
     assert ours == script.run_in(theirs, "portable", C_CACHE_S)
-    assert ours == script.run_locally(tmp_path)
     theirs.down()

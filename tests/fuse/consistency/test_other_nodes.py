@@ -25,6 +25,7 @@ OLD = (Create(b"f"), Write(b"f", 0, b"old"))
 SAVES = {
     "in place": [Write(b"f", 0, b"new")],
     "by a rename": [Create(b"t"), Write(b"t", 0, b"new"), Rename(b"t", b"f")],
+    "in one message": [Write(b"f", 0, b"new", truncate=True)],
     "with a backup": [Rename(b"f", b"f~"), Create(b"f"), Write(b"f", 0, b"new")],
     "after a removal": [Delete(b"f"), Create(b"f"), Write(b"f", 0, b"new")],
 }
@@ -40,6 +41,61 @@ async def test_open_file_is_read_and_written_in_its_current_state(node, save):
         await node.call(put, node.mountpoint / "f", b"!", 0, os.O_WRONLY | os.O_APPEND)
         assert node.content("f") == b"new!"
         assert await node.read("f~") in (None, b"old")
+
+
+@pytest.mark.parametrize("save", SAVES)
+async def test_a_lock_and_a_descriptor_follow_the_path_when_another_node_saves(node, save):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f", os.O_RDWR | os.O_APPEND) as holder:
+        await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        for change in SAVES[save]:
+            node.deliver(change)
+            await node.stat("f")
+        async with node.opened("f") as other:
+            assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+        await node.call(os.write, holder, b"er")
+        assert node.content("f") == await node.call(os.pread, holder, 9, 0) == b"newer"
+
+
+@pytest.mark.parametrize("how", ["created here", "synchronised"])
+async def test_a_lock_passes_to_the_next_file_at_its_path(node, how):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f") as holder:
+        await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        if how == "synchronised":
+            node.take_over(Create(b"other"), *OLD)
+        else:
+            node.deliver(Delete(b"f"))
+        async with node.opened("f", os.O_RDWR | os.O_CREAT) as other:
+            assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+            await node.call(os.write, other, b"new")
+        assert node.content("f") == await node.call(os.pread, holder, 9, 0) == b"new"
+
+
+@pytest.mark.parametrize("save", [name for name in SAVES if name != "in place"])
+async def test_a_reader_finishes_the_version_that_another_node_replaces(node, save):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f") as reader:
+        begun = await node.call(os.read, reader, 1)
+        node.deliver(*SAVES[save])
+        assert begun + await node.call(os.read, reader, 9) == b"old"
+        assert await node.call(os.pread, reader, 9, 0) == b"new"
+
+
+@pytest.mark.parametrize("save", ["by a rename", "in one message"])
+async def test_a_file_stays_hidden_by_a_mount_when_another_node_saves_it(node, save):
+    """InaccessiblePaths= hides a file in this way."""
+    await node.elsewhere(*OLD)
+    hidden = node.mountpoint / "f"
+    async with node.running():
+        st_ino = (await node.stat("f")).st_ino
+        await node.call(subprocess.check_call, ["mount", "--bind", os.devnull, hidden])
+        try:
+            node.deliver(*SAVES[save])
+            assert await node.read("f") == b""
+        finally:
+            await node.call(subprocess.run, ["umount", "--lazy", hidden])
+        assert (await node.stat("f")).st_ino == st_ino
 
 
 @pytest.mark.parametrize("change", [Delete(b"f"), Rename(b"f", b"g")], ids=["removed", "moved"])
@@ -167,15 +223,16 @@ async def test_followers_only_read_what_another_node_has_appended(node):
             await trio.sleep(0.001)
 
 
-async def test_bind_mount_of_a_file_shows_the_writes_of_another_node(node, tmp_path):
+@pytest.mark.parametrize("save", SAVES)
+async def test_bind_mount_of_a_file_shows_the_saves_of_another_node(node, tmp_path, save):
     bound = tmp_path / "bound"
     bound.touch()
     await node.elsewhere(*OLD)
     async with node.running():
         await node.call(subprocess.check_call, ["mount", "--bind", node.mountpoint / "f", bound])
         try:
-            node.deliver(Write(b"f", 0, b"newer"))
-            assert await node.read("f") == await node.call(bound.read_bytes) == b"newer"
+            node.deliver(*SAVES[save])
+            assert await node.call(bound.read_bytes) == await node.read("f") == b"new"
         finally:
             await node.call(subprocess.run, ["umount", "--lazy", bound])
 
@@ -314,7 +371,8 @@ async def test_open_file_stays_usable_after_losing_its_name(node):
         node.opened(names[1], os.O_RDWR) as second,
         node.opened(names[2], os.O_RDWR) as third,
     ):
-        await node.elsewhere(Delete(b"removed"), Create(b"new"), Rename(b"new", b"replaced"))
+        await node.elsewhere(Delete(b"removed"), Create(b"new"))
+        await node.call(os.rename, node.mountpoint / "new", node.mountpoint / "replaced")
         node.take_over()
         for opened in (first, second, third):
             assert await node.call(os.pread, opened, 100, 0) == b"old text"

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX
-from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
+from pmxcfs.core.tree.operations import Create, Mkdir, SetMtime, Write
 from pmxcfs.daemon.node.fsync import Fsyncs
 from pmxcfs.daemon.replication.replica import QuorumChanged
 from tests.fuse.calls import put, refusal
@@ -143,18 +143,6 @@ async def test_remotely_truncated_file_is_shorter_and_grows_with_zeros(node):
         assert await node.call(file.read_bytes) == b"x" * 5000
         await node.call(os.truncate, file, 9000)
         assert await node.call(file.read_bytes) == b"x" * 5000 + bytes(4000)
-
-
-async def test_open_descriptor_keeps_content_of_remotely_replaced_file(
-    node,
-):
-    await node.elsewhere(Create(b"f"), Write(b"f", 0, b"old"))
-    async with node.running(), node.opened("f") as opened:
-        await node.elsewhere(Create(b"g"), Write(b"g", 0, b"new"), Rename(b"g", b"f"))
-        assert await node.call((node.mountpoint / "f").read_bytes) == b"new"
-        assert await node.call(os.pread, opened, 10, 0) == b"old"
-        await node.elsewhere(Delete(b"f"))
-        assert await node.call(os.pread, opened, 10, 0) == b"old"
 
 
 async def test_symlink_target_is_cached(node):

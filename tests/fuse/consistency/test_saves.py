@@ -83,16 +83,6 @@ async def test_a_save_is_one_write_and_looks_like_a_rename(node, sent):
         assert (await node.call(os.fstat, reader)).st_nlink == 0
 
 
-async def test_the_save_of_another_node_looks_like_a_rename(node):
-    await node.elsewhere(*OLD)
-    async with node.running(), node.opened("d/f", os.O_RDWR) as old:
-        node.deliver(SAVE)
-        assert await node.call(os.pread, old, 99, 0) == b"the old text"
-        await node.call(os.write, old, b"late")
-        assert await node.read("d/f") == b"new"
-        assert (await node.stat("d/f")).st_ino != (await node.call(os.fstat, old)).st_ino
-
-
 async def test_inotify_reports_the_steps_of_a_save(node):
     create, close_write, moved_from, moved_to = masks = 0x100, 0x8, 0x40, 0x80
     libc, events = ctypes.CDLL(None), []

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from pmxcfs.daemon.fuse import descriptors
 from tests.fuse.calls import listed, put, refusal
 from tests.fuse.mounted_node import HeldGroup
 
@@ -116,6 +117,22 @@ def test_a_copy_by_the_kernel_is_whole_if_the_size_changes_after_open(mount, tmp
         while os.sendfile(copy.fileno(), source.fileno(), None, 2**20):
             pass
     assert (tmp_path / "copy").read_bytes() in (before, (mount / ".vmlist").read_bytes())
+
+
+async def test_a_lookup_waits_for_a_copy_by_the_kernel(node, tmp_path, monkeypatch):
+    """The kernel has one size and one page cache for all readers."""
+    monkeypatch.setattr(descriptors, "PIN_S", 3600.0)
+
+    async def read_the_new_version():
+        assert await node.read(".debug") == b"1\n"
+
+    async with node.running(), trio.open_nursery() as others, node.opened(".debug") as source:
+        node.is_debug_on = True
+        others.start_soon(read_the_new_version)
+        await trio.sleep(0.1)
+        with (tmp_path / "copy").open("wb") as copy:
+            await node.call(os.sendfile, copy.fileno(), source, 0, 9)
+    assert (tmp_path / "copy").read_bytes() == b"0\n"
 
 
 def test_concurrent_readers_never_see_torn_content(mount):

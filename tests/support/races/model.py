@@ -48,6 +48,19 @@ class File(NamedTuple):
     """In a cluster: it was written after its removal, which other programs need not see."""
 
 
+class Descriptor(NamedTuple):
+    """Once another node has taken a file from a name, it may go over to a later file there."""
+
+    node: int
+    files: frozenset
+    names: frozenset = frozenset()
+
+    def following(self, name, old, new, is_remote):
+        names = self.names | {name} if is_remote and old in self.files else self.names
+        files = self.files | {new} if new and name in names else self.files
+        return Descriptor(self.node, files, names)
+
+
 class Model:
     """A state is a dict of names, descriptors, files, and the progress of unfinished calls."""
 
@@ -70,8 +83,8 @@ class Model:
             moves = [
                 (call, after)
                 for call in ready
-                if (after := self.step(call, state)) is not None
-                and (self.ended[call] <= done or tree_of(after) == tree_of(state))
+                for after in self.steps(call, state)
+                if (self.ended[call] <= done or tree_of(after) == tree_of(state))
             ]
             # A call that changes nothing can take effect as soon as it fits.
             for call, after in [move for move in moves if move[1] is state][:1] or moves[::-1]:
@@ -82,8 +95,12 @@ class Model:
                     stack.append((now_done, after))
         return stuck
 
+    def steps(self, call, state):
+        """Return the states that a call's next step can lead to, given the call's result."""
+        after = self.step(call, state)
+        return [one for one in (after if isinstance(after, list) else [after]) if one is not None]
+
     def step(self, call, state):
-        """Return the state after a call's next step; None if that contradicts the call's result."""
         if ("next", call) in state:
             method, *arguments = state["next", call]
             return method(call, without(state, ("next", call)), *arguments)
@@ -104,22 +121,23 @@ class Model:
         name, handle = ("name", call["name"]), ("handle", call["handle"])
         if name in state:
             truncation = {("next", call): (self.change,)} if call.truncates else {}
-            return state | {handle: state[name]} | truncation
+            return state | {handle: Descriptor(call.node, frozenset([state[name]]))} | truncation
         if call["flags"] & os.O_CREAT:
-            return state | {name: call, handle: call, ("file", call): File()}
+            new = {handle: Descriptor(call.node, frozenset([call])), ("file", call): File()}
+            return named(call, state | new, {call["name"]: call})
         return None
 
     def save(self, call, state):
         file = File(chr(call["fill"]) * call["size"])
-        return state | {("name", call["name"]): call, ("file", call): file}
+        return named(call, state | {("file", call): file}, {call["name"]: call})
 
     def remove(self, call, state):
         name = "name", call["name"]
-        return without(state, name) if name in state else None
+        return named(call, state, {call["name"]: None}) if name in state else None
 
     def rename(self, call, state):
-        name, target = ("name", call["name"]), ("name", call["target"])
-        return without(state, name) | {target: state[name]} if name in state else None
+        file = state.get(("name", call["name"]))
+        return file and named(call, state, {call["name"]: None, call["target"]: file})
 
     def list(self, call, state):
         return state if call.result == sorted(names_in(state).values()) else None
@@ -127,8 +145,10 @@ class Model:
     # Content
 
     def change(self, call, state):
+        return [self.send(call, state, file) for file in state["handle", call["handle"]].files]
+
+    def send(self, call, state, file):
         """A node chooses the path and the offset. Only other nodes' changes can then go first."""
-        file = state["handle", call["handle"]]
         offset = len(state["file", file].content) if call.kind == "append" else call["offset"]
         name = names_in(state).get(file)
         if not self.is_cluster or name is None:
@@ -143,9 +163,9 @@ class Model:
     def deliver(self, call, state, name, offset):
         if ("name", name) not in state:  # the node would try again, which is another order
             return None
-        file, own = state["name", name], state["handle", call["handle"]]
+        file, own = state["name", name], state["handle", call["handle"]].files
         is_contested = any(one.node != call.node and one.phase == call.phase for one in self.calls)
-        if file is not own and not is_contested:
+        if file not in own and not is_contested:
             return None
         return self.changed(call, without(state, ("sending", (call.node, name))), file, offset)
 
@@ -162,8 +182,21 @@ class Model:
         return state | {("file", file): new}
 
     def read(self, call, state):
-        file = state["file", state["handle", call["handle"]]]
-        return state if call.result == file.content or file.is_private else None
+        files = [state["file", file] for file in state["handle", call["handle"]].files]
+        return state if any(call.result == one.content or one.is_private for one in files) else None
+
+
+def named(call, state, files):
+    """Return the state in which these names lead to these files, or to None."""
+    after = dict(state)
+    for name, file in files.items():
+        old = after.pop(("name", name), None)
+        if file is not None:
+            after["name", name] = file
+        for key, descriptor in state.items():
+            if key[0] == "handle":
+                after[key] = after[key].following(name, old, file, descriptor.node != call.node)
+    return after
 
 
 def names_in(state):

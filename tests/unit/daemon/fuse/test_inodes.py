@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.daemon.fuse import inodes, operations
+from pmxcfs.daemon.fuse import descriptors, inodes, operations
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
 from tests.unit.daemon.fuse.scene import Scene, refused
 
@@ -44,13 +44,13 @@ async def test_remote_change_racing_with_own_write_keeps_the_inode_id(scene):
     assert scene.fs.read(number, 0, 99) == b"own and theirs"
 
 
-async def test_write_that_reached_another_file_does_not_show_in_its_own(scene):
+async def test_write_that_reached_a_new_file_at_its_path_is_read_back(scene):
     """Changes are addressed by path."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
     await scene.write(number, 0, b"own")
     assert (scene.content("f"), scene.content("f~")) == (b"own", b"old")
-    assert scene.fs.read(number, 0, 9) == b"old"
+    assert scene.fs.read(number, 0, 9) == b"own"
 
 
 async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
@@ -111,7 +111,8 @@ async def test_id_of_a_dropped_orphan_is_not_reused(monkeypatch):
     monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 0)
     scene = Scene()
     await scene.make("f", b"old")
-    number = await scene.open("f")
+    number = await scene.find("f")
+    scene.fs.open(number)
     await scene.take_over("other")
     other = scene.fs.lookup(ROOT_ID, b"other")
     assert other.st_ino == number != other.number
@@ -189,7 +190,8 @@ async def test_the_root_shows_virtual_objects_first_and_once(scene):
     )
 
 
-async def test_a_status_file_keeps_its_id_and_a_reader_its_version(scene):
+async def test_a_status_file_keeps_its_id_and_a_reader_its_version(scene, monkeypatch):
+    monkeypatch.setattr(descriptors, "PIN_S", -1.0)
     number = await scene.find(".version")
     handle = scene.fs.open(number)
     scene.version_text = b"version 22"
@@ -207,11 +209,31 @@ async def test_a_file_that_another_node_has_moved_gets_a_new_id(scene):
 
 
 async def test_a_moved_file_is_only_opened_through_the_id_that_is_open(scene):
-    number = await scene.open("f")
+    number = await scene.find("f")
+    scene.fs.open(number)
     scene.deliver(Rename(b"f", b"g"))
     with refused(ESTALE):
         await scene.open("g")
-    assert await scene.open("g") == number
+    assert await scene.find("g") == number
+
+
+async def test_two_files_never_share_an_st_ino_after_a_synchronisation(scene):
+    """Our first file's number goes to a file of the other tree."""
+    await scene.open("f")
+    scene.deliver(Create(b"t"), Rename(b"t", b"f"))
+    await scene.take_over("other", "f")
+    found = [scene.fs.lookup(ROOT_ID, name).st_ino for name in (b"other", b"f")]
+    assert found[0] != found[1]
+
+
+async def test_a_reader_at_the_end_of_a_replaced_file_goes_on_in_the_new_one(scene, monkeypatch):
+    handle = await scene.open("f")
+    assert scene.fs.read(handle, 0, 9) == b"old"
+    scene.deliver(Write(b"f", 0, b"new text", truncate=True))
+    monkeypatch.setattr(descriptors, "END_S", 3600.0)
+    assert [scene.fs.read(handle, 3, 9) for _ in range(2)] == [b"", b""]
+    monkeypatch.setattr(descriptors, "END_S", -1.0)
+    assert scene.fs.read(handle, 3, 9) == b" text"
 
 
 async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
