@@ -67,7 +67,6 @@ nav:
       - reference/lab-api.md
       - reference/lab-file.md
   - In detail:
-      - protocol/backups.md
       - protocol/history.md
       - protocol/merge.md
   - Develop:

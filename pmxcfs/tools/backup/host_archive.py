@@ -2,7 +2,7 @@
 
 An archive is untrusted input. Its names are validated, and extraction never follows a link.
 
-Source: docs/protocol/backups.md, "Host files".
+Source: docs/backup.md, "Host files".
 """
 
 import grp

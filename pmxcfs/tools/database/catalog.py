@@ -2,7 +2,7 @@
 
 Each archive has a serial number in its manifest, so a wrong clock does not decide which is newer.
 
-Source: docs/protocol/backups.md, "The order of archives".
+Source: docs/formats.md, "The order of archives".
 """
 
 import json

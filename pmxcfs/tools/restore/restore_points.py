@@ -3,7 +3,7 @@
 A restore point is a directory beside the database, which ``restore --revert`` takes. It contains a
 snapshot of the database, and either the planned changes or corosync's files.
 
-Source: docs/protocol/backups.md, "Restore points".
+Source: docs/formats.md, "Restore points".
 """
 
 import json
