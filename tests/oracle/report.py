@@ -19,7 +19,8 @@ def totals(results):
         lines.append(f"{repaired} repaired of {len(group)} {name}: {percent:.1f} %")
     followed = [result["attempts"][1] for result in results if len(result["attempts"]) > 1]
     exact = sum("--exact" in attempt["command"] for attempt in followed)
-    lines.append(f"{len(followed)} next commands were followed, and {exact} of them had --exact")
+    forced = sum("--force" in attempt["command"] for attempt in followed)
+    lines.append(f"{len(followed)} next commands: {exact} with --exact, {forced} with --force")
     return "\n".join(lines)
 
 

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -55,16 +54,21 @@ def run(setup, seeds, recordings, results=None, jobs=1):
     lab = [LAB, "--lab", f"oracle-{os.getpid()}"]
     python = ["env", f"PYTHONPATH={setup.checkout}", sys.executable, "-P", "-c", START]
 
-    def work(job):
+    def start(job):
         share = json.dumps(orders | {"seeds": list(seeds)[job::jobs]})
-        return subprocess.call([*lab, "exec", str(job + 1), "--", *python, share])
+        command = [*lab, "exec", str(job + 1), "--", *python, share]
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
 
+    workers = []
     try:
         up = subprocess.run([*lab, "up", *options], capture_output=True, text=True, check=False)
         if up.returncode != 0:
             raise LabError(f"The oracle's lab did not start: {up.stderr}")
-        with ThreadPoolExecutor(jobs) as pool:
-            if any(list(pool.map(work, range(jobs)))):
-                raise RuntimeError("the oracle has failed on a node: see its output above")
+        workers += map(start, range(jobs))
+        statuses = [worker.wait() for worker in workers]
+        if any(statuses):
+            raise RuntimeError("the oracle has failed on a node: see its output above")
     finally:
         subprocess.run([*lab, "down"], stdout=subprocess.DEVNULL, check=False)
+        for worker in workers:  # after an interrupt, they have ended with their nodes
+            worker.wait()
