@@ -67,7 +67,11 @@ def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:
         return content
     syntax = kind_of(path).syntax
     if syntax is Syntax.SECTIONS:
-        sections = [(each.name, each.text) for each in sections_of(content)]
+        # The first word of a broken header, as in "pbs backups", is not its name.
+        sections = [
+            (each.name if each.type or each.has_valid_header else b"", each.text)
+            for each in sections_of(content)
+        ]
         return _replaced(sections, changes, b"\n\n")
     if syntax is Syntax.USERS:
         records = {x: users.record_of(x, text) if text else None for x, text in changes.items()}

@@ -43,9 +43,9 @@ class Section(NamedTuple):
 
     @property
     def has_valid_header(self) -> bool:
-        """Whether its first line has a type and a name, and nothing else."""
+        """Whether its first line has only a type and a name. A mapping has a name and settings."""
         header = next(filter(is_significant, self.text.splitlines()), b"")
-        return bool(_HEADER.fullmatch(header))
+        return bool(_HEADER.fullmatch(header) and (self.type or self.keys))
 
     @property
     def meaning(self) -> tuple[bytes, ...]:

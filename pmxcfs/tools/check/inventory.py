@@ -3,8 +3,9 @@
 A volume is present, absent or unknown. A present one proves little: Proxmox VE reuses names.
 """
 
+import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from pmxcfs.core.pve.answers import ListVolumes, Volume
 from pmxcfs.core.pve.guest_config import volume_name
@@ -61,3 +62,9 @@ class Inventory:
 def storage_of(volume: str) -> bytes:
     """Return the storage in a volume ID."""
     return volume.partition(":")[0].encode()
+
+
+def is_on_undefined_storage(volume: str, storages: Container[bytes]) -> bool:
+    """Whether a name is a volume ID whose storage is neither one of these nor ``local``."""
+    is_volume_id = re.match(r"[\w.-]+:", volume) is not None
+    return is_volume_id and storage_of(volume) != b"local" and storage_of(volume) not in storages

@@ -120,6 +120,7 @@ class Reason(Enum):
     GUEST_IS_GONE = auto()
     SENSITIVE = auto()
     MAY_BE_EDITED_JOB = auto()
+    MAY_BE_DELETED = auto()
     MAY_OVERWRITE_REPLICA = auto()
     JOB_HAS_MIGRATED = auto()
     OTHER_HALF_RENEWED = auto()

@@ -74,13 +74,15 @@ class NextStep(NamedTuple):
     """A command that would do more for one unit.
 
     Attributes:
-        options: those with which ``restore`` is to be repeated for the unit.
+        options: those with which ``restore`` is to be repeated for the unit, or those of the undo.
         undo_before: for an ``undo`` instead, the revision numbers that all give the wanted state.
+        sensitive_file: the file of a unit that only returns by name.
     """
 
     subject: int | bytes | Entry
     options: tuple[str, ...] = ()
     undo_before: range | None = None
+    sensitive_file: bytes = b""
 
 
 @dataclass(slots=True)

@@ -93,7 +93,10 @@ _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.UNFINISHED_IN_BACKUP: (
         "the backup was made during a task, and has no complete configuration: {subjects}"
     ),
-    Reason.STILL_DAMAGED: "Proxmox VE cannot read some lines, which stay: {subjects}",
+    Reason.STILL_DAMAGED: (
+        "Proxmox VE cannot read some lines, which stay: {subjects}. You can correct or remove them "
+        "with an editor"
+    ),
     Reason.RUNS_ELSEWHERE: (
         "running on another node, and could be started twice after a return to the wrong one: "
         "{subjects}. Run this command on the node where it runs"
@@ -126,6 +129,10 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
     ),
     Reason.MAY_BE_EDITED_JOB: (
         "{subject} has newer lines, which may be edited versions of the jobs that it lacks"
+    ),
+    Reason.MAY_BE_DELETED: (
+        "may have been deleted on purpose, as the only entry of a file that is now empty: "
+        "{subjects}"
     ),
     Reason.MAY_OVERWRITE_REPLICA: (
         "replication would start, and could overwrite the newer copy: {subjects}. Name the job "

@@ -122,21 +122,26 @@ def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
 
 
 def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
-    """Return the command lines for a restore's next steps. One line serves all that it can."""
-    undos: dict[int, list[str]] = {}
-    for step in sorted(steps, key=lambda each: each.undo_before[-1] if each.undo_before else 0):
+    """Return the command lines for a restore's next steps.
+
+    One line serves all that it can. But each sensitive file gets its own, so that whoever pastes
+    the line for a lost user does not get an old key too.
+    """
+    undos: dict[int, list[NextStep]] = {}
+    restores: defaultdict[tuple[tuple[str, ...], bytes], list[str]] = defaultdict(list)
+    for step in sorted(dict.fromkeys(steps), key=lambda each: [*(each.undo_before or ())[-1:]]):
         if step.undo_before:
             number = next((x for x in undos if x in step.undo_before), step.undo_before[-1])
-            undos.setdefault(number, []).append(f"/etc/pve/{_argument(step.subject)}")
-    restores: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
-    for step in dict.fromkeys(steps):
-        if not step.undo_before:
-            restores[step.options].append(_argument(step.subject))
-    lines = [f"undo --before {number} {shlex.join(paths)}" for number, paths in undos.items()]
-    for options in sorted(restores, key=lambda each: ("--dry-run" in each, "--exact" in each)):
-        lines.append(
-            f"{shlex.join(['restore', *options])} {backup} {shlex.join(restores[options])}"
-        )
+            undos.setdefault(number, []).append(step)
+        else:
+            restores[step.options, step.sensitive_file].append(_argument(step.subject))
+    lines = []
+    for number, group in undos.items():
+        options = dict.fromkeys(option for step in group for option in step.options)
+        paths = (f"/etc/pve/{_argument(step.subject)}" for step in group)
+        lines.append(shlex.join(["undo", "--before", str(number), *options, *paths]))
+    for key in sorted(restores, key=lambda each: ("--dry-run" in each[0], "--exact" in each[0])):
+        lines.append(f"{shlex.join(['restore', *key[0]])} {backup} {shlex.join(restores[key])}")
     return [f"pmxcfs-ctl {line}" for line in lines]
 
 

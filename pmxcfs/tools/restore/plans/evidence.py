@@ -9,7 +9,7 @@ from typing import Final
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.plan import is_restorable
-from pmxcfs.tools.undo.plans.timeline import ABSENT, Timeline, Transition
+from pmxcfs.tools.undo.plans.timeline import ABSENT, ActionId, Timeline, Transition
 
 PLACEHOLDER_LOCKS: Final = ("clone", "create", "destroyed")
 """Proxmox VE holds a VMID with these locks while it creates or destroys a guest."""
@@ -24,6 +24,7 @@ class Past:
         previous: its last content that is neither empty nor the present one.
         saved: the number of the revision that wrote that content, if it is newer than the backup.
         changed: the number of the revision that has replaced that content.
+        action: the group of related changes to which that revision belongs.
         created: the number of the revision in which Proxmox VE has last created the guest.
     """
 
@@ -32,6 +33,7 @@ class Past:
     saved: int = 0
     changed: int = 0
     created: int = 0
+    action: ActionId | None = None
 
     @property
     def while_previous(self) -> range:
@@ -104,7 +106,7 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
             break
         if each.before != last.after and (text := timeline.text_of(each.before)).strip():
             saved = changes[at - 1].revision.number if at else 0
-            return Past(last.path, text, saved, each.revision.number, created)
+            return Past(last.path, text, saved, each.revision.number, created, each.action)
     return Past(last.path, created=created)
 
 

@@ -3,9 +3,10 @@
 Each of these commands shows its own plan, and asks.
 """
 
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -14,10 +15,10 @@ from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import Line, volume_name
 from pmxcfs.core.pve.guest_keys import changed_keys
 from pmxcfs.core.pve.guests import AssetKind, guest_of
-from pmxcfs.tools.check import ACCEPTABLE, Finding
-from pmxcfs.tools.check.inventory import Inventory, storage_of
+from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
+from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
-from pmxcfs.tools.plans.plan import NextStep, node_of
+from pmxcfs.tools.plans.plan import NextStep, Plan, node_of
 from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene
@@ -36,6 +37,16 @@ _OVERRIDABLE: Final = ACCEPTABLE | {
 _ONLY_RETURNS: Final = frozenset({Finding.ASSET_UNCONFIRMED, Reason.NOTHING_TO_MIX})
 """The objections whose override drops nothing that a guest has now."""
 
+_FORCEABLE: Final = frozenset(
+    {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
+)
+"""The objections to an undo that leaves each volume and snapshot in its place."""
+
+_NO_VERSION_FITS: Final = frozenset(
+    {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.IDENTITY_CHANGES}
+)
+_EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
+
 _STATE_KEYS: Final = ("lock", "parent", "running", "snap", "template", "unused", "vmstate")
 """The beginnings of the keys with which Proxmox VE keeps track of tasks and snapshots."""
 
@@ -45,96 +56,159 @@ _SNAPSHOT_DELETIONS: Final = frozenset({"qmdelsnapshot", "vzdelsnapshot"})
 
 
 class _Place(NamedTuple):
-    """A guest's view of the storages."""
+    """A guest's view of the storages. ``storages`` is None if storage.cfg may have lost one."""
 
     node: str
-    storages: AbstractSet[bytes]
+    storages: AbstractSet[bytes] | None
     inventory: Inventory
 
     def has(self, volume: str) -> bool | None:
         """Whether a volume exists. A mistyped storage has none."""
-        return storage_of(volume) in self.storages and self.inventory.has(self.node, volume)
+        if self.storages is not None and is_on_undefined_storage(volume, self.storages):
+            return False
+        return self.inventory.has(self.node, volume)
 
 
 def next_steps(
-    scene: Scene,
-    guests: Guests,
-    files: OtherFiles,
-    inventory: Inventory,
-    decisions: Sequence[Decision],
+    scene: Scene, guests: Guests, files: OtherFiles, context: Context, plan: Plan
 ) -> list[NextStep]:
     """Return the commands that would do more than a plan."""
     reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
     steps = []
-    for each in decisions:
+    for each in plan.decisions:
         if each.kind is Kind.IMPOSSIBLE or each.reason in _NEEDS_NAME:
             reasons[each.subject].add(each.reason)
         elif each.reason is Reason.ALSO_HAD:
             steps.append(NextStep(dict(each.facts)["path"].encode()))
-    undone = set()
+    of_guests = {vmid: own for vmid, own in reasons.items() if isinstance(vmid, int)}
+    if of_guests:
+        steps += _GuestSteps(scene, guests, context, plan).steps(of_guests)
     for subject, own in reasons.items():
-        if isinstance(subject, bytes) and own & _DAMAGE and files.past(subject).previous:
-            undone.add(subject)
-            steps.append(NextStep(subject, undo_before=files.past(subject).while_previous))
-    for subject, own in reasons.items():
-        if subject is None or isinstance(subject, str):
-            continue
-        path = subject.path if isinstance(subject, Entry) else subject
-        if path in undone:
-            continue
-        if own <= _NEEDS_NAME:
-            steps.append(NextStep(subject))
-        elif isinstance(subject, int):
-            steps += _for_guest(scene, guests, inventory, subject, own)
-        elif own <= _OVERRIDABLE | _NEEDS_NAME and path in scene.backup.files:
-            is_cron = isinstance(path, bytes) and kind_of(path).syntax is Syntax.CRON
-            steps.append(NextStep(path if is_cron else subject, ("--exact", "--dry-run")))
+        if isinstance(subject, bytes | Entry):
+            path = _path_of(subject)
+            past = files.past(path)
+            if past.previous and not _DAMAGE.isdisjoint(reasons.get(path, ())):
+                steps.append(NextStep(path, undo_before=past.while_previous))
+            elif Reason.MAY_BE_DELETED in own:  # restore only accepts a name that the backup has
+                before = None if path in scene.backup.files else past.while_previous
+                steps.append(NextStep(path, undo_before=before))
+            elif own <= _NEEDS_NAME:
+                name = files.name_for(subject)
+                steps.append(NextStep(name, sensitive_file=_path_of(name)))
+            elif own <= _OVERRIDABLE | _NEEDS_NAME and path in scene.backup.files:
+                is_cron = kind_of(path).syntax is Syntax.CRON
+                steps.append(NextStep(path if is_cron else subject, _EXACT_DRY_RUN))
     return steps
 
 
-def _for_guest(
-    scene: Scene, guests: Guests, inventory: Inventory, vmid: int, reasons: AbstractSet[Enum]
-) -> Iterator[NextStep]:
-    if Reason.NO_VERSION in reasons:
-        return
-    current, in_backup = guests.current(vmid), guests.in_backup(vmid)
-    past = guests.past(vmid)
-    node = node_of(guests.path_of(vmid))
-    storages = {b"local", *entries_of(STORAGES, scene.present.files.get(STORAGES, b""))}
-    place = _Place(node, storages, inventory)
-    is_replaced = Reason.ANOTHER_GUEST in reasons or Finding.IDENTITY_CHANGES in reasons
-    keys = [] if is_replaced else _keys_to_take(current, in_backup or current, place)
-    has_same_assets = guest_of(past.previous).assets == guest_of(current).assets
-    is_edited = has_same_assets and reasons & {Reason.HIBERNATED, Reason.NOT_IN_BACKUP}
-    is_final = not reasons <= _OVERRIDABLE or (is_replaced and guests.has_later_identity(vmid))
-    is_suspect = (
-        reasons & _DAMAGE or is_edited or _is_done_by_no_task(past.previous, current, place)
-    )
-    if current.strip() and past.previous and is_suspect:
-        yield NextStep(guests.path_of(vmid), undo_before=past.while_previous)
-    elif in_backup is None or is_final or scene.selection.is_exact:
-        return
-    elif reasons <= _ONLY_RETURNS and _SNAPSHOT_DELETIONS.isdisjoint(
-        scene.observed.tasks.get(vmid, ())
-    ):
-        yield NextStep(vmid, ("--exact",))
-    elif keys and current.strip() and Reason.HIBERNATED not in reasons and not scene.selection.keys:
-        yield NextStep(vmid, ("--only", ",".join(keys)))
-    else:
-        yield NextStep(vmid, ("--exact", "--dry-run"))
+def _path_of(subject: bytes | Entry) -> bytes:
+    return subject.path if isinstance(subject, Entry) else subject
 
 
-def _is_done_by_no_task(previous: bytes, current: bytes, place: _Place) -> bool:
-    """Whether a change has only added pending changes, or dropped what still exists."""
-    before, now = guest_of(previous), guest_of(current)
-    changed = before.assets ^ now.assets
-    is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
-    if before.lock or is_applied:  # qm set first saves each value as a pending change
-        return False
-    added = [each for each in changed & now.assets if each.kind is not AssetKind.PENDING]
-    volumes = [each.name for each in changed if each.kind is AssetKind.VOLUME]
-    was_deleted = any(place.has(each) is False for each in volumes)
-    return not added and not was_deleted
+class _GuestSteps:
+    """Prefers an undo, then ``--only``. ``--exact`` is a dry run, unless it would drop nothing."""
+
+    def __init__(self, scene: Scene, guests: Guests, context: Context, plan: Plan) -> None:
+        self._scene = scene
+        self._guests = guests
+        self._context = replace(context, read=None)
+        self._result = scene.present.after(plan.changes).files
+        self._storages: set[bytes] | None = None
+        if not scene.is_lost(STORAGES) and all(x.path != STORAGES for x in plan.changes):
+            self._storages = {*entries_of(STORAGES, self._result[STORAGES])}
+
+    def steps(self, reasons: Mapping[int, AbstractSet[Enum]]) -> Iterator[NextStep]:
+        """Yield the step for each guest that has one, given the reasons why it stays."""
+        guests = self._guests
+        changed = [x for x in reasons if guests.current(x).strip() and guests.past(x).previous]
+        objections = self._objections_to_undo(changed)
+        actions = Counter(guests.past(vmid).action for vmid in changed)
+        del actions[None]
+        keys = {}
+        for vmid, own in reasons.items():
+            if Reason.NO_VERSION in own:
+                continue
+            is_one_of_many = actions[guests.past(vmid).action] > 1
+            if own <= _NEEDS_NAME:
+                yield NextStep(vmid)
+            elif vmid in objections and (
+                undo := self._undo(vmid, own, objections[vmid], is_one_of_many=is_one_of_many)
+            ):
+                yield undo
+            elif self._is_final(vmid, own):
+                continue
+            elif own <= _ONLY_RETURNS and not self._has_deleted_snapshot(vmid):
+                yield NextStep(vmid, ("--exact",))
+            elif taken := self._keys(vmid, own):
+                keys[vmid] = taken
+            else:
+                yield NextStep(vmid, _EXACT_DRY_RUN)
+        # One command serves the guests for which the others' keys change nothing.
+        common = {key for each in keys.values() for key in each}
+        for vmid, taken in keys.items():
+            differing = changed_keys(guests.current(vmid), guests.in_backup(vmid) or b"")
+            chosen = common if common.intersection(differing) == taken else taken
+            yield NextStep(vmid, ("--only", ",".join(sorted(chosen))))
+
+    def _objections_to_undo(self, vmids: Sequence[int]) -> dict[int, list[Decision]]:
+        """Return what the check would say against the previous revision of each guest."""
+        objections: dict[int, list[Decision]] = {vmid: [] for vmid in vmids}
+        undone = {self._guests.path_of(x): self._guests.past(x).previous for x in vmids}
+        after = {**self._result, **undone}
+        for each in check_result(self._result, after, self._context) if vmids else ():
+            if each.kind is Kind.WARNING and isinstance(each.subject, int):
+                objections.setdefault(each.subject, []).append(each)
+        return objections
+
+    def _undo(
+        self,
+        vmid: int,
+        reasons: AbstractSet[Enum],
+        objections: Sequence[Decision],
+        *,
+        is_one_of_many: bool,
+    ) -> NextStep | None:
+        """Return the undo of a guest's last change, unless that looks like a step of a task."""
+        path, past = self._guests.path_of(vmid), self._guests.past(vmid)
+        before, now = guest_of(past.previous), guest_of(self._guests.current(vmid))
+        changed = before.assets ^ now.assets
+        if not changed and not objections:  # it only changed settings
+            is_named = self._scene.backup_places.get(vmid, path) in self._scene.selection.named
+            has_no_version = is_named and not _NO_VERSION_FITS.isdisjoint(reasons)
+            is_wanted = is_one_of_many or has_no_version or Reason.HIBERNATED in reasons
+        else:  # qm set first saves each value as a pending change
+            is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
+            is_wanted = not (changed and is_applied) and before.lock in (None, now.lock)
+        if not (is_wanted or reasons & _DAMAGE):
+            return None
+        if not all(self._drops_nothing(vmid, each) for each in objections):
+            return None
+        return NextStep(path, ("--force",) if objections else (), past.while_previous)
+
+    def _drops_nothing(self, vmid: int, objection: Decision) -> bool:
+        if objection.reason is Finding.ASSET_LOST:
+            return all(self._place(vmid).has(each) is False for each in objection.details)
+        return objection.reason in _FORCEABLE
+
+    def _is_final(self, vmid: int, reasons: AbstractSet[Enum]) -> bool:
+        """Whether no option would write the backup's version."""
+        if self._guests.in_backup(vmid) is None or self._scene.selection.is_exact:
+            return True
+        is_later = Finding.IDENTITY_CHANGES in reasons and self._guests.has_later_identity(vmid)
+        return is_later or not reasons <= _OVERRIDABLE
+
+    def _has_deleted_snapshot(self, vmid: int) -> bool:
+        return not _SNAPSHOT_DELETIONS.isdisjoint(self._scene.observed.tasks.get(vmid, ()))
+
+    def _keys(self, vmid: int, reasons: AbstractSet[Enum]) -> set[str]:
+        current = self._guests.current(vmid)
+        if reasons & {Finding.IDENTITY_CHANGES, Reason.HIBERNATED} or self._scene.selection.keys:
+            return set()
+        in_backup = self._guests.in_backup(vmid) or current
+        return {*_keys_to_take(current, in_backup, self._place(vmid))} if current.strip() else set()
+
+    def _place(self, vmid: int) -> _Place:
+        return _Place(node_of(self._guests.path_of(vmid)), self._storages, self._context.inventory)
 
 
 def _keys_to_take(current: bytes, in_backup: bytes, place: _Place) -> list[str]:

@@ -12,11 +12,11 @@ from dataclasses import replace
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries
-from pmxcfs.core.pve.files import owner_of
+from pmxcfs.core.pve.files import STORAGES, owner_of
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.tools import check as result_check
-from pmxcfs.tools.check import Context
+from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
+from pmxcfs.tools.check.inventory import is_on_undefined_storage
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Files, Plan, Snapshot, parents_of, places_of
@@ -53,8 +53,8 @@ def plan_rollback(
         written = _contents(scene, guests, files, units)
         result = {**present.files, **written}
         last = _last_revisions(scene, files, units)
-        findings = result_check.check_result(present.files, result, replace(context, last=last))
-        objections = [each for each in findings if _is_objection(each, selection, guests)]
+        findings = check_result(present.files, result, replace(context, last=last))
+        objections = [each for each in findings if _is_objection(each, scene, guests)]
         objections += _files_without_guest(written, result, backup.files)
         if not objections:
             break
@@ -66,7 +66,7 @@ def plan_rollback(
     report = Report(scene, guests, files, context, written)
     plan.decisions[:0] = effects_of(plan.changes)
     plan.decisions += report.decisions(units, findings)
-    plan.next_steps = next_steps(scene, guests, files, context.inventory, plan.decisions)
+    plan.next_steps = next_steps(scene, guests, files, context, plan)
     return plan
 
 
@@ -81,12 +81,11 @@ def _contents(
     for unit in units:
         if isinstance(unit.subject, int):
             continue
-        if (
-            unit.wanted is None
-            and unit.last
-            and _is_for_earlier_guest(unit, existing, guests, files)
-        ):
-            unit.last = None
+        if unit.wanted is None and unit.last:
+            if _is_for_earlier_guest(unit, existing, guests, files):
+                unit.last = None
+            else:
+                unit.reject(*files.objections_to_revision(unit))
         if isinstance(unit.subject, bytes):
             if unit.version is not None:
                 others[unit.path] = unit.version
@@ -134,11 +133,15 @@ def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> F
     return {path: text for path, text in last.items() if text}
 
 
-def _is_objection(finding: Decision, selection: Selection, guests: Guests) -> bool:
-    """Not even ``--exact`` replaces a later guest."""
-    if finding.reason is result_check.Finding.IDENTITY_CHANGES and isinstance(finding.subject, int):
+def _is_objection(finding: Decision, scene: Scene, guests: Guests) -> bool:
+    """Not even ``--exact`` replaces a later guest. ``--only`` can correct a mistyped storage."""
+    selection = scene.selection
+    if finding.reason is Finding.IDENTITY_CHANGES and isinstance(finding.subject, int):
         return not selection.is_exact or guests.has_later_identity(finding.subject)
-    is_accepted = selection.is_exact and finding.reason in result_check.ACCEPTABLE
+    if finding.reason is Finding.ASSET_LOST and selection.keys and not selection.is_exact:
+        storages = entries_of(STORAGES, scene.present.files.get(STORAGES, b""))
+        return not (storages and all(is_on_undefined_storage(x, storages) for x in finding.details))
+    is_accepted = selection.is_exact and finding.reason in ACCEPTABLE
     return finding.kind is Kind.WARNING and not is_accepted
 
 

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from collections.abc import Set as AbstractSet
 from functools import cached_property
 from typing import Final
 
@@ -34,13 +33,13 @@ from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.check import Finding
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.plan import is_restorable, node_of
+from pmxcfs.tools.restore.plans.damage import Piece, pieces_of
 from pmxcfs.tools.restore.plans.evidence import Past
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit
 
 LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
 
-_WORD: Final = re.compile(rb"[\w.-]+")
 _FIREWALL_OBJECT: Final = re.compile(rb"(?m)^\[(?:group|ipset)\s+([\w-]+)\]")
 _FIREWALL_REFERENCE: Final = re.compile(rb"(?:\bgroup\s+|\+(?:dc/)?)([\w-]+)")
 
@@ -89,14 +88,35 @@ class OtherFiles:
         return self.past(path).previous if is_lost else self._scene.present.files[path]
 
     def content_with(self, path: bytes, changes: Mapping[bytes, bytes | None]) -> bytes:
-        """Return a file with changed entries, and without the unreadable remains of old ones."""
-        newest = self.newest(path)
+        """Return a file with changed entries. Their damaged text goes with them."""
+        kept = (x.text for x in self._pieces(path) if x.owners.isdisjoint(changes))
+        content = with_entries(path, b"".join(kept), changes)
         in_backup = self._backup.get(path, b"")
-        if changes or self._selection.covers(path):
-            newest = _without_remnants(path, newest, in_backup, changes.keys())
-        content = with_entries(path, newest, changes)
         is_changed = content != self._scene.present.files.get(path)
         return in_backup if is_changed and _say_the_same(path, content, in_backup) else content
+
+    def objections_to_revision(self, unit: Unit) -> Iterator[Decision]:
+        """Proxmox VE itself leaves an empty file when it deletes the only entry."""
+        path = unit.path
+        if not isinstance(unit.subject, Entry) or path not in self._scene.present.files:
+            return
+        if path in LOGIN_SECRETS or path in self._selection.named:  # secrets follow their login
+            return
+        old = entries_of(path, self._backup.get(path, b"")).get(unit.subject.name)
+        is_as_in_backup = old and unit.last and _is_same_entry(path, old, unit.last)
+        if len(self._entries(path)) == 1 and not is_as_in_backup:
+            yield _stays(unit.subject, Reason.MAY_BE_DELETED)
+
+    def name_for(self, subject: Entry | bytes) -> Entry | bytes:
+        """Return what the operator names to get a unit. A missing secret returns with its login."""
+        if isinstance(subject, bytes) or subject.path not in LOGIN_SECRETS:
+            return subject
+        has_login = subject.name in entries_of(USERS, self._backup.get(USERS, b""))
+        is_missing = subject.name not in self._in_use(subject.path)
+        return Entry(USERS, subject.name) if has_login and is_missing else subject
+
+    def _pieces(self, path: bytes) -> list[Piece]:
+        return pieces_of(path, self.newest(path), self._backup.get(path, b""))
 
     def _entries(self, path: bytes) -> Mapping[bytes, bytes]:
         return entries_of(path, self.newest(path))
@@ -108,10 +128,11 @@ class OtherFiles:
         if not is_restorable(path):
             if is_named:
                 yield Unit(path, path, None, None, [_stays(path, Reason.WRITTEN_BY_SERVICE)])
+        elif has_entries(path) and not is_exact:
+            if in_backup != self.newest(path) or self._scene.is_lost(path):
+                yield from self._entry_units(path)
         elif in_backup is not None and in_backup == self._scene.present.files.get(path):
             return
-        elif has_entries(path) and not is_exact:
-            yield from self._entry_units(path)
         elif (unit := self._file_unit(path)).version is not None or unit.objections:
             yield unit
 
@@ -202,6 +223,7 @@ class OtherFiles:
         newest = self._entries(path)
         in_backup = entries_of(path, self._backup.get(path, b""))
         is_lost = self._scene.is_lost(path)
+        damaged = {name for piece in self._pieces(path) for name in piece.owners}
         for name in dict.fromkeys([*in_backup, *newest]):
             entry = Entry(path, name)
             current = newest.get(name)
@@ -213,7 +235,7 @@ class OtherFiles:
                 if not wanted:
                     yield Unit(entry, path, None, None, [_stays(entry, Reason.NOTHING_TO_MIX)])
                     continue
-            if wanted and current and _is_same_entry(path, wanted, current):
+            if wanted and current and name not in damaged and _is_same_entry(path, wanted, current):
                 wanted = None
             unit = Unit(entry, path, wanted, current if is_lost else None)
             if unit.version:
@@ -222,13 +244,18 @@ class OtherFiles:
                 yield unit
 
     def _is_named(self, entry: Entry, text: bytes) -> bool:
-        """A user's name also stands for its tokens, groups, password and second factors."""
+        """A user's name also stands for its tokens, its groups and its missing secrets."""
         named = self._selection.entries
-        if not named:
+        if not named or entry in named:
+            return bool(named)
+        if entry.path in LOGIN_SECRETS and entry.name in self._in_use(entry.path):
             return False
         login = login_of(entry.path, entry.name, text)
-        owners = (login, entry.name) if login else ()
-        return entry in named or any(Entry(USERS, each) in named for each in owners)
+        return bool(login) and any(Entry(USERS, x) in named for x in (login, entry.name) if x)
+
+    def _in_use(self, path: bytes) -> Mapping[bytes, bytes]:
+        """Deleting the last user empties a file of secrets. Its last revision lets nobody in."""
+        return entries_of(path, self._scene.present.files.get(path, b""))
 
     def _objections_to_entry(
         self, entry: Entry, current: bytes | None, wanted: bytes
@@ -281,21 +308,20 @@ class OtherFiles:
     def _secrets_of_logins(self, returning: list[Entry]) -> Iterator[Unit]:
         """Yield the password, the second factors and the tokens' secrets of returning users."""
         logins = {each.name for each in returning if each.path == USERS}
+        named = {each.name for each in self._selection.entries if each.path == USERS}
+        is_exact = self._selection.is_exact and self._selection.covers(USERS)
         for path in LOGIN_SECRETS:
-            newest = self._entries(path)
-            # Deleting the last user empties the file. Its last revision then lets nobody in.
-            in_use = {} if self._scene.is_lost(path) else newest
+            newest, in_use = self._entries(path), self._in_use(path)
             for name, wanted in entries_of(path, self._backup.get(path, b"")).items():
                 entry = Entry(path, name)
                 is_named = self._is_named(entry, wanted)
-                if in_use.get(name) == wanted or not (is_named or name in logins):
+                if in_use.get(name) == wanted or not (is_named or name in logins or name in named):
                     continue
-                is_exact = self._selection.is_exact and self._selection.covers(USERS)
                 # A missing second factor would let a user in more easily than in the backup.
                 is_needed = name not in in_use and (is_exact or path == b"priv/tfa.cfg")
-                unit = Unit(entry, path, wanted, newest.get(name))
+                unit = Unit(entry, path, wanted, None if name in in_use else newest.get(name))
                 if not (is_named or is_needed or not self.newest(path)):
-                    if name in newest:
+                    if name in newest and name not in named:
                         continue
                     unit.reject(_stays(entry, Reason.SENSITIVE))
                 yield unit
@@ -325,6 +351,8 @@ def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
         return bool(is_enabled) or is_extended or has_other_keys
     if old.kind == b"role":
         return bool(now and {*old.fields[1].split(b",")} - {*now.fields[1].split(b",")})
+    if old.kind == b"guest":  # it would leave its present pool, and get the old one's permissions
+        return now is not None
     return old.kind in (b"user", b"token", b"member", b"acl")
 
 
@@ -333,44 +361,6 @@ def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> byte
     for key in keys:
         section = section.with_values(key, sections_of(source)[0].values(key))
     return section.text
-
-
-def _without_remnants(
-    path: bytes, content: bytes, in_backup: bytes, returning: AbstractSet[bytes]
-) -> bytes:
-    """Drop the unreadable remains of the backup's entries, and stray words.
-
-    Any other unreadable text may be all that is left of a newer entry.
-    """
-    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
-    if kind_of(path).syntax is not Syntax.SECTIONS:
-        old = [b" ".join(_WORD.findall(line)) for line in in_backup.split(b"\n")]
-        words = {line: b" ".join(_WORD.findall(line)) for line in unreadable}
-        remnants = {x for x in words if b" " not in words[x] or _begins_any(words[x], old)}
-        return b"\n".join(line for line in content.split(b"\n") if line not in remnants)
-    old_names = entries_of(path, in_backup).keys()
-    kept: list[bytes] = []
-    above = b""
-    for section in sections_of(content):
-        is_word = len(section.text.split()) == 1 and not section.type
-        is_stray = is_word and section.name and section.name not in old_names
-        header = _WORD.findall(section.text.strip().partition(b"\n")[0])
-        if above and not section.type:  # a setting of the section above has lost its indentation
-            is_remnant = is_stray or (above in old_names and section.text in unreadable)
-        else:
-            above = next((each for each in reversed(header) if each in old_names), section.name)
-            is_remnant = is_stray or (section.text in unreadable and above in returning)
-        if not is_remnant:
-            kept.append(section.text)
-        elif kept and section.text.endswith(b"\n\n") and not kept[-1].endswith(b"\n\n"):
-            kept.append(b"\n")
-        if section.text.endswith(b"\n\n"):
-            above = b""
-    return b"".join(kept)
-
-
-def _begins_any(start: bytes, lines: list[bytes]) -> bool:
-    return any(each.startswith(start) for each in lines)
 
 
 def _is_same_entry(path: bytes, one: bytes, other: bytes) -> bool:
@@ -386,5 +376,8 @@ def _say_the_same(path: bytes, content: bytes, in_backup: bytes) -> bool:
         {name: meaning_of(path, text) for name, text in entries_of(path, each).items()}
         for each in (content, in_backup)
     )
-    others = [*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)]
-    return ours == theirs and all(each in in_backup for each in others)
+    return ours == theirs and _other_text(path, content) <= _other_text(path, in_backup)
+
+
+def _other_text(path: bytes, content: bytes) -> set[bytes]:
+    return {*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)}

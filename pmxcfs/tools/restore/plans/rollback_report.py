@@ -176,14 +176,14 @@ class Report:
 
     def _unreadable_files(self) -> Iterator[Decision]:
         """Yield the selected files of which Proxmox VE rejects a line that the backup lacks."""
-        subjects: dict[bytes, int | bytes] = {x: x for x in self._files.paths}
+        selected = filter(self._scene.selection.covers, self._files.paths)
+        subjects: dict[bytes, int | bytes] = {x: x for x in selected}
         subjects |= {self._places[x]: x for x in self._selected if x in self._places}
         texts = {
             path: self._result[path]
             for path in subjects
             if self._result.get(path) and self._result[path] != self._in_backup(subjects[path])
         }
-        texts = {x: text for x, text in texts.items() if self._scene.selection.covers(x)}
         verdicts = self._context.read(texts) if self._context.read and texts else {}
         for path, text in texts.items():
             lines = [b"", *text.split(b"\n")]

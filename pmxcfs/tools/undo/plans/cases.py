@@ -20,7 +20,7 @@ from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
 from pmxcfs.tools.plans.decisions import Decision, Kind
-from pmxcfs.tools.plans.plan import node_of
+from pmxcfs.tools.plans.plan import node_of, places_of
 from pmxcfs.tools.plans.replicas import replica_objection
 from pmxcfs.tools.plans.undo_reasons import UndoReason
 from pmxcfs.tools.undo.plans.differences import Difference, Facts, GuestPast, Request
@@ -64,7 +64,7 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
     path = difference.path
     warn = Kind.WARNING.of
     displaced = difference.displaced_guest
-    if displaced and (objection := facts.objection(displaced)):
+    if displaced and not _is_copy(difference, facts) and (objection := facts.objection(displaced)):
         yield warn(path, UndoReason.GUEST_IN_USE, [objection], path=as_fact(displaced))
     if difference.source:  # the guest only moves back, with its present content
         return
@@ -110,6 +110,14 @@ def related_path(decision: Decision) -> bytes | None:
     """Return the other path that a decision involves, if any."""
     path = dict(decision.facts).get("path")
     return None if path is None else path.encode(errors="surrogateescape")
+
+
+def _is_copy(difference: Difference, facts: Facts) -> bool:
+    """Whether a guest's file was overwritten with that of another guest, which keeps its own."""
+    if not (difference.content and difference.text) or difference.source:
+        return False
+    others = (x for x in places_of(facts.present.files).values() if x != difference.path)
+    return any(facts.text_at(each) == difference.text for each in others)
 
 
 def _loses_secret_or_state(difference: Difference, request: Request) -> bool:

@@ -284,3 +284,71 @@ def test_the_clusters_firewall_keeps_a_newer_group_that_a_guest_uses():
     assert restored(present, old)[0].items() >= old.items()
     _, plan = restored(present | {"firewall/100.fw": "[RULES]\nGROUP web\n"}, old)
     assert (plan.changes, reasons(plan.failures)) == ([], {"still_needed"})
+
+
+@pytest.mark.parametrize("stray", ["x\n", "remember the backup\n"])
+def test_a_stray_line_outside_the_entries_stays_and_is_a_failure(stray):
+    broken = STORAGES.replace("\tpool", "\tpol")
+    present = {"storage.cfg": f"{stray}\n{broken}"}
+    files, plan = restored(present, {}, "storage.cfg")
+    assert files["storage.cfg"] == f"{stray}\n{STORAGES}"
+    assert reasons(plan.failures) == {"still_damaged"}
+
+
+def test_a_broken_newer_entry_is_not_taken_for_one_that_is_named_like_its_type():
+    newer = "pbs newer\n\tserver t\n\n"
+    files, plan = restored({"storage.cfg": newer}, {"storage.cfg": PBS}, "storage.cfg")
+    assert (files["storage.cfg"], reasons(plan.failures)) == (newer + PBS, {"still_damaged"})
+
+
+@pytest.mark.parametrize("length", [2, 9, 11])
+def test_an_entry_that_is_cut_off_in_its_header_is_replaced(length):
+    files, plan = restored({"storage.cfg": STORAGES[: len(TANK) + length]}, {}, "storage.cfg")
+    assert (files["storage.cfg"], plan.failures) == (STORAGES, [])
+
+
+def test_a_damaged_line_only_goes_when_its_entry_returns():
+    present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace("user:ann", "user;ann")}
+    assert restored(present, LOGINS, "user.cfg")[1].changes == []
+    assert restored(present, LOGINS, "user.cfg:ann@pve")[0].items() >= LOGINS.items()
+
+
+@pytest.mark.parametrize("backup", [{}, {"jobs.cfg": ""}])
+def test_the_last_job_only_returns_to_an_empty_file_that_is_named(backup):
+    job = "vzdump: job\n\tall 1\n"
+    facts = {"files": {b"jobs.cfg": past("jobs.cfg", job)}}
+    _, plan = restored({"jobs.cfg": ""}, backup, **facts)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"may_be_deleted"})
+    [command] = advised(plan)
+    assert restored({}, backup, **facts)[0]["jobs.cfg"] == job
+    if backup:
+        assert command == "restore B jobs.cfg"
+        assert restored({"jobs.cfg": ""}, backup, "jobs.cfg", **facts)[0]["jobs.cfg"] == job
+    else:
+        assert command == "undo --before 7 /etc/pve/jobs.cfg"
+
+
+@pytest.mark.parametrize("line", ["", ANN.replace("pve:1", "pve:0")])
+def test_naming_a_user_does_not_replace_its_newer_password(line):
+    newer = {"user.cfg": LOGINS["user.cfg"].replace(ANN, line), "priv/shadow.cfg": "ann:$5$new:\n"}
+    files, plan = restored(LOGINS | newer, LOGINS, "user.cfg:ann@pve")
+    assert (ANN.split()[0] in files["user.cfg"], files["priv/shadow.cfg"]) == (
+        True,
+        "ann:$5$new:\n",
+    )
+    assert advised(plan) == ["restore B priv/shadow.cfg:ann@pve"]
+    files, plan = restored(files, LOGINS, "priv/shadow.cfg:ann@pve")
+    assert (files["priv/shadow.cfg"], plan.failures) == (LOGINS["priv/shadow.cfg"], [])
+
+
+def test_the_command_for_a_lost_user_replaces_no_key():
+    _, plan = restored(WITHOUT_ANN | {"certs/app.key": "new"}, LOGINS | {"certs/app.key": "old"})
+    key, user = advised(plan)
+    assert (key, "priv/" in user, "app.key" in user) == ("restore B certs/app.key", False, False)
+
+
+def test_a_guest_only_leaves_its_present_pool_by_name():
+    backup = {VM: vm(), "user.cfg": f"{ROOT}pool:old::100::\n"}
+    present = {VM: vm(), "user.cfg": f"{ROOT}pool:new::100::\npool:old::::\n"}
+    _, plan = restored(present, backup)
+    assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])

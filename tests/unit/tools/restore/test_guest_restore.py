@@ -154,11 +154,11 @@ def test_a_lost_guest_gets_the_backups_version_or_its_last_revision(lost, last, 
     assert (files[VM], plan.failures) == (vm() if is_from_backup else last, [])
 
 
-@pytest.mark.parametrize("lost", [SNAPSHOT, f"virtio0: {SECOND}\n"])
-def test_a_truncation_that_took_newer_parts_is_left_to_undo(lost):
+@pytest.mark.parametrize(("lost", "option"), [(SNAPSHOT, "--force "), (f"virtio0: {SECOND}\n", "")])
+def test_a_truncation_that_took_newer_parts_is_left_to_undo(lost, option):
     facts = {"guests": {100: past(VM, vm(memory=5) + lost)}, "volumes": [DISK, SECOND]}
     _, plan = restored({VM: vm(memory=5)}, {VM: vm()}, "100", **facts)
-    assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 /etc/pve/{VM}"])
+    assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 {option}/etc/pve/{VM}"])
 
 
 @pytest.mark.parametrize(
@@ -279,3 +279,42 @@ def test_a_guest_of_a_renamed_host_is_not_called_restored():
 
 def test_each_reason_has_a_sentence():
     assert {*Reason} <= SENTENCES.keys()
+
+
+def test_the_undo_of_a_disk_line_is_forced_if_its_storage_is_offline():
+    facts = {"guests": {100: past(VM, vm())}, "volumes": [DISK], "offline": ["tank"]}
+    _, plan = restored({VM: vm(scsi0=None)}, {VM: vm()}, "100", **facts)
+    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+
+
+def test_no_undo_is_advised_that_would_drop_a_disk():
+    facts = {"guests": {100: past(VM, vm(memory=5))}, "volumes": [DISK, SECOND]}
+    _, plan = restored({VM: vm(memory=5, sata0=SECOND)}, {VM: vm()}, "100", **facts)
+    assert advised(plan) == ["restore --only memory B 100"]
+
+
+def test_a_mistyped_storage_is_corrected_by_the_printed_command():
+    present = {VM: vm(scsi0="tnak:vm-100-disk-0,size=8G")}
+    _, plan = restored(present, {VM: vm()}, "100", volumes=[DISK], offline=["tnak"])
+    assert (plan.changes, advised(plan)) == ([], ["restore --only scsi0 B 100"])
+    facts = {"keys": ["scsi0"], "volumes": [DISK], "offline": ["tnak"]}
+    files, plan = restored(present, {VM: vm()}, "100", **facts)
+    assert (files[VM], plan.failures) == (vm(), [])
+
+
+@pytest.mark.parametrize("has_history", [False, True])
+def test_one_command_repairs_the_guests_of_one_accident(has_history):
+    other = "nodes/pve/qemu-server/101.conf"
+    backup = {VM: vm(), other: another_vm(101)}
+    truth = {VM: vm(sections=SNAPSHOT), other: another_vm(101, cores=2, sections="\n[a]\n")}
+    present = {path: text.replace("512", "5120") for path, text in truth.items()}
+    pasts = {100: past(VM, truth[VM], action=1), 101: past(other, truth[other], action=1)}
+    _, plan = restored(present, backup, guests=pasts if has_history else {})
+    undo = f"undo --before 7 /etc/pve/{VM} /etc/pve/{other}"
+    assert advised(plan) == [undo if has_history else "restore --only cores,memory B 100 101"]
+
+
+def test_an_edit_of_a_named_later_guest_is_left_to_undo():
+    present = {CT: ROOT.replace("512", "5")}
+    _, plan = restored(present, {VM: vm()}, "100", guests={100: past(CT, ROOT)})
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{CT}"]

@@ -311,6 +311,16 @@ def test_an_exact_undo_restores_nothing_that_the_action_has_created(node):
     assert node.undone(b"d", is_exact=True) == {b"d/new": "remove"}
 
 
+def test_a_guest_under_ha_that_was_overwritten_with_another_ones_file_gets_its_own_back(node):
+    own, other = (b"smbios1: uuid=%d\n" % number for number in (1, 2))
+    node.save(HERE, own)
+    node.save(b"nodes/a/qemu-server/101.conf", other)
+    node.save(b"ha/resources.cfg", b"vm: 100\n")
+    node.pause()
+    node.save(HERE, other)
+    assert node.undone(HERE) == {HERE: own}
+
+
 def test_a_guest_that_ha_manages_is_only_removed_by_force(node):
     moment = node.pause()
     node.save(HERE, OLD)

@@ -1,0 +1,70 @@
+"""Finds the entry to which unreadable text belongs, so that both are replaced together.
+
+Text that belongs to none of the backup's entries may be all that is left of a newer one.
+"""
+
+import re
+from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
+from typing import Final, NamedTuple
+
+from pmxcfs.core.pve.entries import entries_of, unreadable_in
+from pmxcfs.core.pve.files import Syntax, kind_of
+from pmxcfs.core.pve.sections import is_significant, sections_of
+
+_WORD: Final = re.compile(rb"[\w.-]+")
+
+
+class Piece(NamedTuple):
+    """A part of a file. ``owners`` are the backup's entries of which it is a damaged version."""
+
+    text: bytes
+    owners: AbstractSet[bytes] = frozenset()
+
+
+def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
+    """Split a file with entries. The texts of the pieces add up to its content."""
+    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
+    old = entries_of(path, in_backup)
+    missing = old.keys() - entries_of(path, content).keys()
+    if kind_of(path).syntax is not Syntax.SECTIONS:
+        return [*_lines(path, content, in_backup, unreadable, missing)]
+    pieces = []
+    for paragraph in re.split(rb"(?<=\n\n)", content):
+        sections = sections_of(paragraph)
+        if name := next((each.name for each in sections if each.type), b""):
+            owners = {name} & old.keys()
+        else:  # the header is broken
+            header = next(filter(is_significant, paragraph.splitlines()), b"")
+            owners = {*_WORD.findall(header)[-1:]} & missing
+        is_last = paragraph.strip() and content.endswith(paragraph)
+        if is_last and (cut := {x for x in missing if old[x].startswith(paragraph)}):
+            pieces.append(Piece(paragraph, cut))
+            continue
+        for each in sections:
+            is_damage = not each.type and each.text in unreadable
+            pieces.append(Piece(each.text, owners if is_damage else frozenset()))
+    return pieces
+
+
+def _lines(
+    path: bytes,
+    content: bytes,
+    in_backup: bytes,
+    unreadable: AbstractSet[bytes],
+    missing: AbstractSet[bytes],
+) -> Iterator[Piece]:
+    """A line stands for the backup's line with the same words. The last one may be cut off."""
+    old = {_words(line): line for line in in_backup.split(b"\n")} if unreadable else {}
+    for line in re.findall(rb".*\n|.+", content):
+        if line.removesuffix(b"\n") not in unreadable:
+            yield Piece(line)
+            continue
+        alike = [old.get(_words(line), b"")]
+        if content.endswith(line):
+            alike += (each for each in old.values() if each.startswith(line))
+        yield Piece(line, {name for each in alike for name in entries_of(path, each)} & missing)
+
+
+def _words(line: bytes) -> bytes:
+    return b" ".join(_WORD.findall(line))
