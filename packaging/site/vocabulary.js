@@ -179,6 +179,7 @@ index.html
 index.html#how-it-works
   explained, understanding how /etc/pve works, FUSE mount, /dev/fuse, location or path of config.db
   what is pmxcfs
+index.html#where-config-files-are-located-and-which-node-a-vm-is-on
   location of VM and lxc conf files, which node a VM is on
   virtual synchrony, total order, consensus, Raft, etcd
 install.html#debian-package
