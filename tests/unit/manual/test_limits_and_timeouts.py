@@ -16,6 +16,8 @@ PACKAGING = Path(__file__).parents[3] / "packaging"
 UNIT = "systemd/pve-cluster.service"
 DELIVERY = "daemon.replication.monitor.OWN_MESSAGE_S_MAX"
 STOP = "daemon.node.storage_lifecycle"
+HOST_FILES = "tools.backup.host_files"
+ARCHIVES = "tools.database.archives"
 
 LIMITS = {
     "size of a file": ["core.tree.limits.FILE_SIZE_BYTES_MAX"],
@@ -61,6 +63,26 @@ LIMITS = {
     "connections to the control socket": ["daemon.admin.control.CLIENTS_MAX"],
     "kept trees": ["core.storage.kept.trees.KEPT_MAX"],
     "the history, in MiB": ["core.options.HISTORY_MIB"],
+    "one host file in a backup": [f"{HOST_FILES}.FILE_BYTES_MAX"],
+    "all host files in a backup": [f"{HOST_FILES}.TOTAL_BYTES_MAX", f"{HOST_FILES}.PATHS_MAX"],
+    "a database, log, dump or pipe that the tools read": [
+        f"{ARCHIVES}.FILE_BYTES_MAX",
+        "tools.database.findings.ROWS_MAX",
+    ],
+    "nested layers of compression or archiving": [f"{ARCHIVES}.LAYERS_MAX"],
+    "members of an archive": [f"{ARCHIVES}.MEMBERS_BASE", f"{ARCHIVES}.INPUT_BYTES_PER_MEMBER"],
+    "unpacked size of an archive": [
+        f"{ARCHIVES}.UNPACKED_BYTES_BASE",
+        f"{ARCHIVES}.UNPACKED_RATIO_MAX",
+    ],
+    "the headers of one tar member": [f"{ARCHIVES}._TAR_HEADERS_BYTES_MAX"],
+    "a path in an archive, or in a tree that is listed, compared or extracted": [
+        f"{ARCHIVES}.PATH_BYTES_MAX"
+    ],
+    "host files that `--host-files` reads, with the list of packages": [
+        "tools.backup.host_archive._READ_BYTES_MAX",
+        f"{HOST_FILES}.PATHS_MAX",
+    ],
 }
 
 TIMEOUTS = {
