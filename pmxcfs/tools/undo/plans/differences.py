@@ -13,10 +13,11 @@ from typing import NamedTuple
 
 from pmxcfs.core.corosync_conf.editing import ConfError, raise_version
 from pmxcfs.core.corosync_conf.parser import settings_of, version_of
-from pmxcfs.core.history.author_lookup import MOVE_NAME, OWN_PROGRAMS
-from pmxcfs.core.pve.files import Role, Syntax, kind_of
-from pmxcfs.core.pve.guests import is_same_guest
+from pmxcfs.core.pve.files import STORAGES, Role, Syntax, kind_of
+from pmxcfs.core.pve.guests import is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import united_ids
+from pmxcfs.core.pve.references import local_disks
+from pmxcfs.core.pve.sections import by_name
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing
@@ -26,6 +27,7 @@ from pmxcfs.tools.undo.plans.timeline import (
     ABSENT,
     DIRECTORY,
     UNKNOWN,
+    ActionId,
     State,
     Target,
     TargetState,
@@ -53,7 +55,7 @@ class Request:
         return not self.named.isdisjoint({b"", path, *plan.parents_of([path])})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Facts:
     """Everything that an undo knows: the history, the present files, and the guests in use.
 
@@ -78,7 +80,7 @@ class Facts:
             return sha256(self.present.files[path]).digest()
         return DIRECTORY if not path or path in self.present.directories else ABSENT
 
-    @property
+    @cached_property
     def members(self) -> frozenset[str]:
         """The nodes in corosync.conf. A standalone host has none."""
         return frozenset(host.name for host in settings_of(self.text_at(COROSYNC_CONF)).hosts)
@@ -98,8 +100,9 @@ class GuestPast(NamedTuple):
         is_reused: whether the old and the latest configuration belong to different guests.
         now_at: the present path of this VMID, if that is not the path to undo.
         came_from: the guest's old path, if it has moved to the path to undo.
-        is_moved_by_command: whether ``move-node`` put the guest at ``now_at``, and nothing has
-            happened to it since. Unlike a migration, that moves no disk, so the guest can go back.
+        move: the action that gave it to another node without a migration, if that is the oldest
+            change to undo.
+        can_move_back: whether nothing has happened since that move, and no disk has followed it.
     """
 
     vmid: int
@@ -107,7 +110,8 @@ class GuestPast(NamedTuple):
     is_reused: bool
     now_at: bytes | None = None
     came_from: bytes | None = None
-    is_moved_by_command: bool = False
+    move: ActionId | None = None
+    can_move_back: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,12 +144,7 @@ class Difference:
     @property
     def source(self) -> bytes | None:
         """The present path of a guest that is restored by moving it back."""
-        return self.guest.now_at if self.guest and self.guest.is_moved_by_command else None
-
-    @property
-    def reverts_move(self) -> bool:
-        """Whether the oldest change to undo was made by ``move-node``."""
-        return _is_by_move_node(self.goal.undone[0])
+        return self.guest.now_at if self.guest and self.guest.can_move_back else None
 
     @property
     def changes_type(self) -> bool:
@@ -263,14 +262,26 @@ def _guest_past(
         return GuestPast(guest.vmid, changes, is_reused, came_from=came_from)
     has_other_type = not _is_same_type(goal.path, now_at)
     is_reused = has_other_type or _is_reused(old, facts.text_at(now_at), changes)
-    move = goal.undone[0]
-    is_moved_by_command = (
-        _is_by_move_node(move)
-        and move.revision == changes[-1].revision
-        and move.revision.target == now_at
+    first = goal.undone[0]
+    # A migration locks the guest before it renames the file. move-node and mv only rename it.
+    if first.revision.target != now_at or is_reused or lock_of(old):
+        return GuestPast(guest.vmid, changes, is_reused, now_at)
+    can_move_back = (
+        first.revision == changes[-1].revision
         and facts.state_at(now_at) == goal.state
+        and not _may_leave_disks(now_at, goal.path, facts)
     )
-    return GuestPast(guest.vmid, changes, is_reused, now_at, None, is_moved_by_command)
+    return GuestPast(guest.vmid, changes, is_reused, now_at, None, first.action, can_move_back)
+
+
+def _may_leave_disks(path: bytes, target: bytes, facts: Facts) -> bool:
+    """Whether a guest's local disks may be on its present node. A renamed host has only one."""
+    node = plan.node_of(path)
+    if not {node, plan.node_of(target)} <= facts.members:
+        return False
+    disks = local_disks(facts.text_at(path), by_name(facts.text_at(STORAGES)))
+    inventory = facts.ask(facts.present.files, {}).inventory
+    return inventory.has_proxmox and any(inventory.has(node, x.volume) is not False for x in disks)
 
 
 def _goal_on_former_node(goal: TargetState, facts: Facts, target: Target) -> TargetState | None:
@@ -292,10 +303,6 @@ def _guest_changes(goal: TargetState, timeline: Timeline) -> list[Transition]:
     places = [goal.path, *timeline.other_paths_of_guest(goal.path)]
     changes = in_order(each for path in places for each in timeline.paths[path])
     return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
-
-
-def _is_by_move_node(change: Transition) -> bool:
-    return change.revision.author.program == OWN_PROGRAMS[MOVE_NAME]
 
 
 def _is_same_type(path: bytes, other: bytes) -> bool:

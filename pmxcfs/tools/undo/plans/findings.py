@@ -96,7 +96,7 @@ def _recent_guests(written: Sequence[Difference], facts: Facts) -> set[bytes]:
 
 
 def _creates_guest(change: Transition) -> bool:
-    """Whether a guest's file appears, other than by a migration or an undo."""
+    """Whether a guest's file appears, other than by a migration."""
     revision = change.revision
     is_migration = revision.target is not None and parse_guest_path(revision.path) is not None
-    return change.before is ABSENT and not is_migration and not revision.author.is_undo
+    return change.before is ABSENT and not is_migration

@@ -4,6 +4,9 @@
 unclear, for example because two commands overlapped. Then the operator has to choose a point in the
 history.
 
+Only here do the authors of changes matter: they help to propose a point in the history, which the
+operator sees and can replace. The plan for a given point does not depend on them.
+
 Source: docs/protocol/history.md, "The last action".
 """
 

@@ -205,16 +205,15 @@ def _dependent_refusals(
     refused = [differences[path] for path in refusals]
     unrestored = {each.goal.state: each.path for each in refused}
     staying_files = {x.path.rpartition(b"/")[0]: x.path for x in refused if x.present is not ABSENT}
-    stuck = (x.guest for x in refused if x.guest and x.reverts_move and x.present is ABSENT)
-    stuck_guest = next(stuck, None)
+    stuck = {x.guest.move: x.guest.vmid for x in reversed(refused) if x.guest and x.guest.move}
     for path, difference in differences.items():
         if path in refusals:
             continue
         origin = _origin(difference.goal, facts, request)
         child = staying_files.get(path) if difference.present is DIRECTORY else None
         holds_new_file = child is not None and refusals[child][0].kind is Kind.KEPT
-        if stuck_guest and difference.reverts_move:  # that guest needs its storage and its jobs
-            yield path, refuse(path, UndoReason.PART_OF_MOVE, guest=str(stuck_guest.vmid))
+        if vmid := stuck.get(difference.goal.undone[0].action):  # it needs its storage and jobs
+            yield path, refuse(path, UndoReason.PART_OF_MOVE, guest=str(vmid))
         elif difference.text and difference.present in unrestored:
             other = unrestored[difference.present]
             yield path, refuse(path, UndoReason.ONLY_COPY, path=as_fact(other))

@@ -4,8 +4,9 @@ import re
 
 import pytest
 
-from pmxcfs.core.history.author_lookup import MOVE_NAME, OWN_PROGRAMS, Author
+from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
+from tests.support.accident_model import corosync_conf
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
 HERE, THERE = b"nodes/a/qemu-server/100.conf", b"nodes/b/qemu-server/100.conf"
@@ -39,7 +40,10 @@ def by_a_task(node, *texts):
 def migrate(node):
     node.author = TASK._replace(program="task qmigrate 100", session="task 8 8")
     node.make_directories(b"nodes/b/qemu-server")
+    text = node.files()[HERE]
+    node.save(HERE, text + b"lock: migrate\n")
     node.do(Rename(HERE, THERE))
+    node.save(THERE, text)
 
 
 def test_new_files_are_only_removed_on_request(node):
@@ -249,17 +253,32 @@ def test_the_configuration_of_a_guest_whose_vmid_was_reused_can_be_printed(node)
         (b"replication.cfg", b"local: 100-0\n\ttarget a\n", "guest 100 is replicated"),
     ],
 )
-def test_move_node_is_reverted_as_a_whole_or_not_at_all(node, path, text, reason):
+def test_a_move_to_another_node_is_reverted_as_a_whole_or_not_at_all(node, path, text, reason):
     node.save(HERE, OLD)
     node.save(b"jobs.cfg", b"vzdump: x\n\tnode a\n")
     node.save(path, text)
     node.make_directories(b"nodes/b/qemu-server")
     moment, before = node.pause(), node.files()
-    node.author = ANN._replace(program=OWN_PROGRAMS[MOVE_NAME], session="task 9 9")
     node.do(Rename(HERE, THERE))
     node.save(b"jobs.cfg", b"vzdump: x\n\tnode b\n")
     if reason:
         assert reason in refused(node, moment)
+    else:
+        assert (node.run("undo --yes /etc/pve")[0], node.files()) == (0, before)
+
+
+@pytest.mark.parametrize("program", ["pmxcfs-ctl move-node", "mv", None])
+@pytest.mark.parametrize("has_followed", [False, True])
+def test_only_its_disks_decide_whether_a_guest_moves_back(node, program, has_followed):
+    node.volumes = {DISK: GIB} if has_followed else {}
+    node.save(b"corosync.conf", corosync_conf(["a", "b"]).encode())
+    node.save(HERE, OLD)
+    node.make_directories(b"nodes/b/qemu-server")
+    moment, before = node.pause(), node.files()
+    node.author = Author(program)
+    node.do(Rename(HERE, THERE))
+    if has_followed:
+        assert "qm migrate 100 a" in refused(node, moment)
     else:
         assert (node.run("undo --yes /etc/pve")[0], node.files()) == (0, before)
 
