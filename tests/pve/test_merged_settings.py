@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 
-from tests.support.scenes.merge import changes, merged, write
+from pmxcfs.core.merge.results import Reason
+from pmxcfs.tools.system.check_facts import CheckFacts
+from tests.support.scenes.merge import GUESTS, changes, merged, reasons, write
 
 pytestmark = pytest.mark.needs("perl")
 
@@ -85,12 +87,34 @@ def perl():
         yield call
 
 
-def test_proxmox_reads_the_merged_files_as_if_it_had_made_both_changes(perl):
+@pytest.fixture
+def ask(monkeypatch):
+    monkeypatch.setenv("PERL5LIB", os.environ["PVE_PERL_LIB"])
+    return CheckFacts(["one", "two"])
+
+
+def test_what_proxmox_rejects_is_not_merged(ask):
+    def rules(*texts):
+        return [write("ha/rules.cfg", "".join(texts))]
+
+    together = "resource-affinity: together\n\taffinity positive\n\tresources vm:100,vm:101\n\n"
+    on_one = "node-affinity: first\n\tnodes one\n\tresources vm:100\n\n"
+    on_two = "node-affinity: second\n\tnodes two\n\tresources vm:101\n\n"
+    before = [write("ha/resources.cfg", "vm: 100\n\nvm: 101\n\n"), *rules(together)]
+    guests = [write(f"{GUESTS}/{x}.conf", f"memory: {y}\n") for x, y in ((102, "1x"), (103, 64))]
+    plan = merged([*rules(together, on_one), *guests], rules(together, on_two), before, ask=ask)
+    assert [change.path.decode() for change in plan.changes] == [f"{GUESTS}/103.conf"]
+    assert reasons(plan) == dict.fromkeys(
+        ["ha/rules.cfg", f"{GUESTS}/102.conf"], Reason.UNSAFE_RESULT
+    )
+
+
+def test_proxmox_reads_the_merged_files_as_if_it_had_made_both_changes(perl, ask):
     before, there, here, expected = [], [], [], {}
     for path, (content, ours, theirs) in CASES.items():
         base = perl("edited", path, content, "")
         for side, code in ((before, ""), (there, ours), (here, theirs)):
             side.append(write(path, perl("edited", path, base, code)))
         expected[path] = perl("parsed", path, perl("edited", path, base, f"{ours}; {theirs}"))
-    result = changes(merged(there, here, before))
+    result = changes(merged(there, here, before, ask=ask))
     assert {path: perl("parsed", path, content) for path, content in result.items()} == expected

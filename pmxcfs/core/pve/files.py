@@ -205,7 +205,8 @@ TABLE: Final = (
     # Logins
     Kind("user.cfg", "AccessControl", _SETTING, Syntax.USERS, "file",
          mention=r"^acl:\d:/nodes/NODE",
-         independent="enable expire firstname lastname email comment keys"),
+         # An enabled account and a later expiry could together allow a login that neither side has.
+         independent="enable+expire+keys firstname lastname email comment"),
     Kind("domains.cfg", "Auth::Plugin", _SETTING, _SECTIONS, "file", "realm", secrets="client-key",
          claims=Claim("the realm that is the", r"^[ \t]+(default)[ \t]+1")),
     Kind("priv/realm/*.pw priv/ldap/*.pw", "Auth::LDAP", _SECRET, locks="file-domains_cfg",

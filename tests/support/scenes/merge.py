@@ -7,6 +7,7 @@ from pmxcfs.core.merge.results import Removals
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.check import ask_nothing
 from pmxcfs.tools.merge.merging import plan_merge
 from pmxcfs.tools.plans.decisions import Kind
 from pmxcfs.tools.plans.plan import DIRECTORY
@@ -88,9 +89,9 @@ class Outcome(NamedTuple):
     has_base: bool
 
 
-def merge_trees(bases, kept, current, removals=Removals.LEAVE):
+def merge_trees(bases, kept, current, removals=Removals.LEAVE, ask=ask_nothing):
     trees = ThreeTrees(bases, kept, current)
-    plan, conflicts = plan_merge(trees, removals)
+    plan, conflicts = plan_merge(trees, removals, ask=ask)
     return Outcome(
         tuple(each for each in plan.changes if DIRECTORY not in (each.before, each.after)),
         tuple(each.path for each in plan.changes if each.after is DIRECTORY),
@@ -101,11 +102,11 @@ def merge_trees(bases, kept, current, removals=Removals.LEAVE):
     )
 
 
-def merged(there, here, before=(), removals=Removals.LEAVE):
+def merged(there, here, before=(), removals=Removals.LEAVE, ask=ask_nothing):
     """Return the plan after both sides of a partition have made their edits."""
     common = edited(base(), *before)
     current = edited(common, write("priv/lock/of-the-cluster", ""), *here)
-    return merge_trees([common.tree], edited(common, *there).tree, current.tree, removals)
+    return merge_trees([common.tree], edited(common, *there).tree, current.tree, removals, ask)
 
 
 def is_empty(plan):

@@ -5,6 +5,8 @@ from base64 import b64encode
 import pytest
 
 from pmxcfs.core.merge.results import Reason, Removals
+from pmxcfs.core.pve.answers import Complaint
+from pmxcfs.tools.check import Context
 from tests.support.scenes.merge import (
     changes,
     is_empty,
@@ -63,6 +65,7 @@ def test_independent_settings_are_combined_once(path, before, one, other, step):
         ("replication.cfg", REPLICATION, add("remove_job full"), add("rate 10")),
         ("sdn/vnets.cfg", "vnet: v\n\tzone z\n\n", replace("zone z", "zone y"), add("tag 5")),
         ("user.cfg", USER, replace(":0:", ":5:"), replace(":0:", ":6:")),
+        ("user.cfg", "user:a@pve:0:5::::::\n", replace(":0:", ":1:"), replace(":5:", ":0:")),
         ("user.cfg", "token:a@pve!t:0:1::\n", replace(":0:", ":5:"), replace(":1:", ":0:")),
         ("datacenter.cfg", "a: 1\n", replace("a: 1", "a: 2"), replace("a: 1", "")),
         ("datacenter.cfg", "\n", add("migration: secure"), add("migration_unsecure: 1")),
@@ -72,6 +75,27 @@ def test_independent_settings_are_combined_once(path, before, one, other, step):
 def test_dependent_settings_conflict(path, before, one, other, step):
     written, conflicts = merged_file(path, before, *(one(before), other(before))[::step])
     assert (written, len(conflicts)) == ([], 1)
+
+
+def test_the_keys_of_a_guest_are_never_combined():
+    path, before = "nodes/one/qemu-server/100.conf", "machine: q35\nmemory: 512\n"
+    there, here = "memory: 512\n", f"hostpci0: 01:00,pcie=1\n{before}"
+    assert merged_file(path, before, there, here) == ([], [""])
+
+
+def test_a_combination_that_proxmox_rejects_is_a_conflict_and_the_rest_is_merged():
+    def read(files):
+        is_rejected = {
+            path: b"bwlimit" in text and b"nodes" in text for path, text in files.items()
+        }
+        return {path: [Complaint(1, "no")] if is_rejected[path] else [] for path in files}
+
+    other = "dir: b\n\tpath /b\n\n"
+    there, here = add("bwlimit default=1")(STORAGE) + other, add("nodes one")(STORAGE)
+    edits = ([write("storage.cfg", text)] for text in (there, here, STORAGE))
+    plan = merged(*edits, ask=lambda *_: Context(read=read))
+    assert [change.after.decode() for change in plan.changes] == [here + other]
+    assert reasons(plan) == {"storage.cfg": Reason.UNSAFE_RESULT}
 
 
 def test_a_new_comment_in_a_section_is_not_dropped():
