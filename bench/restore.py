@@ -1,4 +1,4 @@
-"""Measures a rollback of many changed guests on one node, and how long it holds cluster locks.
+"""Measures restore, undo and merge with many changed guests, and how long locks are held.
 
 As root, or in the lab's runtime:
 
@@ -20,7 +20,15 @@ from pathlib import Path
 
 ROOT = Path("/etc/pve")
 GUESTS = ROOT / "nodes/node1/qemu-server"
-ROLLBACK = "pmxcfs-ctl restore --rollback /root/before.db"
+ROLLBACK = "pmxcfs-ctl restore --rollback /run/before.db"
+PLAN_MERGE = '''
+from pathlib import Path
+from pmxcfs.merge.files import ThreeTrees
+from pmxcfs.tools.database.check import load_undamaged_tree as load
+from pmxcfs.tools.plans.merging import plan_merge
+base, kept, current = (load(Path('/run', x + '.db')) for x in ('before', 'after', 'before'))
+assert plan_merge(ThreeTrees([base], kept, current))[0].changes
+'''
 
 def write(memory):
     for vmid in range(100, 100 + int(sys.argv[1])):
@@ -30,6 +38,10 @@ def write(memory):
             f"scsi0: tank:vm-{vmid}-disk-0,size=32G\nsmbios1: uuid=0-{vmid}\n"
         )
     (ROOT / "storage.cfg").write_text(f"zfspool: tank\n\tpool tank\n\tbwlimit default={memory}\n")
+
+def snapshot(name):
+    command = f"sync /etc/pve; pmxcfs-db snapshot /var/lib/pve-cluster/config.db /run/{name}.db"
+    subprocess.run(command, shell=True, check=True, stdout=subprocess.DEVNULL)
 
 def measure(name, command):
     began_s, before = time.monotonic(), os.times()
@@ -49,17 +61,20 @@ def watch_locks():
 for directory in (GUESTS, ROOT / "priv/lock"):
     directory.mkdir(parents=True, exist_ok=True)
 write(1024)
-snapshot = "sync /etc/pve; pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before.db"
-subprocess.run(snapshot, shell=True, check=True, stdout=subprocess.DEVNULL)
+snapshot("before")
+moment_s = time.time()
 write(2048)
+snapshot("after")
 read_mount = (
     "from pathlib import Path; from pmxcfs.tools.system.mount import Mount; "
     "Mount(Path('/etc/pve')).snapshot()"
 )
-read_both = f'pmxcfs-db check /root/before.db; {sys.executable} -c "{read_mount}"'
+read_both = f'pmxcfs-db check /run/before.db; {sys.executable} -c "{read_mount}"'
 measure("reading both trees", read_both)
-measure("the plan for one guest", "pmxcfs-ctl restore --dry-run /root/before.db 100")
+measure("the plan for one guest", "pmxcfs-ctl restore --dry-run /run/before.db 100")
 measure("the plan for all", f"{ROLLBACK} --dry-run")
+measure("the plan of an undo", f"pmxcfs-ctl undo --dry-run --since @{moment_s:.3f}")
+measure("the plan of a merge", f'{sys.executable} -c "{PLAN_MERGE}"')
 held_s = [0.0]
 threading.Thread(target=watch_locks, daemon=True).start()
 measure("the rollback of all", f"{ROLLBACK} --yes")
