@@ -17,7 +17,7 @@ sub note { open(my $log, '>>', "$ENV{MOCK_FOLDER}/$_[0]") or die; print {$log} $
 package PVE::Storage::Plugin;
 sub lookup { $_[0] }
 sub parse_config {
-    my %ids = map { $_ => { content => { rootdir => 1 }, shared => $_ eq 'shared' } }
+    my %ids = map { $_ => { content => { rootdir => 1 }, shared => scalar(/^shared/) } }
         split(/\n/, $_[2]);
     $ids{unmounted}{path} = '/' if $ids{unmounted};
     return { ids => \%ids };
@@ -25,7 +25,8 @@ sub parse_config {
 sub status { (1, 1, 0, $_[1] ne 'inactive') }
 sub list_images {
     my (undef, $name) = @_;
-    die "no answer\n" if $name eq 'failing';
+    main::note('listed.log', "$name\n");
+    die "no answer\n" if $name =~ /failing/;
     warn "cannot open the pool\n" if $name eq 'warning';
     if ($name eq 'hanging') { main::note('hanging.pid', $$); sleep 600 }
     print "noise\n";

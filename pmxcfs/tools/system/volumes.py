@@ -26,16 +26,13 @@ class VolumeLister:
         self._answers: dict[str, NodeAnswer] = {}
 
     def __call__(self, node: str, storage: bytes) -> Listing:
-        """Return a storage's volumes. Another node is only asked if this one cannot answer."""
+        """Return a storage's volumes. Another node is not asked again for a shared storage."""
         if not self._has_proxmox:
             return None
-        for asked in (self._this_node, node):
-            if asked not in self._answers:
-                notes.print(f"asking Proxmox VE for the volumes on {printable(asked.encode())} ...")
-                self._answers[asked] = self._ask(asked)
-            if (listing := RecordedVolumes(self._answers)(node, storage)) is not None:
-                return listing
-        return None
+        self._answer_of(self._this_node)
+        if not any(x[storage].is_shared for x in self._answers.values() if storage in x):
+            self._answer_of(node)
+        return RecordedVolumes(self._answers)(node, storage)
 
     def record(self, nodes: Iterable[str]) -> RecordedVolumes | None:
         """Ask this node, and then all others at once; None if there is no Proxmox VE."""
@@ -51,12 +48,18 @@ class VolumeLister:
     def _has_proxmox(self) -> bool:
         return perl.has_proxmox_modules()
 
+    def _answer_of(self, node: str) -> NodeAnswer:
+        if node not in self._answers:
+            notes.print(f"asking Proxmox VE for the volumes on {printable(node.encode())} ...")
+            self._answers[node] = self._ask(node)
+        return self._answers[node]
+
     def _ask(self, node: str) -> NodeAnswer:
-        here = self._answers.get(self._this_node, {})
+        answers = [*self._answers.values()]
         details = {
             "storage_cfg": self._storage_cfg.decode("latin-1"),
-            # A shared storage is listed once, and not by every node.
-            "known": [name.decode() for name, each in here.items() if each.volumes is not None],
+            # Only one node tries a shared storage, or a dead server would delay each of them.
+            "known": [name.decode() for answer in answers for name in answer],
             "timeout_s": ANSWER_S_MAX,
         }
         if node != self._this_node:

@@ -57,6 +57,13 @@ def test_another_node_is_only_asked_for_what_this_one_cannot_list(proxmox):
     assert (proxmox / "ssh.log").read_text() == "other\n"
 
 
+def test_only_one_node_waits_for_a_shared_storage_that_fails(proxmox):
+    listing = lister("shared-failing", "full")
+    assert listing("other", b"shared-failing") is None
+    assert "full:vm-100-disk-0" in listing("other", b"full")
+    assert (proxmox / "listed.log").read_text().count("shared-failing") == 1
+
+
 @pytest.mark.usefixtures("proxmox")
 def test_recorded_volumes_survive_a_backup():
     recorded = volumes.record_volumes("pve", ["pve", "other", "offline"], b"shared\nempty\nfailing")
