@@ -79,6 +79,10 @@ def _has_rrdcached():
     return shutil.which("rrdcached") is not None
 
 
+def _has_sshd():
+    return shutil.which("sshd") is not None
+
+
 def _has_chromium():
     return shutil.which("chromium") is not None and shutil.which("chromedriver") is not None
 
@@ -129,6 +133,7 @@ PROBES = {
     "fuse": _mounts_fuse,
     "corosync": _has_corosync,
     "rrdcached": _has_rrdcached,
+    "sshd": _has_sshd,
     # Control groups that limit the number of processes
     "pids": _can_limit_processes,
     "mlock": _locks_memory,

@@ -170,6 +170,7 @@ class Reason(Enum):
     TREE_NOT_USED = auto()
     GUESTS_STAY_ON_NODE = auto()
     LOCAL_DISKS_MAY_BE_GONE = auto()
+    LOCAL_DISKS_GONE = auto()
     HOST_FILE_DIFFERS = auto()
     RENEW_CERTIFICATES = auto()
     TIMER_OFF = auto()

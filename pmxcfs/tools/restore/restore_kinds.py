@@ -95,7 +95,9 @@ def restore_alone(
     links = {}
     if source.conf:
         links = observing.own_links(restoring.listed_node(source.conf, origin), address)
-    plan = restoring.plan_restore(here, source, origin, links, os.urandom(host.KEY_BYTES))
+    plan = restoring.plan_restore(
+        here, source, origin, links, os.urandom(host.KEY_BYTES), _facts_for(source)
+    )
     plan.decisions[:0] = unchecked
 
     def check_again() -> None:
@@ -120,7 +122,7 @@ def rejoin(source: Source, dialogue: Dialogue) -> None:
     has_clusters_files = version_of(conf) and lists_several_nodes(conf)
     if not has_clusters_files:
         guards.require_awaited(cluster, own)
-        plan = restoring.plan_rejoin(here, source)
+        plan = restoring.plan_rejoin(here, source, _facts_for(source))
     elif observing.is_rejoining():
         plan = restoring.plan_end_of_rejoin()
     else:
@@ -136,8 +138,13 @@ def _revert_host(place: Path, dialogue: Dialogue) -> None:
     kept, conf = observing.read_restore_point(place)
     here = observing.host_by_database()
     guards.check_revert(here, kept)
-    plan = restoring.plan_host_revert(here, kept, conf)
+    plan = restoring.plan_host_revert(here, kept, conf, _facts_for(kept))
     _replace_host(plan, dialogue, partial(guards.check_revert, here, kept))
+
+
+def _facts_for(source: Source) -> CheckFacts:
+    """Proxmox's modules also answer while the daemon and Proxmox's services are down."""
+    return CheckFacts((each.name for each in settings_of(source.conf).hosts), source.volumes)
 
 
 def _replace_host(

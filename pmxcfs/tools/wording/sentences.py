@@ -219,6 +219,10 @@ _OF_HOSTS: Final[dict[Enum, str]] = {
     Reason.GUESTS_STAY_ON_NODE: (
         "the guests of {subjects} stay there: see pmxcfs-ctl move-node --help"
     ),
+    Reason.LOCAL_DISKS_GONE: (
+        "{storage} lacks disks of {subjects}, which are not in this backup: restore those guests "
+        "from vzdump backups, with qmrestore or pct restore"
+    ),
     Reason.LOCAL_DISKS_MAY_BE_GONE: (
         "whether {storage} still has the disks of {subjects}, which are not in this backup. If it "
         "was on a disk that has died or was installed anew, restore those guests from vzdump "

@@ -1,6 +1,7 @@
 """Decides what stays when a backup replaces a host's whole tree, and says what is lost."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from pmxcfs.core.pve.files import HA_RESOURCES, Role, Syntax, kind_of, pair_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest, without_backup_lock
@@ -8,7 +9,7 @@ from pmxcfs.core.pve.kept_on_rollback import rolled_back
 from pmxcfs.core.pve.references import managed_guests
 from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.paths import CLUSTER_ID
-from pmxcfs.tools.check import Context, Finding, check_result
+from pmxcfs.tools.check import Ask, check_result
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
@@ -96,17 +97,16 @@ def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, Decision]:
     return at_risk
 
 
-def describe_replacement(present: Snapshot, wanted: Snapshot, me: str) -> list[Decision]:
-    """Return what a replacement means. It is meant to replace all, so harm is only shown."""
+def check_replacement(present: Snapshot, wanted: Snapshot, ask: Ask) -> list[Decision]:
+    """Run the result check. The purpose is to replace all, so its objections are only shown."""
+    context = replace(ask(present.files, wanted.files), origin=wanted.files)
+    return check_result(present.files, wanted.files, context)
+
+
+def describe_replacement(present: Snapshot, wanted: Snapshot, me: str, ask: Ask) -> list[Decision]:
+    """Return what a replacement means."""
     differences = list(_differences(present, wanted))
-    context = Context(origin=wanted.files)
-    decisions = effects_of(differences)
-    existing = places_of(present.files)
-    for each in check_result(present.files, wanted.files, context):
-        if each.reason is not Finding.STORAGE_NOT_ASKED:
-            decisions.append(each)
-        elif each.subject in existing:  # no storage is asked, since the daemon may be down
-            decisions.append(Kind.WARNING.of(each.subject, Finding.ASSET_UNCONFIRMED, each.details))
+    decisions = [*effects_of(differences), *check_replacement(present, wanted, ask)]
     decisions += guests_at_risk(present, wanted).values()
     if managed_guests(wanted.files.get(HA_RESOURCES, b"")):
         decisions.append(Kind.EFFECT.of(None, Reason.HA_STARTS_GUESTS))

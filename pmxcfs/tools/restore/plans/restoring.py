@@ -17,6 +17,7 @@ from pmxcfs.core.terminal.output import format_time, join_words, printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.plan import (
     Change,
@@ -37,6 +38,7 @@ from pmxcfs.tools.restore.plans.installations import (
 from pmxcfs.tools.restore.plans.moving import plan_move
 from pmxcfs.tools.restore.plans.replacing import (
     adapt_backup,
+    check_replacement,
     describe_replacement,
     guests_at_risk,
     keep_storage_keys,
@@ -47,7 +49,12 @@ _RESTORE_KEY = Kind.STEP.of(None, Reason.RESTORE_KEY)
 
 
 def plan_restore(
-    here: ThisHost, source: Source, origin: str, links: Mapping[int, str], spare_key: bytes
+    here: ThisHost,
+    source: Source,
+    origin: str,
+    links: Mapping[int, str],
+    spare_key: bytes,
+    ask: Ask = ask_nothing,
 ) -> Plan:
     """Plan to serve the backup's tree on this host alone. That tree is adapted to the host.
 
@@ -57,6 +64,7 @@ def plan_restore(
         origin: the node of the backup whose place this host takes.
         links: this host's address for each of corosync's links.
         spare_key: random bytes, in case corosync needs a new key.
+        ask: gives the result check the answers of Proxmox VE.
     """
     backup = source.snapshot
     replacement = Replacement(source.tree)
@@ -89,9 +97,9 @@ def plan_restore(
     replacement.own_guests = _guests_on(here.name, wanted)
     replacement.at_risk = guests_at_risk(here.snapshot, wanted)
 
-    decisions = describe_replacement(here.snapshot, wanted, here.name)
+    decisions = describe_replacement(here.snapshot, wanted, here.name, ask)
     decisions += [each for each in rename.decisions if each.kind is not Kind.EFFECT]
-    decisions += _doubts_about_disks(here, wanted)
+    decisions += _doubts_about_disks(here, wanted, ask)
     decisions += [*source.notes, *adaptation.decisions, *_other_files(here, source)]
     if is_same and not lists_several_nodes(source.conf):
         drops_something = _drops_something(here.snapshot, wanted)
@@ -100,7 +108,7 @@ def plan_restore(
     return Plan(changes, decisions, replacement)
 
 
-def plan_rejoin(here: ThisHost, source: Source) -> Plan:
+def plan_rejoin(here: ThisHost, source: Source, ask: Ask = ask_nothing) -> Plan:
     """Plan to give a replaced host its place in the running cluster."""
     # corosync exits if its config_version is lower than the other nodes', unless it is 0.
     conf = editing.with_version(source.conf.decode(errors="surrogateescape"), 0)
@@ -115,7 +123,7 @@ def plan_rejoin(here: ThisHost, source: Source) -> Plan:
         _RELOAD,
     ]
     decisions = [Kind.NOTE.of(None, Reason.TREE_NOT_USED), *_other_files(here, source)]
-    decisions += _doubts_about_disks(here, source.snapshot)
+    decisions += _doubts_about_disks(here, source.snapshot, ask)
     return Plan([], decisions, replacement)
 
 
@@ -124,15 +132,17 @@ def plan_end_of_rejoin() -> Plan:
     return Plan(replacement=Replacement(None, steps=[_RELOAD], has_joined=True))
 
 
-def plan_host_revert(here: ThisHost, kept: Source, conf: bytes) -> Plan:
+def plan_host_revert(here: ThisHost, kept: Source, conf: bytes, ask: Ask = ask_nothing) -> Plan:
     """Plan to give this host the database, the key and the ``conf`` of a restore point."""
     wanted = kept.snapshot
     if lists_several_nodes(conf_of(here.snapshot)):
         plan = Plan([], [Kind.EFFECT.of(None, Reason.LEAVES_CLUSTER)])
+        plan.decisions += check_replacement(Snapshot({}), wanted, ask)  # the cluster loses nothing
     else:
         is_same = is_same_installation(here, wanted)
         plan = keep_storage_keys(here.snapshot, wanted, is_same_installation=is_same)
-        plan.decisions += describe_replacement(here.snapshot, wanted.after(plan.changes), here.name)
+        result = wanted.after(plan.changes)
+        plan.decisions += describe_replacement(here.snapshot, result, here.name, ask)
     if lists_several_nodes(conf) or lists_several_nodes(kept.conf):
         plan.decisions.append(Kind.EFFECT.of(None, Reason.AWAITS_CLUSTER))
     plan.replacement = Replacement(
@@ -213,14 +223,20 @@ def _drops_something(present: Snapshot, wanted: Snapshot) -> bool:
     return any(is_restorable(path) for path, _ in present.files.items() - wanted.files.items())
 
 
-def _doubts_about_disks(here: ThisHost, wanted: Snapshot) -> Iterator[Decision]:
-    """Name the guests that return to this host with local disks, which may have died with it."""
+def _doubts_about_disks(here: ThisHost, wanted: Snapshot, ask: Ask) -> Iterator[Decision]:
+    """Name the guests that return to this host with local disks that no storage confirms."""
+    inventory = ask(here.snapshot.files, wanted.files).inventory
     storages = by_name(wanted.files.get(STORAGES, b""))
     places = places_of(wanted.files)
     for vmid in sorted(_guests_on(here.name, wanted) - places_of(here.snapshot.files).keys()):
         disks = local_disks(wanted.files[places[vmid]], storages)
         for name in sorted({disk.storage for disk in disks}):
-            yield Kind.UNCHECKED.of(vmid, Reason.LOCAL_DISKS_MAY_BE_GONE, storage=printable(name))
+            answers = {inventory.has(here.name, x.volume) for x in disks if x.storage == name}
+            storage = printable(name)
+            if False in answers:
+                yield Kind.WARNING.of(vmid, Reason.LOCAL_DISKS_GONE, storage=storage)
+            elif None in answers:
+                yield Kind.UNCHECKED.of(vmid, Reason.LOCAL_DISKS_MAY_BE_GONE, storage=storage)
 
 
 def _is_usable(key: bytes) -> bool:

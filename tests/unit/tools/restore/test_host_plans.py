@@ -6,11 +6,16 @@ import pytest
 
 from pmxcfs.core.corosync_conf.parser import settings_of, version_of
 from pmxcfs.core.errors import CommandError
+from pmxcfs.core.pve.answers import Complaint
 from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.check import Context, Finding
+from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.plans.decisions import Kind, Reason
 from pmxcfs.tools.restore.plans.installations import Source, ThisHost, check_same_cluster
 from pmxcfs.tools.restore.plans.restoring import plan_host_revert, plan_rejoin, plan_restore
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot
+from tests.unit.tools.restore.scene import DISK, STORAGES, lister, vm
 
 CLUSTER = {"corosync.conf": corosync_conf(["a", "b"])}
 OURS, OTHER = ({"priv/pve-root-ca.key": key} for key in ("ours", "other"))
@@ -92,6 +97,43 @@ def test_a_last_node_has_a_key_a_newer_conf_and_only_its_own_guests(old, present
         "10.97.0.9",
         8,
     )
+
+
+@pytest.mark.parametrize("is_revert", [False, True])
+@pytest.mark.parametrize(
+    ("volumes", "verdicts", "kind", "findings"),
+    [
+        ([DISK], [], Kind.WARNING, set()),
+        ([], [Complaint(1, "no")], Kind.WARNING, {Finding.ASSET_DELETED, Finding.REJECTED}),
+        (None, None, Kind.UNCHECKED, {Finding.STORAGE_NOT_ASKED, Finding.PARSER_NOT_ASKED}),
+    ],
+    ids=["safe", "objections", "no answer"],
+)
+def test_a_whole_host_is_checked_and_replaced_anyway(volumes, verdicts, kind, findings, is_revert):
+    def read(files):
+        return {} if verdicts is None else dict.fromkeys(files, verdicts)
+
+    def ask(_present, _after):
+        return Context(Inventory(lister(volumes)), read=read)
+
+    here, source = host({}), backup({"storage.cfg": STORAGES, "nodes/a/qemu-server/100.conf": vm()})
+    if is_revert:
+        plan = plan_host_revert(here, source, b"", ask)
+    else:
+        plan = plan_restore(here, source, "a", {}, b"", ask)
+    found = {(x.kind, x.reason) for x in plan.decisions if isinstance(x.reason, Finding)}
+    assert found == {(kind, each) for each in findings}
+    assert (plan.changes, plan.failures) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("volumes", "reasons"),
+    [([DISK], []), ([], [Reason.LOCAL_DISKS_GONE]), (None, [Reason.LOCAL_DISKS_MAY_BE_GONE])],
+)
+def test_a_host_that_rejoins_is_asked_for_its_local_disks(volumes, reasons):
+    source = backup(CLUSTER | {"storage.cfg": STORAGES, "nodes/a/qemu-server/100.conf": vm()})
+    plan = plan_rejoin(host({}), source, lambda *_: Context(Inventory(lister(volumes))))
+    assert [each.reason for each in plan.decisions if each.subject == 100] == reasons
 
 
 def test_a_host_that_rejoins_brings_no_tree():
