@@ -1,22 +1,17 @@
 """Opens a backup in any form, as a database that the commands can read.
 
-A first walk (see ``archives``) lists the *candidates*: databases, SQL dumps, and copies of the
-files of /etc/pve. A second one copies the chosen candidate into a private directory, with its logs
-under their usual names. A plain database stays where it is, since a daemon may be using it.
-
-A path can continue into an archive, as in ``host.tar/etc/pve``, to choose a candidate.
+A first walk chooses one of its ``candidates``. A second one copies that into a private directory,
+with its logs under their usual names. A plain database stays where it is, since a daemon may be
+using it.
 """
 
-import io
 import os
 import re
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from enum import StrEnum
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.core.errors import StorageError
@@ -26,35 +21,35 @@ from pmxcfs.core.storage.wal import is_log, mark_in
 from pmxcfs.core.terminal.output import notes, path_argument, plural, printable
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
-    HOST_FILES,
-    MIB,
     Kind,
     LimitError,
-    Member,
     Stream,
     Walk,
-    is_cpio,
     is_packed,
     is_within,
     join,
     refuse_oversized,
 )
+from pmxcfs.tools.database.candidates import (
+    FORMS,
+    HEAD_BYTES,
+    IN_STATE_DIRECTORY,
+    LOG_SUFFIXES,
+    UNKNOWN_FORM,
+    Form,
+    Survey,
+    form_of,
+    plain_name,
+    walk_to,
+    walk_to_files,
+)
 from pmxcfs.tools.database.catalog import DATABASE
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.import_extract import FileCopy
-from pmxcfs.tools.database.links import SymbolicLinks
 from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
-from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX, build
+from pmxcfs.tools.database.snapshots import build
 
-FORMS = "a config.db, an SQL dump or the files of /etc/pve"
-_UNKNOWN_FORM = (
-    "If it is encrypted, a disk image, or an archive such as 7z, decrypt, mount or unpack it first"
-)
-_EMPTY_MOUNT = (
-    "Its etc/pve is empty, because /etc/pve is a mount point: --one-file-system skips it, and it "
-    "is empty on a host's disk. The files are stored in var/lib/pve-cluster/config.db"
-)
 _EMPTY_TREE = (
     "the backup contains no files, because /etc/pve was empty when it was made. To find an earlier "
     "backup, run pmxcfs-ctl backup --list"
@@ -66,43 +61,8 @@ _WITHOUT_LOG = (
 )
 
 _COMPARED_MAX = 4
-_LISTED_MAX = 50
-_HEAD_BYTES = 4096
-_PAGE_BYTES_MAX = 65536
-_SLOW_BYTES = 100 * MIB
 _NEIGHBOURS_MAX = 2000
-
-_UNKNOWN_BYTES_MAX = 32 * MIB
-"""A larger file without an SQLite header is only searched for rows if its beginning has some."""
-
-# A rollback journal can name another file, which SQLite then deletes. The daemons never leave one.
-_LOGS = [each.encode() for each in LOGS_AND_INDEX if each not in ("-shm", "-journal")]
-
-_PACKED_SUFFIXES = re.compile(rb"(?:\.(?:gz|bz2|xz|lzma|zstd?|lz4|lzo))+$")
 _SET_ASIDE_LOG = re.compile(rb"-wal\.[0-9]{10}$")
-_UNRELATED_ARCHIVE = re.compile(
-    rb"(?:^|/)(?:usr/(?:share|lib)/|lib/(?:modules|firmware)/|boot/|var/(?:cache|log)/"
-    rb"|template/(?:cache|iso)/|vzdump-(?:lxc|qemu)-)"
-)
-"""The packed files of a host that are not searched, unless the path names them."""
-
-_IN_STATE_DIRECTORY = re.compile(rb"pve-cluster[^/]*/config\.db$")
-
-_IN_FILE_COPY = re.compile(
-    rb"(?:^|/)(?:nodes/[^/]+/(?:qemu-server|lxc|openvz)(?:/|$)"
-    rb"|(?:(?:local/)?(?:qemu-server|lxc|openvz)/[0-9]+\.conf"
-    rb"|storage\.cfg|datacenter\.cfg|pve-root-ca\.pem|\.vmlist|\.members)$)"
-    rb"|(?:(?<=^etc/pve)|(?<=/etc/pve))/"
-)
-"""Matches in a path where the directory ends that is a copy of /etc/pve."""
-
-
-class Form(StrEnum):
-    """What a candidate is."""
-
-    DATABASE = "database"
-    DUMP = "SQL dump"
-    FILES = "files of /etc/pve"
 
 
 @dataclass(slots=True)
@@ -148,7 +108,7 @@ class Backup:
         examination.unused_paths = self.found.unused_paths
         kinds = {problem.kind for problem in examination.problems}
         if ProblemKind.NOT_A_DATABASE in kinds and not examination.is_readable:
-            sentence = f"it is not a backup in any known format either. {_UNKNOWN_FORM}"
+            sentence = f"it is not a backup in any known format either. {UNKNOWN_FORM}"
             examination.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
         if self.hint and not examination.is_sound:
             examination.add_problem(ProblemKind.BACKUP, self.hint, Severity.WARNING)
@@ -190,28 +150,12 @@ def refuse_backup(path: Path) -> None:
     if path.is_file():
         with path.open("rb") as file:
             stream = Stream(Walk(), b"", file.read1, file)
-            if is_packed(stream) or sql_dump.is_dump(stream.peek(_HEAD_BYTES)):
+            if is_packed(stream) or sql_dump.is_dump(stream.peek(HEAD_BYTES)):
                 raise StorageError(
                     f"{path} is a backup, but this command only works on a daemon's own database. "
                     "To create a database that includes all changes in the backup's logs, run "
                     f"pmxcfs-db snapshot {path_argument(path)} unpacked.db"
                 )
-
-
-def may_be_taken_for_backup(path: bytes, content: bytes) -> bool:
-    """Whether a further member would affect which database or key is read from an archive.
-
-    This must also hold for earlier releases, so never narrow it.
-    """
-    stream = Stream(Walk(), b"", io.BytesIO(content).read)
-    is_like_host_file = path not in HOST_FILES and path.endswith(HOST_FILES)
-    return bool(
-        is_like_host_file
-        or _IN_FILE_COPY.search(path)
-        or _form_of(stream, path.rpartition(b"/")[2])
-        or is_packed(stream)
-        or is_cpio(stream)
-    )
 
 
 def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None) -> Backup:
@@ -224,7 +168,7 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
     elif source.is_file():
         source = resolve_link(source)
         shown = shown if shown.is_relative_to("/dev") or shown == Path("-") else source
-    survey = _Survey(source, shown, inner)
+    survey = Survey(source, shown, inner)
     chosen, form = survey.choose(prefers_files=prefers_files)
     backup = Backup(survey.name_of(chosen), form, private)
     backup.is_snapshot = survey.inventory.has_manifest and chosen == DATABASE.encode()
@@ -252,7 +196,7 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
     return backup
 
 
-def _read_database(backup: Backup, survey: "_Survey", chosen: bytes) -> dict[Path, str]:
+def _read_database(backup: Backup, survey: Survey, chosen: bytes) -> dict[Path, str]:
     is_file = os.path.isfile(survey.source / os.fsdecode(chosen))  # noqa: PTH113  # for any name
     return (_read_file if is_file else _read_member)(backup, survey, chosen)
 
@@ -265,7 +209,7 @@ def _lacks_log(database: Path) -> bool:
     return False
 
 
-def _omissions(backup: Backup, survey: "_Survey", chosen: bytes, private: Path) -> Iterator[str]:
+def _omissions(backup: Backup, survey: Survey, chosen: bytes, private: Path) -> Iterator[str]:
     """Yield what the chosen candidate lacks, also compared with the host's other current trees."""
     inventory = survey.inventory
     is_copy = backup.form is Form.FILES
@@ -276,7 +220,7 @@ def _omissions(backup: Backup, survey: "_Survey", chosen: bytes, private: Path) 
     others = [
         (path, form)
         for path, form in survey.candidates.items()
-        if path != chosen and (form is Form.FILES or _IN_STATE_DIRECTORY.search(path))
+        if path != chosen and (form is Form.FILES or IN_STATE_DIRECTORY.search(path))
     ]
     if not others:
         return
@@ -309,7 +253,7 @@ def _save_pipe(pipe: Path, copy: Path) -> Path:
         if file.isatty():
             raise OSError("it is a terminal")
         stream = Stream(Walk(), b"", file.read1, file)
-        if not (is_packed(stream) or _form_of(stream, None) or has_rows(stream.peek(SAMPLE_BYTES))):
+        if not (is_packed(stream) or form_of(stream, None) or has_rows(stream.peek(SAMPLE_BYTES))):
             raise OSError(f"it does not contain {FORMS}")
         copy.parent.mkdir()
         with copy.open("wb") as target:
@@ -317,207 +261,12 @@ def _save_pipe(pipe: Path, copy: Path) -> Path:
     return copy
 
 
-def _form_of(content: Stream, name: bytes | None) -> Form | None:
-    """Recognise a database or a dump. One with a ``name`` must also look like ours.
-
-    That is for the members of an archive or directory, where other programs have theirs.
-    """
-    head = content.peek(_HEAD_BYTES)
-    if head.startswith(MAGIC):
-        head = content.peek(_PAGE_BYTES_MAX)
-        # Until the first checkpoint, the table of a C daemon's database is only in its log.
-        is_ours = (
-            sql_dump.has_tree_table(head) if b"CREATE " in head else b"config" in (name or b"")
-        )
-        return Form.DATABASE if name is None or is_ours else None
-    if sql_dump.is_dump(head):
-        return Form.DUMP if name is None or sql_dump.has_tree_table(head) else None
-    return Form.DATABASE if name is not None and _plain_name(name) == b"config.db" else None
-
-
-def _plain_name(path: bytes) -> bytes:
-    return _PACKED_SUFFIXES.sub(b"", path[-300:].rpartition(b"/")[2])
-
-
-class _Survey:
-    """The result of the first walk: what a backup contains at or below the path ``inner``.
-
-    Attributes:
-        plain: the candidates that are files of this host, and not packed.
-        database_files: each database and each possible log, and whether it is a write-ahead log.
-        links: the file to which each hard or symbolic link leads, if the backup has it.
-        guest_files: the files that are named like the configuration of a guest.
-    """
-
-    def __init__(self, source: Path, shown: Path, inner: bytes) -> None:
-        self.source = source
-        self.plain: set[bytes] = set()
-        self.database_files: dict[bytes, bool] = {}
-        self.links: dict[bytes, bytes] = {}
-        self.guest_files: list[bytes] = []
-        self.candidates: dict[bytes, Form] = {}
-        self.inventory = omissions.Inventory()
-        self._shown = shown
-        self._inner = inner
-        self._forms: dict[bytes, Form] = {}
-        self._roots: set[bytes] = set()
-        if source.stat().st_size > _SLOW_BYTES and sys.stderr.isatty():
-            notes.print(f"reading {shown} ...")
-        walk = Walk(unpacks=self._unpacks)
-        symbolic_links = SymbolicLinks()
-        for member in walk.members(source):
-            self._add(member)
-            self.inventory.add(member)
-            symbolic_links.add(member)
-        for path, target in symbolic_links.to_files():
-            # Another name for a backup, such as "latest", is no further candidate.
-            self._add_link(path, target, is_candidate=bool(_IN_STATE_DIRECTORY.search(path)))
-        self._inspect_linked_files()
-        self._damage = [
-            f"{printable(bytes(self.name_of(path)))} cannot be read: {error}"
-            for path, error in walk.damage.items()
-        ]
-
-    def name_of(self, path: bytes) -> Path:
-        """Return the argument with which an operator selects a member."""
-        return self._shown / os.fsdecode(path)
-
-    def origin_of(self, path: bytes) -> bytes:
-        """Return the member that has a file's content."""
-        return self.links.get(path, path)
-
-    def links_by_origin(self, is_wanted: Callable[[bytes], bool]) -> dict[bytes, list[bytes]]:
-        """Return the paths of some links, by the member that has their content."""
-        paths: dict[bytes, list[bytes]] = {}
-        for path in filter(is_wanted, self.links):
-            paths.setdefault(self.links[path], []).append(path)
-        return paths
-
-    def choose(self, *, prefers_files: bool) -> tuple[bytes, Form]:
-        """Return the candidate to use; raise StorageError if there is no obvious one."""
-        forms = dict.fromkeys(filter(self._is_outermost, self._roots), Form.FILES) | self._forms
-        forms = {path: forms[path] for path in sorted(forms) if is_within(path, self._inner)}
-        if not forms and prefers_files and self.source.is_dir():
-            return b"", Form.FILES
-        if not forms:
-            cause = _EMPTY_MOUNT if self.inventory.has_mountpoint else _UNKNOWN_FORM
-            hints = filter(None, [omissions.split_hint(self._shown)])
-            raise StorageError(
-                f"{self.name_of(self._inner)} does not contain {FORMS}"
-                + (_lines([*self._damage, *hints]) if self._damage else f". {cause}")
-            )
-        self.candidates = forms
-        chosen = _obvious(forms, prefers_files=prefers_files)
-        others = [
-            f"{path_argument(self.name_of(path))}  ({form})"
-            for path, form in forms.items()
-            if path != chosen
-        ]
-        if chosen is None:
-            raise StorageError(
-                f"{self.name_of(self._inner)} contains several backups. Pass one of these paths "
-                f"instead:{_lines(others)}"
-            )
-        if chosen != self._inner:
-            notes.print(f"using {path_argument(self.name_of(chosen))}  ({forms[chosen]})")
-        if others:
-            notes.print(f"To use another backup in it, pass its path:{_lines(others)}")
-        if chosen and self._damage:
-            notes.print(f"Not everything could be searched:{_lines(self._damage)}")
-        return chosen, forms[chosen]
-
-    def _unpacks(self, path: bytes) -> bool:
-        return is_within(self._inner, path) or (
-            is_within(path, self._inner) and not _UNRELATED_ARCHIVE.search(path, len(self._inner))
-        )
-
-    def _add(self, member: Member) -> None:
-        path, content = member.path, member.content
-        name = path.rpartition(b"/")[2]
-        if root := _IN_FILE_COPY.search(path):
-            self._roots.add(path[: root.start()])
-        is_file = member.kind in (Kind.FILE, Kind.HARD_LINK, Kind.SYMBOLIC_LINK)
-        if is_file and guests.vmid_in(name) and is_within(path, self._inner):
-            self.guest_files.append(path)
-        if member.kind is Kind.HARD_LINK and member.target != path:
-            self._add_link(path, member.target, is_candidate=True)
-        if content is None:
-            return
-        form = _form_of(content, None if path == self._inner else name)
-        if form is None and path == self._inner and self._may_be_damaged_database(content):
-            form = Form.DATABASE
-        if form is not None:
-            self._forms[path] = form
-            if not content.is_unpacked:
-                self.plain.add(path)
-        head = content.peek(len(MAGIC))
-        if form or head == MAGIC or is_log(head) or any(suffix in name for suffix in _LOGS):
-            self.database_files[path] = is_log(head)
-
-    def _add_link(self, path: bytes, target: bytes, *, is_candidate: bool) -> None:
-        origin = self.links[path] = self.origin_of(target)
-        if is_candidate and origin in self._forms:
-            self._forms[path] = self._forms[origin]
-        if origin in self.database_files:
-            self.database_files[path] = self.database_files[origin]
-
-    def _inspect_linked_files(self) -> None:
-        """Show the inventory the content of the links that it needs, such as corosync's key."""
-        wanted = self.links_by_origin(omissions.is_inspected)
-        if wanted:
-            for member in _walk_to_files(wanted).members(self.source):
-                for path in wanted.get(member.path, ()):
-                    self.inventory.add(replace(member, path=path))
-
-    def _may_be_damaged_database(self, content: Stream) -> bool:
-        is_small = not content.is_unpacked and self.source.stat().st_size <= _UNKNOWN_BYTES_MAX
-        return is_small or has_rows(content.peek(SAMPLE_BYTES))
-
-    def _is_outermost(self, root: bytes) -> bool:
-        """Whether a directory is no part of another copy of files, as ``nodes/NODE`` would be."""
-        if root == self._inner or _is_named(root, b"etc/pve"):
-            return True
-        parents = (root[: slash.start()] for slash in re.finditer(b"^|/", root))
-        return not any(each in self._roots and is_within(each, self._inner) for each in parents)
-
-
-def _obvious(forms: dict[bytes, Form], *, prefers_files: bool) -> bytes | None:
-    """Return the only candidate, or the one that the host was using when it was backed up."""
-    copies = [path for path, form in forms.items() if form is Form.FILES]
-    databases = [path for path, form in forms.items() if form is not Form.FILES]
-    if copies and (prefers_files or not databases):
-        best = [path for path in copies if _is_named(path, b"etc/pve")] or copies
-        return best[0] if len(best) == 1 else None
-    if len(forms) == 1:
-        return databases[0]
-    named = [path for path in databases if _plain_name(path) == b"config.db"]
-    in_use = [path for path in named if _is_named(path.rpartition(b"/")[0], b"pve-cluster")]
-    if len(in_use) == 1:
-        return in_use[0]
-    if len(named) != 1:
-        return None
-    # A state directory under another name: the rest are older copies, as the daemon and
-    # Proxmox VE keep them there.
-    folder = named[0].rpartition(b"/")[0]
-    older = (join(folder, b"config.db"), join(folder, b"backup/config-"))
-    return named[0] if all(path.startswith(older) for path in databases) else None
-
-
-def _is_named(path: bytes, ending: bytes) -> bool:
-    return (b"/" + path).endswith(b"/" + ending)
-
-
-def _lines(items: list[str]) -> str:
-    more = [f"and {len(items) - _LISTED_MAX} more"] if len(items) > _LISTED_MAX else []
-    return "".join(f"\n  {item}" for item in (*items[:_LISTED_MAX], *more))
-
-
 def _neighbours(file: Path) -> Iterator["os.DirEntry[str]"]:
     """Yield the regular files in a file's directory: all logs, but only so many others."""
     with suppress(PermissionError), os.scandir(file.parent) as entries:
         for number, entry in enumerate(entries):
             name = os.fsencode(entry.name)
-            is_wanted = number < _NEIGHBOURS_MAX or any(suffix in name for suffix in _LOGS)
+            is_wanted = number < _NEIGHBOURS_MAX or any(suffix in name for suffix in LOG_SUFFIXES)
             # Unlike ``entry.is_file``, this leaves out a damaged inode.
             if is_wanted and not entry.is_symlink() and os.path.isfile(entry):  # noqa: PTH113
                 yield entry
@@ -539,15 +288,15 @@ def _logs_of(
     """
     if backup.form is not Form.DATABASE:
         return {}
-    logs = {suffix: name + suffix for suffix in _LOGS if name + suffix in beside}
+    logs = {suffix: name + suffix for suffix in LOG_SUFFIXES if name + suffix in beside}
     if b"-wal" in logs:
         return logs
-    plain_names = {_plain_name(each) for each in beside}
+    plain_names = {plain_name(each) for each in beside}
     for other in sorted(beside):
-        suffix = next((suffix for suffix in _LOGS if suffix in other), b"")
+        suffix = next((suffix for suffix in LOG_SUFFIXES if suffix in other), b"")
         owner = b"".join(other.rsplit(suffix, 1)) if suffix else None
         is_own = owner is not None and (
-            owner == name or (owner not in beside and _plain_name(owner) == _plain_name(name))
+            owner == name or (owner not in beside and plain_name(owner) == plain_name(name))
         )
         if is_own and logs.setdefault(suffix, other) == other != name + suffix:
             notes.print(f"using the log {printable(other)}")
@@ -555,7 +304,7 @@ def _logs_of(
         return logs
     for other in sorted(beside):
         has_owner = (
-            b"-wal" in other and _plain_name(b"".join(other.rsplit(b"-wal", 1))) in plain_names
+            b"-wal" in other and plain_name(b"".join(other.rsplit(b"-wal", 1))) in plain_names
         )
         if not (has_owner or other == name or _SET_ASIDE_LOG.search(other)) and is_wal(other):
             sentence = (
@@ -567,36 +316,13 @@ def _logs_of(
     return logs
 
 
-def _walk_to(paths: Collection[bytes]) -> Walk:
-    """Return a walk that unpacks some members, and the archives that contain them."""
-    ways = _ways_to(paths)
-    return Walk(unpacks=ways.__contains__, visits=ways.__contains__)
-
-
-def _walk_to_files(files: Collection[bytes], directory: bytes | None = None) -> Walk:
-    """Return a walk that yields some members as they are, and also all of a directory."""
-    folders = [path.rpartition(b"/")[0] for path in files]
-    ways = _ways_to(folders if directory is None else [*folders, directory])
-
-    def visits(path: bytes) -> bool:
-        is_in_directory = directory is not None and is_within(path, directory)
-        return is_in_directory or path in ways or path in files
-
-    return Walk(unpacks=ways.__contains__, visits=visits)
-
-
-def _ways_to(paths: Collection[bytes]) -> set[bytes]:
-    """Return these paths, and all their parents."""
-    return {path[: slash.start()] for path in paths for slash in re.finditer(b"^|/|$", path)}
-
-
 def _copy_out(backup: Backup, source: Path, wanted: dict[bytes, bytes]) -> dict[bytes, str]:
     """Copy members to the backup's location, with a suffix each; return the damage on the way."""
     if backup.form is Form.DUMP:
-        for member in _walk_to(wanted).members(source):
+        for member in walk_to(wanted).members(source):
             if member.content is not None and member.path in wanted:
                 sql_dump.refuse_oversized(member.content.chunks())
-    walk = _walk_to(wanted)
+    walk = walk_to(wanted)
     for member in walk.members(source):
         if member.content is None or member.path not in wanted:
             continue
@@ -615,7 +341,7 @@ def _copy_out(backup: Backup, source: Path, wanted: dict[bytes, bytes]) -> dict[
     return walk.damage
 
 
-def _read_file(backup: Backup, survey: _Survey, chosen: bytes) -> dict[Path, str]:
+def _read_file(backup: Backup, survey: Survey, chosen: bytes) -> dict[Path, str]:
     """Open a database or dump that is a file of this host, with its logs; return the damage."""
     file = survey.source / os.fsdecode(chosen)
     beside = {os.fsencode(each.name): Path(each) for each in _neighbours(file)}
@@ -634,7 +360,7 @@ def _read_file(backup: Backup, survey: _Survey, chosen: bytes) -> dict[Path, str
     }
 
 
-def _read_member(backup: Backup, survey: _Survey, chosen: bytes) -> dict[Path, str]:
+def _read_member(backup: Backup, survey: Survey, chosen: bytes) -> dict[Path, str]:
     """Open a database or dump that is in an archive, with its logs; return the damage."""
     folder, _, name = chosen.rpartition(b"/")
     beside = {
@@ -648,13 +374,11 @@ def _read_member(backup: Backup, survey: _Survey, chosen: bytes) -> dict[Path, s
     return {survey.name_of(path): error for path, error in damage.items()}
 
 
-def _read_files(
-    backup: Backup, survey: _Survey, root: bytes, node: bytes | None
-) -> dict[Path, str]:
+def _read_files(backup: Backup, survey: Survey, root: bytes, node: bytes | None) -> dict[Path, str]:
     """Read a copy of /etc/pve into the backup's tree; return the damage on the way."""
     start = len(root) + 1 if root else 0
     links = survey.links_by_origin(lambda path: is_within(path, root))
-    walk = _walk_to_files(links, root)
+    walk = walk_to_files(links, root)
     copy = FileCopy()
     for member in walk.members(survey.source):
         if member.kind is Kind.SYMBOLIC_LINK and member.path in survey.links:

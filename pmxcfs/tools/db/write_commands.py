@@ -260,7 +260,7 @@ def import_directory(
       pmxcfs-db import /root/pve-backup config.db
       pmxcfs-db extract old.db tree && vi tree/corosync.conf && pmxcfs-db import tree new.db
     """
-    from pmxcfs.tools.database.backups import Form
+    from pmxcfs.tools.database.candidates import Form
     from pmxcfs.tools.database.snapshots import build, refuse_existing
     from pmxcfs.tools.db import report
 
