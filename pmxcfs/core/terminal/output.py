@@ -150,6 +150,8 @@ def new_program(name: str, about: str, group: type[TyperGroup] = TyperGroup) -> 
 def printable(name: bytes) -> str:
     """Escape the control characters in a name, so that it is safe to print on a terminal."""
     text = name.decode(errors="backslashreplace")
+    if text.isprintable():
+        return text
     return "".join(
         letter if letter.isprintable() else ascii(letter)[1:-1].replace("'", "") for letter in text
     )

@@ -156,12 +156,11 @@ def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[Change,
 
 
 def _write(change: Change, mount: Mount) -> None:
-    if _is_made(change, mount):
-        return
     is_in_the_way = change.source and mount.read(change.path) is not None
-    if is_in_the_way or mount.read(change.source or change.path) != change.before:
+    if not is_in_the_way and mount.read(change.source or change.path) == change.before:
+        mount.write(change)
+    elif not _is_made(change, mount):
         raise OSError("the file has changed since the plan")
-    mount.write(change)
 
 
 def _sync(mount: Mount) -> None:

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 from typing import TypeVar
 
@@ -40,7 +41,7 @@ class Mount:
     def read(self, path: bytes) -> Content:
         """Return what is at a path."""
         try:
-            return self.call(_read, self.root / os.fsdecode(path))
+            return self.call(_read, bytes(self.root) + b"/" + path)
         except IsADirectoryError:
             return DIRECTORY
         except (FileNotFoundError, NotADirectoryError):
@@ -75,32 +76,35 @@ def _sync_all(root: Path) -> None:
         sync(root)
 
 
-def _read(place: Path) -> bytes:
+def _read(place: bytes) -> bytes:
     """Read a file. The C daemon also answers ENOENT if a rename replaces it during the read."""
-    for _ in range(REREADS_MAX):
+    rereads = 0
+    while True:
         try:
-            return place.read_bytes()
+            with FileIO(place) as file:
+                return file.readall()
         except FileNotFoundError:
-            if not place.exists():
+            rereads += 1
+            if rereads > REREADS_MAX or not os.path.lexists(place):
                 raise
-    return place.read_bytes()
 
 
 def read_all(root: Path) -> Snapshot:
     """Read all files of a mount in this process, which blocks if the mount hangs."""
     files = {}
     directories = set()
-    waiting = [*root.iterdir()]
-    for place in waiting:  # the list grows
-        path = bytes(place.relative_to(root))
-        if path in VIRTUAL_FILES or path == LOCK_DIRECTORY or place.is_symlink():
+    top = bytes(root) + b"/"
+    waiting = [*os.scandir(top)]
+    for entry in waiting:  # the list grows
+        path = entry.path.removeprefix(top)
+        if path in VIRTUAL_FILES or path == LOCK_DIRECTORY or entry.is_symlink():
             continue
         with suppress(FileNotFoundError):  # another program's temporary file
-            if place.is_dir():
-                waiting += place.iterdir()
+            if entry.is_dir():
+                waiting += os.scandir(entry)
                 directories.add(path)
             else:
-                files[path] = _read(place)
+                files[path] = _read(entry.path)
     return Snapshot(files, frozenset(directories))
 
 
