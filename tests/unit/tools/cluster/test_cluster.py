@@ -3,16 +3,19 @@
 import hashlib
 import json
 import textwrap
+from dataclasses import replace
 
 import pytest
 
 from pmxcfs.core.corosync_conf import editing as conf
 from pmxcfs.core.corosync_conf.parser import Host
 from pmxcfs.core.errors import CommandError
+from pmxcfs.tools.cluster import create_join_leave
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.ctl import main
 from pmxcfs.tools.system import host
 from tests.support.command_line import CommandLine
+from tests.support.modes import open_to_others, umask
 
 FOUNDED = conf.with_node(conf.template("demo", "u"), "node1", ["10.97.0.1"])
 COMMENTED = FOUNDED.replace("nodelist {", "# { ours\nnodelist {").replace(
@@ -97,6 +100,38 @@ def test_invitation_is_accepted_with_surrounding_shell_output():
 def test_truncated_invitation_is_refused(cut):
     with pytest.raises(CommandError):
         Invitation.decode(INVITATION.encode()[:cut])
+
+
+def test_what_a_join_saves_is_private_whatever_the_umask(monkeypatch, tmp_path):
+    def systemctl(action, *_):
+        if action == "start":  # the saved guests are only removed later
+            raise CommandError("no start")
+
+    state, key = tmp_path / "state", tmp_path / "authkey"
+    state.mkdir()
+    (state / "config.db").touch(0o600)
+    guest = tmp_path / "pve/nodes/node2/lxc/200.conf"
+    guest.parent.mkdir(parents=True)
+    guest.write_text("hostname: a\n")
+    stand_ins = {
+        "host_name": lambda: "node2",
+        "_check_host": lambda *_: None,
+        "systemctl": systemctl,
+        "conf_text": lambda: "",
+        "MOUNTPOINT": tmp_path / "pve",
+        "STATE_DIR": state,
+        "SAVED_GUESTS_DIR": state / "guests",
+        "KEY": key,
+        "CONF": tmp_path / "corosync.conf",
+    }
+    for module in (create_join_leave, host):
+        for name in stand_ins.keys() & vars(module).keys():
+            monkeypatch.setattr(module, name, stand_ins[name])
+    text = conf.with_node(FOUNDED, "node2", ["10.97.0.2"])
+    with umask(0), pytest.raises(CommandError, match="no start"):
+        create_join_leave.join(replace(INVITATION, conf=text), assume_yes=True, is_forced=True)
+    assert {"200.conf", "config.db"} <= {each.name for each in state.rglob("*")}
+    assert [x for saved in (key, *state.iterdir()) for x in open_to_others(saved)] == []
 
 
 def test_subcommands_refer_to_pvecm_on_proxmox_ve(run, monkeypatch, tmp_path):

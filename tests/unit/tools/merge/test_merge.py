@@ -19,6 +19,7 @@ from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.merge import command_line as command
+from tests.support.modes import open_to_others, umask
 from tests.support.scenes.merge import base, copied, move, remove, write
 
 OTHER = frozenset({NodeId(2)})
@@ -119,6 +120,17 @@ def test_unconfirmed_merge_changes_nothing_and_is_offered_again(scene, options, 
         assert status == 1
         assert "new: new" in output
     assert not (scene.mount / "new").exists()
+
+
+@pytest.mark.parametrize("has_base", [True, False])
+def test_saved_conflicts_are_private_whatever_the_umask(scene, has_base):
+    path = "priv/storage/pbs.pw"
+    scene.split([write(path, "a"), remove("storage.cfg")], [write(path, "b")], has_base=has_base)
+    with umask(0):
+        scene.merge("--yes")
+    (directory,) = scene.state.glob("config.db.merge-*")
+    assert (directory / "this-node" / path).read_text() == "a"
+    assert open_to_others(directory) == []
 
 
 def test_a_conflict_is_saved_and_shown_with_this_nodes_changes(scene):
