@@ -66,9 +66,6 @@ nav:
       - reference/invariants.md
       - reference/lab-api.md
       - reference/lab-file.md
-  - In detail:
-      - protocol/history.md
-      - protocol/merge.md
   - Develop:
       - CONTRIBUTING.md
       - design.md

@@ -3,7 +3,7 @@
 ``pmxcfs-ctl`` uses this module, which needs no running daemon. The daemon writes the database
 through ``db_writer``.
 
-Source: docs/protocol/history.md, "history.db".
+Source: docs/formats.md, "History".
 """
 
 import json

@@ -38,5 +38,5 @@ Outside this package, ``replication/divergence/`` finds the version at which two
 ``tree/comparison.py`` checks it and rewinds a tree to it, ``storage/kept/`` stores trees and bases,
 ``admin/kept_trees.py`` notifies the other nodes, ``tools/merge/merging.py`` checks the result and
 makes the plan, and ``tools/merge/`` is the command.
-The rules and their tests are in docs/protocol/merge.md.
+The rules are in docs/merge.md.
 """

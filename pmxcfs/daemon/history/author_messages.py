@@ -2,7 +2,7 @@
 
 The C daemon's messages have no field for an author, so these have a separate process group.
 
-Source: docs/protocol/history.md, "Authors".
+Source: docs/formats.md, "Authors".
 """
 
 import json

@@ -9,7 +9,7 @@ A part that exceeds its share (``SHARES``) is pruned:
 - The file with the most bytes in old revisions loses its oldest content first. The last content of
   a removed file below 64 KiB is dropped last.
 
-Source: docs/protocol/history.md, "The size limit".
+Source: docs/formats.md, "History".
 """
 
 import math

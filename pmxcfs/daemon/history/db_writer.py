@@ -1,6 +1,6 @@
 """Writes history.db, from one thread.
 
-Source: docs/protocol/history.md, "history.db".
+Source: docs/formats.md, "History".
 """
 
 import json

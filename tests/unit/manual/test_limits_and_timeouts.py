@@ -62,6 +62,13 @@ LIMITS = {
     ],
     "connections to the control socket": ["daemon.admin.control.CLIENTS_MAX"],
     "kept trees": ["core.storage.kept.trees.KEPT_MAX"],
+    "merge bases for a node that leaves and returns repeatedly": [
+        "core.storage.kept.merge_bases.PER_NODE_MAX"
+    ],
+    "file contents that wait to be recorded in the history": [
+        "daemon.history.recorder.QUEUE_BYTES_MAX"
+    ],
+    "free disk space that the history leaves": ["daemon.history.db_writer.FREE_BYTES_MIN"],
     "the history, in MiB": ["core.options.HISTORY_MIB"],
     "one host file in a backup": [f"{HOST_FILES}.FILE_BYTES_MAX"],
     "all host files in a backup": [f"{HOST_FILES}.TOTAL_BYTES_MAX", f"{HOST_FILES}.PATHS_MAX"],
@@ -145,6 +152,11 @@ TIMEOUTS = {
     "the tools, for the volumes on a node's storages": [
         "tools.system.volumes.ANSWER_S_MAX",
         "tools.system.perl.START_S_MAX",
+    ],
+    "a command that writes, for a lock of Proxmox VE": ["tools.executor.run.LOCK_WAIT_S"],
+    "a command, for a guest's state from pvestatd": [
+        "tools.system.proxmox.SAMPLE_WAIT_S",
+        "tools.system.proxmox.SAMPLE_AGE_S_MAX",
     ],
     "the tools, for the parsers of Proxmox VE": [
         "tools.system.parsers.ANSWER_S_MAX",

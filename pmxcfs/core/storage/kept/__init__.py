@@ -66,6 +66,6 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``tools/merge/``: the ``pmxcfs-ctl merge`` subcommand
 - ``admin/``, ``tools/diagnosis/``, ``tools/database/``: report kept trees to the operator
 
-The operator's guide is docs/merge.md. The rules and formats are in docs/protocol/merge.md and
-docs/formats.md.
+The operator's guide and the rules are in docs/merge.md.
+The formats are in docs/formats.md.
 """
