@@ -56,7 +56,10 @@ SENTENCES: Final[dict[Enum, str]] = {
     ),
     Finding.VOLUME_UNUSED: "the storage has volumes that no configuration names: {subjects}",
     Finding.STORAGE_NOT_ASKED: (
-        "whether the storages have the volumes of {subjects}, since Proxmox VE gave no answer"
+        "whether the storages have the volumes of {subjects}, since Proxmox VE is not installed "
+        "or gave no answer"
     ),
-    Finding.PARSER_NOT_ASKED: "whether Proxmox VE accepts the files, since it gave no answer",
+    Finding.PARSER_NOT_ASKED: (
+        "whether Proxmox VE accepts the files, since it is not installed or gave no answer"
+    ),
 }
