@@ -10,6 +10,7 @@ frozen dataclasses take four times as long to instantiate.
 # ``Final`` fields and an explicit ``__init__``. mypyc does not compile the ``__init__`` that
 # ``dataclass`` generates, which is therefore ten times slower.
 
+from functools import lru_cache
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, NewType
 
@@ -31,6 +32,12 @@ class Member(NamedTuple):
 
     node_id: NodeId
     pid: Pid
+
+
+@lru_cache
+def member_of(node_id: int, pid: int) -> Member:
+    """Return the member that a message names. A named tuple is slow to make, and they recur."""
+    return Member(NodeId(node_id), Pid(pid))
 
 
 if TYPE_CHECKING:
@@ -71,4 +78,4 @@ else:
             kind.__repr__ = text
 
 
-__all__ = ["LOCAL_NODE_ID", "Member", "NodeId", "Pid", "value"]
+__all__ = ["LOCAL_NODE_ID", "Member", "NodeId", "Pid", "member_of", "value"]

@@ -3,8 +3,8 @@
 import apsw
 
 from pmxcfs.core.storage.connection import Connection
+from pmxcfs.core.storage.database import Table
 from pmxcfs.core.storage.effects import Commit
-from pmxcfs.core.storage.table import Table
 from pmxcfs.daemon.storage.disk_health import DiskProgress
 from pmxcfs.daemon.storage.kept_jobs import MergeJobs
 

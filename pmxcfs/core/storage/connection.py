@@ -54,6 +54,7 @@ class Connection:
     def __init__(self, sqlite: apsw.Connection, path: Path = Path(":memory:")) -> None:
         self.sqlite = sqlite
         self.path = path
+        self._name = os.fspath(path)
         self.is_writable = not sqlite.readonly("main")
         self.page_bytes = int(sqlite.pragma("page_size"))
         self.log_bytes = self.written_bytes = 0
@@ -65,7 +66,7 @@ class Connection:
             # apsw would finish a statement with unread rows while it holds the GIL.
             return self.sqlite.execute(statement, values).fetchall()
         except apsw.Error as error:
-            raise self._error_of(error) from error
+            raise self.error_of(error) from error
 
     def data_version(self) -> Row:
         """Return a value that changes whenever another program may have committed."""
@@ -75,7 +76,7 @@ class Connection:
     def prepare_write(self, size_bytes: int = 0) -> None:
         """Check that it is safe to try a write, and reopen the database if it is read-only."""
         try:
-            guard_against_sigbus(self.path, size_bytes)
+            guard_against_sigbus(self._name, size_bytes)
         except OSError as error:
             raise StorageError(f"the database's disk has failed: {error}") from error
         if self.is_writable:
@@ -112,12 +113,13 @@ class Connection:
         """Convert the errors of SQLite and of the system during a block."""
         try:
             yield
-        except apsw.Error as error:
-            raise self._error_of(error) from error
-        except OSError as error:
-            raise storage_error_class(error)(f"cannot read {self.path}: {error}") from error
+        except (apsw.Error, OSError) as error:
+            raise self.error_of(error) from error
 
-    def _error_of(self, error: apsw.Error) -> StorageError:
+    def error_of(self, error: apsw.Error | OSError) -> StorageError:
+        """Convert such an error. The steps of each commit use this, since a ``try`` is faster."""
+        if isinstance(error, OSError):
+            return storage_error_class(error)(f"cannot read {self.path}: {error}")
         kind = storage_error_class(error, self.sqlite.system_errno)
         if kind is FullDiskError and isinstance(error, apsw.IOError):  # as SQLite reports a quota
             return kind(f"the disk is full ({os.strerror(self.sqlite.system_errno)})")
@@ -133,7 +135,7 @@ class Connection:
 
 def connect(path: Path) -> apsw.Connection:
     """Return a connection that can write."""
-    guard_against_sigbus(path, INDEX_BYTES)
+    guard_against_sigbus(os.fspath(path), INDEX_BYTES)
     return apsw.Connection(str(path))
 
 

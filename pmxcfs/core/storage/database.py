@@ -1,8 +1,11 @@
 """An open ``config.db``: the table in its files, on a disk that can be full.
 
-``table.py`` has the rows, ``connection.py`` SQLite, ``checkpoints.py`` the write-ahead log, and
-``open_files.py`` the files. None of them is compiled: they work long in a thread (see ``writer``),
-and compiled code would keep the event loop from running.
+``connection.py`` has SQLite, ``checkpoints.py`` the write-ahead log, and ``open_files.py`` the
+files. None of them is compiled: they work long in a thread (see ``writer``), and compiled code
+would keep the event loop from running.
+
+Operators edit the rows with ``sqlite3``, also under a running daemon. A transaction that would turn
+such an edit into an invalid tree is refused.
 
 Only modules of this package may open the file. If any other code in the process opens and closes
 the file or its ``-shm``, the POSIX locks are lost, and another process that reads the database may
@@ -13,7 +16,7 @@ second sync would wrongly succeed.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -28,6 +31,8 @@ from pmxcfs.core.errors import (
     TemporaryStorageError,
 )
 from pmxcfs.core.host.files import sync
+from pmxcfs.core.host.start_checks import repair_advice
+from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage import schema, wal
 from pmxcfs.core.storage.checkpoints import Checkpoints
 from pmxcfs.core.storage.connection import (
@@ -40,11 +45,141 @@ from pmxcfs.core.storage.connection import (
     prepare,
 )
 from pmxcfs.core.storage.open_files import OpenFiles, make_private, wal_bytes
-from pmxcfs.core.storage.schema import Row, connect_without_writing, examine, storage_error_class
-from pmxcfs.core.storage.table import Table, damaged_error
-from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry
+from pmxcfs.core.storage.schema import (
+    ROOT_NAME,
+    Row,
+    connect_without_writing,
+    examine,
+    storage_error_class,
+    tree_of,
+)
+from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType
+from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+
+log = get_logger("database")
 
 _SIGNS_OF_ANOTHER_FILE = (*SIGNS_OF_DAMAGE, apsw.SQLError)
+
+
+class Table:
+    """A row for each file or directory, in the C daemon's format.
+
+    Args:
+        now_s: the root directory's mtime in a new database.
+        has_cluster: whether this node is in a cluster. It only affects the advice for a repair.
+
+    Attributes:
+        fingerprint: that of the rows as the daemon has stored them; None if it is not tracked.
+        is_edited: whether another program has changed rows since the daemon loaded them.
+        was_new: whether the tree had never been changed when the database was opened.
+
+    Source: docs/formats.md, "Database".
+    """
+
+    def __init__(self, connection: Connection, now_s: int, *, has_cluster: bool = False) -> None:
+        self.path = connection.path
+        self.fingerprint: int | None = None
+        self.is_edited = False
+        self.connection = connection
+        self._has_cluster = has_cluster
+        self._preloaded: Tree | None = None
+        self._data_version: Row = ()
+        connection.execute(schema.CREATE_TABLE)
+        changed_row = "SELECT 1 FROM tree WHERE inode != 0 OR version > 1 LIMIT 1"
+        self.was_new = not connection.execute(changed_row)
+        self._is_pristine = not connection.execute("SELECT 1 FROM tree LIMIT 1")
+        self._first_row = (ROOT_INODE, ROOT_INODE, 1, 0, now_s, EntryType.FILE, ROOT_NAME, None)
+        if self._is_pristine and connection.is_writable:
+            connection.execute(schema.INSERT, self._first_row)
+
+    def spare_objects(self) -> list[str]:
+        """Describe what another program has added to the schema."""
+        return schema.spare_objects(self.connection.sqlite)
+
+    def load(self) -> Tree:
+        """Return the tree. The first call uses the rows that were read when the file was opened.
+
+        Raises:
+            StorageError: the rows do not form a valid tree; the message says what to do.
+        """
+        found, self._preloaded = self._preloaded, None
+        if found is not None:
+            return found
+        if self._is_pristine:  # with the time 0, as in the C daemon until the first change
+            return Tree.from_entries([schema.entry_of(self._first_row).touched(0)])
+        try:
+            return tree_of(self.connection.sqlite)
+        except StorageError as error:
+            raise damaged_error(self.path, error, has_cluster=self._has_cluster) from error
+
+    def load_memdb(self, now_s: int) -> Memdb:
+        """Load the tree and build its guest list and lock table, or raise DamagedDatabaseError."""
+        tree = self.load()
+        try:
+            return Memdb(tree, now_s)
+        except StorageError as error:
+            raise damaged_error(self.path, error, has_cluster=self._has_cluster) from error
+
+    def commit(self, changes: Iterable[Change]) -> None:
+        """Write all changes in one transaction, or none if it fails."""
+        self._transact(list(schema.statements_for(changes)))
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.connection.sqlite.close(True)
+
+    def _transact(
+        self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()
+    ) -> None:
+        self._preloaded = None
+        try:
+            self.connection.execute("BEGIN IMMEDIATE")
+            self._write(statements, optional)
+            self.connection.execute("COMMIT")
+        except StorageError as error:
+            if self.connection.sqlite.in_transaction:
+                self.connection.execute("ROLLBACK")
+            if isinstance(error, TemporaryStorageError):
+                raise
+            raise damaged_error(self.path, error, has_cluster=self._has_cluster) from error
+        self._is_pristine = False
+
+    def _write(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int]) -> None:
+        execute = self.connection.execute
+        if self._is_pristine:  # a full disk may have refused the first row
+            execute(f"{schema.INSERT} ON CONFLICT DO NOTHING", self._first_row)
+        self._notice_edits()
+        must_check = self.is_edited and self._fault() is None  # an edit may be unfinished
+        for statement, values in statements:
+            execute(statement, values)
+        if self.is_edited:
+            for inode in sorted(optional):
+                execute(schema.DELETE_ORPHAN, (schema.signed(inode),))
+        if must_check and (fault := self._fault()):
+            raise StorageError(f"the last changes do not fit another program's edit: {fault}")
+
+    def _notice_edits(self) -> None:
+        if self.fingerprint is None or self.is_edited:
+            return
+        version = self.connection.data_version()
+        if version == self._data_version:
+            return
+        self._data_version = version
+        with suppress(StorageError):
+            if fingerprint_of(tree_of(self.connection.sqlite).entries()) == self.fingerprint:
+                return
+        self.is_edited = True
+        log.warning("another program has edited the database: restart pmxcfs to serve the edit")
+
+    def _fault(self) -> StorageError | None:
+        """Return why no daemon would start with the rows; None if they are valid."""
+        try:
+            Memdb(tree_of(self.connection.sqlite), 0)
+        except StorageError as error:
+            return error
+        return None
 
 
 class Database(Table):
@@ -143,8 +278,9 @@ class Database(Table):
             self._store(chain(statements, self._marking(mark)), optional)
 
         is_prepared = False
-        with suppress(TemporaryStorageError):  # the commit may fit nevertheless
-            is_prepared = self.checkpoints.make_room(size_bytes)
+        if size_bytes > self.checkpoints.room_bytes:
+            with suppress(TemporaryStorageError):  # the commit may fit nevertheless
+                is_prepared = self.checkpoints.make_room(size_bytes)
         try:
             attempt(is_prepared=is_prepared)
         except FullDiskError:
@@ -157,8 +293,9 @@ class Database(Table):
                 raise
         if mark is not None:
             self.mark = mark
-        with suppress(TemporaryStorageError):  # a retry would repeat the transaction
-            self._save_lost_log()
+        if self._files.has_lost_log:
+            with suppress(TemporaryStorageError):  # a retry would repeat the transaction
+                self._save_lost_log()
 
     def mark_as_closed(self) -> None:
         """Commit the mark 0. The last mark stays beside it, so that the log fits no other file."""
@@ -172,17 +309,20 @@ class Database(Table):
         if mark is None:
             return
         # The file's own mark lets the next start check that a log belongs to this file.
-        with self.connection.storage_errors():
+        try:
             in_file = wal.mark_in_open(self._files.main) if mark else 0
+        except OSError as error:
+            raise self.connection.error_of(error) from error
         yield from _header_statements(mark, in_file)
 
     def _store(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()) -> None:
         """Run a transaction, right after ``Connection.prepare_write``."""
-        connection = self.connection
-        # An empty log has no old frames that a torn header could bring back.
-        needs_no_sync = self._is_of_daemon and self._files.is_log_empty
         try:
-            with connection.without_syncs() if needs_no_sync else nullcontext():
+            # An empty log has no old frames that a torn header could bring back.
+            if self._is_of_daemon and self._files.is_log_empty:
+                with self.connection.without_syncs():
+                    self._transact(statements, optional)
+            else:
                 self._transact(statements, optional)
         except FullDiskError:
             self._note_write()  # or each retry would parse the log for another program's writes
@@ -192,10 +332,12 @@ class Database(Table):
             self._note_write()
 
     def _note_write(self) -> None:
-        with self.connection.storage_errors():
+        try:
             if self._is_of_daemon and not self.checkpoints.keeps_blocks:
                 self.checkpoints.keep_blocks()
             self._files.note_write()
+        except OSError as error:
+            raise self.connection.error_of(error) from error
 
     def _try_to_free_log(self) -> bool:
         with suppress(StorageError):
@@ -225,9 +367,12 @@ class Database(Table):
             ReplacedDatabaseError: another database has replaced the file.
             StorageError: the file was removed.
         """
-        if not self._is_abandoned:
-            with self.connection.storage_errors():
-                self._files.check(self.mark, self._check_pages)
+        if self._is_abandoned:
+            return
+        try:
+            self._files.check(self.mark, self._check_pages)
+        except OSError as error:
+            raise self.connection.error_of(error) from error
 
     def follow_others(self) -> None:
         """Like ``check``, and catch up with what other programs have done to the files."""
@@ -271,6 +416,14 @@ class Database(Table):
         self.checkpoints.close()
         super().close()
         self._files.close()
+
+
+def damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> DamagedDatabaseError:
+    """Return the error for an unusable database, which says how to check and repair it."""
+    advice = repair_advice(path, has_cluster=has_cluster)
+    return DamagedDatabaseError(
+        f"cannot use {path}: {reason}. Run {advice.checks[0]}, and {'; '.join(advice.directions)}"
+    )
 
 
 def log_bytes_for(changes: Iterable[Change]) -> int:

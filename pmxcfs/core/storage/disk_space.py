@@ -11,6 +11,7 @@ import ctypes
 import os
 import tempfile
 from errno import EDQUOT, EFAULT, ENOENT, ENOSPC
+from functools import lru_cache
 from pathlib import Path
 
 from pmxcfs.core.errors import FullDiskError
@@ -71,22 +72,24 @@ def allocate(descriptor: int, start: int, size_bytes: int) -> int:
     return ctypes.get_errno() if _libc.fallocate64(descriptor, _KEEP_SIZE, *part) else 0
 
 
-def may_crash_when_full(directory: Path) -> bool:
-    """Whether a write to SQLite's index can need a new block on this file system."""
-    return _needs_new_blocks(*_type_and_block_bytes(directory))
+def may_crash_when_full(database: str) -> bool:
+    """Whether a write to SQLite's index can need a new block on a database's file system."""
+    return _needs_new_blocks(*_type_and_block_bytes(database))
 
 
 def _needs_new_blocks(kind: int, block_bytes: int) -> bool:
     return kind == _BTRFS or block_bytes < _PAGE_BYTES
 
 
-def _type_and_block_bytes(directory: Path) -> tuple[int, int]:
+@lru_cache(maxsize=4)
+def _type_and_block_bytes(database: str) -> tuple[int, int]:
     found = (ctypes.c_ulong * _STATFS_WORDS_MAX)()
-    _libc.statfs(os.fsencode(directory), found)
+    if _libc.statfs(os.fsencode(Path(database).parent), found):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return found[0], found[1]
 
 
-def guard_against_sigbus(database: Path, size_bytes: int = 0) -> None:
+def guard_against_sigbus(database: str, size_bytes: int = 0) -> None:
     """Raise an error if SQLite could crash with SIGBUS. The caller will write ``size_bytes``.
 
     On a frozen file system or a suspended ZFS pool, this waits until it resumes. Otherwise SQLite
@@ -101,12 +104,11 @@ def guard_against_sigbus(database: Path, size_bytes: int = 0) -> None:
     except OSError as error:
         if error.errno not in (ENOENT, ENOSPC, EDQUOT):
             raise
-    directory = database.parent
-    kind, block_bytes = _type_and_block_bytes(directory)
+    kind, block_bytes = _type_and_block_bytes(database)
     if _needs_new_blocks(kind, block_bytes):
-        check_free_space(directory, INDEX_BYTES + size_bytes * 9 // 8)
-    elif kind == _XFS and free_bytes(directory) < _XFS_LOW_BYTES:
-        _unshare_index(database)  # a copy may share its blocks
+        check_free_space(Path(database).parent, INDEX_BYTES + size_bytes * 9 // 8)
+    elif kind == _XFS and free_bytes(Path(database).parent) < _XFS_LOW_BYTES:
+        _unshare_index(Path(database))  # a copy may share its blocks
 
 
 def _unshare_index(database: Path) -> None:

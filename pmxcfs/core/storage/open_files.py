@@ -27,7 +27,10 @@ class OpenFiles:
         self.sync_error: str | None = None
         self.main = FileIO(path)
         self._path = path
-        self._log_path = Path(f"{path}-wal")
+        self._name = os.fspath(path)  # each commit checks both, and pathlib would double that time
+        self._log_name = f"{path}-wal"
+        self._main_id = _id_of(os.fstat(self.main.fileno()))
+        self._log_id = (0, 0)
         self._log: FileIO | None = None
         self._checkpoint_log: FileIO | None = None  # a descriptor reports a failed write only once
         self._has_synced_name = False
@@ -38,8 +41,9 @@ class OpenFiles:
         """Record that this process has written the log, and in a checkpoint the main file too."""
         if self._log is None:
             with suppress(FileNotFoundError):  # a read-only connection creates none
-                self._log = FileIO(self._log_path, "r+")
-                self._checkpoint_log = FileIO(self._log_path)
+                self._log = FileIO(self._log_name, "r+")
+                self._log_id = _id_of(os.fstat(self._log.fileno()))
+                self._checkpoint_log = FileIO(self._log_name)
         if is_checkpoint:
             self._stamps[0] = _stamp(self.main)
         self._stamps[1] = _stamp(self._log)
@@ -50,15 +54,13 @@ class OpenFiles:
         ``check_pages`` is called if another program has written the main file.
         """
         try:
-            found = self._path.stat()
+            found = os.stat(self._name)  # noqa: PTH116
         except OSError as error:
             sentence = f"{self._path} disappeared while in use ({error.strerror})"
             raise StorageError(sentence) from error
-        if not os.path.samestat(found, os.fstat(self.main.fileno())):
+        if _id_of(found) != self._main_id:
             raise ReplacedDatabaseError(f"{self._path} was replaced while in use")
-        if self._log is not None:
-            self._check_log(self._log)
-        stamps = [_stamp(self.main), _stamp(self._log)]
+        stamps = [_stamp_of(found), None if self._log is None else self._check_log()]
         if stamps != self._stamps and not self._leads_to(mark):
             raise ReplacedDatabaseError(
                 f"{self._path} was overwritten while in use: it contains another tree"
@@ -67,15 +69,17 @@ class OpenFiles:
             check_pages()
         self._stamps = stamps  # not newer ones: that program may still be writing
 
-    def _check_log(self, log: FileIO) -> None:
+    def _check_log(self) -> tuple[int, int] | None:
+        """Find out whether the open log still has its name, and return its stamp."""
         try:
-            found = self._log_path.stat()
+            found = os.stat(self._log_name)  # noqa: PTH116
         except FileNotFoundError:
             self.has_lost_log = True
-            return
-        self.has_lost_log = not os.path.samestat(found, os.fstat(log.fileno()))
+            return _stamp(self._log)
+        self.has_lost_log = _id_of(found) != self._log_id
         if self.has_lost_log and found.st_size:
-            raise ReplacedDatabaseError(f"{self._log_path} was replaced while in use")
+            raise ReplacedDatabaseError(f"{self._log_name} was replaced while in use")
+        return _stamp(self._log) if self.has_lost_log else _stamp_of(found)
 
     def _leads_to(self, mark: int) -> bool:
         marks = []
@@ -87,18 +91,18 @@ class OpenFiles:
 
     def allocate_log(self, size_bytes: int) -> bool:
         """Try to allocate the beginning of the log; return whether it has that many blocks."""
-        directory = self._path.parent
-        if self._log is None or may_crash_when_full(directory):  # a full disk is not written then
+        if self._log is None or may_crash_when_full(self._name):  # a full disk is not written then
             return False
         descriptor = self._log.fileno()
-        if free_bytes(directory) >= 2 * size_bytes:
+        if free_bytes(self._path.parent) >= 2 * size_bytes:
             allocate(descriptor, 0, size_bytes)
         return 512 * os.fstat(descriptor).st_blocks >= size_bytes
 
     @property
     def is_log_empty(self) -> bool:
-        """Whether the log has no bytes, even if it was removed."""
-        return self._log is not None and not os.fstat(self._log.fileno()).st_size
+        """Whether the log had no bytes at the last ``check`` or write, even if it was removed."""
+        stamp = self._stamps[1]
+        return stamp is not None and not stamp[0]
 
     def sync(self, *, is_checkpoint: bool = False) -> None:
         """Sync the log, and the first time its name; raise StorageError."""
@@ -152,5 +156,12 @@ def wal_bytes(path: Path) -> int:
 
 
 def _stamp(file: FileIO | None) -> tuple[int, int] | None:
-    found = None if file is None else os.fstat(file.fileno())
-    return None if found is None else (found.st_size, found.st_mtime_ns)
+    return None if file is None else _stamp_of(os.fstat(file.fileno()))
+
+
+def _stamp_of(found: os.stat_result) -> tuple[int, int]:
+    return found.st_size, found.st_mtime_ns
+
+
+def _id_of(found: os.stat_result) -> tuple[int, int]:
+    return found.st_dev, found.st_ino

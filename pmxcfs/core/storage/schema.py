@@ -116,9 +116,14 @@ def statements_for(changes: Iterable[Change]) -> Iterator[tuple[str, Row]]:
         before, after = change.before, change.after
         if after is None:
             removed.append((signed(change.inode),))
-        else:
-            rows = created if before is None else stamped if before.data == after.data else written
-            rows.append((signed(after.inode), *columns_of(after), after.data or None))
+            continue
+        if before is None:
+            rows = created
+        elif before.data == after.data and after.inode != ROOT_INODE:
+            rows = stamped
+        else:  # the root has no content, so it can share the statement of a save
+            rows = written
+        rows.append((signed(after.inode), *columns_of(after), after.data or None))
     for statement, values, rows in (
         ("DELETE FROM tree WHERE inode IN (?{})", "?", removed),
         (INSERT + "{}" + _OR_UPDATE, _VALUES, stamped),

@@ -63,13 +63,18 @@ _ENTRY: Final = Struct("<QI")
 """An inode, and the size of the encoded entry that follows; 0 if it was removed."""
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class Mark(Effect):
     """The place at which replay begins for a database with this fingerprint."""
 
-    number: int
-    root: Entry
-    fingerprint: int
+    number: Final[int]
+    root: Final[Entry]
+    fingerprint: Final[int]
+
+    def __init__(self, number: int, root: Entry, fingerprint: int) -> None:
+        self.number = number
+        self.root = root
+        self.fingerprint = fingerprint
 
 
 class Spool:
@@ -90,7 +95,7 @@ class Spool:
         self.last_mark: int | None = None
         self._path = path
         self._name = os.fspath(path)
-        self._directory = path.parent
+        self._directory = os.fspath(path.parent)
         self._temporary = f"{path}.new"
         owner = [writer or os.urandom(_WRITER_BYTES), bytes(database)]
         self._header = [MAGIC, *_record(OWNER, owner)]
@@ -142,7 +147,7 @@ class Spool:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             if not os.access(self._directory, os.F_OK):  # this runs after each transaction
-                self._directory.mkdir(0o750, exist_ok=True)
+                self._path.parent.mkdir(0o750, exist_ok=True)
             descriptor = os.open(temporary, flags, 0o600)
             size_bytes = _write(descriptor, [*self._header, *_encode(effects)])
             os.rename(temporary, self._name)  # noqa: PTH104

@@ -119,10 +119,13 @@ class GuestList:
         """Yield every guest, in no particular order."""
         return iter(self._guests.values())
 
-    def copy(self) -> "GuestList":
-        """Return a list with the same guests, which can change on its own."""
+    def excerpt(self, paths: Iterable[bytes]) -> "GuestList":
+        """Return a separate list with only those guests whose VMIDs these paths name."""
         other = GuestList()
-        other._guests = dict(self._guests)
+        for path in paths:
+            named = parse_guest_path(path)
+            if named is not None and named.vmid in self._guests:
+                other._guests[named.vmid] = self._guests[named.vmid]
         return other
 
     def get(self, vmid: int) -> Guest | None:

@@ -14,7 +14,7 @@ from pmxcfs.core.tree.apply import PERFORM, ChangeCounters, Workspace, expired_l
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY, Change, Entry, inverse_of
 from pmxcfs.core.tree.guests import GuestList
 from pmxcfs.core.tree.locks import LockTable
-from pmxcfs.core.tree.operations import Operation, Unlock, UnlockRequest
+from pmxcfs.core.tree.operations import Operation, Rename, Unlock, UnlockRequest
 from pmxcfs.core.tree.tree import Tree
 
 
@@ -90,7 +90,11 @@ class Memdb:
     def preview(self, operation: Operation, writer: int, now_s: int) -> tuple[Change, ...]:
         """Return the changes that ``apply`` would make at this time, and change nothing."""
         work = self._work
-        self._work = Workspace(self.tree, self.guests.copy(), LockTable(), ChangeCounters())
+        paths = [operation.path]
+        if isinstance(operation, Rename):
+            paths.append(operation.target)
+        guests = self.guests.excerpt(paths)
+        self._work = Workspace(self.tree, guests, LockTable(), ChangeCounters())
         changes = self.apply(operation, writer, now_s, now_s).changes
         self._work = work
         self.tree.redo(inverse_of(changes))

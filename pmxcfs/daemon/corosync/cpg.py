@@ -5,11 +5,10 @@ Source: docs/formats.md, "Replication".
 
 import os
 from collections.abc import Sequence
-from functools import lru_cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
-from pmxcfs.core.ids import Member, NodeId, Pid
+from pmxcfs.core.ids import Member, NodeId, Pid, member_of
 from pmxcfs.daemon._corosync import ffi, lib
 from pmxcfs.daemon.corosync.handle import (
     Code,
@@ -152,13 +151,7 @@ def _cpg_name(name: bytes) -> "CData":
 @ffi.def_extern(onerror=callback_failed)
 def pmxcfs_cpg_delivered(node_id: int, pid: int, data: "CData", size_bytes: int) -> None:
     """Store a message that corosync delivers, so that ``dispatch`` can return it."""
-    callbacks.received.append(Delivered(_member(node_id, pid), ffi.unpack(data, size_bytes)))
-
-
-@lru_cache
-def _member(node_id: int, pid: int) -> Member:
-    """Return the ``Member`` for a node id and pid; cached, since the same senders recur."""
-    return Member(NodeId(node_id), Pid(pid))
+    callbacks.received.append(Delivered(member_of(node_id, pid), ffi.unpack(data, size_bytes)))
 
 
 @ffi.def_extern(onerror=callback_failed)
@@ -181,7 +174,7 @@ def pmxcfs_cpg_changed(
 
 
 def _members(addresses: "CData", count: int) -> tuple[Member, ...]:
-    return tuple(_member(addresses[index].nodeid, addresses[index].pid) for index in range(count))
+    return tuple(member_of(addresses[index].nodeid, addresses[index].pid) for index in range(count))
 
 
 _AGREED: Final[int] = lib.CPG_TYPE_AGREED

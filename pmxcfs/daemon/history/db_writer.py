@@ -331,7 +331,7 @@ class HistoryStore:
         if space.f_bavail * space.f_frsize < FREE_BYTES_MIN + size_bytes:
             return False  # the guard would briefly take blocks that config.db needs
         try:
-            guard_against_sigbus(self._path, size_bytes)
+            guard_against_sigbus(os.fspath(self._path), size_bytes)
         except FullDiskError:
             return False
         return True

@@ -40,8 +40,8 @@ async def run_directly(job: Callable[[], Awaitable[None]], ask_to_end: Callable[
             raise errors[0]
 
     # Like a task, the job never runs in the middle of the code that wakes it.
-    call_soon = partial(callback_scheduler().call_later, 0.0)
-    call_soon(CoroutineRunner(run(), call_soon).run)
+    call_next = callback_scheduler().call_next
+    call_next(CoroutineRunner(run(), call_next).run)
     await with_cleanup(ended.wait, finish)
 
 

@@ -25,12 +25,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
 from enum import Enum
+from heapq import heappop, heappush
 from time import monotonic
 from typing import Protocol, TypeVar, TypeVarTuple, Unpack, cast
 
 import trio
 
-from pmxcfs.daemon.loop.threads import ReserveThread, call_soon_of_run, reserve_of_run
+from pmxcfs.daemon.loop.threads import ReserveThread, of_this_thread, reserve_of_run
 from pmxcfs.daemon.process.boost import LoopPriority
 
 READY_MAX = 16
@@ -74,11 +75,11 @@ def run(main: Callable[[Unpack[Arguments]], Awaitable[Result]], *arguments: *Arg
             run_sync_soon_not_threadsafe=loop.calls.append,
             done_callback=loop.end,
         )
-        _loop_of_run.set(loop)
         reserve_of_run.set(reserve)
-        call_soon_of_run.set(loop.call_soon)
+        of_this_thread.loop = loop
         return cast("Result", loop.run().unwrap())
     finally:
+        of_this_thread.loop = None
         reserve.close()
         loop.close()
 
@@ -96,7 +97,7 @@ async def serve_readable(
         serve: the callback. It runs outside of any task.
         rank: its precedence over other work.
     """
-    loop = _loop_of_run.get(None)
+    loop: _Loop | None = getattr(of_this_thread, "loop", None)
     if loop is None:  # running under plain trio.run
         await trio.lowlevel.wait_readable(descriptor)
         while serve():
@@ -132,13 +133,18 @@ class CallbackScheduler:
 
         trio.lowlevel.spawn_system_task(wait, context=self._context.copy())
 
+    def call_next(self, call: Callable[[], object]) -> None:
+        """Run ``call`` once the running callbacks have returned. It must not raise."""
+        self.call_later(0.0, call)
+
     def raise_priority(self) -> None:
         """Do nothing; the daemon's event loop overrides this to raise its scheduling priority."""
 
 
 def callback_scheduler() -> CallbackScheduler:
-    """Return the scheduler of the running event loop. The lookup is slow, so store the result."""
-    return _loop_of_run.get(None) or CallbackScheduler()
+    """Return the scheduler of the running event loop."""
+    loop: _Loop | None = getattr(of_this_thread, "loop", None)
+    return loop or CallbackScheduler()
 
 
 class _ReadHandler:
@@ -170,9 +176,11 @@ class _Loop(CallbackScheduler):
         self._poll = select.epoll()
         self._priority = LoopPriority(self.call_later)
         self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._poll.register(self._wakeup_fd, select.EPOLLIN)
-        self._later: list[tuple[float, Callable[[], object]]] = []
-        self._next_s = 0.0
+        # Each write is an edge, so the counter need not be read.
+        self._poll.register(self._wakeup_fd, select.EPOLLIN | select.EPOLLET)
+        self._next: deque[Callable[[], object]] = deque()
+        self._timers: list[tuple[float, int, Callable[[], object]]] = []  # a heap
+        self._last_timer = 0
         self._outcome: _Outcome | None = None
 
     def call_from_thread(self, call: Callable[[], object]) -> None:
@@ -204,9 +212,12 @@ class _Loop(CallbackScheduler):
 
     def call_later(self, delay_s: float, call: Callable[[], object]) -> None:
         """Schedule ``call`` to run after ``delay_s`` seconds. The callback must not raise."""
-        due_s = monotonic() + delay_s
-        self._next_s = min(self._next_s, due_s) if self._later else due_s
-        self._later.append((due_s, call))
+        self._last_timer += 1
+        heappush(self._timers, (monotonic() + delay_s, self._last_timer, call))
+
+    def call_next(self, call: Callable[[], object]) -> None:
+        """Run ``call`` before the loop polls again. It must not raise."""
+        self._next.append(call)
 
     def raise_priority(self) -> None:
         """Temporarily raise the scheduling priority of the loop's thread."""
@@ -240,24 +251,23 @@ class _Loop(CallbackScheduler):
                 self._serve(descriptor)
             for _ in range(len(self.calls)):
                 self.calls.popleft()()
+            while self._next:
+                self._next.popleft()()
         return self._outcome
 
     def _wait_s(self) -> float | None:
         """Return how long the loop may sleep; None if no call is scheduled."""
-        if not self._later:
-            return 0.0 if self.calls else None
+        timers = self._timers
         now_s = monotonic()
-        if self._next_s <= now_s:
-            self.calls.extend(call for due_s, call in self._later if due_s <= now_s)
-            self._later = [later for later in self._later if later[0] > now_s]
-            self._next_s = min((due_s for due_s, _ in self._later), default=now_s)
-        return 0.0 if self.calls else max(0.0, self._next_s - now_s)
+        while timers and timers[0][0] <= now_s:
+            self.calls.append(heappop(timers)[2])
+        if self.calls or self._next:
+            return 0.0
+        return timers[0][0] - now_s if timers else None
 
     def _serve(self, descriptor: int) -> None:
         server = self._servers.get(descriptor)
         if server is None:  # it was just removed, or this is the loop's own wakeup eventfd
-            if descriptor == self._wakeup_fd:
-                os.eventfd_read(descriptor)
             return
         try:
             if server.serve():
@@ -270,6 +280,3 @@ class _Loop(CallbackScheduler):
         """Close the loop's file descriptors."""
         self._poll.close()
         os.close(self._wakeup_fd)
-
-
-_loop_of_run: trio.lowlevel.RunVar[_Loop | None] = trio.lowlevel.RunVar("event loop")

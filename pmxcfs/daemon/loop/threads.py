@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar, TypeVarTuple, Unpack, cast
+from typing import Any, Final, TypeVar, TypeVarTuple, Unpack, cast
 
 import trio
 
@@ -24,7 +24,8 @@ THREAD_RETRY_S = 0.5
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
-_Work = Callable[[Callable[[], None]], None]
+_OnReturn = Callable[[], None]
+_Work = Callable[[_OnReturn], None]
 """Runs in a thread, and calls its argument to free the thread before it reports its result."""
 
 
@@ -48,7 +49,7 @@ async def in_thread(
     """
     if is_in_runner():
         assert thread is not None, "a direct job needs a thread of its own"
-        return await _submit_directly(lambda: call(*arguments), thread)
+        return await _submit_directly(partial(call, *arguments), thread)
     await trio.lowlevel.checkpoint_if_cancelled()
     work = _ThreadCall(lambda: call(*arguments), limiter)
     if limiter is not None:
@@ -69,9 +70,10 @@ async def in_thread(
 def _submit_directly(call: Callable[[], Result], thread: "ReserveThread") -> Future[Result]:
     """Begin a call whose result reaches the event loop without trio."""
     done: Future[Result] = Future()
-    call_soon = call_soon_of_run.get(None) or trio.lowlevel.current_trio_token().run_sync_soon
+    loop = getattr(of_this_thread, "loop", None)
+    call_soon = trio.lowlevel.current_trio_token().run_sync_soon if loop is None else loop.call_soon
 
-    def run(on_return: Callable[[], None]) -> None:
+    def run(on_return: _OnReturn) -> None:
         try:
             deliver = partial(done.set, call())
         except Exception as error:
@@ -163,7 +165,5 @@ class ReserveThread:
 reserve_of_run: trio.lowlevel.RunVar[ReserveThread | None] = trio.lowlevel.RunVar("reserve")
 """The reserve thread of the daemon's event loop; unset under plain ``trio.run``."""
 
-call_soon_of_run: trio.lowlevel.RunVar[Callable[[Callable[[], object]], None] | None] = (
-    trio.lowlevel.RunVar("call soon")
-)
-"""Passes a call from any thread to the daemon's event loop; unset under plain ``trio.run``."""
+of_this_thread: Final = threading.local()
+"""Its ``loop`` is the daemon's event loop, if this thread runs it. A ``RunVar`` is much slower."""

@@ -3,9 +3,14 @@
 **The rule.** A *save* is any change but those of locks and HA's status, which never wait.
 
 1. A save is acknowledged when a database has committed it: this node's, or that of a member that
-   confirms it (``confirmations.py``). If neither happens in time, the call fails.
+   confirms it. If neither happens in time, the call fails.
 2. It is acknowledged on delivery only while two databases are keeping up: this node's and another
    member's have each committed within ``RECENT_S``. A series of saves then shares its commits.
+
+corosync delivers a COMMIT_REQUEST after the saves that it concerns. So a member that is in sync
+only has to commit all that it has, and reply with COMMITTED. Nobody syncs a disk for this. The C
+daemon and earlier releases ignore both messages. A save that waits sends its request at once.
+In a series, the request follows this node's next commit, when the others have made theirs too.
 
 A standalone node has no second database, and commits before it even applies a save
 (``commit_first.py``). While the spool cannot be written, all changes wait for this node's commit.
@@ -13,30 +18,39 @@ A standalone node has no second database, and commits before it even applies a s
 A slow, full or silent disk never keeps a node from following its group. If that lasts too long, the
 node only refuses the changes of its own programs, until the disk works again. After any other
 failure it leaves the group, and refuses changes until a restart.
+
+Source: docs/formats.md, "Commit confirmations".
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from errno import EIO
+from time import monotonic
+from typing import Final
 
 import trio
 
 from pmxcfs.core.errors import FullDiskError, StorageError
+from pmxcfs.core.ids import Member
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.backlog import is_status
 from pmxcfs.core.storage.effects import Commit, Effect, Ticket
 from pmxcfs.daemon.node.commit_first import CommitFirst
-from pmxcfs.daemon.node.confirmations import Confirmations
 from pmxcfs.daemon.replication.events import Answer, CommitConfirmed, CommitRequested
 from pmxcfs.daemon.replication.replica import Replica
-from pmxcfs.daemon.replication.tree_group import DiskState
+from pmxcfs.daemon.replication.tree_group import DiskState, extension
+from pmxcfs.daemon.replication.wire import MessageType, encode_commit_request
+from pmxcfs.daemon.storage.disk_health import RECENT_S
 from pmxcfs.daemon.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.daemon.storage.writer import Writer
 
 log = get_logger("database")
 
+REQUEST_AGAIN_S: Final = 1.0
+"""A request is lost if no other member is in sync when it arrives."""
 
-@dataclass(slots=True)
+_PER_SECOND: Final = 1_000_000
+
+
 class _Wait:
     """What an answer waits for. Either suffices.
 
@@ -45,8 +59,9 @@ class _Wait:
         request: the first request whose confirmation covers the change; None if none does.
     """
 
-    batch: int
-    request: int | None
+    def __init__(self, batch: int, request: int | None) -> None:
+        self.batch = batch
+        self.request = request
 
 
 class Committer:
@@ -81,11 +96,10 @@ class Committer:
             return effects
         self._storage.commit(effects)
         confirmations = self._confirmations
-        needs_request = False
         due: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Commit):
-                needs_request |= self._note_change(effect)
+                self._note_change(effect)
             elif isinstance(effect, Answer) and self._try_to_hold(effect):
                 continue
             elif isinstance(effect, CommitRequested):
@@ -93,26 +107,25 @@ class Committer:
             elif isinstance(effect, CommitConfirmed):
                 confirmations.confirmed = max(confirmations.confirmed, effect.number)
             due.append(effect)
-        if needs_request:
-            due += confirmations.request()
         if self.held or confirmations.owed:
             due += self._follow_commits()
         return due
 
-    def _note_change(self, commit: Commit) -> bool:
-        """Decide what a change waits for; return whether a series needs a new confirmation."""
+    def _note_change(self, commit: Commit) -> None:
+        """Decide what a change waits for."""
         if commit.is_copy:  # another tree has won, so no other member may have the waiting saves
             for wait in self._waits.values():
                 wait.request = None
         tree = self._replica.memdb.tree
         if commit.ticket is None or all(is_status(change, tree) for change in commit.changes):
-            return False
+            return
         storage = self._storage
         confirmations = self._confirmations
         if confirmations.is_recent and storage.progress.is_keeping_up:
-            return confirmations.request_age_s >= COMMIT_DELAY_S
-        self._waits[commit.ticket] = _Wait(storage.request_commit(), confirmations.requested + 1)
-        return False
+            confirmations.series_save = _now_us()
+        else:
+            batch = storage.request_commit()
+            self._waits[commit.ticket] = _Wait(batch, confirmations.requested + 1)
 
     def _try_to_hold(self, answer: Answer) -> bool:
         storage = self._storage
@@ -141,7 +154,7 @@ class Committer:
                 self.held.append(answer)
         confirmations = self._confirmations
         if self._last_request and confirmations.is_due(self._last_request):
-            effects += confirmations.request()
+            effects += confirmations.request(_now_us())
         return effects + confirmations.replies()
 
     @property
@@ -154,7 +167,7 @@ class Committer:
     @property
     def has_news(self) -> bool:
         """Whether ``follow_disk`` may have anything to do."""
-        if self.held or self._confirmations.owed:
+        if self.held or self._confirmations.owed or self._confirmations.series_save:
             return True
         return (self._storage.progress.refusal is None) != (self.refusal is None)
 
@@ -162,7 +175,7 @@ class Committer:
         """Release the answers whose changes are stored, and begin or end refusing changes."""
         progress = self._storage.progress
         disk = self._replica.disk
-        effects = self._follow_commits()
+        effects = self._follow_commits() + self._confirmations.continue_series()
         if self.held and isinstance(progress.trouble, FullDiskError) and not self._last_request:
             effects += self._fail_held()  # waiting does not help
         refusal = progress.refusal
@@ -202,3 +215,94 @@ class Committer:
             del self._waits[answer.ticket]
         effects = [] if self.commit_first is None else self.commit_first.fail_waiting()
         return [*effects, *[Answer(answer.ticket, -EIO) for answer in held]]
+
+
+class Confirmations:
+    """Asks the other members to commit this node's saves, and answers their requests.
+
+    A request's number is a time in monotonic microseconds, at which it or its last save was made.
+
+    Attributes:
+        requested: the number of our last request.
+        confirmed: the highest number that another member has confirmed.
+        series_save: the time of the last save that did not wait; 0 after ``continue_series``.
+        owed: for each member, its oldest and its newest open request, each with its batch.
+    """
+
+    def __init__(self, replica: Replica, storage: Writer, clock: Callable[[], int]) -> None:
+        self.requested = self.confirmed = self.series_save = 0
+        self.owed: dict[Member, list[tuple[int, int]]] = {}
+        self._replica = replica
+        self._storage = storage
+        self._clock = clock
+        self._era = -1
+        self._first_of_era = 0
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether another member of the present group has just shown that it commits."""
+        chain = self._replica.chain
+        is_same_group = chain.is_open and chain.era == self._era
+        is_confirmed = is_same_group and self.confirmed >= self._first_of_era
+        return is_confirmed and _age_s(self.confirmed) < RECENT_S
+
+    @property
+    def request_age_s(self) -> float:
+        """The time since our last request."""
+        return _age_s(self.requested)
+
+    def is_due(self, needed: int) -> bool:
+        """Whether to send a request now, for a save that only those from ``needed`` on cover."""
+        if needed <= self.requested:
+            return self.request_age_s >= REQUEST_AGAIN_S
+        # Members that never answer get few requests.
+        return self.confirmed == self.requested or self.request_age_s >= COMMIT_DELAY_S
+
+    def continue_series(self) -> list[Effect]:
+        """After a commit, ask for the confirmation that keeps ``is_recent`` true, if it is due."""
+        saved, self.series_save = self.series_save, 0
+        is_due = saved > self.requested and self.request_age_s >= COMMIT_DELAY_S
+        return self.request(saved) if is_due else []
+
+    def request(self, number: int) -> list[Effect]:
+        """Ask for a commit of all changes so far, if any member could confirm it."""
+        replica = self._replica
+        me = replica.application.me
+        if me is None or not replica.chain.is_open or not replica.has_python_peer:
+            return []
+        self.requested = max(self.requested + 1, number)
+        if self._era != replica.chain.era:
+            self._era = replica.chain.era
+            self._first_of_era = self.requested
+        return [self._message(MessageType.COMMIT_REQUEST, me, self.requested)]
+
+    def note_request(self, request: CommitRequested) -> None:
+        """Begin the commit that another member has asked for."""
+        requests = self.owed.setdefault(request.requester, [])
+        requests[1:] = [(self._storage.request_commit(), request.number)]
+
+    def replies(self) -> list[Effect]:
+        """Return the confirmations whose commits have succeeded."""
+        if not self._replica.chain.is_open:  # the members ask again after the synchronisation
+            self.owed.clear()
+        stored = self._storage.progress.stored
+        effects: list[Effect] = []
+        for member, requests in list(self.owed.items()):
+            done = [number for batch, number in requests if batch <= stored]
+            if done:
+                effects.append(self._message(MessageType.COMMITTED, member, done[-1]))
+                del requests[: len(done)]
+            if not requests:
+                del self.owed[member]
+        return effects
+
+    def _message(self, kind: MessageType, requester: Member, number: int) -> Effect:
+        return extension(kind, encode_commit_request(requester, number), self._clock())
+
+
+def _now_us() -> int:
+    return int(monotonic() * _PER_SECOND)
+
+
+def _age_s(number: int) -> float:
+    return monotonic() - number / _PER_SECOND

@@ -158,19 +158,26 @@ class ChangesDropped(Effect):
     # Unlike ``KeepTree``, this is also issued if only changes to temporary files were discarded.
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class CommitRequested(Effect):
     """Commit all changes so far, and confirm that to another member."""
 
-    requester: Member
-    number: int
+    requester: Final[Member]
+    number: Final[int]
+
+    def __init__(self, requester: Member, number: int) -> None:
+        self.requester = requester
+        self.number = number
 
 
-@value(frozen=True, slots=True)
+@value(slots=True, unsafe_hash=True)
 class CommitConfirmed(Effect):
     """Another member's database has all changes that preceded our request with this number."""
 
-    number: int
+    number: Final[int]
+
+    def __init__(self, number: int) -> None:
+        self.number = number
 
 
 Delivery = tuple[int, Sequence[Effect]]

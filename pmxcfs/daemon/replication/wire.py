@@ -17,7 +17,7 @@ from struct import Struct
 from typing import Final
 
 from pmxcfs.core.errors import ProtocolError
-from pmxcfs.core.ids import Member, value
+from pmxcfs.core.ids import Member, member_of, value
 
 _TYPE = Struct("<H")
 _BASE: Final = Struct("<HHII4x")
@@ -153,7 +153,7 @@ def decode_commit_request(payload: bytes) -> tuple[Member, int]:
     """Return the requester and its number from the payload of COMMIT_REQUEST or COMMITTED."""
     _require(len(payload) == _COMMIT_REQUEST.size, payload, "commit request")
     node_id, pid, number = _COMMIT_REQUEST.unpack(payload)
-    return Member(node_id, pid), number
+    return member_of(node_id, pid), number
 
 
 def header_of(data: bytes) -> tuple[int, int, int, int, int]:

@@ -12,6 +12,7 @@ from pmxcfs.core.errors import TemporaryStorageError
 from pmxcfs.core.host.procfs import needs_only_cpu
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.options import DISK_DELAY_S_NORMAL, DISK_TIMEOUT_S
+from pmxcfs.daemon.loop.event_loop import CallbackScheduler, callback_scheduler
 
 log = get_logger("database")
 
@@ -69,7 +70,9 @@ class DiskProgress:
         self._has_grace = True
         self._calls: list[DiskCall] = []
         self._busy_since_s = 0.0
-        self._call_began = trio.Event()
+        self._scheduler: CallbackScheduler | None = None
+        self._is_timer_set = False
+        self._is_check_due = trio.Event()
 
     def add(self) -> None:
         """Count a new batch."""
@@ -94,8 +97,14 @@ class DiskProgress:
         if not self._calls:
             self._busy_since_s = monotonic()
         self._calls.append(DiskCall())
-        self._call_began.set()
+        self._set_timer()
         return self._calls[-1]
+
+    def _set_timer(self) -> None:
+        """Wake ``watch`` later. Waking a task now would take the GIL from the call."""
+        if self._scheduler is not None and not self._is_timer_set:
+            self._is_timer_set = True
+            self._scheduler.call_later(CHECK_PERIOD_S, self._is_check_due.set)
 
     def end_call(self, call: DiskCall) -> None:
         """Record its end."""
@@ -158,12 +167,13 @@ class DiskProgress:
 
     async def watch(self, on_check: Callable[[], None]) -> None:
         """Warn of a silent disk, and call ``on_check`` every second while the writer is busy."""
+        self._scheduler, self._is_timer_set = callback_scheduler(), False
         is_silent = False
         while True:
-            if not self._calls:
-                await self._call_began.wait()
-            self._call_began = trio.Event()
-            await trio.sleep(CHECK_PERIOD_S)
+            if self._calls:
+                self._set_timer()
+            await self._is_check_due.wait()
+            self._is_check_due, self._is_timer_set = trio.Event(), False
             for call in self._calls:
                 if not needs_only_cpu(call.thread_id):
                     call.checks += 1

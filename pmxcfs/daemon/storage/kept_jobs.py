@@ -16,21 +16,20 @@ class MergeJobs:
     """A first-in, first-out queue: a kept tree needs the common trees that a later job deletes.
 
     Attributes:
+        unsaved_trees: the number of kept trees that are only in memory.
         loss_kept: set when a tree with lost changes has been saved. Its waiter replaces it.
     """
 
     def __init__(self) -> None:
         self.queue: list[MergeJob] = []
+        self.unsaved_trees = 0
         self.loss_kept = trio.Event()
-
-    @property
-    def unsaved_trees(self) -> int:
-        """The number of kept trees that are only in memory."""
-        return sum(isinstance(job, KeepTree) for job in self.queue)
 
     def put(self, job: MergeJob) -> None:
         """Add a job."""
         self.queue.append(job)
+        if isinstance(job, KeepTree):
+            self.unsaved_trees += 1
         places = [index for index, each in enumerate(self.queue) if type(each) is type(job)]
         if len(places) > _QUEUED_MAX.get(type(job), len(places)):
             del self.queue[places[len(places) // 2]]
@@ -38,8 +37,10 @@ class MergeJobs:
     def finish_first(self) -> None:
         """Remove the first job, after ``do_job`` has succeeded."""
         job = self.queue.pop(0)
-        if isinstance(job, KeepTree) and job.loss is not None:
-            self.loss_kept.set()
+        if isinstance(job, KeepTree):
+            self.unsaved_trees -= 1
+            if job.loss is not None:
+                self.loss_kept.set()
 
 
 def do_job(job: MergeJob, kept_trees: KeptTrees) -> None:

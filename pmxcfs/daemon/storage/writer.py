@@ -459,9 +459,11 @@ class Writer:
             await self._do_merge_job(self._database_lane)
         try:
             await self._database_lane.call(partial(self._write, chain))
+            self.progress.note_stored(self.progress.taken)
+            if self._is_running and self.progress.trouble is None:
+                self._on_progress()  # the answers need not wait for the rewrite of the spool
         finally:
             pending.note_committed(pending.sealed + 1 - len(chain))
-        self.progress.note_stored(self.progress.taken)
 
     def _write(self, chain: list[Backlog]) -> None:
         """Commit each backlog but the last, their successor, and remove it from the list."""

@@ -39,15 +39,6 @@ for number in range(8):
     print(began_s, time.monotonic())
 """
 
-IN_A_COMMIT = {
-    *("Event.set", "RunVar.get", "cast", "_CallableGenericAlias.__new__"),  # handing it to a thread
-    *("PurePath.__fspath__", "PurePath.__str__"),  # emptying the spool
-}
-"""The library functions of the commit for which the first save after a pause waits."""
-
-GENERATED = "<string>"
-"""The file of the constructors that dataclasses and named tuples get."""
-
 
 def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
     spied = tmp_path / "calls.json"
@@ -60,15 +51,13 @@ def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
     lab.stop("node1")
     calls = json.loads(spied.read_text())
     modules = runpy.run_path(str(REPOSITORY / "setup.py"))["hot_modules"]()
-    compiled = {GENERATED, *(str(REPOSITORY / module) for module in modules)}
+    compiled = {str(REPOSITORY / module) for module in modules}
     began_s, ended_s = float(times[0].split()[0]), float(times[-1].split()[1])
     seen = {name for at_s, _, name in calls if began_s < at_s < ended_s}
     assert "HistoryRecorder.put" in seen, "it runs soon after each change"
     cold = []
     for began_s, ended_s in (map(float, line.split()) for line in times):
         during = [(file, name) for at_s, file, name in calls if began_s < at_s < ended_s]
-        cold.append(
-            {call for call in during if call[0] not in compiled and call[1] not in IN_A_COMMIT}
-        )
+        cold.append({call for call in during if call[0] not in compiled})
     assert len(cold) == 8
     assert set() in cold, sorted(min(cold, key=len))  # one may coincide with a timer

@@ -14,9 +14,8 @@ import trio
 from pmxcfs.core.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.core.options import DATABASE_NAME
 from pmxcfs.core.storage.checkpoints import Checkpoints
-from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.database import Database, Table
 from pmxcfs.core.storage.open_files import OpenFiles
-from pmxcfs.core.storage.table import Table
 
 SLOW_SYNC_S = 15.0
 FAULTS = ("stalled", "slow", "full", "locked")

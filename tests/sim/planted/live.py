@@ -5,8 +5,7 @@ from pmxcfs.daemon.corosync import reconnecting
 from pmxcfs.daemon.corosync.group_member import CpgGroup
 from pmxcfs.daemon.node import cluster
 from pmxcfs.daemon.node.commit_first import CommitFirst
-from pmxcfs.daemon.node.committer import Committer
-from pmxcfs.daemon.node.confirmations import Confirmations
+from pmxcfs.daemon.node.committer import Committer, Confirmations
 from pmxcfs.daemon.node.driver import Driver
 from pmxcfs.daemon.replication.pace import Pace
 from pmxcfs.daemon.status.state import ClusterMembers

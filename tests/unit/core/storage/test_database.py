@@ -18,8 +18,7 @@ from pmxcfs.core.errors import (
 )
 from pmxcfs.core.storage import schema
 from pmxcfs.core.storage.connection import Connection, prepare
-from pmxcfs.core.storage.database import Database, write_database
-from pmxcfs.core.storage.table import Table
+from pmxcfs.core.storage.database import Database, Table, write_database
 from pmxcfs.core.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.core.tree.state import Memdb

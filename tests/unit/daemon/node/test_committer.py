@@ -8,7 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.core.errors import FullDiskError, OperationError
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir
-from pmxcfs.daemon.node import confirmations
+from pmxcfs.daemon.node import committer
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 from pmxcfs.daemon.storage import disk_health
 from pmxcfs.daemon.storage.disk_health import RECENT_S
@@ -81,7 +81,7 @@ class Pair:
 
     def __init__(self, scene, monkeypatch):
         self.now_s = 100.0
-        for module in (confirmations, disk_health):
+        for module in (committer, disk_health):
             monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
         self.scene, self.outbox, self.disk = scene, Outbox(), Disk()
         self.other = clustered(self.disk, self.outbox, me=OTHER)
@@ -189,6 +189,39 @@ def test_a_save_is_acknowledged_on_delivery_only_while_two_databases_keep_up(sce
         pair.receivers = [scene.driver]
         scene.driver.feed([ConfigurationChange((ME,), left=(OTHER,))])
     assert pair.save(b"last") == ([0] if fault is None else [])
+
+
+def test_a_save_in_a_series_is_one_message_and_its_confirmation_follows_the_commit(scene, pair):
+    pair.join()
+    pair.save(b"first")
+    scene.recover()
+    pair.commit_there()
+    for number in range(5):
+        pair.pass_time(RECENT_S * 0.6)
+        results = []
+        scene.driver.begin(Create(b"%d" % number), results.append)
+        save = Delivered(ME, scene.group.sent.pop())
+        for driver in pair.receivers:
+            driver.feed([save])
+        assert (results, scene.group.sent) == ([0], [])
+        scene.recover()
+        pair.deliver()
+        pair.commit_there()
+
+
+def test_a_late_request_does_not_make_the_commit_of_an_old_save_recent(scene, pair):
+    pair.join()
+    pair.save(b"first")
+    scene.recover()
+    pair.commit_there()
+    pair.pass_time(RECENT_S * 0.6)
+    assert pair.save(b"second") == [0]
+    pair.now_s += RECENT_S * 0.9
+    scene.recover()
+    pair.deliver()
+    pair.commit_there()
+    pair.pass_time(RECENT_S * 0.2)
+    assert pair.save(b"third") == []
 
 
 def test_a_confirmation_does_not_cover_a_later_save(pair):

@@ -20,7 +20,7 @@ from pmxcfs.core.tree.operations import (
     Write,
     encode_operation,
 )
-from pmxcfs.daemon.node import confirmations, pacer
+from pmxcfs.daemon.node import committer, pacer
 from pmxcfs.daemon.node import driver as driver_module
 from pmxcfs.daemon.node.driver import Driver, Wiring
 from pmxcfs.daemon.node.storage_lifecycle import open_storage
@@ -97,7 +97,7 @@ class Scene:
 def running(monkeypatch, tmp_path):
     @asynccontextmanager
     async def run(commit_s, ours=(), members=(ME, OTHER, THIRD, CONFIRMER)):
-        for module in (pacer, driver_module, writer, disk_health, confirmations):
+        for module in (pacer, driver_module, writer, disk_health, committer):
             monkeypatch.setattr(module, "monotonic", trio.current_time)
         (tmp_path / "state").mkdir()
         with open_storage(options_for(tmp_path / "state")) as stored:

@@ -54,7 +54,7 @@ def test_inconsistent_tree_is_refused_with_advice(options, monkeypatch):
     def refuse(tree, now_s):
         raise StorageError("VM 100 has two configurations")
 
-    monkeypatch.setattr("pmxcfs.core.storage.table.Memdb", refuse)
+    monkeypatch.setattr("pmxcfs.core.storage.database.Memdb", refuse)
     with pytest.raises(StorageError, match=r"config\.db.*VM 100 has two.*pmxcfs-db"):
         start(options)
 
