@@ -20,8 +20,8 @@ def metrics_page() -> Blocks:
     """List the metrics with their labels, types and help texts."""
     yield "# Metrics"
     yield (
-        "[Monitoring](../administration.md#monitoring) explains the setup. Beside the metrics below, the daemon "
-        "has those of any Python process, such as `process_cpu_seconds_total`, "
+        "[Monitoring](../administration.md#monitoring) explains the setup. Beside the metrics "
+        "below, the daemon has those of any Python process, such as `process_cpu_seconds_total`, "
         "`process_resident_memory_bytes` and `process_open_fds`. Those of corosync come from its "
         "statistics, and are absent if it does not answer within a second."
     )
@@ -61,8 +61,8 @@ def alerts_page() -> Blocks:
     yield "# Alerts"
     yield (
         "These are the rules of [`alerts.yml`](../monitoring/alerts.yml), which you "
-        "[load into Prometheus](../administration.md#monitoring). For most of them, `pmxcfs-ctl explain` on the "
-        "node names the cause."
+        "[load into Prometheus](../administration.md#monitoring). For most of them, "
+        "`pmxcfs-ctl explain` on the node names the cause."
     )
     text = ALERTS.read_text()
     advice = {name: lines for lines, name in re.findall(r"((?:\n +# .*)+)\n +- alert: (\w+)", text)}
