@@ -189,7 +189,7 @@ def read_tree():
             if not name.startswith(".") and name != "corosync.conf":
                 path = Path(folder, name)
                 if not path.is_symlink():
-                    tree[str(path.relative_to(MOUNT))] = path.read_text(errors="replace")
+                    tree[str(path.relative_to(MOUNT))] = path.read_bytes().decode(errors="replace")
     return tree
 
 

@@ -15,10 +15,11 @@ from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import Line, volume_name
 from pmxcfs.core.pve.guest_keys import changed_keys
 from pmxcfs.core.pve.guests import AssetKind, guest_of
-from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
+from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
 from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import NextStep, Plan, node_of
+from pmxcfs.tools.restore.plans.evidence import Past
 from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene
@@ -113,6 +114,7 @@ class _GuestSteps:
         self._guests = guests
         self._context = replace(context, read=None)
         self._result = scene.present.after(plan.changes).files
+        self._past_storages = scene.observed.files.get(STORAGES, Past())
         self._storages: set[bytes] | None = None
         if not scene.is_lost(STORAGES) and all(x.path != STORAGES for x in plan.changes):
             self._storages = {*entries_of(STORAGES, self._result[STORAGES])}
@@ -121,20 +123,24 @@ class _GuestSteps:
         """Yield the step for each guest that has one, given the reasons why it stays."""
         guests = self._guests
         changed = [x for x in reasons if guests.current(x).strip() and guests.past(x).previous]
-        objections = self._objections_to_undo(changed)
         actions = Counter(guests.past(vmid).action for vmid in changed)
         del actions[None]
+        suspects = [
+            vmid
+            for vmid in changed
+            if self._is_suspect(vmid, reasons[vmid], actions[guests.past(vmid).action])
+        ]
+        undos = dict(self._undos(suspects))
         keys = {}
         for vmid, own in reasons.items():
             if Reason.NO_VERSION in own:
                 continue
-            is_one_of_many = actions[guests.past(vmid).action] > 1
             if own <= _NEEDS_NAME:
                 yield NextStep(vmid)
-            elif vmid in objections and (
-                undo := self._undo(vmid, own, objections[vmid], is_one_of_many=is_one_of_many)
-            ):
-                yield undo
+            elif vmid in undos:
+                yield undos[vmid]
+            elif Finding.STORAGE_UNAVAILABLE in own and self._had_its_storages(vmid):
+                yield NextStep(STORAGES, undo_before=self._past_storages.while_previous)
             elif self._is_final(vmid, own):
                 continue
             elif own <= _ONLY_RETURNS and not self._has_deleted_snapshot(vmid):
@@ -150,45 +156,50 @@ class _GuestSteps:
             chosen = common if common.intersection(differing) == taken else taken
             yield NextStep(vmid, ("--only", ",".join(sorted(chosen))))
 
-    def _objections_to_undo(self, vmids: Sequence[int]) -> dict[int, list[Decision]]:
-        """Return what the check would say against the previous revision of each guest."""
-        objections: dict[int, list[Decision]] = {vmid: [] for vmid in vmids}
-        undone = {self._guests.path_of(x): self._guests.past(x).previous for x in vmids}
-        after = {**self._result, **undone}
-        for each in check_result(self._result, after, self._context) if vmids else ():
-            if each.kind is Kind.WARNING and isinstance(each.subject, int):
-                objections.setdefault(each.subject, []).append(each)
-        return objections
-
-    def _undo(
-        self,
-        vmid: int,
-        reasons: AbstractSet[Enum],
-        objections: Sequence[Decision],
-        *,
-        is_one_of_many: bool,
-    ) -> NextStep | None:
-        """Return the undo of a guest's last change, unless that looks like a step of a task."""
-        path, past = self._guests.path_of(vmid), self._guests.past(vmid)
-        before, now = guest_of(past.previous), guest_of(self._guests.current(vmid))
-        changed = before.assets ^ now.assets
-        if not changed and not objections:  # it only changed settings
-            is_named = self._scene.backup_places.get(vmid, path) in self._scene.selection.named
-            has_no_version = is_named and not _NO_VERSION_FITS.isdisjoint(reasons)
-            is_wanted = is_one_of_many or has_no_version or Reason.HIBERNATED in reasons
-        else:  # qm set first saves each value as a pending change
+    def _is_suspect(self, vmid: int, reasons: AbstractSet[Enum], guests_in_action: int) -> bool:
+        """Whether a guest's last change may be the accident, and is not a step of a task."""
+        before, now = (
+            guest_of(self._guests.past(vmid).previous),
+            guest_of(self._guests.current(vmid)),
+        )
+        if reasons & _DAMAGE:
+            return True
+        if changed := before.assets ^ now.assets:  # qm set first saves a value as a pending change
             is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
-            is_wanted = not (changed and is_applied) and before.lock in (None, now.lock)
-        if not (is_wanted or reasons & _DAMAGE):
-            return None
-        if not all(self._drops_nothing(vmid, each) for each in objections):
-            return None
-        return NextStep(path, ("--force",) if objections else (), past.while_previous)
+            return not is_applied and before.lock in (None, now.lock)
+        path = self._scene.backup_places.get(vmid) or self._guests.path_of(vmid)
+        if path in self._scene.selection.named and reasons & _NO_VERSION_FITS:
+            return True
+        return guests_in_action > 1 or Reason.HIBERNATED in reasons
+
+    def _undos(self, vmids: Sequence[int]) -> Iterator[tuple[int, NextStep]]:
+        """Yield the undo of each guest's last change, if the check lets it pass or be forced."""
+        guests = self._guests
+        after = {**self._result, **{guests.path_of(x): guests.past(x).previous for x in vmids}}
+        objections = defaultdict(list)
+        for each in check_result(self._result, after, self._context) if vmids else ():
+            if each.kind is Kind.WARNING:
+                objections[each.subject].append(each)
+        for vmid in vmids:
+            if all(self._drops_nothing(vmid, each) for each in objections[vmid]):
+                options = ("--force",) if objections[vmid] else ()
+                yield (
+                    vmid,
+                    NextStep(guests.path_of(vmid), options, guests.past(vmid).while_previous),
+                )
 
     def _drops_nothing(self, vmid: int, objection: Decision) -> bool:
-        if objection.reason is Finding.ASSET_LOST:
-            return all(self._place(vmid).has(each) is False for each in objection.details)
-        return objection.reason in _FORCEABLE
+        """A snapshot that is cut off counts as another one with the same name."""
+        if objection.reason is not Finding.ASSET_LOST:
+            return objection.reason in _FORCEABLE
+        kept = {str(each) for each in guest_of(self._guests.past(vmid).previous).assets}
+        return all(self._place(vmid).has(x) is False for x in {*objection.details} - kept)
+
+    def _had_its_storages(self, vmid: int) -> bool:
+        """Whether the previous revision of storage.cfg has all that a guest needs."""
+        path, previous = self._guests.path_of(vmid), self._past_storages.previous
+        files = {STORAGES: previous, path: self._result[path]}
+        return bool(previous) and not unavailable_storages(files)[vmid]
 
     def _is_final(self, vmid: int, reasons: AbstractSet[Enum]) -> bool:
         """Whether no option would write the backup's version."""

@@ -352,3 +352,11 @@ def test_a_guest_only_leaves_its_present_pool_by_name():
     present = {VM: vm(), "user.cfg": f"{ROOT}pool:new::100::\npool:old::::\n"}
     _, plan = restored(present, backup)
     assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])
+
+
+def test_a_guest_that_needs_the_newer_version_of_a_lost_storage_is_left_to_undo():
+    old = f"{TANK}dir: usb\n\tpath /usb\n\tcontent iso\n"
+    history = {b"storage.cfg": past("storage.cfg", old.replace("iso", "images"))}
+    present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": TANK}
+    _, plan = restored(present, {"storage.cfg": old}, "storage.cfg", files=history)
+    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]

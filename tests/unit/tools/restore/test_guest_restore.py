@@ -318,3 +318,9 @@ def test_an_edit_of_a_named_later_guest_is_left_to_undo():
     present = {CT: ROOT.replace("512", "5")}
     _, plan = restored(present, {VM: vm()}, "100", guests={100: past(CT, ROOT)})
     assert advised(plan) == [f"undo --before 7 /etc/pve/{CT}"]
+
+
+def test_a_snapshot_that_is_cut_off_is_left_to_undo():
+    whole = vm(sections=SNAPSHOT)
+    _, plan = restored({VM: whole[:-12]}, {VM: vm()}, "100", guests={100: past(VM, whole)})
+    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
