@@ -43,7 +43,7 @@ COMPILED = """
     daemon/fuse/attributes daemon/fuse/drafts daemon/fuse/in_flight daemon/fuse/inodes
     daemon/fuse/kernel_inodes daemon/fuse/lowlevel daemon/fuse/operations
     daemon/fuse/pyfuse3_binding daemon/fuse/pyfuse3_workers daemon/fuse/requests
-    daemon/fuse/descriptors
+    daemon/fuse/descriptors daemon/fuse/listings
     daemon/history/author_messages daemon/history/author_tracker daemon/history/coalescing
     daemon/history/db_rows daemon/history/feed
     daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers

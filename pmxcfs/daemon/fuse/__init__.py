@@ -32,6 +32,7 @@ and a directory's id identifies its path.**
 ``kernel_inodes``        the record of each id, and the limit for content that is kept for it
 ``attributes``           modes, times and directory listings, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
+``listings``             gives each open directory a snapshot of its entries
 ``drafts``               keeps a save's temporary file on this node, so that a save is one message
 ``descriptors``          gives a program that reads a file in parts one whole version
 ``in_flight``            makes a write wait for earlier changes of its path

@@ -12,7 +12,7 @@ import stat
 import struct
 from array import array
 from bisect import bisect_right
-from errno import EPERM, ESTALE
+from errno import EACCES, EPERM, ESTALE
 from itertools import accumulate
 from typing import Any, Final, NewType
 
@@ -128,6 +128,31 @@ class Listing:
         return self._text[start : self._starts[bisect_right(self._starts, start + size) - 1]]
 
 
+@value(slots=True, unsafe_hash=True)
+class AttributeChanges:
+    """The attributes that a SETATTR request changes; a field is None if it stays unchanged."""
+
+    mode: Final[int | None]
+    uid: Final[int | None]
+    gid: Final[int | None]
+    size: Final[int | None]
+    mtime_s: Final[int | None]
+
+    def __init__(
+        self,
+        mode: int | None = None,
+        uid: int | None = None,
+        gid: int | None = None,
+        size: int | None = None,
+        mtime_s: int | None = None,
+    ) -> None:
+        self.mode = mode
+        self.uid = uid
+        self.gid = gid
+        self.size = size
+        self.mtime_s = mtime_s
+
+
 @value(frozen=True, slots=True)
 class StatVfs:
     """The result of ``statvfs``, in blocks of ``BLOCK_SIZE_BYTES``."""
@@ -211,6 +236,16 @@ def check_owner(shown: Stat, uid: int | None, gid: int | None) -> None:
     is_other_group = gid not in (None, shown.st_gid) and shown.st_mode & stat.S_IRWXG
     if uid not in (None, OWNER_UID) or is_other_group:
         raise OperationError(EPERM)
+
+
+def check_portable(path: bytes, shown: Stat, wanted: AttributeChanges) -> None:
+    """Refuse the changes of attributes that only the C daemon would refuse."""
+    if wanted.mode is not None and stat.S_IMODE(wanted.mode) != portable_mode(path):
+        raise OperationError(EPERM)
+    if wanted.gid is not None and wanted.gid != shown.st_gid:
+        raise OperationError(EPERM)
+    if wanted.mtime_s is not None and not path:
+        raise OperationError(EACCES)
 
 
 def statvfs_of(tree: Tree) -> StatVfs:

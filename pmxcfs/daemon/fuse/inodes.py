@@ -3,26 +3,20 @@
 The docstring of ``pmxcfs.daemon.fuse`` explains the caching rule that this module implements.
 """
 
-import stat
 from collections.abc import Callable, Sequence
 from errno import ENOENT, ESTALE
-from operator import attrgetter
 from time import time
 from typing import Final
 
 from pmxcfs.core.errors import OperationError
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.effects import Ticket
-from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, split
-from pmxcfs.core.tree.limits import NAME_BYTES_MAX
+from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.fuse.attributes import (
     ROOT_ID,
     InodeId,
-    Listing,
     Stat,
-    link_permissions,
-    permissions_of,
 )
 from pmxcfs.daemon.fuse.kernel_inodes import (
     Directory,
@@ -31,14 +25,12 @@ from pmxcfs.daemon.fuse.kernel_inodes import (
     KernelInode,
     Retained,
     RetiredIds,
+    synthetic_entry,
 )
 from pmxcfs.daemon.replication.replica import Replica
 from pmxcfs.daemon.virtual_files import VirtualFile, VirtualLink, VirtualObject
 
 log = get_logger("main")
-
-CACHE_S: Final = 1
-"""How long the kernel may cache attributes, and the names of directories and links."""
 
 ORPHANS_BYTES_MAX = 64 * 2**20
 """The memory limit for the content of deleted files, which programs may still have open."""
@@ -70,6 +62,7 @@ class Inodes:
         on_replacing: called before an open file gets the content of another file.
         expected: the pending changes that came through this mount, with the file of each write or
             create. The kernel's cache for that file needs no invalidation.
+        virtual: the virtual files and links by name, with their inode numbers.
         drafts: the files that only this mount has, by path.
         notifications: the number of invalidations sent.
     """
@@ -86,13 +79,13 @@ class Inodes:
         self._replica = replica
         self._tree = self.tree
         self._gid = gid
-        self._virtual = {
+        self.virtual = {
             item.name: (Inode(_FIRST_VIRTUAL_INODE + index), item)
             for index, item in enumerate(virtual)
         }
         self._last_spare = InodeId(_FIRST_SPARE_ID)
-        self._root = Directory(ROOT_ID, None, b"")
-        self._known: dict[InodeId, KernelInode] = {ROOT_ID: self._root}
+        self.root = Directory(ROOT_ID, None, b"")
+        self._known: dict[InodeId, KernelInode] = {ROOT_ID: self.root}
         # The newest is last. Most files have just one, and a list would be twice as large.
         self._by_tree_inode: dict[Inode, tuple[KernelInode, ...]] = {}
         self._by_home: dict[bytes, File] = {}
@@ -121,7 +114,7 @@ class Inodes:
             return inode
         if not isinstance(inode, Directory):
             raise OperationError(ESTALE)
-        if self._resolve(inode) is None:
+        if self.resolve(inode) is None:
             raise OperationError(self._errno_for_missing(inode))
         return inode
 
@@ -146,14 +139,14 @@ class Inodes:
 
         A virtual file or link hides a stored entry with the same name.
         """
-        return parent is self._root and name in self._virtual
+        return parent is self.root and name in self.virtual
 
     def find(self, parent: Directory, name: bytes) -> Entry | None:
         """Return the tree entry with this name in ``parent``; None if there is none."""
-        parent_entry = self._resolve(parent)
+        parent_entry = self.resolve(parent)
         return None if parent_entry is None else self.tree.child(parent_entry.inode, name)
 
-    def _resolve(self, directory: Directory) -> Entry | None:
+    def resolve(self, directory: Directory) -> Entry | None:
         """Return the tree entry at a directory inode's path; cached until that entry changes."""
         if directory.entry is None:
             parent = directory.parent
@@ -220,7 +213,7 @@ class Inodes:
             parent.children[name] = self._known[directory.number] = directory
         # The directory may have been deleted between a mkdir and its reply. The reply then has
         # placeholder attributes.
-        self._resolve(directory)
+        self.resolve(directory)
         return self._reference(directory)
 
     def new_file(self, path: bytes) -> File:
@@ -228,7 +221,7 @@ class Inodes:
 
         The record has a placeholder id and attributes until the creation has succeeded.
         """
-        file = self._file_for(path, _synthetic_entry(ROOT_INODE, EntryType.FILE))
+        file = self._file_for(path, synthetic_entry(ROOT_INODE, EntryType.FILE))
         file.count = 1
         # Let the kernel cache the attributes at once, which saves a GETATTR. The kernel misses an
         # invalidation if another node writes to the new file before the CREATE reply is processed.
@@ -294,42 +287,13 @@ class Inodes:
     def forget(self, number: InodeId, count: int) -> None:
         """Handle FORGET: decrease the lookup count, and drop the inode when it reaches 0."""
         inode = self._known.get(number)
-        if inode is None or inode is self._root:
+        if inode is None or inode is self.root:
             return
         inode.count -= count
         inode.is_reachable = False
         inode.attributes = None
         if inode.count <= 0:
             self._drop(inode)
-
-    def listing(self, directory: Directory) -> Listing:
-        """Return a directory's listing: virtual files, then stored entries in creation order."""
-        here = self._resolve(directory)
-        if here is None:
-            return Listing([])
-        if directory.listing is None or directory.listing.is_dropped:
-            folder = EntryType.DIRECTORY
-            names = [(b".", here.inode + 1, int(folder)), (b"..", here.parent + 1, int(folder))]
-            if directory is self._root:
-                for name, (inode, item) in self._virtual.items():
-                    kind = stat.S_IFLNK if isinstance(item, VirtualLink) else stat.S_IFREG
-                    names.append((name, inode + 1, kind >> 12))
-            drafts = {
-                split(path)[1]: draft.st_ino
-                for path, draft in self.drafts.items()
-                if split(path)[0] == directory.path
-            }
-            for entry in sorted(self.tree.children(here.inode), key=attrgetter("inode")):
-                if len(entry.name) > NAME_BYTES_MAX:  # the kernel would reject the listing
-                    log.warning(
-                        "omitted an entry from a directory listing: its name is too long",
-                        inode=entry.inode,
-                    )
-                elif not self.is_virtual(directory, entry.name) and entry.name not in drafts:
-                    names.append((entry.name, self._st_ino(entry), int(entry.type)))
-            names += [(name, st_ino, int(EntryType.FILE)) for name, st_ino in drafts.items()]
-            directory.listing = Listing(names)
-        return directory.listing
 
     def _newest(self, inode: Inode) -> File | None:
         """Return the record of the FUSE node id most recently given to a file, for LOOKUP to reuse.
@@ -343,11 +307,11 @@ class Inodes:
 
     def _virtual_file(self, name: bytes) -> File:
         """Return the kernel inode of a virtual file or link, with its current size."""
-        inode, item = self._virtual[name]
+        inode, item = self.virtual[name]
         file = self._newest(inode)
         if file is None:
             target = item.target if isinstance(item, VirtualLink) else b""
-            entry = _synthetic_entry(inode, EntryType.FILE, target)
+            entry = synthetic_entry(inode, EntryType.FILE, target)
             file = self._add(self._file_for(name, entry))
             file.virtual = item
         self.regenerate(file)
@@ -355,7 +319,7 @@ class Inodes:
 
     def status_file(self, name: bytes) -> File | None:
         """Return the kernel inode of the virtual file or link with this name, if it has one."""
-        return self._newest(self._virtual[name][0]) if name in self._virtual else None
+        return self._newest(self.virtual[name][0]) if name in self.virtual else None
 
     def regenerate(self, file: File) -> None:
         """Bring the content of a virtual file up to date. It keeps its id."""
@@ -363,15 +327,16 @@ class Inodes:
         if isinstance(item, VirtualFile):
             text = item.read()
             if text is not before.data:
-                file.entry = _synthetic_entry(before.inode, EntryType.FILE, text)
+                file.entry = synthetic_entry(before.inode, EntryType.FILE, text)
             if len(text) != before.size:
                 self._notify(file)
 
     def _file_for(self, path: bytes, entry: Entry) -> File:
-        st_ino = self._st_ino(entry)
+        st_ino = self.st_ino(entry)
         return File(self._free_id(st_ino), path, entry, st_ino)
 
-    def _st_ino(self, entry: Entry) -> int:
+    def st_ino(self, entry: Entry) -> int:
+        """Return the inode number that programs see for an entry."""
         return self._local_inos.get(entry.inode) or entry.inode + 1
 
     def _new_local_ino(self) -> int:
@@ -459,7 +424,7 @@ class Inodes:
                 self._drop_listing(before)
                 self._drop_listing(after)
             if before is None and after is not None and writer and not isinstance(writer, Draft):
-                writer.st_ino = self._st_ino(after)
+                writer.st_ino = self.st_ino(after)
                 writer.number = self._free_id(writer.st_ino)
                 writer.entry = after
                 self._add(writer)
@@ -512,7 +477,7 @@ class Inodes:
             self._drop_listing(entry)
         else:  # the moved file keeps that st_ino
             self._untrack(file, file.entry)
-            file.st_ino = self._st_ino(entry)
+            file.st_ino = self.st_ino(entry)
         file.path, file.entry = file.home, entry
         file.is_orphan = file.is_moved = False
         self._set_home(file, b"")
@@ -562,11 +527,11 @@ class Inodes:
         for home, file in list(self._by_home.items()):
             entry = self.tree.find(home)
             if entry is not None and not entry.is_directory and not self._newest(entry.inode):
-                file.st_ino = self._st_ino(entry)
+                file.st_ino = self.st_ino(entry)
                 self._bring_home(file, entry)
         for inode in self._known.values():
             if isinstance(inode, File) and not inode.is_orphan and not is_draft(inode):
-                inode.st_ino = self._st_ino(inode.entry)
+                inode.st_ino = self.st_ino(inode.entry)
 
     def _apply_own_change(self, file: File, after: Entry) -> None:
         """Update a file after a change that was written through its FUSE node id."""
@@ -703,50 +668,17 @@ class Inodes:
         return attributes
 
     def _build_attributes(self, inode: KernelInode) -> Stat:
-        if isinstance(inode, File):
-            return self._file_attributes(inode)
-        assert isinstance(inode, Directory)
-        return self._directory_attributes(inode)
-
-    def _file_attributes(self, file: File) -> Stat:
-        item = file.virtual
         is_quorate = self._replica.is_quorate_and_ready
-        if item is None:
-            mode = stat.S_IFREG | permissions_of(file.path, EntryType.FILE, is_quorate=is_quorate)
-        elif isinstance(item, VirtualFile):
-            mode = stat.S_IFREG | item.mode
-        else:
-            mode = stat.S_IFLNK | link_permissions(is_quorate=is_quorate)
-        attributes = Stat(file.number, file.entry, mode, self._gid)
-        attributes.st_ino = file.st_ino
-        attributes.st_nlink = 0 if file.is_orphan else 1
-        attributes.timeout_s = CACHE_S if file.is_reachable else 0
-        if isinstance(item, VirtualLink):  # virtual links never change
-            attributes.name_timeout_s = CACHE_S
-        return attributes
-
-    def _directory_attributes(self, directory: Directory) -> Stat:
-        entry = self._resolve(directory)
-        kind = EntryType.DIRECTORY
-        bits = permissions_of(directory.path, kind, is_quorate=self._replica.is_quorate_and_ready)
-        shown = (
-            entry if entry is not None and directory.path else _synthetic_entry(ROOT_INODE, kind)
-        )
-        attributes = Stat(directory.number, shown, stat.S_IFDIR | bits, self._gid)
-        attributes.st_nlink = 2
-        if entry is not None:  # else it was removed before this reply: allow no caching
-            attributes.timeout_s = CACHE_S if directory.is_reachable else 0
-            attributes.name_timeout_s = CACHE_S if directory.is_name_cached else 0
-        return attributes
+        if isinstance(inode, File):
+            return inode.stat(self._gid, is_quorate)
+        assert isinstance(inode, Directory)
+        self.resolve(inode)
+        return inode.stat(self._gid, is_quorate)
 
 
 def is_draft(inode: KernelInode) -> bool:
     """Whether this is a file that only this mount has."""
     return isinstance(inode, Draft) and inode.is_local
-
-
-def _synthetic_entry(inode: Inode, kind: EntryType, text: bytes = b"") -> Entry:
-    return Entry(inode, ROOT_INODE, 0, 0, 0, kind, b"", len(text), text)
 
 
 def _location(entry: Entry) -> tuple[Inode, bytes]:

@@ -3,11 +3,15 @@
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from stat import S_IFDIR, S_IFLNK, S_IFREG
+from typing import Final, Generic, TypeVar
 
-from pmxcfs.core.tree.entry import Entry
-from pmxcfs.daemon.fuse.attributes import InodeId, Listing, Stat
-from pmxcfs.daemon.virtual_files import VirtualObject
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.daemon.fuse.attributes import InodeId, Listing, Stat, link_permissions, permissions_of
+from pmxcfs.daemon.virtual_files import VirtualFile, VirtualLink, VirtualObject
+
+CACHE_S: Final = 1
+"""How long the kernel may cache attributes, and the names of directories and links."""
 
 Item = TypeVar("Item")
 
@@ -68,6 +72,23 @@ class File(KernelInode):
         self.is_refused = self.is_write_refused = False
         self.untruncated_for: int | None = None
 
+    def stat(self, gid: int, is_quorate: bool) -> Stat:
+        """Return the current attributes."""
+        item = self.virtual
+        if item is None:
+            mode = S_IFREG | permissions_of(self.path, EntryType.FILE, is_quorate=is_quorate)
+        elif isinstance(item, VirtualFile):
+            mode = S_IFREG | item.mode
+        else:
+            mode = S_IFLNK | link_permissions(is_quorate=is_quorate)
+        attributes = Stat(self.number, self.entry, mode, gid)
+        attributes.st_ino = self.st_ino
+        attributes.st_nlink = 0 if self.is_orphan else 1
+        attributes.timeout_s = CACHE_S if self.is_reachable else 0
+        if isinstance(item, VirtualLink):  # virtual links never change
+            attributes.name_timeout_s = CACHE_S
+        return attributes
+
 
 class Draft(File):
     """A file that was created as the temporary file of a save; see ``drafts``.
@@ -115,6 +136,23 @@ class Directory(KernelInode):
     def below(self, name: bytes) -> bytes:
         """Return the full path of the entry ``name`` in this directory."""
         return self.path + b"/" + name if self.path else name
+
+    def stat(self, gid: int, is_quorate: bool) -> Stat:
+        """Return the current attributes. Resolve ``entry`` first."""
+        entry, kind = self.entry, EntryType.DIRECTORY
+        bits = permissions_of(self.path, kind, is_quorate=is_quorate)
+        shown = entry if entry is not None and self.path else synthetic_entry(ROOT_INODE, kind)
+        attributes = Stat(self.number, shown, S_IFDIR | bits, gid)
+        attributes.st_nlink = 2
+        if entry is not None:  # else it was removed before this reply: allow no caching
+            attributes.timeout_s = CACHE_S if self.is_reachable else 0
+            attributes.name_timeout_s = CACHE_S if self.is_name_cached else 0
+        return attributes
+
+
+def synthetic_entry(inode: Inode, kind: EntryType, text: bytes = b"") -> Entry:
+    """Return an entry that is not in the tree."""
+    return Entry(inode, ROOT_INODE, 0, 0, 0, kind, b"", len(text), text)
 
 
 class RetiredIds:

@@ -22,11 +22,12 @@ from pmxcfs.daemon._libfuse import ffi, lib
 from pmxcfs.daemon.fuse.attributes import (
     BLOCK_SIZE_BYTES,
     STATFS_NAME_BYTES,
+    AttributeChanges,
     InodeId,
     Stat,
     StatVfs,
 )
-from pmxcfs.daemon.fuse.operations import AttributeChanges, PmxcfsOperations
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.fuse.requests import RequestRunner, errno_of
 
 if TYPE_CHECKING:
@@ -242,15 +243,15 @@ def _on_fsync(request: "CData", handle: int) -> None:
 
 
 def _on_opendir(request: "CData", number: InodeId) -> None:
-    _requests.answer(request, "opendir", lib.pmxcfs_reply_open, _fs.opendir, number)
+    _requests.answer(request, "opendir", lib.pmxcfs_reply_open, _fs.listings.open, number)
 
 
 def _on_readdir(request: "CData", handle: int, size: int, offset: int) -> None:
-    _requests.answer(request, "readdir", _reply_data, _fs.readdir, handle, offset, size)
+    _requests.answer(request, "readdir", _reply_data, _fs.listings.read, handle, offset, size)
 
 
 def _on_releasedir(request: "CData", handle: int) -> None:
-    _requests.answer(request, "releasedir", _reply_done, _fs.releasedir, handle)
+    _requests.answer(request, "releasedir", _reply_done, _fs.listings.release, handle)
 
 
 def _on_fsyncdir(request: "CData") -> None:

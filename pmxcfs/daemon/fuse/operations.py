@@ -25,12 +25,9 @@ from errno import (
     ENOSYS,
     ENOTDIR,
     ENOTEMPTY,
-    EPERM,
 )
-from typing import Final
 
 from pmxcfs.core.errors import OperationError
-from pmxcfs.core.ids import value
 from pmxcfs.core.tree.apply import content_after_write
 from pmxcfs.core.tree.entry import Entry, EntryType, is_lock_path
 from pmxcfs.core.tree.guests import is_guest_directory, parse_guest_path
@@ -39,50 +36,26 @@ from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Operation, Rename
 from pmxcfs.core.tree.paths import COROSYNC_CONF, DEBUG_FILE
 from pmxcfs.daemon.fuse.attributes import (
     ROOT_ID,
+    AttributeChanges,
     InodeId,
-    Listing,
     Stat,
     StatVfs,
     check_mode,
     check_owner,
+    check_portable,
     is_temporary_mode,
-    portable_mode,
     statvfs_of,
 )
 from pmxcfs.daemon.fuse.descriptors import Descriptors, content_of
 from pmxcfs.daemon.fuse.drafts import Drafts
 from pmxcfs.daemon.fuse.in_flight import InFlight
-from pmxcfs.daemon.fuse.inodes import SNAPSHOTS_BYTES_MAX, Inodes, is_draft
-from pmxcfs.daemon.fuse.kernel_inodes import Directory, Draft, File, Retained
+from pmxcfs.daemon.fuse.inodes import Inodes, is_draft
+from pmxcfs.daemon.fuse.kernel_inodes import Directory, Draft, File
+from pmxcfs.daemon.fuse.listings import Listings
 from pmxcfs.daemon.history.author_tracker import AuthorTracker
 from pmxcfs.daemon.node.driver import Driver
 from pmxcfs.daemon.process.counters import RequestCounts
 from pmxcfs.daemon.virtual_files import VirtualFile, VirtualObject
-
-
-@value(slots=True, unsafe_hash=True)
-class AttributeChanges:
-    """The attributes that a SETATTR request changes; a field is None if it stays unchanged."""
-
-    mode: Final[int | None]
-    uid: Final[int | None]
-    gid: Final[int | None]
-    size: Final[int | None]
-    mtime_s: Final[int | None]
-
-    def __init__(
-        self,
-        mode: int | None = None,
-        uid: int | None = None,
-        gid: int | None = None,
-        size: int | None = None,
-        mtime_s: int | None = None,
-    ) -> None:
-        self.mode = mode
-        self.uid = uid
-        self.gid = gid
-        self.size = size
-        self.mtime_s = mtime_s
 
 
 class PmxcfsOperations:
@@ -96,6 +69,7 @@ class PmxcfsOperations:
     Attributes:
         inodes: maps the FUSE node ids that were given to the kernel to files and directories.
         descriptors: the open files.
+        listings: the open directories.
         requests: statistics about the FUSE requests served.
         authors: records which local process changed a file or took a lock, for the change history
             and the status report; None disables this.
@@ -112,6 +86,7 @@ class PmxcfsOperations:
     ) -> None:
         self.inodes = Inodes(driver.replica, virtual, gid)
         self.descriptors = Descriptors(self.inodes)
+        self.listings = Listings(self.inodes)
         self.requests = RequestCounts()
         self.authors: AuthorTracker | None = None
         self.is_strict = is_strict
@@ -119,9 +94,6 @@ class PmxcfsOperations:
         self._ignores_chmod = ignores_chmod
         self._in_flight = InFlight()
         self._drafts = Drafts(self.inodes, driver.replica, self._in_flight, self._change)
-        self._open_directories: dict[int, tuple[Directory, Listing | None]] = {}
-        self._listed: Retained[Listing] = Retained(SNAPSHOTS_BYTES_MAX, Listing.drop)
-        self._last_handle = 0
 
     def end_overdue(self) -> None:
         """Fail the pending file system requests that have exceeded their timeout."""
@@ -166,7 +138,7 @@ class PmxcfsOperations:
         if is_draft(inode):
             await self._drafts.publish(inode.path)
         if self.is_strict:
-            _check_portable(inode.path, self.inodes.attributes(inode), wanted)
+            check_portable(inode.path, self.inodes.attributes(inode), wanted)
         if not self._ignores_chmod:
             if wanted.mode is not None:
                 shown = self.inodes.attributes(inode)
@@ -197,42 +169,6 @@ class PmxcfsOperations:
         return statvfs_of(self.inodes.tree)
 
     # Directories
-
-    def opendir(self, number: InodeId) -> int:
-        """Handle OPENDIR: open a directory, and return its handle."""
-        self._last_handle += 1
-        self._open_directories[self._last_handle] = self.inodes.directory(number), None
-        return self._last_handle
-
-    def readdir(self, handle: int, offset: int, size: int) -> bytes:
-        """Return up to ``size`` bytes of an open directory's entries, encoded for the kernel.
-
-        They come from a snapshot that is taken on the first call and whenever ``offset`` is 0, so
-        that offsets stay valid while a program reads through the directory. If the snapshot was
-        dropped to save memory, fail with ESTALE.
-        """
-        directory, listing = self._open_directories[handle]
-        if listing is None or offset == 0:
-            listing = self.inodes.listing(directory)
-            self._hold(handle, listing)
-        return listing.encoded(offset, size)
-
-    def releasedir(self, handle: int) -> None:
-        """Handle RELEASEDIR: close an open directory handle."""
-        self._hold(handle, None)
-        del self._open_directories[handle]
-
-    def _hold(self, handle: int, listing: Listing | None) -> None:
-        """Replace the snapshot of an open directory. Many handles can share one."""
-        directory, old = self._open_directories[handle]
-        self._open_directories[handle] = directory, listing
-        if old is not None:
-            old.readers -= 1
-            if not old.readers:
-                self._listed.discard(old)
-        if listing is not None:
-            listing.readers += 1
-            self._listed.add(listing, listing.size_bytes)
 
     async def mkdir(self, parent: InodeId, name: bytes, caller: int) -> Stat:
         """Create a directory. Its permissions are determined by its path, not by the caller."""
@@ -572,16 +508,6 @@ def _writer_of(item: VirtualObject) -> Callable[[bytes], int]:
     if not isinstance(item, VirtualFile) or item.write is None:
         raise OperationError(EACCES)
     return item.write
-
-
-def _check_portable(path: bytes, shown: Stat, wanted: AttributeChanges) -> None:
-    """Refuse the changes of attributes that only the C daemon would refuse."""
-    if wanted.mode is not None and stat.S_IMODE(wanted.mode) != portable_mode(path):
-        raise OperationError(EPERM)
-    if wanted.gid is not None and wanted.gid != shown.st_gid:
-        raise OperationError(EPERM)
-    if wanted.mtime_s is not None and not path:
-        raise OperationError(EACCES)
 
 
 def _check_kind(entry: Entry, kind: EntryType) -> None:

@@ -17,10 +17,11 @@ from pmxcfs.daemon.fuse.attributes import (
     BLOCK_SIZE_BYTES,
     NANOSECONDS,
     STATFS_NAME_BYTES,
+    AttributeChanges,
     InodeId,
     Stat,
 )
-from pmxcfs.daemon.fuse.operations import AttributeChanges, PmxcfsOperations
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.fuse.pyfuse3_hooks import (
     EntryAttributes,
     FileInfo,
@@ -171,10 +172,10 @@ class _Handlers:
         return numbers
 
     async def opendir(self, number: InodeId, ctx: RequestContext) -> object:
-        return self._answer("opendir", self._fs.opendir, number)
+        return self._answer("opendir", self._fs.listings.open, number)
 
     async def releasedir(self, fh: int) -> None:
-        self._answer("releasedir", self._fs.releasedir, fh)
+        self._answer("releasedir", self._fs.listings.release, fh)
 
     async def mkdir(
         self, parent: InodeId, name: bytes, mode: int, ctx: RequestContext
@@ -208,7 +209,7 @@ class _Handlers:
 
     async def read(self, fh: int, off: int, size: int) -> object:
         if _request.lists:
-            return self._answer("readdir", self._fs.readdir, fh, off, size)
+            return self._answer("readdir", self._fs.listings.read, fh, off, size)
         return self._answer("read", self._fs.read, fh, off, size, _request.is_direct)
 
     async def write(self, fh: int, off: int, buf: bytes) -> object:

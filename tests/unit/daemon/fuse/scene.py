@@ -10,8 +10,8 @@ from pmxcfs.core.ids import Member, NodeId, Pid
 from pmxcfs.core.tree.operations import Create, Mkdir, Write, encode_operation
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.fuse.attributes import ROOT_ID
-from pmxcfs.daemon.fuse.operations import AttributeChanges, PmxcfsOperations
+from pmxcfs.daemon.fuse.attributes import ROOT_ID, AttributeChanges
+from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.node.driver import Driver, Wiring
 from pmxcfs.daemon.replication.events import Delivered
 from pmxcfs.daemon.replication.replica import QuorumChanged, Replica

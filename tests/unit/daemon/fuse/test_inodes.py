@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.daemon.fuse import descriptors, inodes, operations
+from pmxcfs.daemon.fuse import descriptors, inodes, listings
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
 from tests.unit.daemon.fuse.scene import Scene, refused
 
@@ -21,7 +21,7 @@ async def scene():
 
 
 def names(scene, number):
-    text, found = scene.fs.readdir(scene.fs.opendir(number), 0, 2**16), []
+    text, found = scene.fs.listings.read(scene.fs.listings.open(number), 0, 2**16), []
     while text:
         [size] = struct.unpack_from("I", text, 16)
         found.append(text[24 : 24 + size])
@@ -169,11 +169,11 @@ async def test_open_file_never_affects_another_with_the_same_inode_number(mine, 
 async def test_removed_directory_is_empty_and_refuses_new_entries(scene):
     await scene.make("d")
     number = await scene.find("d")
-    handle = scene.fs.opendir(number)
+    handle = scene.fs.listings.open(number)
     await scene.others(Delete(b"d"))
     with refused(ENOENT):
         await scene.create(number, b"f")
-    assert scene.fs.readdir(handle, 0, 4096) == b""
+    assert scene.fs.listings.read(handle, 0, 4096) == b""
 
 
 async def test_overlong_name_is_omitted_from_the_listing(scene):
@@ -253,14 +253,14 @@ async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
 
 
 async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatch):
-    monkeypatch.setattr(operations, "SNAPSHOTS_BYTES_MAX", 2000)
+    monkeypatch.setattr(listings, "SNAPSHOTS_BYTES_MAX", 2000)
     scene, handles = Scene(), []
     for name in "abcdefghij":
         await scene.make(name)
         for _ in range(20):  # these share one snapshot
-            handles.append(scene.fs.opendir(ROOT_ID))
-            assert scene.fs.readdir(handles[-1], 0, 64)
+            handles.append(scene.fs.listings.open(ROOT_ID))
+            assert scene.fs.listings.read(handles[-1], 0, 64)
     with refused(ESTALE):
-        scene.fs.readdir(handles[0], 2, 64)
-    assert scene.fs.readdir(handles[0], 0, 64)
-    assert scene.fs.readdir(handles[-40], 2, 64)
+        scene.fs.listings.read(handles[0], 2, 64)
+    assert scene.fs.listings.read(handles[0], 0, 64)
+    assert scene.fs.listings.read(handles[-40], 2, 64)

@@ -1,0 +1,90 @@
+"""The open directories, and the snapshots of their entries."""
+
+import stat
+from operator import attrgetter
+
+from pmxcfs.core.log import get_logger
+from pmxcfs.core.tree.entry import EntryType, split
+from pmxcfs.core.tree.limits import NAME_BYTES_MAX
+from pmxcfs.daemon.fuse.attributes import InodeId, Listing
+from pmxcfs.daemon.fuse.inodes import SNAPSHOTS_BYTES_MAX, Inodes
+from pmxcfs.daemon.fuse.kernel_inodes import Directory, Retained
+from pmxcfs.daemon.virtual_files import VirtualLink
+
+log = get_logger("main")
+
+
+class Listings:
+    """The open directories by handle."""
+
+    def __init__(self, inodes: Inodes) -> None:
+        self._inodes = inodes
+        self._open: dict[int, tuple[Directory, Listing | None]] = {}
+        self._listed: Retained[Listing] = Retained(SNAPSHOTS_BYTES_MAX, Listing.drop)
+        self._last_handle = 0
+
+    def open(self, number: InodeId) -> int:
+        """Handle OPENDIR: open a directory, and return its handle."""
+        self._last_handle += 1
+        self._open[self._last_handle] = self._inodes.directory(number), None
+        return self._last_handle
+
+    def read(self, handle: int, offset: int, size: int) -> bytes:
+        """Return up to ``size`` bytes of an open directory's entries, encoded for the kernel.
+
+        They come from a snapshot that is taken on the first call and whenever ``offset`` is 0, so
+        that offsets stay valid while a program reads through the directory. If the snapshot was
+        dropped to save memory, fail with ESTALE.
+        """
+        directory, listing = self._open[handle]
+        if listing is None or offset == 0:
+            listing = self._listing(directory)
+            self._hold(handle, listing)
+        return listing.encoded(offset, size)
+
+    def release(self, handle: int) -> None:
+        """Handle RELEASEDIR: close an open directory handle."""
+        self._hold(handle, None)
+        del self._open[handle]
+
+    def _hold(self, handle: int, listing: Listing | None) -> None:
+        """Replace the snapshot of an open directory. Many handles can share one."""
+        directory, old = self._open[handle]
+        self._open[handle] = directory, listing
+        if old is not None:
+            old.readers -= 1
+            if not old.readers:
+                self._listed.discard(old)
+        if listing is not None:
+            listing.readers += 1
+            self._listed.add(listing, listing.size_bytes)
+
+    def _listing(self, directory: Directory) -> Listing:
+        """Return a directory's listing: virtual files, then stored entries in creation order."""
+        inodes = self._inodes
+        here = inodes.resolve(directory)
+        if here is None:
+            return Listing([])
+        if directory.listing is None or directory.listing.is_dropped:
+            folder = EntryType.DIRECTORY
+            names = [(b".", here.inode + 1, int(folder)), (b"..", here.parent + 1, int(folder))]
+            if directory is inodes.root:
+                for name, (inode, item) in inodes.virtual.items():
+                    kind = stat.S_IFLNK if isinstance(item, VirtualLink) else stat.S_IFREG
+                    names.append((name, inode + 1, kind >> 12))
+            drafts = {
+                split(path)[1]: draft.st_ino
+                for path, draft in inodes.drafts.items()
+                if split(path)[0] == directory.path
+            }
+            for entry in sorted(inodes.tree.children(here.inode), key=attrgetter("inode")):
+                if len(entry.name) > NAME_BYTES_MAX:  # the kernel would reject the listing
+                    log.warning(
+                        "omitted an entry from a directory listing: its name is too long",
+                        inode=entry.inode,
+                    )
+                elif not inodes.is_virtual(directory, entry.name) and entry.name not in drafts:
+                    names.append((entry.name, inodes.st_ino(entry), int(entry.type)))
+            names += [(name, st_ino, int(EntryType.FILE)) for name, st_ino in drafts.items()]
+            directory.listing = Listing(names)
+        return directory.listing
