@@ -2,6 +2,9 @@
 
 trio supports TLS, and prometheus_client has its own HTTP servers and clients. Both import that
 code at once, and the daemon would lock it into memory for nothing.
+
+Without ``_hashlib``, hashlib uses Python's own SHA-256, and OpenSSL's 5 MiB are not loaded. That
+implementation takes 3 ms for each MiB. The C daemon does not use OpenSSL for this either.
 """
 
 import sys
@@ -26,6 +29,9 @@ def left_out() -> Iterator[None]:
     """Give the imports in this block placeholders for the unused modules."""
     names = [name for name in UNUSED if name not in sys.modules]
     sys.modules.update({name: _Placeholder(name) for name in names})
+    if "_hashlib" not in sys.modules:
+        names.append("_hashlib")
+        sys.modules["_hashlib"] = None  # type: ignore[assignment]  # makes the import fail
     try:
         yield
     finally:

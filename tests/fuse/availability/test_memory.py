@@ -51,7 +51,9 @@ def test_all_code_is_resident_and_no_page_can_be_evicted(service):
 def test_the_daemon_serves_metrics_without_loading_tls(service):
     service.start("-l")
     assert "pmxcfs_" in ask(service.run_dir, "metrics")["metrics"]
-    assert "libssl" not in Path(f"/proc/{service.pid}/maps").read_text()
+    maps = Path(f"/proc/{service.pid}/maps").read_text()
+    assert "libssl" not in maps
+    assert "libcrypto" not in maps
 
 
 def test_without_the_capability_the_daemon_says_so_and_outgrows_its_limit(new_daemon):
