@@ -19,17 +19,8 @@ from pmxcfs_lab.eventually import PATIENCE
 from bench.slow_disk import SlowDisk
 from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, RUN_DIR, STATE_DIR
 from tests.support.polling import until
+from tests.support.releases import source_of
 
-REPOSITORY = Path(__file__).parents[3]
-RELEASES = {
-    "0.7.0": "344a9e0c",
-    "0.6.0": "867155f9",
-    "0.5.0": "ffbc2992",
-    "92b55ec8": "92b55ec8",
-    "0.4.0": "f05c5153",
-    "0.3.0": "4b10c5eb",
-    "0.2.0": "692f45e3",
-}
 DATABASE = STATE_DIR / DATABASE_NAME
 COROSYNC_CONF = Path("/etc/corosync/corosync.conf")
 MEMBERS = MOUNTPOINT / ".members"
@@ -92,23 +83,6 @@ def run_sql(verb, name, value, database=DATABASE):
     """Repair a database with the sqlite3 shell."""
     statement = _REPAIRS[verb].format(name=name, value=value)
     shell('sqlite3 -cmd ".timeout 60000" "$1" "$2"', database, statement)
-
-
-def source_of(release):
-    """Return the directory with a release's package. An earlier one is built from git, once."""
-    if release not in RELEASES:
-        return REPOSITORY
-    built = REPOSITORY / "build/releases" / release
-    if not built.exists():
-        built.parent.mkdir(parents=True, exist_ok=True)
-        new = Path(tempfile.mkdtemp(dir=built.parent))
-        script = (
-            f'set -eo pipefail; git archive {RELEASES[release]} | tar -xC "$1"; cd "$1"\n'
-            'PMXCFS_MYPYC= CFLAGS=-O0 "$2" setup.py -q build_ext --inplace'
-        )
-        shell(script, new, sys.executable, cwd=REPOSITORY)
-        new.rename(built)
-    return built
 
 
 def shell(script, *arguments, **options):

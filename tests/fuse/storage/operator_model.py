@@ -40,7 +40,6 @@ from tests.fuse.storage.operator_host import (
     DATABASE,
     NAMES,
     NAMESPACES,
-    RELEASES,
     WITHIN_S,
     ViolationError,
     brief,
@@ -50,9 +49,9 @@ from tests.fuse.storage.operator_host import (
     read_with_sqlite,
     run_sql,
     shell,
-    source_of,
 )
 from tests.support.polling import until
+from tests.support.releases import RELEASES, source_of
 
 KINDS = ("disks", "crashes", "repairs")
 TEMPORARY = ".new"
