@@ -171,7 +171,7 @@ e2e-compiled: compile ## run the part of make test-all that needs a lab, with th
 test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
 	@$(RUN_SUITE)
 
-suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, diagnosis, staleness or sim-programs. ci/suite.sh describes them
+suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, diagnosis, staleness, outages or sim-programs. ci/suite.sh describes them
 	@ci/suite.sh '$(SUITE)' $(ARGS)
 
 example: setup ## install our wheel outside the checkout, and run examples/ and the README's test with its pytest plugin

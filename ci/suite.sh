@@ -215,6 +215,12 @@ suite_staleness() {
 
 suite_races() { ROUNDS=${ROUNDS:-2000} pytest root,fuse,corosync --timeout=0 tests/{fuse,e2e}/consistency/test_races.py; }
 
+# Combine faults of disks and daemons on one to three nodes, simulated and real, and look for lost saves: SEED=1 ROUNDS=20
+suite_outages() {
+    ROUNDS=${ROUNDS:-20} pytest root,fuse,corosync -s --timeout=0 -k outage \
+        tests/sim/test_live.py tests/e2e/storage/test_acknowledged_saves.py
+}
+
 suite_sim() {
     "$BIN/python" -m tests.sim.runner ${SEED:+--seed "$SEED"} ${STEPS:+--steps "$STEPS"} ${NODES:+--nodes "$NODES"}
 }

@@ -1,54 +1,112 @@
-"""A save that was acknowledged on a sick disk survives the loss of all daemons and of ``/run``.
+"""No outage loses an acknowledged save. The C daemon goes through the same ones, as a control.
 
-The C daemon takes the same steps, as a control. ``tests/sim/test_live.py`` has all combinations.
+A cluster is named by a letter for each node: ``p`` runs our daemon, ``c`` the C daemon, and ``o``
+the old release 0.8.0, which can lose its own saves. SEED and ROUNDS choose the random outages.
 """
 
 import os
 
 import pytest
-from pmxcfs_lab.faults.applying import Active
-from pmxcfs_lab.faults.disks import DiskFull
-from pmxcfs_lab.faults.stalls import DiskStall
 from pmxcfs_lab.plan import Options
-from pmxcfs_lab.provider import Capability, Service
+from pmxcfs_lab.provider import Capability
+
+from tests.e2e.storage.outages import Outage, SimulatedDisk, Xfs, random_outage
+from tests.support.releases import program_of
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
 
-NODES = ("node1", "node2")
-DAEMON = [Service.PMXCFS]
-DAEMONS = ["python", pytest.param("c", marks=pytest.mark.needs("reference"))]
+SEED = int(os.environ.get("SEED") or 1)
+ROUNDS = int(os.environ.get("ROUNDS") or 2)
+DISKS = [
+    pytest.param(SimulatedDisk, id="simulated"),
+    pytest.param(Xfs, id="xfs", marks=pytest.mark.needs("xfs")),
+]
 
-SAVE = "(mkdir /etc/pve/saved && touch /run/acknowledged) >/dev/null 2>&1 & sleep 3"
-
-
-def reset_all(lab):
-    for node in NODES:
-        lab.kill(node, DAEMON)
-        lab.run(node, "sh", "-c", "rm -f /run/pve-cluster/config.db-spool*")
-    Active(lab).heal_all(waits=False)
-    for node in NODES:
-        lab.start(node, DAEMON)
-    lab.wait()
+FAILED_DISK = "series 1, hang 1, fail 1, reset-all"
+LOST_RUN_DIRECTORY = "series 1, lose-run 1, reset-all"
+FROZEN_MEMBER = "full 1, freeze 2, series 1, reset-all"
 
 
-@pytest.mark.parametrize("daemon", DAEMONS)
-def test_a_full_disk_beside_a_frozen_member_loses_no_acknowledged_save(make_lab, daemon):
-    binaries = dict.fromkeys(NODES, os.environ["PMXCFS_REFERENCE"]) if daemon == "c" else {}
-    lab = make_lab(2, binaries=binaries, options=Options(disk=True))
-    Active(lab).inject(DiskFull("node1"))
-    lab.signal("node2", DAEMON, "SIGSTOP")
-    lab.run("node1", "sh", "-c", SAVE)
-    is_acknowledged = lab.exec("node1", "test", "-e", "/run/acknowledged").exit_status == 0
-    reset_all(lab)
-    is_stored = lab.exec("node1", "test", "-e", "/etc/pve/saved").exit_status == 0
+def clusters(*names, in_ci=None):
+    for name in names:
+        marks = [pytest.mark.tier("ci" if name == in_ci else "release")]
+        if "c" in name:
+            marks.append(pytest.mark.needs("reference"))
+        yield pytest.param(name, marks=marks)
+
+
+def executable_of(letter):
+    return os.environ["PMXCFS_REFERENCE"] if letter == "c" else program_of("0.8.0", "pmxcfs")
+
+
+def play(make_lab, cluster, disk, scripts, judged="pc"):
+    """Return how many saves were acknowledged, and by script those that are lost."""
+    letters = {f"node{number}": letter for number, letter in enumerate(cluster, 1)}
+    binaries = {node: executable_of(letter) for node, letter in letters.items() if letter != "p"}
+    options = Options(disk=disk is SimulatedDisk)
+    lab = make_lab(len(cluster), binaries=binaries, local=len(cluster) == 1, options=options)
+    disks = {node: disk(lab, node) for node in letters}
+    save_count, losses = 0, {}
+    for script in scripts:
+        print(f"{cluster}: {script}", end=": ", flush=True)
+        outage = Outage(lab, disks)
+        by_node = outage.lost_saves(script)
+        lost = [line for node in by_node if letters[node] in judged for line in by_node[node]]
+        print(f"{outage.acknowledged_count} saves acknowledged, {len(lost)} missing")
+        save_count += outage.acknowledged_count
+        if lost:
+            losses[script] = lost[:3]
     lab.down()
-    assert is_stored or not is_acknowledged
+    return save_count, losses
+
+
+@pytest.mark.needs("xfs")
+@pytest.mark.parametrize("cluster", [*clusters("p", "c", in_ci="p")])
+def test_a_single_host_loses_no_save_with_its_disk_or_its_run_directory(make_lab, cluster):
+    save_count, losses = play(make_lab, cluster, Xfs, [FAILED_DISK, LOST_RUN_DIRECTORY])
+    assert save_count
+    assert not losses
+
+
+@pytest.mark.parametrize("cluster", [*clusters("pp", "cc", "pc", "po", in_ci="pp")])
+def test_a_full_disk_beside_a_frozen_member_loses_no_acknowledged_save(make_lab, cluster):
+    _, losses = play(make_lab, cluster, SimulatedDisk, [FROZEN_MEMBER])
+    assert not losses
 
 
 def test_a_node_with_a_stalled_disk_saves_through_the_other_member(make_lab):
-    lab = make_lab(2, options=Options(disk=True))
-    Active(lab).inject(DiskStall("node1"))
-    lab.run("node1", "sh", "-ec", "for name in $(seq 50); do mkdir /etc/pve/$name; done")
-    reset_all(lab)
-    lab.run("node1", "test", "-e", "/etc/pve/50")
-    lab.down()
+    save_count, losses = play(make_lab, "pp", SimulatedDisk, ["hang 1, series 1, reset-all"])
+    assert save_count > 1
+    assert not losses
+
+
+def test_a_random_outage_of_three_nodes_loses_no_save(make_lab):
+    save_count, losses = play(make_lab, "ppp", SimulatedDisk, [random_outage(1, 3)])
+    assert save_count
+    assert not losses
+
+
+@pytest.mark.parametrize("disk", DISKS)
+@pytest.mark.parametrize(
+    "cluster", [*clusters("p", "pp", "ppp", "c", "cc", "ccc", "pc", "ppc", "pcc", "po", "ppo")]
+)
+def test_random_outages_lose_no_save(make_lab, cluster, disk):
+    scripts = [random_outage(SEED + number, len(cluster)) for number in range(ROUNDS)]
+    _, losses = play(make_lab, cluster, disk, scripts)
+    assert not losses
+
+
+@pytest.mark.tier("release")
+@pytest.mark.needs("xfs")
+@pytest.mark.parametrize(
+    ("cluster", "disk", "scripts"),
+    [
+        pytest.param("o", Xfs, [FAILED_DISK], id="failed disk"),
+        # The kill may come right after a commit.
+        pytest.param("o", Xfs, [LOST_RUN_DIRECTORY] * 5, id="lost run directory"),
+        pytest.param("oo", SimulatedDisk, [FROZEN_MEMBER], id="frozen member"),
+    ],
+)
+def test_the_outages_find_the_losses_of_the_old_release(make_lab, cluster, disk, scripts):
+    _, losses = play(make_lab, cluster, disk, scripts, judged="o")
+    assert losses

@@ -155,7 +155,7 @@ class Host:
     async def run(self, program):
         """Keep a daemon running, and ``program`` beside it."""
         while True:
-            if self.defect != "never-starts":
+            if self.defect != "never-starts" and self.disk.fault != "failed":
                 with running_as(self), trio.CancelScope() as self._process, ExitStack() as stack:
                     await self._serve(await self.disk.perform(self._open, stack), program)
             if self._files_at_kill is not None:

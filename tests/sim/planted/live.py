@@ -1,5 +1,7 @@
 """Planted bugs that harm healthy nodes, each with a script and the finding that it must cause."""
 
+import random
+
 from pmxcfs.core.storage.spool import Spool
 from pmxcfs.daemon.corosync import reconnecting
 from pmxcfs.daemon.corosync.group_member import CpgGroup
@@ -27,6 +29,27 @@ def outage(node_count, own, others, *, is_series):
     actions += [f"{others} {node}" for node in range(2, node_count + 1) if others]
     actions += ["wait 0.5", *[f"{own} 1"] * bool(own), "flood 1", "wait 1", "end-flood", "wait 0.1"]
     return ", ".join([*actions, "reboot-all", "wait 12", "expect-flood 1"])
+
+
+def random_outage(seed, node_count):
+    """Like ``outage``, with any faults of each node's disk and daemon, in any order.
+
+    They are further apart than ``RECENT_S``. A reset host has lost its run directory.
+    """
+    rng, nodes = random.Random(seed), range(1, node_count + 1)
+    kinds = ("full", "stalled", "locked", "failed"), ("hang", "never-starts", "kill", "power-cut")
+    faults = [f"{rng.choice(kind)} {node}" for node in nodes for kind in kinds]
+    steps = rng.sample(faults, rng.randint(node_count, len(faults)))
+    writer = rng.choice(nodes)
+    # A restarted host may have an old tree. Its saves would fork the tree, with any daemon.
+    ends = [f"{fault} {writer}" for fault in kinds[1]]
+    last = next((place for place, step in enumerate(steps) if step in ends), len(steps))
+    steps.insert(last, "end-flood")
+    steps.insert(rng.randint(0, last), f"flood {writer}")
+    actions = [f"flood {writer}", "wait 0.5", "end-flood"]
+    for step in steps:
+        actions += [step, f"wait {rng.choice((0.3, 1, 4))}"]
+    return ", ".join([*actions, "reboot-all", "wait 12", *[f"expect-flood {n}" for n in nodes]])
 
 
 SCRIPTS = {
