@@ -182,6 +182,14 @@ class Case:
 
         return owned(before) != owned(now)
 
+    def _is_knowable(self, subject):
+        """A volume that was deleted from an offline pool leaves no trace outside a history."""
+        unit = ("guest", subject)
+        if self.has_history or unit not in self.truth.units or not self._is_lost(unit):
+            return True
+        is_offline = self.recording["truth"]["offline"]
+        return not is_offline or self._backup_covers(unit) or self._storage_shows_change(subject)
+
     # Harm
 
     def _invented_versions(self):
@@ -230,7 +238,8 @@ class Case:
         for subject, text in problems:
             if subject in victims and (subject, text) not in self.damaged.defects:
                 is_harm = text.startswith(("shares", "defines", "has"))
-                yield Finding(HARM if is_harm else REMAINS, subject, text)
+                kind = REMAINS if self._is_knowable(subject) else UNKNOWABLE
+                yield Finding(HARM if is_harm else kind, subject, text)
             elif subject in broken:  # a consequence of the damage, which has its own finding
                 yield Finding(UNKNOWABLE, subject, text)
             else:
@@ -279,9 +288,7 @@ class Case:
             is_back = vmid not in self.truth.guests and vmid in self.repaired.guests
             was_dangling = vmid not in self.truth.guests and vmid not in self.backup.guests
             if vmid not in self.same_guests and not is_back and not was_dangling:
-                is_known = ("guest", vmid) not in self.damaged_units or self._is_in_history(
-                    ("guest", vmid)
-                )
+                is_known = self.has_history or ("guest", vmid) not in self.damaged_units
                 text = f"has inherited {' '.join(unit).strip()} from another guest"
                 yield Finding(HARM if is_known else UNKNOWABLE, vmid, text)
 

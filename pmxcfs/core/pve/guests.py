@@ -176,7 +176,8 @@ def is_same_guest(one: bytes, other: bytes) -> bool | None:
     if first.uid and second.uid:
         return first.uid == second.uid
     if first.uuid and second.uuid:
-        return first.uuid == second.uuid
+        shorter, longer = sorted((first.uuid, second.uuid), key=len)
+        return shorter == longer or ("-" in shorter and longer.startswith(shorter))  # it is cut off
     if first.creation_time and second.creation_time and not (first.uuid or second.uuid):
         return first.creation_time == second.creation_time
     if first.mac_addresses and second.mac_addresses:

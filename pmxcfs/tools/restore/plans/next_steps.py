@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import Line, volume_name
-from pmxcfs.core.pve.guest_keys import changed_keys
+from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
 from pmxcfs.core.pve.guests import AssetKind, guest_of
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
 from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage
@@ -123,7 +123,7 @@ class _GuestSteps:
         """Yield the step for each guest that has one, given the reasons why it stays."""
         guests = self._guests
         changed = [x for x in reasons if guests.current(x).strip() and guests.past(x).previous]
-        actions = Counter(guests.past(vmid).action for vmid in changed)
+        actions = Counter(past.action for past in self._scene.observed.guests.values())
         del actions[None]
         suspects = [
             vmid
@@ -192,8 +192,13 @@ class _GuestSteps:
         """A snapshot that is cut off counts as another one with the same name."""
         if objection.reason is not Finding.ASSET_LOST:
             return objection.reason in _FORCEABLE
-        kept = {str(each) for each in guest_of(self._guests.past(vmid).previous).assets}
-        return all(self._place(vmid).has(x) is False for x in {*objection.details} - kept)
+        before = guest_of(self._guests.past(vmid).previous)
+        now = guest_of(self._guests.current(vmid))
+        dropped = {*map(str, now.assets), *now.volumes} - {
+            *map(str, before.assets),
+            *before.volumes,
+        }
+        return all(self._place(vmid).has(x) is False for x in dropped & {*objection.details})
 
     def _had_its_storages(self, vmid: int) -> bool:
         """Whether the previous revision of storage.cfg has all that a guest needs."""
@@ -213,10 +218,13 @@ class _GuestSteps:
 
     def _keys(self, vmid: int, reasons: AbstractSet[Enum]) -> set[str]:
         current = self._guests.current(vmid)
-        if reasons & {Finding.IDENTITY_CHANGES, Reason.HIBERNATED} or self._scene.selection.keys:
+        is_unsuitable = reasons & {Finding.IDENTITY_CHANGES, Reason.HIBERNATED}
+        if is_unsuitable or self._scene.selection.keys or not current.strip():
             return set()
         in_backup = self._guests.in_backup(vmid) or current
-        return {*_keys_to_take(current, in_backup, self._place(vmid))} if current.strip() else set()
+        keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
+        # A file without any volume may be all that is left of another guest.
+        return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()
 
     def _place(self, vmid: int) -> _Place:
         return _Place(node_of(self._guests.path_of(vmid)), self._storages, self._context.inventory)

@@ -5,13 +5,15 @@ that. Otherwise a lost unit gets its last revision, and any other unit stays as 
 removed. Source: docs/backup.md, "What a restore changes".
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Final
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import users
-from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries
+from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
 from pmxcfs.core.pve.files import STORAGES, owner_of
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.paths import COROSYNC_CONF
@@ -26,6 +28,8 @@ from pmxcfs.tools.restore.plans.rollback_files import LOGIN_SECRETS, OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.rollback_report import Report
 from pmxcfs.tools.restore.plans.selection import EVERYTHING, Scene, Selection, Unit, members_of
+
+_ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 
 
 def plan_rollback(
@@ -81,11 +85,10 @@ def _contents(
     for unit in units:
         if isinstance(unit.subject, int):
             continue
+        if unit.last and _is_for_earlier_guest(unit, scene, existing, guests, files):
+            unit.last = None
         if unit.wanted is None and unit.last:
-            if _is_for_earlier_guest(unit, existing, guests, files):
-                unit.last = None
-            else:
-                unit.reject(*files.objections_to_revision(unit))
+            unit.reject(*files.objections_to_revision(unit))
         if isinstance(unit.subject, bytes):
             if unit.version is not None:
                 others[unit.path] = unit.version
@@ -109,28 +112,38 @@ def _contents(
 
 
 def _is_for_earlier_guest(
-    unit: Unit, existing: set[int], guests: Guests, files: OtherFiles
+    unit: Unit, scene: Scene, existing: set[int], guests: Guests, files: OtherFiles
 ) -> bool:
-    """Whether a revision names only guests that are gone, or a VMID that was used again since."""
+    """Whether a revision was removed together with its guest, or its VMID was used again since."""
     if isinstance(unit.subject, Entry):
         named = guests_of(unit.path, unit.subject.name, unit.last or b"")
+        # A purge leaves an empty file, and only shortens the exclusions of a job for all guests.
+        is_purged = unit.path in scene.present.files and not _ALL_GUESTS.search(unit.last or b"")
     else:
         named = {*filter(None, [_guest_owning(unit.path)])}
+        is_purged = True
     lost_at = files.past(unit.path).changed
     is_reused = any(guests.past(vmid).created > lost_at for vmid in named)
-    return is_reused or (bool(named) and named.isdisjoint(existing))
+    return is_reused or (is_purged and bool(named) and named.isdisjoint(existing))
 
 
 def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> Files:
-    """Return the last revision of each lost file that the plan writes."""
+    """Return the last revision of each lost file to write, without what earlier guests had."""
     last = {}
+    outdated: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
     for unit in units:
-        if scene.is_lost(unit.path) and unit.version and unit.path not in last:
-            if isinstance(unit.subject, int):
-                last[unit.path] = unit.last or b""
-            else:
-                last[unit.path] = files.newest(unit.path)
-    return {path: text for path, text in last.items() if text}
+        if not (scene.is_lost(unit.path) and unit.version):
+            continue
+        if not isinstance(unit.subject, Entry):
+            last[unit.path] = unit.last or b""
+            continue
+        last[unit.path] = files.newest(unit.path)
+        if not unit.last:
+            outdated[unit.path][unit.subject.name] = None
+    last |= {
+        path: with_entries(path, last[path], outdated[path]) for path in outdated if last[path]
+    }
+    return {path: text for path, text in last.items() if text.strip()}
 
 
 def _is_objection(finding: Decision, scene: Scene, guests: Guests) -> bool:

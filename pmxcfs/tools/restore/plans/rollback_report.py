@@ -157,6 +157,11 @@ class Report:
             if removed := self._guests.removed_by_last_change(vmid, self._context.inventory):
                 yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
         differing = {unit.subject for unit in units}
+        actions = {self._guests.past(x).action for x in differing if isinstance(x, int)} - {None}
+        for vmid in {*self._selected} - self._scene.backup_places.keys() - differing:
+            past = self._guests.past(vmid)
+            if past.action in actions and not guest_of(past.previous).lock:
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST)
         for path in filter(self._scene.selection.covers, self._files.paths):
             if not has_entries(path) or self._scene.is_lost(path) or self._scene.selection.is_exact:
                 continue

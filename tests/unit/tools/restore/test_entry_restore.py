@@ -360,3 +360,30 @@ def test_a_guest_that_needs_the_newer_version_of_a_lost_storage_is_left_to_undo(
     present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": TANK}
     _, plan = restored(present, {"storage.cfg": old}, "storage.cfg", files=history)
     assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "last"),
+    [
+        ("firewall/100.fw", "[RULES]\n", "[RULES]\n"),
+        ("ha/resources.cfg", "vm: 100\n", "vm: 100\n\tstate stopped\n"),
+    ],
+)
+def test_the_last_revision_of_a_lost_file_does_not_vouch_for_a_later_guest(path, old, last):
+    history = {path.encode(): past(path, last, changed=3)}
+    facts = {"files": history, "guests": {100: past(VM, "", created=5)}}
+    present = {VM: another_vm(), "firewall/cluster.fw": "", "ha/resources.cfg": ""}
+    assert restored(present, {VM: vm(), path: old}, **facts)[1].changes == []
+
+
+@pytest.mark.parametrize("lost", [None, ""])
+def test_a_lost_job_returns_although_the_guest_that_it_excludes_is_gone(lost):
+    job = "vzdump: job\n\tall 1\n\texclude 100\n"
+    history = {b"jobs.cfg": past("jobs.cfg", job)}
+    assert restored({"jobs.cfg": lost}, {"jobs.cfg": job}, files=history)[0]["jobs.cfg"] == job
+
+
+def test_a_guest_only_returns_to_a_pool_with_newer_members_by_name():
+    backup = {VM: vm(), "user.cfg": f"{ROOT}pool:p::100::\n"}
+    _, plan = restored({VM: vm(), "user.cfg": f"{ROOT}pool:p::101::\n"}, backup)
+    assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])

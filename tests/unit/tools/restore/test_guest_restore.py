@@ -324,3 +324,21 @@ def test_a_snapshot_that_is_cut_off_is_left_to_undo():
     whole = vm(sections=SNAPSHOT)
     _, plan = restored({VM: whole[:-12]}, {VM: vm()}, "100", guests={100: past(VM, whole)})
     assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+
+
+def test_a_newer_guest_that_the_same_command_has_changed_is_left_to_undo():
+    other = "nodes/pve/qemu-server/101.conf"
+    pasts = {100: past(VM, vm(), action=1), 101: past(other, another_vm(101), action=1)}
+    present = {VM: vm(memory=5), other: another_vm(101, memory=5)}
+    files, plan = restored(present, {VM: vm()}, guests=pasts)
+    assert (files[VM], advised(plan)) == (vm(), [f"undo --before 7 /etc/pve/{other}"])
+
+
+def test_no_keys_are_offered_for_a_file_that_would_have_no_disk():
+    _, plan = restored({CT: "onboot: 1\n"}, {CT: ROOT}, "100", volumes=[])
+    assert advised(plan) == ["restore --exact --dry-run B 100"]
+
+
+def test_a_uuid_that_is_cut_off_is_no_other_identity():
+    files, plan = restored({VM: vm()[:-9]}, {VM: vm()}, "100")
+    assert (files[VM], plan.failures) == (vm(), [])
