@@ -33,10 +33,11 @@ echo "node2 $(cat /run/key.pub)" >nodes/node2/ssh_known_hosts
     -o StrictModes=no -o PidFile=/run/sshd.pid -o "SetEnv PERL5LIB=$PERL5LIB" -o UsePAM=yes
 """
 HANG = """
-exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 nas /run/nas
+exec 3<>/dev/fuse; mkdir /run/nas/images
+mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 nas /run/nas/images
 setsid sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/run/nas.pid
 """
-"""Mounts a file system whose server never answers."""
+"""Mounts a file system whose server never answers, where no timeout of Proxmox VE applies."""
 
 RESTORE = f"{CTL} restore --dry-run /run/backup.db"
 ONE_NODE_S_MAX = ANSWER_S_MAX + START_S_MAX
@@ -84,7 +85,7 @@ def test_a_local_storage_of_another_node_is_asked_over_ssh(start):
 
     run("node2", f"rm {IMAGE}; {HANG}")
     assert verdict(status=1) == "absent", "one storage that hangs must not hide the others"
-    run("node2", "kill $(cat /run/nas.pid); umount -l /run/nas")
+    run("node2", "kill $(cat /run/nas.pid); umount -l /run/nas/images")
 
     run("node2", "kill -STOP $(cat /run/sshd.pid)")
     assert verdict() == "unknown"

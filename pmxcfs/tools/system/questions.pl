@@ -11,6 +11,7 @@ if ($question eq 'installed') {
 
 require IO::Select;
 require JSON::XS;
+require List::Util;
 require POSIX;
 
 my $json = JSON::XS->new->ascii->allow_nonref;
@@ -70,6 +71,9 @@ sub start_listing {
     POSIX::_exit(0);
 }
 
+# It counts from the start, so that slowly loading modules do not use up the caller's margin.
+my $deadline = $^T + ($request->{timeout_s} // 0);
+
 my @pipes;    # closing one would wait for its process
 
 sub volumes_here {
@@ -88,7 +92,6 @@ sub volumes_here {
         push @pipes, $pipe;
     }
 
-    my $deadline = time + $request->{timeout_s};
     while ($waiting->count && time < $deadline) {
         for my $pipe ($waiting->can_read($deadline - time)) {
             my $listing = $running{ fileno $pipe };
@@ -119,7 +122,7 @@ sub volumes_elsewhere {
         [@$ssh, '--', $command],
         input => $json->encode($request),
         outfunc => sub { $text .= shift },
-        timeout => $request->{timeout_s} + 3,
+        timeout => List::Util::max(1, $deadline + 3 - time),
     );
     return $json->decode($text);
 }
