@@ -36,7 +36,7 @@ def entries_of(path: bytes, content: bytes) -> Mapping[bytes, bytes]:
         return {name: each.text for name, each in seen_by_proxmox(content).items()}
     if syntax is Syntax.USERS:
         return {name: each.text for name, each in users.records_in(content).items()}
-    if _is_json(path, content):
+    if is_json(path, content):
         factors = _factors(content)["users"].items()
         return {name.encode(): json.dumps(x, sort_keys=True).encode() for name, x in factors}
     lines: dict[bytes, list[bytes]] = {}
@@ -56,7 +56,7 @@ def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
         return [text for text in others if any(map(is_significant, text.split(b"\n")))]
     if syntax is Syntax.USERS:
         return [line for line in lines if users.records_of_line(line) is None]
-    if _is_json(path, content):
+    if is_json(path, content):
         return [] if _parsed_factors(content) else [content]
     return [line for line in lines if not name_of_line(path, line)]
 
@@ -76,11 +76,11 @@ def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:
     if syntax is Syntax.USERS:
         records = {x: users.record_of(x, text) if text else None for x, text in changes.items()}
         return users.with_records(content, records)
-    if any(_is_json(path, text or b"") for text in (content, *changes.values())):
+    if any(is_json(path, text or b"") for text in (content, *changes.values())):
         factors = _factors(content)
         for name, text in changes.items():
             factors["users"].pop(name.decode(), None)
-            if text is not None and _is_json(path, text):
+            if text is not None and is_json(path, text):
                 factors["users"][name.decode()] = json.loads(text)
         return json.dumps(factors).encode()
     lines = [(name_of_line(path, line), line) for line in re.findall(rb".*\n|.+", content)]
@@ -145,7 +145,7 @@ def _replaced(pieces: list[tuple[bytes, bytes]], changes: Changes, separator: by
     return bytes(result)
 
 
-def _is_json(path: bytes, content: bytes) -> bool:
+def is_json(path: bytes, content: bytes) -> bool:
     """Before Proxmox VE 7.1, the file of second factors had one line for each user."""
     return kind_of(path).syntax is Syntax.FACTORS and content.lstrip().startswith(b"{")
 

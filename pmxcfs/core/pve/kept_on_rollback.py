@@ -7,8 +7,8 @@ Where a file has several secrets, that holds for each of them.
 import base64
 import json
 import re
-from contextlib import suppress
 
+from pmxcfs.core.pve.entries import entries_of, is_json
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import with_uid_of
 from pmxcfs.core.pve.sections import Section, by_name, joined, sections_of
@@ -36,17 +36,12 @@ def rolled_back(path: bytes, now: bytes, old: bytes) -> bytes:
 def secrets_in(path: bytes, content: bytes) -> dict[bytes, bytes]:
     """Return the text of each secret by its owner, if a file consists of several."""
     match kind_of(path).syntax:
-        case Syntax.PASSWORDS:
-            lines = re.finditer(rb"(?m)^([^\s:]+):.*", content)
-            return {each[1].removesuffix(b"@pve") + b"@pve": each[0] for each in lines}
-        case Syntax.TOKENS:
-            return {each[1]: each[0] for each in re.finditer(rb"(?m)^(\S+) .*", content)}
+        case Syntax.PASSWORDS | Syntax.TOKENS:
+            return dict(entries_of(path, content))
+        case Syntax.FACTORS if is_json(path, content):
+            return dict(entries_of(path, content))
         case Syntax.SECTIONS:
             return {name: each.text.strip() for name, each in by_name(content).items()}
-        case Syntax.FACTORS:
-            with suppress(ValueError, LookupError, TypeError, AttributeError):
-                users = json.loads(content)["users"].items()
-                return {name.encode(): json.dumps(x, sort_keys=True).encode() for name, x in users}
     return {}
 
 
