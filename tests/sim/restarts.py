@@ -33,7 +33,7 @@ WEIGHTS = {
 class RestartsLoseNothing(Checker):
     """A synchronisation only replaces a tree with a descendant of it, and keeps no tree.
 
-    There is one exception (docs/merge.md). A process that dies between storing a
+    There is one exception. A process that dies between storing a
     copy and storing its lineage cannot show that it has the others' changes, so they keep a tree.
     """
 

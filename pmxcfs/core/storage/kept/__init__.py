@@ -66,6 +66,16 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``tools/merge/``: the ``pmxcfs-ctl merge`` subcommand
 - ``admin/``, ``tools/diagnosis/``, ``tools/database/``: report kept trees to the operator
 
+A node that has only fallen behind keeps its tree unnecessarily in these cases:
+
+- Another node died with a change in flight, and wins later.
+- Another node's daemon was killed after it had copied a tree, but before it stored that tree's
+  lineage. It wins later, and has overwritten this node's last change.
+- Several C daemons win, one of them was offline, and they have overwritten this node's last change.
+- A partition interrupts a synchronisation, both sides apply the same queued changes, and a daemon
+  then crashes or makes over 512 more changes. The queued changes then count as separate changes of
+  each side, and the merge base lacks them.
+
 The operator's guide and the rules are in docs/merge.md.
 The formats are in docs/formats.md.
 """
