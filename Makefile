@@ -274,7 +274,7 @@ mutants: setup ## run mutation tests: each small change of the code must fail a 
 
 ### Benchmarks
 
-figures: compile ## benchmark both daemons (PMXCFS_REFERENCE, PVE_PERL_LIB), and update docs/performance.md and the README: ARGS=--headline
+figures: compile ## benchmark both daemons (PMXCFS_REFERENCE, PVE_PERL_LIB), and update docs/performance.md and the README: ARGS='--only calls'
 	@$(COMPILED)/python -m bench.figures $(ARGS)
 
 bench: compile ## the time of operations on the mount, compared with the C daemon (PMXCFS_REFERENCE)

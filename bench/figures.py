@@ -1,4 +1,4 @@
-"""Measures the tables and the plot of docs/performance.md and the README, and writes them there.
+"""Measures the tables of docs/performance.md and the README, and writes them there.
 
     PMXCFS_REFERENCE=/path/to/its/pmxcfs PVE_PERL_LIB=/path/to/modules make figures
 
@@ -20,9 +20,9 @@ from bench.proxmox import C_DAEMON
 from bench.turns import Programs, Table, as_markdown, positive
 
 PAGE = Path(__file__).parents[1] / "docs/performance.md"
-PLOT = PAGE.with_suffix(".svg")
 README = PAGE.parents[1] / "README.md"
-HEADLINE_TURNS = 3
+TABLES = ("calls", "mount", "load")
+OURS = "Python pmxcfs"
 
 FOOTPRINT = {
     "start to usable mount, s": "start, s",
@@ -37,9 +37,12 @@ DAY = {
 """For each row that a benchmark reports, its label in the table."""
 
 
-def _times(programs: Programs, setting: fs.Setting, scale: float, turns: int) -> Table:
-    names = fs.CHANGES if setting.is_corosync_apart else fs.READS | fs.CHANGES
-    return fs.compare(programs, setting, [*names], scale, turns, "mean_us")
+def _mount_times(programs: Programs, turns: int) -> Table:
+    standalone = fs.Setting("standalone", 1)
+    cluster = fs.Setting("two nodes", 2, is_corosync_apart=True)
+    with fs.awake_processors():
+        times = fs.compare(programs, standalone, [*fs.READS, *fs.CHANGES], 0.5, turns, "mean_us")
+        return times | fs.compare(programs, cluster, [*fs.CHANGES], 0.2, turns, "mean_us")
 
 
 def _footprint(programs: Programs, content: Content) -> Table:
@@ -85,41 +88,23 @@ def _publish(table: Table, *pages: Path) -> None:
 def main() -> None:
     """Measure, print the tables, and update the manual."""
     parser = argparse.ArgumentParser(prog="make figures", description=__doc__)
-    parser.add_argument("--turns", type=positive, default=9, help="on the mount; default: 9")
-    parser.add_argument("--headline", action="store_true", help="only the first table")
+    parser.add_argument("--turns", type=positive, default=3, help="default: %(default)s")
+    parser.add_argument("--only", action="append", choices=TABLES, help="this table; repeatable")
     wanted = parser.parse_args()
+    tables = wanted.only or TABLES
     if not (reference := os.environ.get("PMXCFS_REFERENCE")):
         parser.error("the C daemon is missing: set PMXCFS_REFERENCE or OUTSIDE")
-    if wanted.headline or os.environ.get("PVE_PERL_LIB"):
-        programs = proxmox.both_daemons(parser)
-        print("The first table takes about 5 minutes.", file=sys.stderr, flush=True)
-        calls = proxmox.measure(programs, HEADLINE_TURNS)
-        _publish(calls | large.rejoin_times(programs, HEADLINE_TURNS), PAGE, README)
-    else:
-        print("The first table stays as it is, since PVE_PERL_LIB is not set.", file=sys.stderr)
-    if not wanted.headline:
-        _measure_mount(reference, wanted.turns)
-
-
-def _measure_mount(reference: str, turns: int) -> None:
-    lowlevel = fs.program_with(["--fuse-binding=lowlevel"])
-    programs = {C_DAEMON: reference, "pyfuse3": None, "lowlevel": lowlevel}
-    print(f"The mount takes about {3 + turns // 3} minutes.", file=sys.stderr, flush=True)
-    footprints = _footprint(programs, life.EMPTY) | _footprint(programs, life.CONTENTS[-1])
-    with fs.awake_processors():
-        times = _times(programs, fs.Setting("standalone", 1), 1.0, turns)
-        times |= _times(programs, fs.Setting("two nodes", 2, True), 0.3, turns)
-        apart = fs.Setting("two nodes, corosync apart", 2, is_corosync_apart=True)
-        times |= _times(programs, apart, 0.3, turns)
-    _publish(times, PAGE)
-    _publish(_typical_load(programs, seconds=60) | footprints, PAGE)
-    from bench.plot import times_as_svg  # late, because pygal installs an import hook
-
-    ratios = {
-        label: {who: time / row[C_DAEMON] for who, time in row.items() if who != C_DAEMON}
-        for label, row in times.items()
-    }
-    PLOT.write_text(times_as_svg(ratios))
+    programs = {C_DAEMON: reference, OURS: None}
+    if "calls" in tables:
+        calls = proxmox.measure(proxmox.both_daemons(parser), wanted.turns)
+        _publish(calls | large.rejoin_times(programs, wanted.turns), PAGE, README)
+    if "mount" in tables:
+        _publish(_mount_times(programs, wanted.turns), PAGE)
+    if "load" in tables:
+        load = _typical_load(programs, seconds=60)
+        for content in (life.EMPTY, life.CONTENTS[-1]):
+            load |= _footprint(programs, content)
+        _publish(load, PAGE)
 
 
 if __name__ == "__main__":

@@ -46,6 +46,7 @@ READS = {
     "stat": "stat",
     "open+read+close 4 KiB": "open, read 4 KiB, close",
     "listdir of 1000": "list 1 000 files",
+    "listdir + stat of 1000": "list 1 000 files, and stat each",
 }
 CHANGES = {
     "create + write 1 KiB + close": "create a file",

@@ -26,20 +26,6 @@ def ratios_as_svg(figures: Figures) -> str:
     return text
 
 
-def times_as_svg(ratios: dict[str, dict[str, float]]) -> str:
-    """Return an SVG with the ratios to the C daemon's times, given by workload and binding."""
-    chart = pygal.HorizontalBar(
-        js=[], width=800, height=520, legend_at_bottom=True, print_values=True, truncate_label=-1
-    )
-    chart.title = "Time of an operation, relative to the C daemon (less is better)"
-    chart.value_formatter = lambda ratio: f"{ratio:.1f}"
-    chart.x_labels = workloads = [*reversed(ratios)]
-    for binding in ratios[workloads[0]]:
-        chart.add(binding, [ratios[workload][binding] for workload in workloads])
-    text: str = chart.render(is_unicode=True)
-    return text
-
-
 def growth_as_svg(figures: dict[str, dict[str, dict[str, float]]]) -> str:
     """Return an SVG of latencies by tree and cluster size, with a line per workload and daemon.
 
