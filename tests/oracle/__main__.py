@@ -26,6 +26,7 @@ def parse_arguments():
     add("--checkout", type=Path, default=runs.REPOSITORY, help="test this one, after `make setup`")
     add("--folder", type=Path, default=runs.REPOSITORY / "build/oracle", help="for the recordings")
     add("--draw-only", action="store_true", help="record the histories, and repair nothing")
+    add("--resume", action="store_true", help="keep the stored results, and repair the others")
     add("--judge-only", action="store_true", help="judge the stored results of earlier repairs")
     arguments = parser.parse_args()
     if arguments.histories < 1 or arguments.nodes < 1:
@@ -57,12 +58,14 @@ def main():
         print(
             f"Repairing {len(seeds)} from seed {seeds[0]} with {name}, into {results}", flush=True
         )
-        if not arguments.judge_only:
+        done = {int(path.stem) for path in results.glob("*.json")} if arguments.resume else set()
+        missing = [seed for seed in seeds if seed not in done]
+        if missing and not arguments.judge_only:
             binary = c_daemon if daemon == "c" else None
             setup = runs.Setup(
                 binary, nodes=arguments.nodes, checkout=checkout, perl_library=library
             )
-            runs.run(setup, seeds, recordings, results, arguments.jobs)
+            runs.run(setup, missing, recordings, results, arguments.jobs)
         failures += print_results(seeds, recordings, results)
     return 1 if failures else 0
 
