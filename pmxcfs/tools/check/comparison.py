@@ -65,6 +65,8 @@ class Context:
         members: the nodes of the cluster, or the name of a single host. Empty if unknown.
         origin: the tree from which the plan takes its content. Guests and storages that share
             something there do so on purpose.
+        is_single_file: whether the plan takes its content from a saved copy of one file. The other
+            files of ``origin`` are then the present ones, and show no purpose.
         last: the last revision of each file that is missing or empty, by its last path.
         later_volumes: the volumes that a later revision than the plan's content has named.
         read: lets Proxmox's parsers read files; None if the caller does not ask them.
@@ -80,6 +82,7 @@ class Context:
     read: Callable[[Files], Verdicts] | None = None
     replaced: AbstractSet[int] = frozenset()
     is_newer: bool = False
+    is_single_file: bool = False
     later_volumes: AbstractSet[str] = frozenset()
 
 

@@ -60,11 +60,12 @@ class _Check:
     def duplicates(self, vmid: int) -> Iterator[Decision]:
         """Yield the other guests with which a guest would newly share an identity or a volume."""
         trees = self._trees
+        earlier = trees.before if trees.context.is_single_file else trees.origin
         shared = defaultdict(list)
         volumes = guest_of(trees.after.guest(vmid)).volumes
         for mark in sorted(_marks(trees.after.guest(vmid)) - _marks(trees.present.guest(vmid))):
             for other in self._holders[mark]:
-                is_intended = all(mark in _marks(trees.origin.guest(x)) for x in (vmid, other))
+                is_intended = all(mark in _marks(earlier.guest(x)) for x in (vmid, other))
                 if other == vmid or is_intended:
                     continue
                 reason = Finding.DUPLICATE_VOLUME if mark in volumes else Finding.DUPLICATE_IDENTITY

@@ -89,6 +89,7 @@ class Reason(Enum):
     # Restoring a guest
     FROM_HISTORY = auto()
     FROM_BACKUP_ONLY = auto()
+    BACKUP_NOT_USED = auto()
     RETURNS_LOCKED = auto()
     HAS_MIGRATED = auto()
     MAY_HAVE_MIGRATED = auto()
@@ -121,6 +122,8 @@ class Reason(Enum):
     SENSITIVE = auto()
     MAY_BE_EDITED_JOB = auto()
     MAY_BE_DELETED = auto()
+    SECRET_MISSING = auto()
+    FACTOR_MISSING = auto()
     MAY_OVERWRITE_REPLICA = auto()
     JOB_HAS_MIGRATED = auto()
     OTHER_HALF_RENEWED = auto()

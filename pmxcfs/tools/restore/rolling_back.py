@@ -82,7 +82,7 @@ def roll_back(
 
     plan = make_plan()
     method = WhileRunning(Job(RESTORE_NAME, make_plan), mount, keep_restore_point)
-    carry_out(plan, method, _wording(plan, source, names, is_exact=is_exact), dialogue)
+    carry_out(plan, method, _wording(plan, source, names, keys, is_exact=is_exact), dialogue)
 
 
 def _later_guests(present: Files, source: Source, observed: Observed) -> list[bytes]:
@@ -96,17 +96,22 @@ def _ask_proxmox(present: Files, source: Source, observed: Observed) -> Context:
     """Return the means to ask Proxmox VE, also if storage.cfg is lost."""
     newest = present.get(STORAGES, b"").strip() or observed.files.get(STORAGES, Past()).previous
     ask = CheckFacts(members_of(present), source.volumes)
-    return ask({STORAGES: newest}, source.snapshot.files)
+    context = ask({STORAGES: newest}, source.snapshot.files)
+    return replace(context, is_single_file=source.is_single_file)
 
 
-def _wording(plan: Plan, source: Source, names: Sequence[str], *, is_exact: bool) -> Wording:
+def _wording(
+    plan: Plan, source: Source, names: Sequence[str], keys: Sequence[str], *, is_exact: bool
+) -> Wording:
     subject = join_words([f"guest {x}" if x.isdecimal() else x for x in names] or [host_name()])
     if source.conf and not names:
         subject = "the cluster"
+    if keys:
+        subject = f"{join_words(keys)} of {subject}"
     return Wording(
         "restore",
         question(),
-        f"{subject} {'are' if len(names) > 1 else 'is'} restored",
+        f"{subject} {'are' if len(keys or names) > 1 else 'is'} restored",
         advice_after_restore(plan, source.argument, is_named=bool(names)),
         next_commands(plan.next_steps, source.argument),
         shows_difference=bool(names),

@@ -42,6 +42,7 @@ _OF_ANY_PLAN: Final[dict[Enum, str]] = {
 
 _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.FROM_HISTORY: "lost, and restored from the last revision in the history: {subjects}",
+    Reason.BACKUP_NOT_USED: "the backup's version does not pass, and is not used: {subjects}",
     Reason.FROM_BACKUP_ONLY: (
         "whether {subjects} had changed since the backup, which is the only known version. Any "
         "such change is lost. A configuration does not bring deleted disks back"
@@ -129,6 +130,14 @@ _OF_RESTORED_FILES: Final[dict[Enum, str]] = {
     ),
     Reason.MAY_BE_EDITED_JOB: (
         "{subject} has newer lines, which may be edited versions of the jobs that it lacks"
+    ),
+    Reason.SECRET_MISSING: (
+        "without a password or secret, which a single file does not contain: {subjects}. Set a new "
+        "one, or restore the entry from an archive"
+    ),
+    Reason.FACTOR_MISSING: (
+        "without a second factor, which a single file does not contain: {subjects}. A password "
+        "alone is then enough. Set a new factor, or restore the user from an archive"
     ),
     Reason.MAY_BE_DELETED: (
         "may have been deleted on purpose, as the only entry of a file that is now empty: "

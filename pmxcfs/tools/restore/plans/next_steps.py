@@ -14,7 +14,7 @@ from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import Line, volume_name
 from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
-from pmxcfs.core.pve.guests import AssetKind, guest_of
+from pmxcfs.core.pve.guests import AssetKind, guest_of, is_same_guest
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
 from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
@@ -222,6 +222,8 @@ class _GuestSteps:
         if is_unsuitable or self._scene.selection.keys or not current.strip():
             return set()
         in_backup = self._guests.in_backup(vmid) or current
+        if is_same_guest(current, in_backup) is False:
+            return set()
         keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
         # A file without any volume may be all that is left of another guest.
         return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()

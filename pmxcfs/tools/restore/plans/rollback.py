@@ -16,6 +16,7 @@ from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
 from pmxcfs.core.pve.files import STORAGES, owner_of
 from pmxcfs.core.pve.needs import USERS
+from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
 from pmxcfs.tools.check.inventory import is_on_undefined_storage
@@ -68,8 +69,14 @@ def plan_rollback(
     plan.changes += (Change(path, present.files.get(path), text) for path, text in written.items())
     plan.changes += _missing_directories(scene, present.after(plan.changes).files)
     report = Report(scene, guests, files, context, written)
-    plan.decisions[:0] = effects_of(plan.changes)
-    plan.decisions += report.decisions(units, findings)
+    decisions = report.decisions(units, findings)
+    locked_out = {
+        printable(each.subject.name)
+        for each in decisions
+        if isinstance(each.subject, Entry) and each.reason is Reason.SECRET_MISSING
+    }
+    effects = (x for x in effects_of(plan.changes) if x.subject not in locked_out)
+    plan.decisions = [*effects, *plan.decisions, *decisions]
     plan.next_steps = next_steps(scene, guests, files, context, plan)
     return plan
 

@@ -337,10 +337,15 @@ class OtherFiles:
                 yield unit
 
     def _keys_of(self, returning: list[Entry]) -> Iterator[Unit]:
-        """Yield the missing passwords and keys of the storages and realms that return."""
+        """Yield the missing secrets of returning storages, realms and notification targets."""
         owners = {(kind_of(each.path).defines, each.name) for each in returning}
         if not owners or self._selection.is_everything:
             return
+        for public, name in returning:
+            private = b"priv/" + public
+            wanted = entries_of(private, self._backup.get(private, b"")).get(name)
+            if wanted and name not in self._in_use(private):
+                yield Unit(Entry(private, name), private, wanted)
         for path in self._backup:
             if path.startswith(b"priv/") and self._scene.is_lost(path) and owner_of(path) in owners:
                 yield self._file_unit(path)

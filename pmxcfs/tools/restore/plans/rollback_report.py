@@ -6,7 +6,7 @@ Nothing here changes what is written.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from pmxcfs.core.pve import references
+from pmxcfs.core.pve import references, users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, meaning_of, unreadable_in
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
@@ -20,7 +20,7 @@ from pmxcfs.core.pve.files import (
 from pmxcfs.core.pve.guest_keys import keys_in
 from pmxcfs.core.pve.guests import AssetKind, guest_of
 from pmxcfs.core.pve.needs import USERS
-from pmxcfs.core.pve.sections import by_name
+from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
@@ -58,6 +58,7 @@ class Report:
             *self._unreadable_files(),
             *self._guests_without_any_version(),
             *self._broken_references(),
+            *self._entries_without_secret(),
             *self._effects_on_ha(),
             *self._belongings(),
         ]
@@ -77,7 +78,9 @@ class Report:
                 return
             if unit.objections or not self._is_in_backup(unit):
                 yield Kind.EFFECT.of(unit.subject, Reason.FROM_HISTORY)
-            yield from (each.as_kind(Kind.NOTE) for each in unit.objections)
+            if unit.objections:
+                details = dict.fromkeys(x for each in unit.objections for x in each.details)
+                yield Kind.NOTE.of(unit.subject, Reason.BACKUP_NOT_USED, details)
         elif is_lost and unit.last is None and not self._files.past(unit.path).previous:
             subject = unit.subject if isinstance(unit.subject, int) else unit.path
             yield Kind.UNCHECKED.of(subject, Reason.FROM_BACKUP_ONLY)
@@ -257,6 +260,20 @@ class Report:
             for name in result_check.orphaned_resources(self._result):
                 yield Kind.IMPOSSIBLE.of(Entry(HA_RESOURCES, name), Reason.ORPHANED_RESOURCE)
 
+    def _entries_without_secret(self) -> Iterator[Decision]:
+        """A saved single file lacks the secrets that its entries have in other files."""
+        if not self._context.is_single_file:
+            return
+        owners = {owner_of(path) for path in self._result if path.startswith(b"priv/")}
+        for path, content in self._written.items():
+            present = entries_of(path, self._scene.present.files.get(path, b""))
+            for name, text in entries_of(path, content).items():
+                if name in present or (kind_of(path).defines, name) in owners:
+                    continue
+                for private, reason in _secrets_needed(path, name, text):
+                    if name not in entries_of(private, self._result.get(private, b"")):
+                        yield Kind.IMPOSSIBLE.of(Entry(path, name), reason)
+
     def _as_failure_if_node_is_gone(self, finding: Decision) -> Decision:
         """A guest that could start in the backup, but cannot afterwards, is not fully restored."""
         if finding.reason is not Finding.NOT_A_MEMBER:
@@ -299,6 +316,22 @@ class Report:
             holder = name.split(b":")[2] if name.startswith(b"acl:") else b""
             if holder.partition(b"!")[0] in named and name not in present:
                 yield Kind.KEPT.of(Entry(USERS, name), Reason.SENSITIVE)
+
+
+def _secrets_needed(path: bytes, name: bytes, text: bytes) -> Iterator[tuple[bytes, Reason]]:
+    """Yield the private files in which an entry has a secret, and what its absence means."""
+    if path != USERS:
+        sections = sections_of(text) if kind_of(path).syntax is Syntax.SECTIONS else ()
+        if any(each.values("username") for each in sections):
+            yield b"priv/" + path, Reason.SECRET_MISSING
+        return
+    record = users.record_of(name, text)
+    if record.kind == b"token":
+        yield b"priv/token.cfg", Reason.SECRET_MISSING
+    if record.kind == b"user" and name.endswith(b"@pve"):
+        yield b"priv/shadow.cfg", Reason.SECRET_MISSING
+    if record.kind == b"user" and b"".join(record.fields[7:]).startswith(b"x"):
+        yield b"priv/tfa.cfg", Reason.FACTOR_MISSING
 
 
 def _unavailable_storages(

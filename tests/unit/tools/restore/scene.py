@@ -71,7 +71,8 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     }
     selection = selection_of(names, Source(Tree.new(), old, b"", {}, []), **choices)
     inventory = Inventory(lister(volumes, offline), "pve", lister(recorded))
-    context = Context(inventory, read=options.pop("read", None))
+    is_single_file = options.pop("is_single_file", False)
+    context = Context(inventory, read=options.pop("read", None), is_single_file=is_single_file)
     observed = Observed("pve", is_standalone=True, **options)
     plan = plan_rollback(before, old, observed, selection, context)
     files, directories = applied(before, plan.changes)

@@ -387,3 +387,26 @@ def test_a_guest_only_returns_to_a_pool_with_newer_members_by_name():
     backup = {VM: vm(), "user.cfg": f"{ROOT}pool:p::100::\n"}
     _, plan = restored({VM: vm(), "user.cfg": f"{ROOT}pool:p::101::\n"}, backup)
     assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])
+
+
+def test_a_notification_target_returns_with_its_password():
+    backup = {
+        "notifications.cfg": "smtp: mail\n\tusername a\n",
+        "priv/notifications.cfg": "smtp: mail\n\tpassword hush\n",
+    }
+    files, plan = restored(dict.fromkeys(backup, ""), backup, "notifications.cfg")
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])
+
+
+def test_a_user_from_a_single_file_is_not_said_to_work_without_its_secrets():
+    saved = WITHOUT_ANN | {"user.cfg": LOGINS["user.cfg"]}
+    _, plan = restored(WITHOUT_ANN, saved, "user.cfg:ann@pve", is_single_file=True)
+    assert reasons(plan.failures) == {"secret_missing", "factor_missing"}
+    assert "will work again" not in said_by(plan)
+
+
+@pytest.mark.parametrize("password", [{}, {"priv/storage/pbs.pw": "hush"}])
+def test_a_storage_from_a_single_file_needs_its_password(password):
+    saved = password | {"storage.cfg": PBS}
+    _, plan = restored(password, saved, "storage.cfg", is_single_file=True)
+    assert reasons(plan.failures) == (set() if password else {"secret_missing"})

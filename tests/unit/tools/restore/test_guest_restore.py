@@ -342,3 +342,19 @@ def test_no_keys_are_offered_for_a_file_that_would_have_no_disk():
 def test_a_uuid_that_is_cut_off_is_no_other_identity():
     files, plan = restored({VM: vm()[:-9]}, {VM: vm()}, "100")
     assert (files[VM], plan.failures) == (vm(), [])
+
+
+def test_a_saved_copy_of_another_guest_does_not_duplicate_its_mac_address():
+    other = {"nodes/pve/qemu-server/101.conf": another_vm(101)}
+    present, saved = other | {VM: vm()}, other | {VM: another_vm(101)}
+    _, plan = restored(present, saved, "100", keys=["net0"], is_single_file=True)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"duplicate_identity"})
+    history = {100: past(VM, vm(sections=SNAPSHOT, lock=None))}
+    _, plan = restored(present, saved, "100", guests=history, is_single_file=True)
+    assert not any("--only" in each for each in advised(plan))
+
+
+def test_the_plan_does_not_say_that_a_revision_drops_its_own_volume():
+    facts = {"guests": {100: past(VM, vm(sata0=SECOND))}, "volumes": [DISK, SECOND]}
+    _, plan = restored({}, {VM: vm()}, "100", **facts)
+    assert reasons(plan.decisions) == {"guest_returns", "from_history", "backup_not_used"}
