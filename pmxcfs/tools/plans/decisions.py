@@ -89,7 +89,6 @@ class Reason(Enum):
     # Restoring a guest
     FROM_HISTORY = auto()
     FROM_BACKUP_ONLY = auto()
-    BACKUP_NOT_USED = auto()
     RETURNS_LOCKED = auto()
     HAS_MIGRATED = auto()
     MAY_HAVE_MIGRATED = auto()

@@ -42,7 +42,6 @@ _OF_ANY_PLAN: Final[dict[Enum, str]] = {
 
 _OF_RESTORED_GUESTS: Final[dict[Enum, str]] = {
     Reason.FROM_HISTORY: "lost, and restored from the last revision in the history: {subjects}",
-    Reason.BACKUP_NOT_USED: "the backup's version does not pass, and is not used: {subjects}",
     Reason.FROM_BACKUP_ONLY: (
         "whether {subjects} had changed since the backup, which is the only known version. Any "
         "such change is lost. A configuration does not bring deleted disks back"

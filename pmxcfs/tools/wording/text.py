@@ -263,7 +263,8 @@ def _sentence(group: Sequence[Decision]) -> str:
         suffix = f" ({listed(details)})" if details else ""
         parts.append(names_of(subjects) + suffix)
         numbers.append(vmid_list(x for x in subjects if isinstance(x, int)) + suffix)
-    return SENTENCES[first.reason].format(
+    prefix = "the backup's version is not used: " if "not_used" in dict(first.facts) else ""
+    return prefix + SENTENCES[first.reason].format(
         subject=name_of(first.subject),
         vmid=first.subject,
         details=listed(first.details),

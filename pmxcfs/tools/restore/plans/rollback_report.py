@@ -78,9 +78,10 @@ class Report:
                 return
             if unit.objections or not self._is_in_backup(unit):
                 yield Kind.EFFECT.of(unit.subject, Reason.FROM_HISTORY)
-            if unit.objections:
-                details = dict.fromkeys(x for each in unit.objections for x in each.details)
-                yield Kind.NOTE.of(unit.subject, Reason.BACKUP_NOT_USED, details)
+            for each in unit.objections:
+                yield Kind.NOTE.of(
+                    each.subject, each.reason, each.details, **dict(each.facts), not_used="backup"
+                )
         elif is_lost and unit.last is None and not self._files.past(unit.path).previous:
             subject = unit.subject if isinstance(unit.subject, int) else unit.path
             yield Kind.UNCHECKED.of(subject, Reason.FROM_BACKUP_ONLY)

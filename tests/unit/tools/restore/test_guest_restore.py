@@ -357,4 +357,4 @@ def test_a_saved_copy_of_another_guest_does_not_duplicate_its_mac_address():
 def test_the_plan_does_not_say_that_a_revision_drops_its_own_volume():
     facts = {"guests": {100: past(VM, vm(sata0=SECOND))}, "volumes": [DISK, SECOND]}
     _, plan = restored({}, {VM: vm()}, "100", **facts)
-    assert reasons(plan.decisions) == {"guest_returns", "from_history", "backup_not_used"}
+    assert "note: the backup's version is not used: volumes or snapshots would" in said_by(plan)
