@@ -266,6 +266,7 @@ sub program {
         open(STDOUT, '>>', "/proc/$request->{pid}/fd/1") or die "$!\n";
         open(STDERR, '>>', "/proc/$request->{pid}/fd/2") or die "$!\n";
         @ARGV = $request->{arguments}->@*;
+        $^T = CORE::time();    # the script counts its time limit from its start
         exit(0) if eval {
             PVE::CLI::pvesm->run_cli_handler() if $request->{name} eq 'pvesm';
             evaluate((splice(@ARGV, 0, 3))[1]);
