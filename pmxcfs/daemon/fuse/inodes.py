@@ -255,7 +255,7 @@ class Inodes:
     def remove_draft(self, draft: Draft) -> None:
         """Remove a draft. It stays accessible to its open descriptors."""
         self._end_draft(draft)
-        draft.is_orphan = True
+        draft.is_orphan = draft.is_removed_here = True
         if draft.number in self._known:
             self._orphans_like(draft).add(draft, draft.entry.size)
 
@@ -414,6 +414,10 @@ class Inodes:
                 self._displace(change.inode)
                 if after is not None:
                     arrivals.append(after)
+            elif after is None or is_replacement:
+                for inode in self._by_tree_inode.get(change.inode, ()):
+                    if isinstance(inode, File):
+                        inode.is_removed_here = True
             if after is None:
                 self._local_inos.pop(change.inode, None)
             elif is_replacement:
@@ -479,7 +483,7 @@ class Inodes:
             self._untrack(file, file.entry)
             file.st_ino = self.st_ino(entry)
         file.path, file.entry = file.home, entry
-        file.is_orphan = file.is_moved = False
+        file.is_orphan = file.is_removed_here = file.is_moved = False
         self._set_home(file, b"")
         self._track(file, entry)
         self._notify(file)
@@ -612,8 +616,11 @@ class Inodes:
     def replace_orphan(self, file: File, entry: Entry) -> None:
         """Update a file that is deleted but still open; ``entry`` has its new content and mtime.
 
-        The change is made in memory only, and is not replicated.
+        The change is made in memory only, and is not replicated. Fail with ENOENT if another node
+        has removed the file, since the caller cannot know that its change would be lost.
         """
+        if not file.is_removed_here:
+            raise OperationError(ENOENT)
         if self._known.get(file.number) is file:
             self._apply_own_change(file, entry)
             self._orphans_like(file).add(file, entry.size)

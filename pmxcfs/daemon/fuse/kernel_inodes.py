@@ -48,6 +48,7 @@ class File(KernelInode):
         is_moved: whether another node has moved the file, so that LOOKUP gives it a new id.
         home: the path from which another node has moved or removed the file, or empty. The next
             file at that path gets this id.
+        is_removed_here: whether it has become an orphan through this mount.
         opens: how often the file is open through this id.
         is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
             rsync do while they copy. A chmod to these modes, normally refused, is then accepted
@@ -67,7 +68,7 @@ class File(KernelInode):
         self.is_moved = False
         self.home = b""
         self.opens = 0
-        self.is_orphan = False
+        self.is_orphan = self.is_removed_here = False
         self.is_temporary_file = False
         self.is_refused = self.is_write_refused = False
         self.untruncated_for: int | None = None

@@ -127,9 +127,9 @@ class Script:
         for handle, (node, opened, _) in list(self._open.items()):
             if opened != file:
                 continue
-            # A removed file is private to each node, so only one node may keep it open.
-            is_private = not is_moved and (node == actor if self._is_portable else node)
-            if is_private or (self._is_portable and is_moved and node != actor):
+            # A local directory is like the removing node. On that node, the C daemon differs.
+            is_different = not is_moved and (node == actor) == self._is_portable
+            if is_different or (self._is_portable and is_moved and node != actor):
                 self._close(handle)
             elif node != actor:
                 self._homes.setdefault(handle, set()).add(name)

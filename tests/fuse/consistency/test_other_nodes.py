@@ -371,10 +371,13 @@ async def test_open_file_stays_usable_after_losing_its_name(node):
         node.opened(names[1], os.O_RDWR) as second,
         node.opened(names[2], os.O_RDWR) as third,
     ):
-        await node.elsewhere(Delete(b"removed"), Create(b"new"))
+        await node.call(os.unlink, node.mountpoint / "removed")
+        await node.elsewhere(Create(b"new"))
         await node.call(os.rename, node.mountpoint / "new", node.mountpoint / "replaced")
         node.take_over()
-        for opened in (first, second, third):
+        assert await node.call(refusal, os.write, third, b"lost") == ENOENT
+        assert await node.call(os.pread, third, 100, 0) == b"old text"
+        for opened in (first, second):
             assert await node.call(os.pread, opened, 100, 0) == b"old text"
             await node.call(os.pwrite, opened, b"NEW", 0)
             assert await node.call(os.pread, opened, 100, 0) == b"NEW text"

@@ -112,6 +112,10 @@ class Model:
         exists, creates = ("name", call["name"]) in state, call["flags"] & os.O_CREAT
         if call.failure == "EEXIST":
             return self.is_cluster and creates and exists
+        if self.is_cluster and call.failure == "ENOENT":  # another node has removed the file
+            if call.kind in ("append", "write", "truncate"):
+                return not state["handle", call["handle"]].files <= names_in(state).keys()
+            creates = creates and not call.truncates
         by_name = call.kind in ("open", "rename", "remove")
         return call.failure == "ENOENT" and by_name and not creates and not exists
 

@@ -6,11 +6,12 @@ from errno import EFBIG, ENOENT, ESTALE
 
 import pytest
 
+from pmxcfs.core.tree.entry import EntryType
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.daemon.fuse import descriptors, inodes, listings
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
-from tests.unit.daemon.fuse.scene import Scene, refused
+from tests.unit.daemon.fuse.scene import CALLER, Scene, refused
 
 
 @pytest.fixture
@@ -64,22 +65,23 @@ async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
     assert scene.content("h") == b"old"
 
 
-async def test_a_write_that_loses_the_race_with_a_removal_is_not_lost_for_the_writer(scene):
+async def test_a_write_that_loses_the_race_with_a_removal_fails(scene):
     number = await scene.find("f")
     scene.before_next_delivery(Delete(b"f"))
-    assert await scene.write(number, 3, b"er") == 2
-    assert scene.fs.read(number, 0, 100) == b"older"
+    with refused(ENOENT):
+        await scene.write(number, 3, b"er")
+    assert scene.fs.read(number, 0, 100) == b"old"
 
 
 async def test_unlinked_open_file_is_writable_without_replication(scene):
     number = await scene.find("f")
-    await scene.others(Delete(b"f"))
+    await scene.fs.remove(ROOT_ID, b"f", EntryType.FILE, CALLER)
     await scene.write(number, 5, b"xyz")
     assert scene.fs.read(number, 0, 100) == b"old\0\0xyz"
     await scene.setattr(number, size=4, mtime_s=9)
     attributes = scene.fs.getattr(number)
     assert (attributes.st_size, attributes.mtime_s, attributes.st_nlink) == (4, 9, 0)
-    assert scene.driver.sent == []
+    assert scene.driver.sent == [Delete(b"f")]
     with refused(EFBIG):
         await scene.write(number, FILE_SIZE_BYTES_MAX, b"x")
 
@@ -161,8 +163,9 @@ async def test_open_file_never_affects_another_with_the_same_inode_number(mine, 
     await scene.take_over(theirs)
     assert scene.entry(theirs).inode == inode
     await scene.others(Write(theirs.encode(), 4, b"!"))
-    await scene.write(number, 0, b"MY")
-    assert scene.fs.read(number, 0, 9) == b"MYne"
+    with refused(ENOENT):
+        await scene.write(number, 0, b"MY")
+    assert scene.fs.read(number, 0, 9) == b"mine"
     assert scene.fs.read(await scene.find(theirs), 0, 9) == scene.content(theirs) == b"kept!"
 
 

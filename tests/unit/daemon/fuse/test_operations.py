@@ -110,8 +110,9 @@ async def test_create_succeeds_despite_immediate_remote_removal():
     follow_with(scene, Delete(b"f"))
     made = await scene.create(ROOT_ID, b"f")
     assert (made.st_nlink, made.name_timeout_s) == (0, 0)
-    assert await scene.write(made.number, 0, b"text") == 4
-    assert scene.fs.read(made.number, 0, 9) == b"text"
+    with refused(ENOENT):
+        await scene.write(made.number, 0, b"text")
+    assert scene.fs.read(made.number, 0, 9) == b""
     with refused(ENOENT):
         await scene.lookup(ROOT_ID, b"f")
     follow_with(scene, Delete(b"d"))
