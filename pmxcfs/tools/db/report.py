@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
-from rich.table import Table
-
 from pmxcfs.core.corosync_conf.parser import excerpt, settings_of
 from pmxcfs.core.terminal.output import format_time, out, printable
 from pmxcfs.core.tree.entry import Entry
@@ -124,17 +122,18 @@ def findings_json(database: Path, examination: Examination) -> str:
 
 def show_entries(tree: Tree) -> None:
     """Print a table of all files and directories in a tree, sorted by path."""
-    table = Table(box=None, pad_edge=False)
-    for name in ("inode", "version", "writer", "mtime", "type", "size"):
-        table.add_column(name, justify="right", no_wrap=True)
-    table.add_column("path", overflow="fold")
+    rows = [("inode", "version", "writer", "mtime", "type", "size", "path")]
     names = _names_of_nodes(tree)
     for path, entry in entries_by_path(tree).items():
         writer = names.get(entry.writer, entry.writer)
-        numbers = (entry.inode, entry.version, writer, format_time(entry.mtime))
+        numbers = (str(entry.inode), str(entry.version), str(writer), format_time(entry.mtime))
         kind, size = ("dir", "") if entry.is_directory else ("file", str(entry.size))
-        table.add_row(*map(str, numbers), kind, size, "/" + printable(path))
-    out.print(table)
+        rows.append((*numbers, kind, size, "/" + printable(path)))
+    # rich's tables take most of a millisecond for each row.
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    widths[-1] = 0
+    for row in rows:
+        out.out("  ".join(map(str.rjust, row, widths)))
 
 
 def entries_json(tree: Tree, *, with_content: bool) -> str:
