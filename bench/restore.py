@@ -32,11 +32,13 @@ assert plan_merge(ThreeTrees([base], kept, current))[0].changes
 
 def write(memory):
     for vmid in range(100, 100 + int(sys.argv[1])):
-        (GUESTS / f"{vmid}.conf").write_text(
+        temporary = GUESTS / f"{vmid}.conf.tmp.1"
+        temporary.write_text(
             f"cores: 2\nmemory: {memory}\nname: vm{vmid}\nostype: l26\n"
             f"net0: virtio=BC:24:11:00:{vmid // 256:02X}:{vmid % 256:02X},bridge=vmbr0\n"
             f"scsi0: tank:vm-{vmid}-disk-0,size=32G\nsmbios1: uuid=0-{vmid}\n"
         )
+        temporary.rename(GUESTS / f"{vmid}.conf")
     (ROOT / "storage.cfg").write_text(f"zfspool: tank\n\tpool tank\n\tbwlimit default={memory}\n")
 
 def snapshot(name):
@@ -64,6 +66,7 @@ write(1024)
 snapshot("before")
 moment_s = time.time()
 write(2048)
+print(f"{'merely saving all':24}{time.time() - moment_s:6.1f} s")
 snapshot("after")
 read_mount = (
     "from pathlib import Path; from pmxcfs.tools.system.mount import Mount; "
