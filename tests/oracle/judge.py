@@ -238,7 +238,9 @@ class Case:
         for subject, text in problems:
             if subject in victims and (subject, text) not in self.damaged.defects:
                 is_harm = text.startswith(("shares", "defines", "has"))
-                kind = REMAINS if self._is_knowable(subject) else UNKNOWABLE
+                unit = ("guest", subject) if subject.isdigit() else (subject, "")
+                is_due = not self.next_command or self._is_requested(unit)
+                kind = REMAINS if is_due and self._is_knowable(subject) else UNKNOWABLE
                 yield Finding(HARM if is_harm else kind, subject, text)
             elif subject in broken:  # a consequence of the damage, which has its own finding
                 yield Finding(UNKNOWABLE, subject, text)

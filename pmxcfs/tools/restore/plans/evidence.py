@@ -37,8 +37,8 @@ class Past:
 
     @property
     def while_previous(self) -> range:
-        """The numbers of the revisions just before which the file had its previous content."""
-        return range(self.saved + 1 if self.saved else self.changed, self.changed + 1)
+        """Just before each of these revisions since the backup, it had its previous content."""
+        return range(self.saved + 1, self.changed + 1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,7 @@
 """A guest gets a whole version that has existed, or stays as it is."""
 
+from dataclasses import replace
+
 import pytest
 
 from pmxcfs.core.errors import CommandError
@@ -309,6 +311,7 @@ def test_one_command_repairs_the_guests_of_one_accident(has_history):
     truth = {VM: vm(sections=SNAPSHOT), other: another_vm(101, cores=2, sections="\n[a]\n")}
     present = {path: text.replace("512", "5120") for path, text in truth.items()}
     pasts = {100: past(VM, truth[VM], action=1), 101: past(other, truth[other], action=1)}
+    pasts[101] = replace(pasts[101], changed=8)
     _, plan = restored(present, backup, guests=pasts if has_history else {})
     undo = f"undo --before 7 /etc/pve/{VM} /etc/pve/{other}"
     assert advised(plan) == [undo if has_history else "restore --only cores,memory B 100 101"]
