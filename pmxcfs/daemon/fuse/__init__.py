@@ -14,11 +14,10 @@ and a directory's id identifies its path.**
   returns one state of the file, whatever the timing and the kernel version. The kernel attaches
   ``flock``, inotify watches and bind mounts to the id, so they outlast other nodes' writes. A
   deleted file remains accessible to its open descriptors as an *orphan*.
-- **Replaced files.** If another node moves, deletes or replaces a file, its former path is the id's
-  *home*. The next file at that path gets the id, so locks follow the path, as with the C daemon.
-- **Moved files.** The kernel lets a rename succeed without a request if both names lead to one id.
-  So that two nodes cannot both succeed in the same rename, a file that another node has moved gets
-  a new id. If the old id is still open, OPEN sends the kernel back to it.
+- **Replaced files.** If another node moves, deletes or replaces a file, its id becomes an orphan,
+  and its path is the id's *home*. The next file at that path gets the id, so locks follow the path,
+  as with the C daemon. A moved file gets a new id. Otherwise both names would lead to one id, and
+  the kernel would let the same rename succeed on this node too, without a request.
 - **Directories.** Their names are cached for a second. That is harmless, since each request goes to
   whatever directory has the path now. Listings are cached in the daemon only.
 - **Attributes.** They are cached for a second, and invalidated on each change before any later

@@ -232,7 +232,7 @@ class Inodes:
     def created(self, file: File) -> File:
         """Return the record for the reply to CREATE: ``file``, or one whose home is its path."""
         earlier = self._by_home.get(file.path)
-        if earlier is None or file.is_orphan or file.is_moved:
+        if earlier is None or file.is_orphan:
             return file
         self._drop(file)
         self._bring_home(earlier, file.entry)
@@ -298,12 +298,11 @@ class Inodes:
     def _newest(self, inode: Inode) -> File | None:
         """Return the record of the FUSE node id most recently given to a file, for LOOKUP to reuse.
 
-        ``inode`` is the file's inode number in the database. Return None if the file needs a new
-        node id: it has none yet, or another node has moved it.
+        ``inode`` is the file's inode number in the database. Return None if it has no id.
         """
         kernel_inodes = self._by_tree_inode.get(inode)
         file = None if kernel_inodes is None else kernel_inodes[-1]
-        return file if isinstance(file, File) and not file.is_moved else None
+        return file if isinstance(file, File) else None
 
     def _virtual_file(self, name: bytes) -> File:
         """Return the kernel inode of a virtual file or link, with its current size."""
@@ -410,8 +409,9 @@ class Inodes:
             if change.inode == ROOT_INODE:  # every change updates the root, but not visibly
                 continue
             has_moved = before is None or after is None or _location(before) != _location(after)
+            is_displaced = False
             if not is_own and (has_moved or is_replacement):
-                self._displace(change.inode)
+                is_displaced = self._displace(change.inode)
                 if after is not None:
                     arrivals.append(after)
             elif after is None or is_replacement:
@@ -420,7 +420,7 @@ class Inodes:
                         inode.is_removed_here = True
             if after is None:
                 self._local_inos.pop(change.inode, None)
-            elif is_replacement:
+            elif is_replacement or is_displaced:
                 self._replace(after)
             if isinstance(writer, Draft) and writer.is_local and after is not None:
                 self._adopt_draft(writer, after)
@@ -439,10 +439,6 @@ class Inodes:
                     continue
                 if has_moved and after is not None and isinstance(inode, File):
                     inode.path = self._path_of(after)
-                    # If both names led to this id, the kernel would let the same rename succeed
-                    # on this node too, without a request.
-                    if not is_own:
-                        inode.is_moved = True
                 self._apply_external_change(inode, after)
         for entry in arrivals:  # last, since a rename also removes its target
             file = None if entry.is_directory else self._by_home.get(self._path_of(entry))
@@ -455,11 +451,12 @@ class Inodes:
         self._local_inos[entry.inode] = self._new_local_ino()
         self._drop_listing(entry)
 
-    def _displace(self, inode: Inode) -> None:
-        """Note the path of a file that another node is moving, removing or replacing."""
+    def _displace(self, inode: Inode) -> bool:
+        """Note the path of a file that another node moves, removes or replaces, if it has an id."""
         file = self._newest(inode)
         if file is not None:
             self._set_home(file, file.path)
+        return file is not None
 
     def _set_home(self, file: File, home: bytes) -> None:
         if file.home:
@@ -474,16 +471,12 @@ class Inodes:
         """Give the file that is now at a path the id of the earlier file at that path."""
         if file.opens and self.on_replacing is not None:
             self.on_replacing(file, entry)
-        if file.is_orphan:
-            self._orphans_like(file).discard(file)
-            # cp refuses a file whose st_ino changes between its stat and its open.
-            self._local_inos[entry.inode] = file.st_ino
-            self._drop_listing(entry)
-        else:  # the moved file keeps that st_ino
-            self._untrack(file, file.entry)
-            file.st_ino = self.st_ino(entry)
+        self._orphans_like(file).discard(file)
+        # cp refuses a file whose st_ino changes between its stat and its open.
+        self._local_inos[entry.inode] = file.st_ino
+        self._drop_listing(entry)
         file.path, file.entry = file.home, entry
-        file.is_orphan = file.is_removed_here = file.is_moved = False
+        file.is_orphan = file.is_removed_here = False
         self._set_home(file, b"")
         self._track(file, entry)
         self._notify(file)
@@ -515,8 +508,7 @@ class Inodes:
                 now = tree.find(inode.path)
                 if now is None or now.inode != inode.entry.inode or now.is_directory:
                     now = None
-                    if not inode.is_moved:
-                        self._set_home(inode, inode.path)
+                    self._set_home(inode, inode.path)
                 elif inode.opens and self.on_replacing is not None:
                     self.on_replacing(inode, now)
             self._apply_external_change(inode, now)
@@ -588,19 +580,7 @@ class Inodes:
     # Open files
 
     def open(self, file: File) -> None:
-        """Handle OPEN: keep the file until ``release``, even if it is deleted.
-
-        Fail with ESTALE if the file is open through another id. The kernel then looks the name up
-        again, and gets that id. So all descriptors of a file share their locks.
-        """
-        if not file.opens and not file.is_orphan and not is_draft(file):
-            for other in self._by_tree_inode[file.entry.inode]:
-                if isinstance(other, File) and other.opens:
-                    other.is_moved = False
-                    self._set_home(other, b"")
-                    self._untrack(other, other.entry)
-                    self._track(other, other.entry)  # as the newest
-                    raise OperationError(ESTALE)
+        """Handle OPEN: keep the file until ``release``, even if it is deleted."""
         self._count_opens(file, 1)
 
     def release(self, number: InodeId) -> None:
@@ -617,7 +597,7 @@ class Inodes:
         """Update a file that is deleted but still open; ``entry`` has its new content and mtime.
 
         The change is made in memory only, and is not replicated. Fail with ENOENT if another node
-        has removed the file, since the caller cannot know that its change would be lost.
+        has moved or removed the file, since the caller cannot know that its change would be lost.
         """
         if not file.is_removed_here:
             raise OperationError(ENOENT)

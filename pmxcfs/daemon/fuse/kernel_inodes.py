@@ -45,7 +45,6 @@ class File(KernelInode):
         entry: the file's current tree entry. For a deleted file that may still be open (an orphan),
             and for a virtual file or link, this is an entry that is not in the tree.
         st_ino: the inode number that programs see.
-        is_moved: whether another node has moved the file, so that LOOKUP gives it a new id.
         home: the path from which another node has moved or removed the file, or empty. The next
             file at that path gets this id.
         is_removed_here: whether it has become an orphan through this mount.
@@ -65,7 +64,6 @@ class File(KernelInode):
         self.st_ino = st_ino
         self.entry = entry
         self.virtual: VirtualObject | None = None
-        self.is_moved = False
         self.home = b""
         self.opens = 0
         self.is_orphan = self.is_removed_here = False

@@ -424,7 +424,7 @@ class PmxcfsOperations:
     async def _change_file(
         self, file: File, offset: int | None, data: bytes, caller: int, *, truncate: bool = False
     ) -> None:
-        """Write to an open file, even if another node renames or deletes it meanwhile.
+        """Write to an open file, even if a local program renames or deletes it meanwhile.
 
         A draft is changed in memory only, and so is a deleted file that is still open. With
         ``truncate``, the file ends at ``offset``. An offset of None means the end of the file.

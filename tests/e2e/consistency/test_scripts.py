@@ -35,8 +35,8 @@ class Script:
 
     A portable script avoids the known bugs of the C daemon's mount: it calls ``fstat`` before an
     append, reopens a new file, and only uses a descriptor while the file that it has opened, or
-    one that another node has put there, is at its path. A local directory never gives a descriptor
-    another file, so other scripts close it before that would happen.
+    one that another node has put there, is at its path. A local directory never takes a
+    descriptor's file away, so other scripts close it when another node would do that.
     """
 
     def __init__(self, seed, turn_count, *, is_portable):
@@ -128,8 +128,7 @@ class Script:
             if opened != file:
                 continue
             # A local directory is like the removing node. On that node, the C daemon differs.
-            is_different = not is_moved and (node == actor) == self._is_portable
-            if is_different or (self._is_portable and is_moved and node != actor):
+            if (node == actor) == self._is_portable and not (is_moved and node == actor):
                 self._close(handle)
             elif node != actor:
                 self._homes.setdefault(handle, set()).add(name)

@@ -157,22 +157,46 @@ async def test_flock_outlasts_writes_of_this_node(node):
 
 
 @pytest.mark.parametrize(
-    ("change", "name"),
-    [
-        (Write(b"f", 3, b"more"), "f"),
-        (Write(b"f", 0, b"new"), "f"),
-        (Write(b"f", 0, b"", truncate=True), "f"),
-        (Rename(b"f", b"g"), "g"),
-    ],
-    ids=["appended", "overwritten", "emptied", "moved"],
+    "change",
+    [Write(b"f", 3, b"more"), Write(b"f", 0, b"new"), Write(b"f", 0, b"", truncate=True)],
+    ids=["appended", "overwritten", "emptied"],
 )
-async def test_flock_outlasts_changes_of_another_node(node, change, name):
+async def test_flock_outlasts_changes_of_another_node(node, change):
     await node.elsewhere(*OLD)
     async with node.running(), node.opened("f") as holder:
         await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
         node.deliver(change)
-        async with node.opened(name) as other:
+        async with node.opened("f") as other:
             assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+
+
+async def test_a_lock_and_an_inode_number_stay_at_the_path_from_which_a_file_is_moved(node):
+    """``tail -F`` would print the new file twice if the number changed below its descriptor."""
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f") as holder:
+        await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        st_ino = (await node.stat("f")).st_ino
+        node.deliver(Rename(b"f", b"f~"))
+        assert await node.read("f~") == b"old"
+        node.deliver(Create(b"f"))
+        async with node.opened("f") as other:
+            assert refusal(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB) == EAGAIN
+        assert (await node.stat("f")).st_ino == st_ino != (await node.stat("f~")).st_ino
+
+
+async def test_two_holders_never_write_to_one_file_after_another_node_has_moved_it(node):
+    await node.elsewhere(*OLD, Create(b"g"))
+    async with (
+        node.running(),
+        node.opened("f", os.O_RDWR) as staying,
+        node.opened("g", os.O_RDWR) as moved,
+    ):
+        for holder in (staying, moved):
+            await node.call(fcntl.flock, holder, fcntl.LOCK_EX)
+        node.deliver(Rename(b"g", b"f"))
+        assert await node.call(refusal, os.write, moved, b"second") == ENOENT
+        await node.call(os.write, staying, b"first")
+        assert node.content("f") == b"first"
 
 
 async def test_flock_outlasts_a_refused_write(node):

@@ -141,7 +141,14 @@ class Model:
 
     def rename(self, call, state):
         file = state.get(("name", call["name"]))
-        return file and named(call, state, {call["name"]: None, call["target"]: file})
+        if file is None:
+            return None
+        left = {("file", (call, "left")): state["file", file]}  # for other nodes' descriptors
+        for key, one in state.items():
+            if key[0] == "handle" and one.node != call.node and file in one.files:
+                files = one.files - {file} | {(call, "left")}
+                left[key] = Descriptor(one.node, files, one.names | {call["name"]})
+        return named(call, state | left, {call["name"]: None, call["target"]: file})
 
     def list(self, call, state):
         return state if call.result == sorted(names_in(state).values()) else None

@@ -2,10 +2,9 @@
 
 import stat
 
-from pmxcfs.core.tree.operations import Rename
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
-from tests.unit.daemon.fuse.scene import Scene
+from tests.unit.daemon.fuse.scene import CALLER, Scene
 
 
 async def test_mode_follows_the_path_after_the_parent_is_renamed():
@@ -13,8 +12,10 @@ async def test_mode_follows_the_path_after_the_parent_is_renamed():
     await scene.make("d/f", b"")
     number = await scene.find("d/f")
     assert scene.fs.getattr(number).st_mode == stat.S_IFREG | 0o640
-    moves = ((b"d/f", b"f"), (b"d", b"priv"), (b"f", b"priv/f"))
-    await scene.others(*(Rename(source, target) for source, target in moves))
+    directory = await scene.find("d")
+    await scene.fs.rename(directory, b"f", ROOT_ID, b"f", 0, CALLER)
+    await scene.fs.rename(ROOT_ID, b"d", ROOT_ID, b"priv", 0, CALLER)
+    await scene.fs.rename(ROOT_ID, b"f", directory, b"f", 0, CALLER)
     assert scene.fs.getattr(number).st_mode == stat.S_IFREG | 0o600
 
 

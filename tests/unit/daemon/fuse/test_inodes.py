@@ -54,15 +54,13 @@ async def test_write_that_reached_a_new_file_at_its_path_is_read_back(scene):
     assert scene.fs.read(number, 0, 9) == b"own"
 
 
-async def test_change_racing_with_a_rename_is_applied_at_the_new_path(scene):
+async def test_a_write_that_loses_the_race_with_a_rename_fails(scene):
     """This happens if a guest is migrated while its configuration is being written."""
     number = await scene.find("f")
     scene.before_next_delivery(Rename(b"f", b"g"))
-    assert await scene.write(number, 3, b"er") == 2
-    assert scene.content("g") == b"older"
-    scene.before_next_delivery(Rename(b"g", b"h"))
-    await scene.setattr(number, size=3)
-    assert scene.content("h") == b"old"
+    with refused(ENOENT):
+        await scene.write(number, 3, b"er")
+    assert scene.content("g") == b"old"
 
 
 async def test_a_write_that_loses_the_race_with_a_removal_fails(scene):
@@ -209,15 +207,6 @@ async def test_a_file_that_another_node_has_moved_gets_a_new_id(scene):
     number = await scene.find("f")
     scene.deliver(Rename(b"f", b"g"))
     assert await scene.find("g") != number
-
-
-async def test_a_moved_file_is_only_opened_through_the_id_that_is_open(scene):
-    number = await scene.find("f")
-    scene.fs.open(number)
-    scene.deliver(Rename(b"f", b"g"))
-    with refused(ESTALE):
-        await scene.open("g")
-    assert await scene.find("g") == number
 
 
 async def test_two_files_never_share_an_st_ino_after_a_synchronisation(scene):

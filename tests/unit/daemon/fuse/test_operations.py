@@ -24,7 +24,7 @@ async def test_every_change_becomes_one_operation_with_the_current_path():
     directory = (await fs.mkdir(ROOT_ID, b"d", CALLER)).number
     attributes = await scene.create(directory, b"f")
     assert await scene.write(attributes.number, 3, b"abc") == 3
-    await scene.others(Rename(b"d/f", b"d/g"))
+    await fs.rename(directory, b"f", directory, b"g", 0, CALLER)
     await scene.setattr(attributes.number, size=2)
     await scene.setattr(attributes.number, mtime_s=77)
     await fs.rename(directory, b"g", ROOT_ID, b"h", 0, CALLER)
@@ -34,6 +34,7 @@ async def test_every_change_becomes_one_operation_with_the_current_path():
         Mkdir(b"d"),
         Create(b"d/f"),
         Write(b"d/f", 3, b"abc"),
+        Rename(b"d/f", b"d/g"),
         Write(b"d/g", 2, b"", truncate=True),
         SetMtime(b"d/g", 77),
         Rename(b"d/g", b"h"),
@@ -119,14 +120,14 @@ async def test_create_succeeds_despite_immediate_remote_removal():
     assert (await scene.fs.mkdir(ROOT_ID, b"d", CALLER)).name_timeout_s == 0
 
 
-async def test_created_file_follows_an_immediate_remote_rename():
+async def test_a_created_file_that_another_node_moves_at_once_refuses_writes():
     scene = Scene()
     follow_with(scene, Rename(b"f", b"g"))
     made = await scene.create(ROOT_ID, b"f")
     assert made.name_timeout_s == 0
-    await scene.write(made.number, 0, b"text")
-    assert scene.content("g") == b"text"
-    assert (await scene.lookup(ROOT_ID, b"g")).st_ino == made.st_ino
+    with refused(ENOENT):
+        await scene.write(made.number, 0, b"text")
+    assert (await scene.lookup(ROOT_ID, b"g")).st_ino != made.st_ino
     with refused(ENOENT):
         await scene.lookup(ROOT_ID, b"f")
 
