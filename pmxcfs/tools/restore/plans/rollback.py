@@ -61,6 +61,7 @@ def plan_rollback(
         findings = check_result(present.files, result, replace(context, last=last))
         objections = [each for each in findings if _is_objection(each, scene, guests)]
         objections += _files_without_guest(written, result, backup.files)
+        objections += _mixed_pools(scene, files.newest(USERS), written.get(USERS, b""))
         if not objections:
             break
         _step_back(units, objections)
@@ -170,6 +171,19 @@ def _files_without_guest(written: Files, result: Files, backup: Files) -> Iterat
     owners = {path: vmid for path in written if (vmid := _guest_owning(path))}
     gone = places_of(backup).keys() - places_of(result).keys() if owners else set()
     return (Kind.WARNING.of(x, Reason.GUEST_IS_GONE) for x in owners if owners[x] in gone)
+
+
+def _mixed_pools(scene: Scene, newest: bytes, written: bytes) -> Iterator[Decision]:
+    """Unless it is named, a guest only rejoins a pool that then has the backup's members."""
+    if not (newest and written) or scene.selection.is_exact:
+        return
+    texts = (newest, written, scene.backup.files.get(USERS, b""))
+    now, after, then = (users.pools_in(each).items() for each in texts)
+    mixed = {pool for _, pool in after ^ then}
+    for vmid, pool in sorted(after - now):
+        entry = Entry(USERS, b"pool-of:%d" % vmid)
+        if pool in mixed and entry not in scene.selection.entries:
+            yield Kind.WARNING.of(entry, Reason.SENSITIVE)
 
 
 def _guest_owning(path: bytes) -> int | None:

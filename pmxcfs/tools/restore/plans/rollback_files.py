@@ -272,7 +272,7 @@ class OtherFiles:
             if self._entries(path).keys() - entries_of(path, self._backup[path]).keys():
                 yield _stays(path, Reason.MAY_BE_EDITED_JOB)
         elif kind.syntax is Syntax.USERS:
-            if _grants_access(entry.name, current, wanted) or self._joins_newer_pool(entry, wanted):
+            if _grants_access(entry.name, current, wanted):
                 yield _stays(entry, Reason.SENSITIVE)
         elif kind.role is Role.SECRET:
             if current or kind.syntax is not Syntax.SECTIONS:
@@ -282,16 +282,6 @@ class OtherFiles:
             secrets = (key for key in changed_settings(now, then) if key in kind.secrets.split())
             if keys := [key for key in secrets if now.values(key)]:
                 yield Kind.IMPOSSIBLE.of(entry, Reason.SENSITIVE, keys)
-
-    def _joins_newer_pool(self, entry: Entry, wanted: bytes) -> bool:
-        """Whether a guest would return to a pool that has gained others since the backup."""
-        record = users.record_of(entry.name, wanted)
-        return record.kind == b"guest" and record.fields[0] in self._grown_pools
-
-    @cached_property
-    def _grown_pools(self) -> set[bytes]:
-        now, then = (users.pools_in(x) for x in (self.newest(USERS), self._backup[USERS]))
-        return {pool for _, pool in now.items() - then.items()}
 
     def _objections_to_replication(
         self, entry: Entry, current: bytes | None, wanted: bytes, *, is_named: bool

@@ -389,6 +389,15 @@ def test_a_guest_only_returns_to_a_pool_with_newer_members_by_name():
     assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])
 
 
+def test_a_guest_only_returns_by_name_to_a_pool_that_stays_incomplete():
+    backup = {VM: vm(), "user.cfg": f"{ROOT}pool:p::100,101::\n"}
+    backup[VM.replace("100", "101")] = another_vm()
+    present = {VM: vm(), "user.cfg": f"{ROOT}pool:p::::\n"}
+    _, plan = restored(present, backup, "user.cfg")
+    assert (plan.changes, advised(plan)[0]) == ([], "restore B user.cfg:pool-of:100")
+    assert "pool:p::100:" in restored(present, backup, "user.cfg:pool-of:100")[0]["user.cfg"]
+
+
 def test_a_notification_target_returns_with_its_password():
     backup = {
         "notifications.cfg": "smtp: mail\n\tusername a\n",
