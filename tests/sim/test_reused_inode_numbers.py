@@ -6,6 +6,7 @@ partitioned and healed.
 
 import stat
 from dataclasses import replace
+from errno import ENOENT
 
 import pytest
 
@@ -45,6 +46,11 @@ class MountedWorld(World):
         """Create a file through the mount, and keep it open."""
         return self.call(self.fs.create(parent, name.encode(), stat.S_IFREG, 0)).number
 
+    def assert_write_is_refused(self, number):
+        with pytest.raises(OperationError) as refusal:
+            self.call(self.fs.write(number, 0, b"lost", False, 0))
+        assert refusal.value.errno == ENOENT
+
     def number(self, node_id, path):
         """Return the inode of a path in a node's tree."""
         entry = self.nodes[node_id].running.replica.memdb.tree.find(path)
@@ -72,16 +78,16 @@ async def test_open_file_never_affects_another_with_the_same_inode_number(world)
     world.come_together()
     assert world.number(THREE, b"theirs") + 1 == world.fs.getattr(draft).st_ino
 
-    world.call(world.fs.write(draft, 0, b"DRAFT.", False, 0))
-    assert world.fs.read(draft, 0, 100) == b"DRAFT."
+    world.assert_write_is_refused(draft)
+    assert world.fs.read(draft, 0, 100) == b"before"
     world.write(TWO, "/theirs", "changed")
     world.settle()
-    assert world.fs.read(draft, 0, 100) == b"DRAFT."
+    assert world.fs.read(draft, 0, 100) == b"before"
     world.isolate(TWO)
     world.heal()
     world.settle()
-    world.call(world.fs.write(draft, 6, b"more", False, 0))
-    assert world.fs.read(draft, 0, 100) == b"DRAFT.more"
+    world.assert_write_is_refused(draft)
+    assert world.fs.read(draft, 0, 100) == b"before"
     assert world.fs.getattr(draft).st_nlink == 0
 
     found = world.fs.lookup(ROOT_ID, b"theirs")
@@ -101,9 +107,9 @@ async def test_directory_with_reused_inode_number_hides_no_other_file(world):
     world.come_together()
     assert world.number(THREE, b"theirs/conf") + 1 == world.fs.getattr(conf).st_ino
 
-    world.call(world.fs.write(conf, 0, b"mine", False, 0))
+    world.assert_write_is_refused(conf)
     with pytest.raises(OperationError):
         world.fs.lookup(mine, b"conf")
     world.settle()
     assert {world.text(node_id, "/theirs/conf") for node_id in (ONE, TWO, THREE)} == {"kept"}
-    assert world.fs.read(conf, 0, 100) == b"mine"
+    assert world.fs.read(conf, 0, 100) == b""
