@@ -107,7 +107,7 @@ administration.html#restart
   restart the cluster services or pmxcfs without a reboot, stop or restart all Proxmox services
 backup.html#back-up
   change the backup's schedule, time, target or retention, how many backups are kept
-  back up /etc/pve, cron backup
+  back up /etc/pve, cron backup, daily backup with a timer instead of a cron job
   back up the Proxmox host itself, the node or cluster configuration, export settings, backup strategy
 backup.html#bring-a-node-back-into-its-cluster
   replacement server with the same name and IP

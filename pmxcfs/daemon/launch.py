@@ -46,7 +46,7 @@ def _run(options: Options, notify_ready: Callable[[], None]) -> ExitStatus:
     # Imported after the fork, so that --help and usage errors stay fast.
     with unused_modules.left_out():
         from pmxcfs.daemon import main as daemon
-    from pmxcfs.daemon._corosync import lib
+    from pmxcfs.daemon._libfuse import lib
     from pmxcfs.daemon.process import logging
 
     # Print a traceback if the daemon crashes, or is aborted by a signal because it hangs.

@@ -13,7 +13,7 @@ WATCHED = (
     *(f"usr/bin/pmxcfs{spare}" for spare in _SPARES),
     *(f"usr/lib/systemd/system/pve-cluster.service{spare}" for spare in _SPARES),
     *("usr/lib/pmxcfs/bin/pmxcfs", "usr/lib/pmxcfs/previous", "run/pve-cluster.pid"),
-    *(f"{_MODULES}/daemon.py", f"{_MODULES}/daemon.py.dpkg-new"),
+    *(f"{_MODULES}/daemon/launch.py", f"{_MODULES}/daemon/launch.py.dpkg-new"),
     *("var/lib/dpkg/diversions", "var/lib/dpkg/info/pmxcfs.list", "var/lib/dpkg/info/pmxcfs.prerm"),
 )
 """A step ends when one of these files appears, disappears or is replaced."""

@@ -37,7 +37,7 @@ def check_boot_and_remedy(images):
 )
 def test_a_daemon_starts_after_a_power_loss(c_image, release, action, pytestconfig, tmp_path):
     # By default, only stop when dpkg has installed, replaced or removed half of our modules.
-    only = None if pytestconfig.getoption("--each-step") else "daemon.py"
+    only = None if pytestconfig.getoption("--each-step") else "launch.py"
     with booted(c_image) as [machine]:
         if action == "upgrade":
             earlier = package_for(release, RELEASED[-1], is_compiled=False)

@@ -2,8 +2,7 @@
 
 The extension module ``pmxcfs.daemon._corosync`` is built from this file at installation; its type
 stubs are in ``_corosync.pyi``. The declarations follow the installed headers (corosync/cpg.h,
-quorum.h, cmap.h; qb/qbipcs.h). The module also contains ``ipc/relay.c`` and
-``storage/sigbus.c``.
+quorum.h, cmap.h; qb/qbipcs.h). The module also contains ``ipc/relay.c``.
 """
 
 from pathlib import Path
@@ -299,7 +298,6 @@ ffibuilder.cdef(
     + _RELAY
     + _CPG_CALLBACKS.format(storage='extern "Python"')
     + _CALLBACKS
-    + "void pmxcfs_handle_sigbus(void);"
 )
 ffibuilder.set_source(
     "pmxcfs.daemon._corosync",
@@ -307,8 +305,7 @@ ffibuilder.set_source(
     + _CPG_CALLBACKS.format(storage="static")
     + _FUNCTIONS
     + _RELAY_TYPES
-    + (Path(__file__).parents[1] / "ipc/relay.c").read_text()
-    + (Path(__file__).parents[1] / "storage/sigbus.c").read_text(),
+    + (Path(__file__).parents[1] / "ipc/relay.c").read_text(),
     libraries=["cpg", "quorum", "cmap", "qb"],
 )
 

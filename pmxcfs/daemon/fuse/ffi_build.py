@@ -2,7 +2,8 @@
 
 The extension module ``pmxcfs.daemon._libfuse`` is built at installation; its type stubs are in
 ``_libfuse.pyi``. The callbacks get plain numbers and strings, so that Python never accesses
-libfuse's structures. The C code is in the ``.c`` files beside this one.
+libfuse's structures. The C code is in the ``.c`` files beside this one. Since every daemon loads
+the module, it also contains ``storage/sigbus.c``.
 """
 
 from pathlib import Path
@@ -81,12 +82,13 @@ _HEADER = """
 #include <fuse_lowlevel.h>
 """
 _FUNCTIONS = "".join(
-    Path(__file__).with_name(name).read_text()
-    for name in ("session.c", "requests.c", "pyfuse3_hooks.c")
+    (Path(__file__).parent / name).read_text()
+    for name in ("session.c", "requests.c", "pyfuse3_hooks.c", "../storage/sigbus.c")
 )
 
 ffibuilder = FFI()
 ffibuilder.cdef(_DECLARATIONS + _CALLBACKS.format(storage='extern "Python"'))
+ffibuilder.cdef("void pmxcfs_handle_sigbus(void);")
 ffibuilder.set_source_pkgconfig(
     "pmxcfs.daemon._libfuse",
     ["fuse3"],

@@ -133,12 +133,12 @@ def test_the_printed_commands_work_in_a_shell(ctl):
     assert not (ctl.mount / name).exists()
 
 
-def test_printed_command_moves_a_manually_moved_guest_back(ctl):
+def test_undo_moves_a_manually_moved_guest_back(ctl):
     shell(ctl, "mkdir -p nodes/from/lxc nodes/to/lxc; echo 1 >nodes/from/lxc/700.conf")
     shell(ctl, "mv nodes/from/lxc/700.conf nodes/to/lxc/")
-    said = ctl.run("undo", "--yes", "nodes", status=1).stdout
-    shell(ctl, re.search("if it is not running: (.*)", said)[1])
-    assert (ctl.mount / "nodes/from/lxc/700.conf").exists()
+    ctl.run("undo", "--yes", "nodes")
+    assert (ctl.mount / "nodes/from/lxc/700.conf").read_text() == "1\n"
+    assert not (ctl.mount / "nodes/to/lxc/700.conf").exists()
 
 
 def test_a_save_that_pauses_is_not_restored_to_its_first_half(ctl):

@@ -331,7 +331,7 @@ import sys
 from pathlib import Path
 import pmxcfs
 from pmxcfs.tools.db import main
-from pmxcfs.tools.restore.observing import read_source
+from pmxcfs.tools.hosts.observing import read_source
 
 assert pmxcfs.__file__.startswith(str(Path.cwd())), pmxcfs.__file__
 source = read_source(Path(sys.argv[2]), None)

@@ -190,6 +190,8 @@ class Model:
         strays = {
             p for p in differing(before, after) if not is_named(p) and after.get(p, b"") is not None
         }
+        # A named guest that moves back leaves its other path.
+        strays = {p for p in strays if p in after or not is_moved_guest(p, before, after)}
         self.require(not strays, f"it changed {strays}")
         self.require(not left & differing(before, after), "it changed what it left")
         self.require(status == 1 or not left & set(wanted), "the status is 0")
