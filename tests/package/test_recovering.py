@@ -16,13 +16,13 @@ def test_a_cluster_recovers_from_a_damaged_database_and_returns_to_a_snapshot(si
     first, _, third = machines = site.cluster_of(3)
     first.run("echo 'dir: local' >/etc/pve/storage.cfg")
     first.run(f"pmxcfs-db snapshot {DATABASE} /root/before.db")
-    first.run("echo changed >/etc/pve/storage.cfg")
+    first.run("printf '\\tdisable\\n' >>/etc/pve/storage.cfg")
 
     third.run(f"systemctl stop pve-cluster && head -c 8192 /dev/urandom >{DATABASE}")
     assert third.try_to("systemctl start pve-cluster").returncode != 0
     assert (third.unit("ExecMainStatus"), third.unit("ActiveState")) == ("65", "failed")
     site.type(RECIPES["In a cluster: take the others' copy"])
-    assert third.run("cat /etc/pve/storage.cfg") == "changed"
+    assert third.run("cat /etc/pve/storage.cfg") == "dir: local\n\tdisable"
 
     site.type(with_any_plan(recipe_named("backup.md", "Roll the whole cluster back")))
     are_well(*machines)
