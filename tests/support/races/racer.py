@@ -78,10 +78,13 @@ class Calls:
         while self.descriptors:
             os.close(self.descriptors.popitem()[1])
 
+    def call(self, kind, arguments):
+        return getattr(self, kind)(**arguments)
+
     def make(self, kind, arguments):
         began_ns, result, failure = time.monotonic_ns(), None, None
         try:
-            result = getattr(self, kind)(**arguments)
+            result = self.call(kind, arguments)
         except KeyError:  # its open has failed
             failure = "EBADF"
         except OSError as error:
@@ -89,9 +92,24 @@ class Calls:
         return result, failure, began_ns, time.monotonic_ns()
 
 
+class AtomicCalls(Calls):
+    """Makes each call under a lock, since a read on a local file system can see half a write."""
+
+    def __init__(self):
+        super().__init__()
+        self.directory = os.open(".", os.O_RDONLY)
+
+    def call(self, kind, arguments):
+        fcntl.flock(self.directory, fcntl.LOCK_EX)
+        try:
+            return super().call(kind, arguments)
+        finally:
+            fcntl.flock(self.directory, fcntl.LOCK_UN)
+
+
 def main():
     os.chdir(sys.argv[1])
-    calls = Calls()
+    calls = AtomicCalls() if "--atomic" in sys.argv else Calls()
     for line in sys.stdin:
         start_ns, script = json.loads(line)
         time.sleep(max(0, start_ns - time.monotonic_ns()) / 1e9)
