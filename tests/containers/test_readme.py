@@ -58,7 +58,7 @@ TEST_OF_THE_TIER_CI = "make test ARGS=\"-k 'test_pasted_recipes and network.md'\
 
 READ_MANY_FILES = "find /usr -type f -print0 | head -zn 1500 | xargs -0 head -c 1 >/dev/null"
 
-ONLY_COMPUTATION = ("sim", "property", "golden", "unit/replication", "unit/tree")
+ONLY_COMPUTATION = ("sim", "property", "golden", "unit/daemon/replication", "unit/core/tree")
 """These tests take much CPU time, and touch nothing that depends on the user."""
 
 IGNORED = " ".join(f"--ignore-glob=tests/{folder}/*" for folder in ONLY_COMPUTATION)
