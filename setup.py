@@ -35,20 +35,20 @@ COMPILED = """
     core/host/files core/host/procfs
     core/storage/backlog core/storage/disk_space core/storage/effects core/storage/kept/encoding
     core/storage/spool
-    core/tree/apply core/tree/comparison core/tree/entry core/tree/guests core/tree/index
+    core/tree/comparison core/tree/entry core/tree/guests core/tree/index
     core/tree/join_placeholder core/tree/limits core/tree/locks core/tree/operations core/tree/paths
     core/tree/state core/tree/tree
     daemon/corosync/cmap daemon/corosync/cpg daemon/corosync/group_member daemon/corosync/handle
     daemon/corosync/quorum daemon/corosync/reconnecting daemon/corosync/sender
-    daemon/fuse/attributes daemon/fuse/drafts daemon/fuse/in_flight daemon/fuse/inodes
+    daemon/fuse/attributes daemon/fuse/drafts daemon/fuse/inodes
     daemon/fuse/kernel_inodes daemon/fuse/lowlevel daemon/fuse/operations
-    daemon/fuse/pyfuse3_binding daemon/fuse/pyfuse3_workers daemon/fuse/requests
+    daemon/fuse/pyfuse3_binding daemon/fuse/requests
     daemon/fuse/descriptors daemon/fuse/listings
     daemon/history/author_messages daemon/history/author_tracker daemon/history/coalescing
     daemon/history/db_rows daemon/history/feed
     daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers
-    daemon/ipc/properties daemon/ipc/protocol daemon/ipc/shared_page
-    daemon/loop/coroutines daemon/loop/direct daemon/loop/event_loop daemon/loop/threads
+    daemon/ipc/properties daemon/ipc/protocol
+    daemon/loop/coroutines daemon/loop/event_loop daemon/loop/threads
     daemon/node/commit_first daemon/node/committer daemon/node/driver
     daemon/node/fsync daemon/node/identity_check daemon/node/orphaned_locks daemon/node/pacer
     daemon/node/ping daemon/node/status_driver daemon/node/timer daemon/node/vmid_conflicts

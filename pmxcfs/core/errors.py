@@ -4,7 +4,7 @@ Source: docs/formats.md, "Options and exit status".
 """
 
 # Where the errors for refused changes come from: ``replication.replica`` refuses all changes while
-# the node is read-only, for example without quorum. ``tree.apply`` refuses invalid changes, such as
+# the node is read-only, for example without quorum. ``tree.state`` refuses invalid changes, such as
 # removing a file that does not exist.
 
 import enum

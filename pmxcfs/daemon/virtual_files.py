@@ -16,9 +16,9 @@ from itertools import islice
 from pmxcfs import __version__
 from pmxcfs.core.errors import OperationError
 from pmxcfs.core.ids import Pid, value
-from pmxcfs.core.tree.apply import OBSERVED_PATHS, ChangeCounters
 from pmxcfs.core.tree.guests import GuestList
 from pmxcfs.core.tree.index import tree_checksum
+from pmxcfs.core.tree.state import OBSERVED_PATHS, ChangeCounters
 from pmxcfs.daemon.process.logging import is_debug_on, set_debug
 from pmxcfs.daemon.replication.core import Mode
 from pmxcfs.daemon.replication.fsync.guarantee import Guarantee

@@ -4,10 +4,9 @@ import json
 from errno import ENOTEMPTY
 from pathlib import Path
 
-from pmxcfs.core.tree.apply import OBSERVED_PATHS
 from pmxcfs.core.tree.index import Index, entry_checksum, index_of, tree_checksum
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
-from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.state import OBSERVED_PATHS, Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.replication.replica import Replica
 from pmxcfs.daemon.virtual_files import vmlist_text

@@ -11,7 +11,7 @@ import trio
 
 from pmxcfs.core.errors import TemporaryStorageError
 from pmxcfs.daemon.loop.coroutines import Future, is_in_runner
-from pmxcfs.daemon.loop.direct import run_directly
+from pmxcfs.daemon.loop.event_loop import run_directly
 from pmxcfs.daemon.node import commit_first
 from pmxcfs.daemon.storage import writer
 

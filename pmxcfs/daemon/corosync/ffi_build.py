@@ -161,7 +161,7 @@ struct pmxcfs_client {
     struct pmxcfs_caller caller;
     bool has_chunks;
 };
-struct pmxcfs_page { uint64_t hits[256], versions[]; };  /* see ipc/shared_page.py */
+struct pmxcfs_page { uint64_t hits[256], versions[]; };  /* see ipc/freshness.py */
 struct pmxcfs_prepared { uint64_t version; uint32_t topic, size; char response[]; };
 struct pmxcfs_relay {
     int channel;

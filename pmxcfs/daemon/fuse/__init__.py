@@ -34,9 +34,8 @@ and a directory's id identifies its path.**
 ``listings``             gives each open directory a snapshot of its entries
 ``drafts``               keeps a save's temporary file on this node, so that a save is one message
 ``descriptors``          gives a program that reads a file in parts one whole version
-``in_flight``            makes a write wait for earlier changes of its path
 ``requests``             runs requests without tasks, counts them, and aborts them on fatal signals
-``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_workers`` and ``_hooks``
+``pyfuse3_binding``      the default binding to libfuse, with ``pyfuse3_hooks``
 ``lowlevel``             the alternative binding, with ``requests.c`` and ``ffi_build``
 ``session.c``            the terms that both bindings agree on with the kernel
 ``mount``                mounts and unmounts with either binding

@@ -19,12 +19,48 @@ from pmxcfs.core.errors import OperationError
 from pmxcfs.core.tree.entry import is_lock_path
 from pmxcfs.core.tree.operations import Create, Delete, Operation, Write, is_replacement
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.daemon.fuse.in_flight import InFlight
 from pmxcfs.daemon.fuse.inodes import Inodes
 from pmxcfs.daemon.fuse.kernel_inodes import Draft, File
-from pmxcfs.daemon.loop.coroutines import CoroutineRunner
+from pmxcfs.daemon.loop.coroutines import CoroutineRunner, Future
 from pmxcfs.daemon.loop.event_loop import callback_scheduler
 from pmxcfs.daemon.replication.replica import Replica
+
+
+class InFlight:
+    """The paths that this node is changing or replacing. A write waits for their changes.
+
+    The kernel orders the changes of one inode. But a path can lead to another inode once another
+    node has moved or replaced a file. Two appends could then take the same offset, and a write
+    could reach the file that a local rename is putting in its place.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[bytes, int] = {}
+        self._waiting: dict[bytes, list[Future[None]]] = {}
+
+    def begin(self, path: bytes) -> None:
+        """Record that a change is being sent."""
+        self._counts[path] = self._counts.get(path, 0) + 1
+
+    def end(self, path: bytes) -> None:
+        """Record that a change has ended. After the last one, resume the waiting writes."""
+        count = self._counts.pop(path) - 1
+        if count:
+            self._counts[path] = count
+        elif path in self._waiting:
+            for ended in self._waiting.pop(path):
+                ended.set(None)
+
+    def has(self, path: bytes) -> bool:
+        """Whether a change of the path has not ended yet."""
+        return path in self._counts
+
+    def ended(self, path: bytes) -> Future[None]:
+        """Return a future for the end of the path's changes. Another write may then be first."""
+        ended: Future[None] = Future()
+        self._waiting.setdefault(path, []).append(ended)
+        return ended
+
 
 PERIOD_S = 0.25
 """A draft is published when the timer, which has this period, sees it for the second time."""

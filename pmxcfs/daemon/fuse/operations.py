@@ -28,12 +28,12 @@ from errno import (
 )
 
 from pmxcfs.core.errors import OperationError
-from pmxcfs.core.tree.apply import content_after_write
 from pmxcfs.core.tree.entry import Entry, EntryType, is_lock_path
 from pmxcfs.core.tree.guests import is_guest_directory, parse_guest_path
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Operation, Rename, SetMtime, Write
 from pmxcfs.core.tree.paths import COROSYNC_CONF, DEBUG_FILE
+from pmxcfs.core.tree.state import content_after_write
 from pmxcfs.daemon.fuse.attributes import (
     ROOT_ID,
     AttributeChanges,
@@ -47,8 +47,7 @@ from pmxcfs.daemon.fuse.attributes import (
     statvfs_of,
 )
 from pmxcfs.daemon.fuse.descriptors import Descriptors, content_of
-from pmxcfs.daemon.fuse.drafts import Drafts
-from pmxcfs.daemon.fuse.in_flight import InFlight
+from pmxcfs.daemon.fuse.drafts import Drafts, InFlight
 from pmxcfs.daemon.fuse.inodes import Inodes, is_draft
 from pmxcfs.daemon.fuse.kernel_inodes import Directory, Draft, File
 from pmxcfs.daemon.fuse.listings import Listings

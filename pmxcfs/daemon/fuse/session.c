@@ -81,5 +81,5 @@ static bool pmxcfs_request_follows(int descriptor)
     return false;
 }
 
-/* For ipc/shared_page.py. It is in this module because a standalone daemon loads no other. */
+/* For ipc/freshness.py. It is in this module because a standalone daemon loads no other. */
 static void pmxcfs_memory_barrier(void) { __atomic_thread_fence(__ATOMIC_SEQ_CST); }

@@ -8,9 +8,8 @@ import trio
 
 from pmxcfs.daemon.ipc.channel import CLIENT, HASHED_REQUEST, REQUEST, RESPONSE
 from pmxcfs.daemon.ipc.chunks import as_only_chunk
-from pmxcfs.daemon.ipc.freshness import topic_of
+from pmxcfs.daemon.ipc.freshness import SharedPage, topic_of
 from pmxcfs.daemon.ipc.protocol import Client
-from pmxcfs.daemon.ipc.shared_page import SharedPage
 from pmxcfs.daemon.loop.event_loop import serve_readable
 
 READ_BYTES: Final = 64 * 1024

@@ -21,7 +21,7 @@ from pmxcfs.core.host.children import start_module
 from pmxcfs.core.log import get_logger
 from pmxcfs.daemon.ipc.channel import FORMAT, PING
 from pmxcfs.daemon.ipc.daemon_channel import DaemonChannel, Responder
-from pmxcfs.daemon.ipc.shared_page import SharedPage
+from pmxcfs.daemon.ipc.freshness import SharedPage
 from pmxcfs.daemon.loop.event_loop import serve_readable
 from pmxcfs.daemon.loop.threads import in_thread
 from pmxcfs.daemon.node.timer import IDLE_PERIOD_S, sleep_until_tick

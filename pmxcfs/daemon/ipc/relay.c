@@ -156,7 +156,7 @@ static bool are_equal(const char *one, const char *other, uint32_t size)
 
 /* This load cannot overtake the request: libqb commits a chunk with a release store of its magic
    word, and qb_rb_chunk_peek reads that with an acquire load. Responses return in the same way,
-   and only libqb manages the rings. shared_page.py has the daemon's half of the argument. */
+   and only libqb manages the rings. freshness.py has the daemon's half of the argument. */
 static bool is_fresh(const struct exchange *each)
 {
     const uint64_t *version = &pmxcfs_relay.page->versions[each->stamp.topic];
@@ -220,7 +220,7 @@ static void keep_current(struct exchange **bucket)
     current = NULL;
 }
 
-/* The prepared response to GET_VERSION. shared_page.py explains the order of the stores. */
+/* The prepared response to GET_VERSION. freshness.py explains the order of the stores. */
 
 static bool is_get_version(const struct exchange *each)
 {

@@ -4,6 +4,7 @@ This suits the handlers of FUSE requests, most of which never wait. A ``Coroutin
 coroutine. If the coroutine awaits a ``Future``, it is resumed when the result arrives.
 """
 
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from errno import EINTR
 from functools import partial
@@ -153,3 +154,29 @@ class CoroutineRunner:
 
 def _ignore() -> None:
     """Do nothing; the completion callback of a future whose waiting coroutine was interrupted."""
+
+
+class FairLock:
+    """A first-come, first-served lock that both tasks and direct jobs can wait for."""
+
+    def __init__(self) -> None:
+        self._queue: deque[Future[None]] = deque()
+
+    async def __aenter__(self) -> None:
+        turn: Future[None] = Future()
+        self._queue.append(turn)
+        if len(self._queue) > 1:
+            try:
+                await turn
+            except trio.Cancelled:
+                self._leave(turn)
+                raise
+
+    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        self._leave(self._queue[0])
+
+    def _leave(self, turn: Future[None]) -> None:
+        was_first = self._queue[0] is turn
+        self._queue.remove(turn)
+        if was_first and self._queue:
+            self._queue[0].set(None)

@@ -45,7 +45,7 @@ async def in_thread(
         abandon_on_cancel: whether to return at once when cancelled, while the thread continues.
         limiter: limits the number of threads, including abandoned ones.
         thread: used instead of a new thread if it is free, which is faster. A direct job (see
-            ``direct.py``) has to pass a free one.
+            ``run_directly``) has to pass a free one.
     """
     if is_in_runner():
         assert thread is not None, "a direct job needs a thread of its own"

@@ -9,7 +9,7 @@ also changed nothing:
   soon as another member could store it.
 
 Locks and HA's status pass the waiting saves. On a standalone node every save takes this path, so
-it is a direct job (``loop/direct.py``).
+it is a direct job (``run_directly``).
 """
 
 from collections.abc import Awaitable, Callable
@@ -28,8 +28,7 @@ from pmxcfs.core.tree.operations import Delete, Operation, Rename, Write, is_rep
 from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.loop.coroutines import Future
-from pmxcfs.daemon.loop.direct import run_directly
-from pmxcfs.daemon.loop.event_loop import CallbackScheduler, callback_scheduler
+from pmxcfs.daemon.loop.event_loop import CallbackScheduler, callback_scheduler, run_directly
 from pmxcfs.daemon.replication.events import Answer
 from pmxcfs.daemon.replication.gate import CALLERS_MAX, is_lock_release
 from pmxcfs.daemon.replication.replica import Replica

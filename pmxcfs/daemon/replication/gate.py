@@ -25,7 +25,7 @@ Every member applies a change that was sent. Its caller can then still wait:
 - for this node's or another member's database (``node/committer.py``),
 - for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
 
-Before the gate, the mount orders the writes to one file (``fuse/in_flight.py``), and validates a
+Before the gate, the mount orders the writes to one file (``fuse/drafts.py``), and validates a
 new corosync.conf. docs/guarantees.md has the limit of each wait.
 """
 

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pmxcfs.core.ids import value
-from pmxcfs.core.tree.apply import content_after_write
 from pmxcfs.core.tree.entry import Change, Entry, EntryType, Inode
 from pmxcfs.core.tree.operations import Operation, Rename, SetMtime, Write
+from pmxcfs.core.tree.state import content_after_write
 from pmxcfs.core.tree.tree import Tree
 
 SAVE_PAUSE_S_MAX: Final = 60

@@ -3,7 +3,7 @@
 ``commit`` never waits for the disk. One loop commits what is pending, when ``schedule.py`` says so.
 A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge
 bases. All code here runs in the event loop, except for the calls that are passed to a thread.
-The first loop is no trio task, so it can only wait for what ``loop/direct.py`` lists. The same
+The first loop is no trio task, so it can only wait for what ``run_directly`` lists. The same
 holds for the methods that ``node/commit_first.py`` awaits.
 """
 
@@ -30,8 +30,8 @@ from pmxcfs.core.storage.effects import (
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import remove_beside
 from pmxcfs.core.tree.entry import Change
-from pmxcfs.daemon.loop.coroutines import Future
-from pmxcfs.daemon.loop.direct import Alarm, FairLock, run_directly
+from pmxcfs.daemon.loop.coroutines import FairLock, Future
+from pmxcfs.daemon.loop.event_loop import Alarm, run_directly
 from pmxcfs.daemon.loop.threads import ReserveThread, in_thread
 from pmxcfs.daemon.process.counters import Durations
 from pmxcfs.daemon.storage.disk_health import DiskCall, DiskProgress

@@ -13,11 +13,10 @@ from pmxcfs.core.storage import spool
 from pmxcfs.core.storage.crash_recovery import extract_command
 from pmxcfs.core.storage.logs import left_out_logs, parse_log
 from pmxcfs.core.terminal.output import notes, printable
-from pmxcfs.core.tree.apply import content_after_write
 from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode, components
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write, decode_operation
-from pmxcfs.core.tree.state import AppliedMessage
+from pmxcfs.core.tree.state import AppliedMessage, content_after_write
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.database.page_recovery import MAGIC, DatabaseImage, carve

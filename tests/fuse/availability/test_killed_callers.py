@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.daemon.fuse import pyfuse3_workers
+from pmxcfs.daemon.fuse import pyfuse3_binding
 from tests.fuse.mounted_node import Node
 
 KILLS = int(os.environ.get("KILLS", "300"))
@@ -55,7 +55,7 @@ def test_the_daemon_answers_after_each_killed_caller(daemon, place):
 async def test_withdrawn_requests_do_not_leak_the_buffers_of_pyfuse3(tmp_path, monkeypatch):
     """Each request seems to be followed by another one, which is gone when pyfuse3 reads."""
     is_announced = itertools.cycle([True, False])
-    monkeypatch.setattr(pyfuse3_workers, "_request_follows", lambda _: next(is_announced))
+    monkeypatch.setattr(pyfuse3_binding, "_request_follows", lambda _: next(is_announced))
     node, sizes_mib = Node(tmp_path / "mnt", "pyfuse3"), []
 
     def ask():

@@ -1,8 +1,8 @@
 """Planted bugs in the tree, its guests and its locks, each with the checker that detects it."""
 
-from pmxcfs.core.tree.apply import ChangeCounters, Workspace
 from pmxcfs.core.tree.guests import GuestList
 from pmxcfs.core.tree.locks import LockTable
+from pmxcfs.core.tree.state import ChangeCounters, Workspace
 from pmxcfs.daemon.replication.tree_group import TreeApplication
 from tests.sim.checkers.agreement import VersionsRise
 from tests.sim.checkers.counters import CountersFollow

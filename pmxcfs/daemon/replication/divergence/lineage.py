@@ -119,7 +119,7 @@ class Lineage:
         total = self.fingerprint
         for change in changes:
             total += _share_of(change.after) - _share_of(change.before)
-        if version == self.version:  # a failed rename adds no version; see ``tree.apply.rename``
+        if version == self.version:  # a failed rename adds no version; see ``tree.state.rename``
             self._fingerprints.pop()
         self.version = version
         self.fingerprint = total & _U32_MAX

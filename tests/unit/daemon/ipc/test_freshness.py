@@ -20,7 +20,7 @@ from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon import virtual_files
 from pmxcfs.daemon._corosync import ffi, lib
-from pmxcfs.daemon.ipc import shared_page
+from pmxcfs.daemon.ipc import freshness
 from pmxcfs.daemon.ipc.channel import PREPARED_AT
 from pmxcfs.daemon.ipc.freshness import Freshness, PreparedVersion, topic_of
 from pmxcfs.daemon.ipc.handlers import Handlers
@@ -222,7 +222,7 @@ async def test_versions_that_are_too_large_come_from_the_daemon(node, keys):
         node.status.publish(b"kv/%0200d" % number, b"1")
     node.pass_time()
     assert await node.ask(VERSION) == [node.truth(*VERSION)]
-    assert len(node.asked) == (len(node.truth(*VERSION)[1]) > shared_page.PREPARED_BYTES_MAX)
+    assert len(node.asked) == (len(node.truth(*VERSION)[1]) > freshness.PREPARED_BYTES_MAX)
     with closing(IpcConnection(NAME.encode(), 16 * 1024)) as node.client:
         assert await node.ask(VERSION) == [(EMSGSIZE, b"")]
 
@@ -332,7 +332,7 @@ async def test_only_a_valid_token_is_cached_and_the_proxy_keeps_no_part_of_it(no
 def test_an_earlier_proxy_which_would_keep_the_token_may_not_cache_it():
     request = HEADER.pack(RequestId.VERIFY_TOKEN, HEADER.size + 2) + b"t\0"
     valid = encode_response(RequestId.VERIFY_TOKEN)
-    assert topic_of(request, valid, is_hashed=False) == shared_page.NO_TOPIC
+    assert topic_of(request, valid, is_hashed=False) == freshness.NO_TOPIC
 
 
 @pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 63, 64, 300])

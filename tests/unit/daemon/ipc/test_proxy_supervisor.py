@@ -16,9 +16,9 @@ from pmxcfs_lab.ipc_client import IpcConnection
 from pmxcfs.daemon.ipc import daemon_channel
 from pmxcfs.daemon.ipc import proxy_supervisor as module
 from pmxcfs.daemon.ipc.channel import CLIENT, REQUEST
+from pmxcfs.daemon.ipc.freshness import SharedPage
 from pmxcfs.daemon.ipc.protocol import encode_response
 from pmxcfs.daemon.ipc.proxy_supervisor import IpcService
-from pmxcfs.daemon.ipc.shared_page import SharedPage
 from tests.support.daemon_tools import shared_memory_of
 from tests.support.log_capture import capture_logs
 from tests.support.polling import until, until_async

@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from pmxcfs.daemon.loop import event_loop
-from pmxcfs.daemon.loop.direct import Alarm, FairLock, run_directly
+from pmxcfs.daemon.loop.coroutines import FairLock
+from pmxcfs.daemon.loop.event_loop import Alarm, run_directly
 from pmxcfs.daemon.loop.threads import ReserveThread, in_thread
 from tests.support.polling import until_async
 

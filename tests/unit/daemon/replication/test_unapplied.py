@@ -31,7 +31,7 @@ def test_a_file_from_a_node_with_a_higher_limit_arrives_completely(monkeypatch):
     node = ReplicaPlayer()
     assert play(node, "with 2 3", "2: create f", f"2: {OVERSIZED}") == "leave"
     with monkeypatch.context() as patches:
-        patches.setattr("pmxcfs.core.tree.apply.FILE_SIZE_BYTES_MAX", 2**21)
+        patches.setattr("pmxcfs.core.tree.state.FILE_SIZE_BYTES_MAX", 2**21)
         play(node, f"apart: {OVERSIZED}")
     assert play(node, *REJOIN) == "synced"
     assert node.replica.memdb.tree.content_size_bytes == 1_500_000
