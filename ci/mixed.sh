@@ -15,7 +15,7 @@ fi
 
 dependencies/apt-install.sh qemu-system-x86_64 qemu-system-x86 || exit
 exec .venv/bin/pytest --mixed --require=root,fuse,corosync,reference \
-    tests/e2e/c_daemon/test_{mixed,mixed_databases,mixed_logs,strict,versions,stock_diagnosis}.py \
+    tests/e2e/c_daemon/test_{differences,mixed,mixed_databases,mixed_logs,strict,versions,stock_diagnosis}.py \
     tests/e2e/tools/test_{contract,accidents,named_restore,way_back}.py \
     tests/e2e/replication/test_acknowledged.py::test_starting_daemon_waits_for_the_node_with_the_latest_change \
     tests/e2e/replication/test_acknowledged.py::test_all_nodes_report_who_must_merge_after_stale_tree_wins \
