@@ -10,13 +10,20 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
-from pmxcfs.core.pve.secrets import HIDDEN, is_private_file, without_login, without_secrets
+from pmxcfs.core.pve.secrets import (
+    HIDDEN,
+    has_unknown_format,
+    is_private_file,
+    without_login,
+    without_secrets,
+)
 from pmxcfs.core.terminal.output import out, printable, shows_secrets
 
 Layout = Callable[[bytes, bytes], Iterable[bytes]]
 """Turns the old and the new text into the lines of a diff, without their newlines."""
 
 _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m"}
+_NOT_SHOWN = b"so its difference is not shown without --show-secrets"
 _HINT = b"(secrets are hidden; to see them, add --show-secrets)"
 
 
@@ -61,9 +68,11 @@ def difference(
     name = printable(path).encode()
     is_private = is_private or is_private_file(source or path, old) or is_private_file(path, new)
     if is_private and not shows_secrets.get():
-        return [name + b" is private, so its difference is not shown without --show-secrets"]
+        return [name + b" is private, " + _NOT_SHOWN]
     if b"\0" in old or b"\0" in new:
         return [name + b" is binary, so its difference is not shown"]
+    if has_unknown_format(path, old + b"\n" + new) and not shows_secrets.get():
+        return [name + b" has an unknown format, " + _NOT_SHOWN]
     texts = (old, new) if shows_secrets.get() else without_secrets(path, old, new)
     lines = list(layout(*texts))
     if texts[0] == texts[1]:

@@ -1,11 +1,13 @@
 """Finds the secrets in a file, so that it can be printed without them.
 
-There are three rules, and none needs a file's exact path, so they also cover renamed copies:
+There are four rules. The first three do not need a file's exact path, so they cover renamed copies:
 
 1. A private file is secret as a whole. So is a file of the host whose format we do not know.
 2. In any text, a value is secret if its name says so, or if it has the form of a credential.
 3. In a guest's file, and in those that describe other servers, only the values of known keys are
    public. A plugin or a later Proxmox VE may store a secret under any name.
+4. People write passwords into free text, in any form. So notes, comments and a guest's command
+   lines are secret, and so is the text of a file in /etc/pve whose format we do not know.
 
 Source: the schemas of Proxmox VE 9.
 """
@@ -15,6 +17,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from pmxcfs.core.pve.files import kind_of
 from pmxcfs.core.tree.paths import CLUSTER_ID, is_secret
 
 HIDDEN: Final = b"HIDDEN"
@@ -124,6 +127,21 @@ _PUBLIC_KEYS: Final = {
     _SERVER_SETTING: frozenset(_SERVER_KEYS.encode().split()),
 }
 
+# Rule 4
+
+_FREE_TEXT: Final = tuple(
+    re.compile(pattern)
+    for pattern in (
+        rb"(?:#|^\s*+;)\s*+(\S.*)",
+        rb'(?:^\s*+|")(?:comment|description|args|entrypoint)"?[\s:=]++(\S.*)',
+        # The comments in user.cfg
+        rb"^\W*+user:(?:[^:]*+:){6}([^:]+)",
+        rb"^\W*+token:(?:[^:]*+:){3}([^:]+)",
+        rb"^\W*+group:(?:[^:]*+:){2}([^:]+)",
+        rb"^\W*+pool:[^:]*+:([^:]+)",
+    )
+)
+
 _HEADING: Final = re.compile(rb"\[.*\]|[\w-]+: \S+(?=\s*\n[ \t])")
 _LINE_KEY: Final = re.compile(rb"\s*(user:[^:]*|[^\s:=]*)")
 _OPENS_BLOCK: Final = re.compile(rb"[:=]\s*([|>][-+]?|[\[{(])?\s*$")
@@ -140,6 +158,12 @@ def is_private_file(path: bytes, content: bytes = b"") -> bool:
     is_word = _LONE_WORD.fullmatch(content) and not path.startswith((b"/", CLUSTER_ID))
     is_unknown = path.startswith(b"/") and not _KNOWN_HOST_FILE.search(path)
     return is_secret(path, content) or bool(is_copy or is_word or is_unknown)
+
+
+def has_unknown_format(path: bytes, content: bytes) -> bool:
+    """Whether a file in /etc/pve is neither one of Proxmox VE's nor recognisable as a copy."""
+    is_known = path.startswith(b"/") or kind_of(path).module or _setting_pattern(path, content)
+    return not is_known
 
 
 def has_secret(path: bytes, content: bytes) -> bool:
@@ -212,7 +236,9 @@ def _secrets_in(
     """Return the secrets in a line, and whether the last one continues on the next lines."""
     named = [*_named_secrets(line)]
     is_open = named and named[-1].end == len(line) and _OPENS_BLOCK.search(line[-20:])
-    patterns = (*_CREDENTIALS, _WEBHOOK_PATH) if has_webhook else _CREDENTIALS
+    patterns = [*_CREDENTIALS, *_FREE_TEXT]
+    if has_webhook:
+        patterns.append(_WEBHOOK_PATH)
     spans = [_Span(*found.span(1)) for each in patterns for found in each.finditer(line)]
     if setting and (found := setting.match(line)):
         key = found[1].partition(b".")[0].rstrip(b"0123456789")

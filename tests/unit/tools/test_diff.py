@@ -11,6 +11,7 @@ from pmxcfs.tools.wording import text as wording
 from tests.support.planted_secrets import IN_TREE, MARKER, ON_HOST, ordinary, planted
 
 TEMPLATES = IN_TREE | ON_HOST
+UNKNOWN = ("saved/users", "saved/job.sh", "saved/app.yml", "saved/windows.ini")
 OLD, NEW = planted(TEMPLATES, 1), planted(TEMPLATES, 2)
 
 
@@ -28,7 +29,9 @@ def test_no_secret_is_shown_in_a_changed_added_or_unchanged_line(path, ending):
         assert MARKER.findall(shown(path, *pair)) == []
 
 
-@pytest.mark.parametrize("path", [path for path, text in TEMPLATES.items() if "{n}" in text])
+@pytest.mark.parametrize(
+    "path", [path for path, text in TEMPLATES.items() if "{n}" in text and path not in UNKNOWN]
+)
 def test_ordinary_values_beside_the_secrets_are_shown(path):
     assert shown(path, b"", NEW[path]).count(str(ordinary(2))) == TEMPLATES[path].count("{n}")
 
@@ -37,7 +40,7 @@ def test_ordinary_values_beside_the_secrets_are_shown(path):
     ("path", "text"),
     [
         ("corosync.conf", "totem {\n  token: 3000\n  secauth: on\n  keyfile: /etc/a\n}\n"),
-        ("user.cfg", "user:a@pve:1:0:A:B:a@b.example:hi:x:\ntoken:a@pve!ci:0:1::\n"),
+        ("user.cfg", "user:a@pve:1:0:A:B:a@b.example::x:\ntoken:a@pve!ci:0:1::\n"),
         ("jobs.cfg", "vzdump: job\n\tmode snapshot\n\tnotes-template {{guestname}}\n"),
         ("datacenter.cfg", "keyboard: de\nhttp_proxy: http://proxy.example:3128/\n"),
         ("ceph.conf", "[client]\n\tkeyring = /etc/pve/priv/a\n\tauth_client_required = cephx\n"),
@@ -63,6 +66,35 @@ def test_a_damaged_line_does_not_reveal_its_secret(path):
             assert MARKER.findall(shown(path, OLD[path], OLD[path].replace(line, damaged, 1))) == []
 
 
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("nodes/a/qemu-server/100.conf", "#log in with root / hunter2\nmemory: 512\n"),
+        ("nodes/a/qemu-server/100.conf", "description: root / hunter2\nmemory: 512\n"),
+        ("nodes/a/qemu-server/100.conf", "args: -fw_cfg name=a,string=hunter2\nmemory: 512\n"),
+        ("nodes/a/lxc/100.conf", "entrypoint: mysql -phunter2\nmemory: 512\n"),
+        ("nodes/a/config", "\ufeff#IPMI%3A admin / hunter2\nballooning-target: 512\n"),
+        ("jobs.cfg", "vzdump: job\n\tcomment the NAS has hunter2\n\tbwlimit 512\n"),
+        ("firewall/100.fw", "[RULES]\nIN ACCEPT -dport 512 # VNC, with hunter2\n"),
+        ("ceph.conf", "; the dashboard has hunter2\nport = 512\n"),
+        ("user.cfg", "user:a@pve:1:512::::was given hunter2::\n"),
+        ("user.cfg", "token:a@pve!ci:512:1:hunter2:\ngroup:a::hunter2:\npool:a:hunter2:::\n"),
+        ("/etc/network/interfaces", "# the switch has hunter2\n\tmtu 512\n"),
+    ],
+)
+def test_free_text_is_hidden_and_the_settings_beside_it_are_shown(path, text):
+    printed = shown(path, b"", text.encode())
+    assert "hunter2" not in printed
+    assert "512" in printed
+
+
+@pytest.mark.parametrize("path", ["job.sh", "saved/notes.txt", "nodes/a/hook.pl"])
+def test_a_file_of_an_unknown_format_is_not_shown(path):
+    assert shown(path, b"sleep 1\n", b"curl -u bob:hunter2 a.example\n") == (
+        f"{path} has an unknown format, so its difference is not shown without --show-secrets\n"
+    )
+
+
 def test_a_hidden_value_shows_only_whether_it_has_changed():
     old = b"user:a@pve:1:0:::::first:\n"
     assert "+user:a@pve:0:0:::::HIDDEN:" in shown("user.cfg", old, old.replace(b":1:", b":0:"))
@@ -74,7 +106,7 @@ def test_a_hidden_value_shows_only_whether_it_has_changed():
 def test_secrets_that_swap_their_places_are_a_change():
     text = b"influxdb: a\n\ttoken %s\n\ninfluxdb: b\n\ttoken %s\n"
     assert shown("status.cfg", text % (b"x", b"y"), text % (b"y", b"x")).count("HIDDEN-NEW") == 2
-    assert "differs only in secrets" in shown("a", b"key=x\nkey=y\n", b"key=y\nkey=x\n")
+    assert "differs only in secrets" in shown("ceph.conf", b"key=x\nkey=y\n", b"key=y\nkey=x\n")
 
 
 def test_patch_does_not_write_a_hidden_value_into_a_file(tmp_path):

@@ -30,14 +30,15 @@ def test_text_files_are_compared_line_by_line(make_tree, capsys):
     (difference,) = (
         difference
         for difference in compare(
-            make_tree({b"f": b"one\ntwo\n"}), make_tree({b"f": b"one\n\tthree\x1b[0m"})
+            make_tree({b"jobs.cfg": b"one\ntwo\n"}),
+            make_tree({b"jobs.cfg": b"one\n\tthree\x1b[0m"}),
         )
-        if difference.path == b"f"
+        if difference.path == b"jobs.cfg"
     )
     print_diff(text_difference(difference))
     assert capsys.readouterr().out.splitlines() == [
-        "--- a/f",
-        "+++ b/f",
+        "--- a/jobs.cfg",
+        "+++ b/jobs.cfg",
         "@@ -1,2 +1,2 @@",
         " one",
         "-two",

@@ -277,9 +277,9 @@ def test_obstacle_to_a_merge_is_reported_immediately(
 
 
 def test_a_dry_run_shows_every_line_that_would_change_but_no_secret(scene):
-    rules = "[OPTIONS]\n\nenable: 0\n" + "".join(f"# line {number}\n" for number in range(20))
+    rules = "[OPTIONS]\n\nenable: 0\n" + "".join(f"log_{number}: 1\n" for number in range(20))
     there = [write("datacenter.cfg", "keyboard: fr\n"), write("firewall/cluster.fw", rules)]
-    there += [write("priv/token.cfg", "a@pve!t hunter2\n"), write("title", "\x1b[2J")]
+    there += [write("priv/token.cfg", "a@pve!t hunter2\n"), write("vzdump.conf", "\x1b[2J")]
     scene.split(there, [write("datacenter.cfg", "keyboard: de\nconsole: vv\n")])
     status, output = scene.merge("--dry-run")
     assert status == 1
