@@ -54,6 +54,19 @@ def test_the_lock_of_ha_is_only_held_for_its_own_file(mount):
     assert mount.held == [identity, {*identity, "domain-ha"}, identity]
 
 
+@pytest.mark.parametrize("lock", ["domain-of-a-later-release", "authkey"])
+@pytest.mark.parametrize("path", [b"priv/pve-root-ca.key", b"nodes/a/pve-ssl.pem"])
+def test_no_certificate_is_written_while_proxmox_may_be_issuing_one(mount, path, lock):
+    (mount.locks / lock).mkdir()
+    with pytest.raises(CommandError, match="another program holds the lock"):
+        execute(mount, Change(path, None, b"old"))
+    assert mount.read(path) is None
+    execute(mount, USERS)
+    (mount.locks / lock).rmdir()
+    execute(mount, Change(path, None, b"old"), RULES)
+    assert mount.read(path) == b"old"
+
+
 def test_a_long_plan_lets_go_of_its_locks(mount, monkeypatch):
     monkeypatch.setattr(run, "HOLD_S_MAX", 0)
     execute(mount, USERS, RULES)
