@@ -26,7 +26,7 @@ from pmxcfs.core.options import (
 from pmxcfs.core.storage import spool
 from pmxcfs.core.storage.crash_recovery import PATHS_LOGGED_MAX, extract_command
 from pmxcfs.core.storage.kept.merge_bases import read_metadata
-from pmxcfs.core.storage.logs import POINTER_NAME, left_out_logs
+from pmxcfs.core.storage.logs import POINTER_NAME, left_out_logs, read_logs
 from pmxcfs.core.terminal.output import plural, printable
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.check import load_undamaged_tree
@@ -124,6 +124,29 @@ def removable_item(name: str, items: list[StateFile]) -> StateFile:
         f"{name} is not one of the files beside the database, so nothing was removed. To list "
         "those files, run pmxcfs-db files"
     )
+
+
+def old_contents(items: list[StateFile], database: Path) -> list[StateFile]:
+    """Return the files that ``pmxcfs-db files --purge`` removes: the history and all old copies.
+
+    Raise StorageError if old contents would remain, or if a copy may be needed for a recovery.
+    """
+    database = resolve_link(database)
+    log = Path(f"{database}-wal")
+    if daemon_of(database) is not None:
+        obstacle = "the daemon is running. Stop it first"
+    elif read_logs(database) or (log.exists() and log.stat().st_size):
+        obstacle = "the daemon has not stopped cleanly. Run pmxcfs-db settle first"
+    elif _load_tree_or_none(database) is None:
+        obstacle = "the database is missing or damaged. Run pmxcfs-ctl explain"
+    elif any(item.kind == "common-tree" for item in items):
+        obstacle = "a copy of /etc/pve is needed until all nodes are back. Start them first"
+    elif any(item.kind == "kept-tree" and item.need is Retention.REVIEW for item in items):
+        obstacle = "a kept tree has changes that /etc/pve lacks. Merge or remove it first"
+    else:
+        copies = (Retention.REVIEW, Retention.SPARE)
+        return [item for item in items if item.kind == "history" or item.need in copies]
+    raise StorageError(f"nothing was removed, because {obstacle}")
 
 
 def remove(item: StateFile) -> None:

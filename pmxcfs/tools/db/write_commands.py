@@ -34,6 +34,7 @@ from pmxcfs.tools.executor.dialogue import ask_yes_no
 
 if TYPE_CHECKING:
     from pmxcfs.tools.database.findings import Examination
+    from pmxcfs.tools.db.files import StateFile
 
 NodeOption = Annotated[
     str | None,
@@ -301,6 +302,16 @@ def files(
             help="Remove a file listed as review, after you have checked it. Can be repeated.",
         ),
     ] = None,
+    is_purging: Annotated[
+        bool,
+        typer.Option(
+            "--purge",
+            help=(
+                "Erase old secrets: after a confirmation, remove the history and all files listed "
+                "as review or spare. The daemon must be stopped."
+            ),
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """List and clean up the files beside a database.
@@ -309,7 +320,7 @@ def files(
     labels:
 
     \b
-      needed   in use; it is never removed
+      needed   in use; it is never removed, except that --purge removes the history
       review   may have the only copy of something; --remove NAME removes it
       spare    was merged, or has nothing that /etc/pve lacks; --clean removes it
       foreign  belongs to another program; it is never removed
@@ -330,6 +341,8 @@ def files(
     gone = [
         item for item in items if item in chosen or (is_cleaning and item.need is Retention.SPARE)
     ]
+    if is_purging:
+        gone = _confirm_purge(items, database)
     for item in gone:
         remove(item)
     if as_json:
@@ -357,6 +370,20 @@ def files(
         )
     elif any(item.need is Retention.SPARE and item not in gone for item in items):
         notes.print("To remove the files listed as spare, which are no longer needed, add --clean.")
+
+
+def _confirm_purge(items: "list[StateFile]", database: Path) -> "list[StateFile]":
+    """List the files with old contents, and return them if the operator agrees to lose them."""
+    from pmxcfs.tools.db.files import old_contents
+
+    old = old_contents(items, database)
+    for item in old:
+        notes.print(f"{printable(os.fsencode(item.paths[0].name))}: {item.purpose}")
+    if old and not ask_yes_no("Remove these files for good?"):
+        notes.print("Nothing was removed.")
+        raise typer.Exit(EXIT_DIFFERENT)
+    old_contents(items, database)  # the daemon may have started during the question
+    return old
 
 
 def _in_place(database: Path) -> Path:

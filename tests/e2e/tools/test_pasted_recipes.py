@@ -26,6 +26,7 @@ EXAMPLE_ADDRESSES = ("10.97.0.1", "10.97.0.2", "10.97.0.3", "10.97.0.13", "10.50
 MAINTENANCE = {
     ("cluster.md", "Shut down and start the whole cluster"),
     ("cluster.md", "Replace the key"),
+    ("undo.md", "Purge old secrets"),
     ("upgrade.md", "Rewrite the database"),
 }
 """Recipes whose purpose is to restart or change a healthy cluster, and that have no examples."""
@@ -173,6 +174,16 @@ def test_the_directory_of_a_member_is_not_deleted(cook):
         cook.run("alpha", f"test -d /etc/pve/nodes/{name}")
 
 
+@pytest.mark.parametrize("lost", ["corosync.conf", "*"])
+def test_a_member_that_has_lost_its_corosync_conf_is_not_taken_for_a_single_host(cook, lost):
+    check, *_ = steps_of("recovery.md", "On a single host: repair it")
+    cook.run("gamma", f"mkdir -p /etc/lost && mv /etc/corosync/{lost} /etc/lost/")
+    try:
+        assert cook.shell("gamma", check.command).stdout == b""
+    finally:
+        cook.run("gamma", "mv /etc/lost/* /etc/corosync/")
+
+
 def test_the_checks_recognise_each_side_of_a_partition(make_lab):
     """Like a firewall, the lab's partition drops pings, but lets ARP pass."""
     cook = Cook(lab := make_lab(3))
@@ -218,6 +229,22 @@ def test_a_forced_node_with_extra_votes_is_not_taken_for_the_healthy_side(make_l
     cook.until("node3", "grep 'node1.*online.: 0' /etc/pve/.members && touch /etc/pve/probe")
     cook.until("node1", f"FORCED=node3; {check.command}")
     assert cook.shell("node3", f"FORCED=node1; {check.command}").stdout == b""
+    lab.down()
+
+
+def test_a_purge_leaves_an_old_password_in_no_file(make_lab):
+    cook = Cook(lab := make_lab(1, options=Options(sample=True)))
+    password = "hunter2-of-the-nas"
+    search = f"grep -rlF {password} /var/lib/pve-cluster /run/pve-cluster"
+    cook.run("node1", "cd /etc/pve && mkdir -p priv && echo a >notes && pmxcfs-ctl backup")
+    cook.run("node1", f"cd /etc/pve && echo {password} | tee priv/nas.pw >saved && rm notes")
+    cook.run("node1", "pmxcfs-ctl restore --yes latest notes")
+    cook.run("node1", "cd /etc/pve && echo new | tee priv/nas.pw >saved")
+    cook.run("node1", f"{search} | grep way-back")
+    cook.carry_out(recipe_named("undo.md", "Purge old secrets"))
+    assert cook.shell("node1", search).stdout == b""
+    assert b"saved" not in cook.shell("node1", "pmxcfs-ctl history").stdout
+    cook.run("node1", "grep new /etc/pve/priv/nas.pw")
     lab.down()
 
 

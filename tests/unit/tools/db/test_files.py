@@ -1,9 +1,10 @@
 """The files beside a database are explained, and only unneeded ones are removed."""
 
+import io
 import json
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -49,6 +50,40 @@ def test_clean_removes_only_merged_or_redundant_trees(run, database, make_tree):
         "found-below-mount-same",
         "config.db.lost-new",
     }
+
+
+def test_a_purge_leaves_no_old_copy_but_those_of_other_programs(run, database, tree, monkeypatch):
+    kept = keep(database, tree, 1)
+    old = ["history.db", "history.db-wal", "history.db.unusable-1", "config.db.20270101T000000Z"]
+    for name in (*old, "way-back-1/config.db", "config.db.merge-1/left.txt", "notes.txt"):
+        (database.parent / name).parent.mkdir(exist_ok=True)
+        (database.parent / name).write_text("old secret")
+    before = set(database.parent.iterdir())
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"n\n")))
+    declined = run("files", "--purge", database)
+    assert (declined.status, set(database.parent.iterdir())) == (1, before)
+    assert kept.name in declined.err
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"y\n")))
+    assert run("files", "--purge", database).status == 0
+    assert {path.name for path in database.parent.iterdir()} == {"config.db", "notes.txt"}
+
+
+@pytest.mark.parametrize("cause", ["running", "settle", "damaged", "nodes are back", "kept tree"])
+def test_a_purge_is_refused_while_a_copy_is_needed(run, database, make_tree, monkeypatch, cause):
+    database.with_name("history.db").touch()
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"y\n")))
+    with ExitStack() as stack:
+        {
+            "running": lambda: stack.enter_context(claim_database(database)),
+            "settle": lambda: crash_after(database, Create(b"a")),
+            "damaged": lambda: database.write_bytes(b"damaged"),
+            "nodes are back": database.with_name("config.db.common-7-2").touch,
+            "kept tree": lambda: keep(database, make_tree({b"storage.cfg": b"other"}), 1),
+        }[cause]()
+        refused = run("files", "--purge", database)
+    assert refused.status != 0
+    assert cause in " ".join(refused.err.split())
+    assert database.with_name("history.db").exists()
 
 
 def test_no_kept_tree_is_removable_beside_a_damaged_database(run, database, tree):
