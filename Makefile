@@ -79,7 +79,7 @@ format: ## format the code
 deb: ## build the Debian packages pmxcfs and pmxcfs-tools of the last commit in build/deb, in five minutes: RELEASE=bookworm or trixie (default: this machine's)
 	@packaging/build-deb.sh $(RELEASE)
 
-release-check: ## run all suites that a release must pass, in two and a half hours; it can be stopped and resumed: OUTSIDE=folder, ARGS=--help
+release-check: ## run all suites that a release must pass, in about five hours; it can be stopped and resumed: OUTSIDE=folder, ARGS=--help
 	@exec python3 -B ci/release_check.py $(ARGS)
 
 help: ## show the everyday targets

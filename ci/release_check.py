@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
 
-from suites import EMULATED, PATIENCE, STAGES, SUITES
+from suites import PATIENCE, STAGES, SUITES
 
 RESULTS = Path("build/release-check")
 
@@ -92,11 +92,11 @@ def output_in(log: Path) -> str:
     return COLOUR.sub("", log.read_text(errors="replace"))
 
 
-def judge(status: int, output: str, log: Path) -> tuple[Outcome, str]:
+def judge(suite: str, status: int, output: str, log: Path) -> tuple[Outcome, str]:
     """Return the outcome of a suite's run, and the detail for the table."""
     if status != 0:
         return "failed", f"see {log}"
-    if skipped := count_tests(output, "skipped"):
+    if (skipped := count_tests(output, "skipped")) and not SUITES[suite].may_skip:
         return "skipped", f"{skipped} of its tests did not run: see {log}"
     passed = count_tests(output, "passed")
     if earlier := sum(map(int, re.findall(r"^Passed in earlier runs: (\d+)$", output, re.M))):
@@ -205,7 +205,7 @@ class Check:
         output = output_in(run.log)
         earlier = "\n".join(output_in(log) for log in logs if log != run.log)
         result = Result(
-            *judge(status, output, run.log),
+            *judge(run.suite, status, output, run.log),
             duration_s=self.result_of(run.suite).duration_s + time.monotonic() - run.began_s,
             runs=len(logs),
             repeated=sorted({*FAILED.findall(earlier), *REPEATED.findall(f"{earlier}\n{output}")}),
@@ -244,8 +244,6 @@ def print_table(results: dict[str, Result]) -> None:
     outcomes = [result.outcome for result in results.values()]
     totals = (f"{outcomes.count(word)} {word}" for word in ("passed", "failed", "skipped"))
     print(f"\nSuites: {', '.join(totals)}.")
-    if left_out := [suite for suite in SUITES if suite not in results]:
-        print(f"Left out: {', '.join(left_out)}. ARGS can name them.")
     if patience := os.environ.get(PATIENCE):
         print(f"All timeouts were multiplied by {PATIENCE}={patience}.")
 
@@ -276,8 +274,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := [suite for suite in arguments.suites if suite not in SUITES]:
         parser.error(f"there is no suite {unknown[0]}: choose from {', '.join(SUITES)}")
-    required = [suite for suite in SUITES if arguments.everything or suite not in EMULATED]
-    suites = arguments.suites or required
+    suites = arguments.suites or list(SUITES)
     print_missing(suites)
     if (tree := checked_out_tree()) is None:
         parser.exit(2, "A release is a commit: commit or stash what `git status` lists.\n")
@@ -289,11 +286,7 @@ def main() -> int:
             except BlockingIOError:
                 parser.exit(2, "Another check is running in this checkout.\n")
             run_until_stopped(check, suites)
-    results = {
-        suite: result
-        for suite in SUITES
-        if (result := check.result_of(suite)).runs or suite in (*required, *suites)
-    }
+    results = {suite: check.result_of(suite) for suite in SUITES}
     print_table(results)
     return int(any(result.outcome != "passed" for result in results.values()))
 

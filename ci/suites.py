@@ -92,6 +92,7 @@ class Suite:
         always: the variables for a suite that is only a part of its make target.
         shorter: further variables, unless everything runs. They are appended to ``always``.
         is_resumable: it is a single run of pytest, so that a test's name identifies its result.
+        may_skip: some of its tests cannot run in it, whatever this machine has.
     """
 
     command: str
@@ -99,6 +100,7 @@ class Suite:
     always: Mapping[str, str] = field(default_factory=dict)
     shorter: Mapping[str, str] = field(default_factory=dict)
     is_resumable: bool = False
+    may_skip: bool = False
     network: Network | None = None
 
     def argv(self, *, is_whole: bool) -> list[str]:
@@ -222,6 +224,7 @@ SUITES = {
         "make readme-test", shorter=BEYOND_CI, is_resumable=True, network=Network.CHANGES
     ),
     "sim": Suite("make sim", (), shorter={"STEPS": "20000"}),
+    "outages": Suite("make suite SUITE=outages", WITH_C),
     "operator-model": Suite("make operator-model", WITH_C, shorter={"ROUNDS": "30"}),
     # CI has Python 3.11, and the package for Debian 13 has 3.13.
     "test-versions": Suite(
@@ -234,6 +237,8 @@ SUITES = {
     "test-lowlevel": Suite("make test-kernels BINDINGS=lowlevel", shorter={"KERNELS": "uml-6.12"}),
     "test-zfs": Suite("make test-zfs", shorter={"PARTS": "reset pools"}),
     "vagrant-test": Suite("make vagrant-test"),
+    # The parts of Proxmox VE are built for amd64.
+    "test-arm64": Suite("make test-arm64", may_skip=True),
     "bench-check": Suite("make bench-check", (ROOT, *WITH_PERL)),
 }
 """The suites of the release check."""
@@ -246,12 +251,12 @@ STAGES = (
     ],
     [["restore-oracle", "restore-cluster"]],  # the first uses two cores
     [
-        ["e2e", "container-test", "readme-test"],
+        ["e2e", "outages", "container-test", "readme-test"],
         ["deb-test"],
         ["e2e-diagnosis", "deb-upgrades"],  # by then, deb-test has built the last release
         ["test-pve", "mixed"],
     ],
-    [["test-zfs"], ["vagrant-test"]],
+    [["test-zfs", "vagrant-test"], ["test-arm64"]],  # each emulation uses a whole core
     [["ci"]],
     [["bench-check"]],  # needs an idle machine
 )
@@ -260,9 +265,6 @@ STAGES = (
 "dist" builds the packages that the others use. CI comes late, since it has run on every commit and
 so is the least likely to find a fault, and since any fix repeats all of it.
 """
-
-EMULATED = ("test-zfs", "vagrant-test")
-"""These only run by name, or with ``--everything``: without KVM they would not fit the budget."""
 
 
 def conflicts(lanes: Sequence[Sequence[Suite]]) -> Iterator[tuple[str, str]]:

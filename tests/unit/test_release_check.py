@@ -16,7 +16,7 @@ from tests.support.polling import until
 
 REPOSITORY = Path(__file__).parents[2]
 PLAN = runpy.run_path(str(REPOSITORY / "ci/suites.py"))
-SUITES = sorted(PLAN["SUITES"].keys() - PLAN["EMULATED"])
+SUITES = sorted(PLAN["SUITES"])
 PARTS = (
     "pmxcfs perl/auto/PVE/IPCC/IPCC.so packages/bookworm collection/galaxy.yml image/etc "
     "ha-image/etc"
@@ -136,12 +136,11 @@ def test_everything_has_results_of_its_own_and_leaves_no_test_out(checkout):
     assert checkout.ran == sorted(PLAN["SUITES"])
 
 
-def test_an_emulated_suite_runs_by_name_and_its_failure_then_counts(checkout):
-    assert checkout.check()
-    assert "Left out: test-zfs, vagrant-test." in checkout.output
-    assert not checkout.check("ARGS=test-zfs", target="test-zfs", action="false")
-    assert not checkout.check()
-    assert checkout.check("ARGS=test-zfs")
+def test_no_check_passes_without_the_emulated_suites_and_the_outages(checkout):
+    assert {"test-zfs", "vagrant-test", "test-arm64", "outages"} <= set(SUITES)
+    assert not checkout.check("ARGS=test-zfs")
+    assert checkout.ran == ["test-zfs"]
+    assert checkout.check(target="test-arm64", action="echo '3 passed, 1 skipped in 2.50s'")
 
 
 def test_a_missing_part_is_named_first_and_its_suites_do_not_pass(checkout):
