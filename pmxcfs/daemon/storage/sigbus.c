@@ -1,11 +1,16 @@
-/* Keeps the daemon alive if a file system fails while SQLite uses its mapped index (-shm).
+/* Keeps the daemon alive if a file system refuses a write to SQLite's mapped index (-shm).
  *
- * The daemon checks the file system before each transaction. If it fails after that check, the
- * kernel answers SQLite's next write to the index with SIGBUS. The handler then puts ordinary memory
- * in the mapping's place, and SQLite continues to its next system call, which returns an error. The
- * empty index can do no harm, since that file system takes no further write.
+ * The daemon checks the file system before each transaction. If it fails or fills up after that
+ * check, the kernel answers SQLite's next write to the index with SIGBUS. The index must stay a
+ * shared file, since other programs read the database.
  *
- * Any other SIGBUS ends the process. That includes one from a full disk, which would take writes.
+ * - If the file system has failed, the handler puts ordinary memory in the mapping's place. SQLite
+ *   continues to its next system call, which returns an error. The empty index can do no harm,
+ *   since that file system takes no further write.
+ * - Otherwise the thread repeats its write until there is room. To the daemon, that is a stalled
+ *   disk. A thread that has the GIL cannot wait, since it would stop all others.
+ *
+ * Any other SIGBUS ends the process.
  */
 
 #include <errno.h>
@@ -17,7 +22,10 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
+
+int PyGILState_Check(void); /* the limited API does not declare it */
 
 static struct sigaction pmxcfs_previous_sigbus;
 
@@ -36,25 +44,38 @@ static bool pmxcfs_read_line(int fd, char *line, size_t size)
     return false;
 }
 
-static bool pmxcfs_is_failed_index(const char *path)
+static bool pmxcfs_is_index(const char *path)
 {
     size_t length = strlen(path);
-    if (length < 4 || strcmp(path + length - 4, "-shm") != 0)
-        return false;
+    return length >= 4 && strcmp(path + length - 4, "-shm") == 0;
+}
+
+static bool pmxcfs_has_failed(const char *path)
+{
     int result = utimensat(AT_FDCWD, path, NULL, AT_SYMLINK_NOFOLLOW);
     return result != 0 && (errno == EIO || errno == EROFS);
 }
 
-/* Replace the mapping at an address, if it is an index on a file system that has failed. */
-static bool pmxcfs_try_to_replace_index(unsigned long address)
+/* Pause, unless waiting cannot help because another program has truncated the file. */
+static bool pmxcfs_try_to_wait(const char *path, unsigned long offset)
+{
+    struct stat found;
+    if (PyGILState_Check() || stat(path, &found) != 0 || (unsigned long)found.st_size <= offset)
+        return false;
+    nanosleep(&(struct timespec){.tv_nsec = 200 * 1000 * 1000}, NULL);
+    return true;
+}
+
+/* Return whether a refused write to this address may be repeated. */
+static bool pmxcfs_try_to_recover(unsigned long address)
 {
     char line[PATH_MAX + 128];
-    unsigned long start = 0, end = 0;
+    unsigned long start = 0, end = 0, offset = 0;
     int path_at = 0;
     bool is_found = false;
     int maps = open("/proc/self/maps", O_RDONLY | O_CLOEXEC);
     while (!is_found && pmxcfs_read_line(maps, line, sizeof line)) {
-        sscanf(line, "%lx-%lx %*s %*s %*s %*s %n", &start, &end, &path_at);
+        sscanf(line, "%lx-%lx %*s %lx %*s %*s %n", &start, &end, &offset, &path_at);
         is_found = start <= address && address < end;
     }
     close(maps);
@@ -62,15 +83,18 @@ static bool pmxcfs_try_to_replace_index(unsigned long address)
         return false;
     if (line[path_at] == '\0') /* another thread has just replaced it */
         return true;
+    if (!pmxcfs_is_index(line + path_at))
+        return false;
+    if (!pmxcfs_has_failed(line + path_at))
+        return pmxcfs_try_to_wait(line + path_at, offset + address - start);
     int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED;
-    return pmxcfs_is_failed_index(line + path_at) &&
-           mmap((void *)start, end - start, PROT_READ | PROT_WRITE, flags, -1, 0) != MAP_FAILED;
+    return mmap((void *)start, end - start, PROT_READ | PROT_WRITE, flags, -1, 0) != MAP_FAILED;
 }
 
 static void pmxcfs_on_sigbus(int number, siginfo_t *info, void *context)
 {
     int saved_errno = errno;
-    if (info->si_code != BUS_ADRERR || !pmxcfs_try_to_replace_index((unsigned long)info->si_addr)) {
+    if (info->si_code != BUS_ADRERR || !pmxcfs_try_to_recover((unsigned long)info->si_addr)) {
         sigaction(number, &pmxcfs_previous_sigbus, NULL);
         raise(number);
     }

@@ -13,6 +13,7 @@ from itertools import count
 import pytest
 
 from pmxcfs.tools.system.client import ask
+from tests.fuse.storage.test_full_disks import Disk
 from tests.support.polling import until
 
 FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
@@ -183,6 +184,23 @@ def test_the_daemon_survives_the_failure_within_a_save(kind, fault, step, tmp_pa
         assert not series.is_alive()
         assert len(series.acknowledged) <= before + 1
         assert_serves_reads_and_stops(daemon)
+
+
+@pytest.mark.needs("btrfs")
+@pytest.mark.parametrize("step", [1, 2])
+def test_the_daemon_survives_a_btrfs_that_fills_up_within_a_save(step, tmp_path, new_daemon):
+    with mounted("btrfs", tmp_path) as path:
+        daemon = idle_daemon(new_daemon)
+        with held_within_sqlite(daemon, step) as series:
+            Disk(path).fill()
+        time.sleep(1)
+        assert daemon.mountpoint / "old" in daemon.mountpoint.iterdir()
+        (daemon.mountpoint / "priv/lock/ha").mkdir()
+        Disk(path).make_room()
+        until(lambda: subprocess.call(["touch", daemon.mountpoint / "later"]) == 0, within_s=60)
+        daemon.kill()
+        series.join()
+        assert {*series.acknowledged, "later"} <= names_after_a_reboot(daemon)
 
 
 def test_any_other_sigbus_still_ends_the_daemon(new_daemon):
