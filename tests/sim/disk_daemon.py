@@ -252,7 +252,7 @@ class Daemon:
 
     async def _fsync(self, latest):
         await self._stored.storage.flush()
-        self._stored.storage.database.sync()
+        self._stored.storage.sync()
         self._recorder.mark(f"synced {latest}")
 
     def _change(self, count):

@@ -79,11 +79,6 @@ class Backlog:
         """Whether any entry differs from the database."""
         return any(self._stages)
 
-    @property
-    def awaits_past(self) -> bool:
-        """Whether it waits for the sync of a record, which a later record would replace."""
-        return bool(self.past_before) and not self._has_copy
-
     def has_saves(self, tree: Tree) -> bool:
         """Whether more than locks and HA's status differs from the database."""
         changes = [change for stage in self._stages for change in stage.values()]
@@ -141,6 +136,8 @@ class Backlog:
         """Run the transaction. This blocks. Save the ``kept`` trees first."""
         database.check()
         past.store(self.past_before)
+        if self._has_copy:  # or a power failure could make it a part of the record's open era
+            past.wait()
         changes = [change for stage in self._stages for change in stage.values()]
         database.commit(changes, successor.mark, self._optional)
         database.fingerprint = successor.fingerprint

@@ -8,8 +8,8 @@ So a second thread syncs for the checkpoint, whose steps run with SQLite's own s
 3. Truncate the log, and sync that. The next commit need not sync the log's new header, since a
    truncated log has no old frames that could become valid again.
 
-A commit between two steps makes the checkpoint begin again. After three such attempts, or with over
-4 MiB of log, commits wait for it instead, unless the daemon is stopping. A checkpoint waits for no
+A commit between two steps makes the checkpoint begin again. With over 4 MiB of log, commits wait
+for it instead, as the C daemon's do, unless the daemon is stopping. A checkpoint waits for no
 reader, and does not lock other programs out while it syncs.
 
 **The log keeps its blocks,** like the C daemon's, which is never truncated. So small changes and HA
@@ -39,7 +39,7 @@ SHORT_LOG_BYTES = 128 * 1024
 
 
 class InterruptedCheckpointError(TemporaryStorageError):
-    """A commit has come between two steps of a checkpoint."""
+    """A commit of this process has come between two steps of a checkpoint."""
 
 
 class Checkpoints:
@@ -204,8 +204,11 @@ class Checkpoints:
         return self._commits, self._connection.data_version()
 
     def _check_uninterrupted(self) -> None:
-        if self._version() != self._version_at_begin:
-            raise InterruptedCheckpointError("the database has changed during a checkpoint")
+        version = self._version()
+        if version != self._version_at_begin:
+            is_own = version[1:] == self._version_at_begin[1:]
+            kind = InterruptedCheckpointError if is_own else TemporaryStorageError
+            raise kind("the database has changed during a checkpoint")
 
     def _prepare_copy(self) -> None:
         """Raise FullDiskError if the main file cannot grow, since half a copy would damage it."""

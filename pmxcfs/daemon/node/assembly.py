@@ -45,7 +45,7 @@ class Node:
         is_alone = replica.is_standalone and not options.is_local
         validator = ConfValidator(options.corosync_conf, is_alone=is_alone)
         validator.recognise_cluster(entry.writer for entry in replica.memdb.tree.entries())
-        self.syncs = SharedSync(stored.storage.database.sync, stored.storage.flush)
+        self.syncs = SharedSync(stored.storage.sync, stored.storage.flush)
         self.driver = Driver(
             replica,
             stored.storage,

@@ -49,11 +49,6 @@ class Pending:
         return any(each.has_saves(self._memdb.tree) for each in self._queue)
 
     @property
-    def awaits_past(self) -> bool:
-        """Whether the newest changes wait for a sync of ``config.db.past``."""
-        return self._queue[-1].awaits_past
-
-    @property
     def chain(self) -> list[Backlog]:
         """The chain of the sealed transactions."""
         return self._queue[: self.sealed + 1]

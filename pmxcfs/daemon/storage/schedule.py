@@ -17,9 +17,6 @@ LOG_BYTES_MAX = 4 * 1024 * 1024
 """A checkpoint makes ``config.db`` alone complete, and syncs several times. It follows when changes
 pause, when they have gone on for this long, or when the write-ahead log has this size."""
 
-INTERRUPTIONS_MAX: Final = 3
-"""How many checkpoints in a row give way to a commit."""
-
 RETRY_S = 1.0
 AT_ONCE: Final = 0.0
 
@@ -39,7 +36,6 @@ class Schedule:
         self._overdue_s: float | None = AT_ONCE
         self._commit_retry_s: float | None = None
         self._checkpoint_retry_s: float | None = None
-        self._interruptions = 0
         self._is_checkpoint_blocked = False
 
     # Commits.
@@ -90,8 +86,8 @@ class Schedule:
     # Checkpoints.
 
     def is_checkpoint_urgent(self, log_bytes: int) -> bool:
-        """Whether commits wait for a checkpoint, since they would starve it or fill the disk."""
-        is_needed = log_bytes > LOG_BYTES_MAX or self._interruptions >= INTERRUPTIONS_MAX
+        """Whether commits wait for a checkpoint. The C daemon's wait at the same size."""
+        is_needed = log_bytes > LOG_BYTES_MAX
         return is_needed and self._can_checkpoint and not self._is_checkpoint_blocked
 
     def checkpoint_due_s(self, log_bytes: int) -> float | None:
@@ -115,16 +111,11 @@ class Schedule:
     def note_checkpoint(self) -> None:
         """Record that ``config.db`` has all commits."""
         self._is_checkpoint_blocked = False
-        self._interruptions = 0
         self._checkpoint_retry_s = None
         last_change_s = self._quiet_s - QUIET_S
         self._overdue_s = None if self._commit_s is None else last_change_s + CHECKPOINT_DELAY_S_MAX
 
     def postpone_checkpoint(self, now_s: float, *, is_interrupted: bool) -> None:
         """Record that a commit has interrupted a checkpoint, or a reader or full disk stops it."""
-        self._interruptions += 1
-        # While commits wait, only another program can interrupt it, and waiting does not help.
-        self._is_checkpoint_blocked = not is_interrupted or self._interruptions > INTERRUPTIONS_MAX
-        if self._is_checkpoint_blocked:
-            self._interruptions = 0
+        self._is_checkpoint_blocked = not is_interrupted
         self._checkpoint_retry_s = now_s + RETRY_S

@@ -46,6 +46,9 @@ START_WAIT_S = 0.5
 On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 """
 
+PAST_WAIT_S = 1.0
+"""How long a commit waits for a sync of ``config.db.past``, which follows a membership change."""
+
 
 class Writer:
     """Takes the replica's effects without blocking, and stores them.
@@ -86,6 +89,7 @@ class Writer:
         self.merge_jobs = MergeJobs()
         self._merge_lock = FairLock()
         self._kept_trees = kept_trees
+        kept_trees.past.wait_s = PAST_WAIT_S
         self._has_log_beside = has_log_beside
         self._schedule = Schedule()
         self._is_checkpointing = False
@@ -160,8 +164,6 @@ class Writer:
         began_ns = perf_counter_ns()
         pending = self.pending
         schedule = self._schedule
-        if has_past and not pending.awaits_past:  # the earlier changes need not wait for its sync
-            self.begin_transaction()
         pending.add(effects)
         if not is_spool_checked:
             pending.check_spool()
@@ -195,7 +197,7 @@ class Writer:
     async def flush(self) -> None:
         """Wait until the database has all changes so far; raise StorageError if it cannot.
 
-        After ``database.sync``, they then survive a power failure. A full disk gets one more try.
+        After ``sync``, they then survive a power failure. A full disk gets one more try.
         """
         batch = self.request_commit()
         earlier = self.progress.trouble
@@ -204,6 +206,11 @@ class Writer:
             if isinstance(trouble, FullDiskError) and trouble is not earlier:
                 raise FullDiskError(str(trouble))
             await self._wait_for_progress()
+
+    def sync(self) -> None:
+        """Make all commits survive a power failure. This blocks, so call it in a thread."""
+        self._kept_trees.past.wait()
+        self.database.sync()
 
     async def wait_for(self, batch: int) -> None:
         """Like ``flush``, for a result of ``request_commit``. It also waits for a full disk."""
@@ -366,7 +373,7 @@ class Writer:
             except TemporaryStorageError:
                 if self.pending_bytes or self.merge_jobs.unsaved_trees:
                     raise
-                await call(self.database.sync)  # a reader or a full disk makes the WAL stay
+                await call(self.sync)  # a reader or a full disk makes the WAL stay
             self._needs_spool = False
         except StorageError as error:
             self.stop_error = error

@@ -15,14 +15,12 @@ from pmxcfs_lab.provider import Capability, Service
 from bench.slow_disk import SlowDisk
 from tests.e2e.mixture import NAMES
 from tests.e2e.nodes import end
-from tests.support.polling import until
 from tests.support.stop_timeout import StopTimeout
 
 pytestmark = [pytest.mark.tier("release"), pytest.mark.lab_has(Capability.NAMESPACES)]
 
 DAEMONS = ["python", pytest.param("c", marks=pytest.mark.needs("reference"))]
 DATABASE = "/var/lib/pve-cluster/config.db"
-SAVE_TIMEOUT_S = 30
 
 
 class Scene:
@@ -42,13 +40,6 @@ class Scene:
     def save(self, node, name):
         self.lab.write(node, f"/etc/pve/{name}", name)
         self.saved.add(name)
-
-    def save_after_a_member_has_left(self, node, name, sync_s):
-        """Our next commit waits for a sync of the lineage, which can outlast the save's timeout."""
-        if sync_s > SAVE_TIMEOUT_S:
-            probe = partial(self.lab.exec, node, "touch", "/etc/pve/probe", timeout_s=2 * sync_s)
-            until(lambda: probe().exit_status == 0, within_s=3 * sync_s)
-        self.save(node, name)
 
     def stop_daemon(self, node):
         def has_ended():
@@ -99,7 +90,7 @@ def test_a_save_after_the_first_node_has_left_survives(scene, sync_s):
     scene.disk.take(1000 * sync_s)
     scene.save("node1", "first")
     scene.shut_down("node1")
-    scene.save_after_a_member_has_left("node2", "second", sync_s)
+    scene.save("node2", "second")
     with ThreadPoolExecutor() as pool:
         list(pool.map(scene.shut_down, NAMES[1:]))
     scene.boot_and_check()
@@ -110,10 +101,20 @@ def test_a_save_of_the_last_daemon_survives(scene, sync_s):
     scene.disk.take(1000 * sync_s)
     with ThreadPoolExecutor() as pool:
         list(pool.map(scene.stop_daemon, NAMES[:2]))
-    scene.save_after_a_member_has_left("node3", "last", sync_s)
+    scene.save("node3", "last")
     for node in reversed(NAMES):
         scene.shut_down(node)
     scene.boot_and_check()
+
+
+def test_saves_go_on_while_they_interrupt_slow_checkpoints(scene):
+    scene.disk.take(9000)
+    for number in range(8):  # each pause begins a checkpoint, and the next save falls into it
+        began_s = time.monotonic()
+        scene.save("node1", f"save{number}")
+        assert time.monotonic() - began_s < 5
+        time.sleep(10)
+    scene.disk.take(0)
 
 
 def test_a_stop_during_a_checkpoint_leaves_a_complete_database_file(scene):

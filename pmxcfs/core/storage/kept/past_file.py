@@ -7,6 +7,10 @@ replaced after membership changes.
 It is written in place, which works on a full disk. The file has two slots, so that a power failure
 cannot destroy the last synced record. The valid slot with the higher sequence number is current.
 
+A record is written before the changes that follow it, which suffices for a crash and a reboot. For
+a power failure it must be synced first too. But a save must not fail because syncs are slow, so the
+daemon lets a slow sync end in the background, and only ``fsync`` waits for it.
+
 Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
 That file is read once, after an upgrade.
 """
@@ -15,6 +19,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
+from threading import Event, Lock, Thread
 from typing import Final
 from zlib import crc32
 
@@ -37,15 +42,22 @@ class PastFile:
     """Reads and writes ``config.db.past``, the record used to find where two trees diverged.
 
     Errors are only logged, because the daemon can run without this file.
+
+    Attributes:
+        wait_s: how long ``store`` waits for a sync; None for no limit.
     """
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + PAST_SUFFIX)
         self._unshared = database.with_name(database.name + UNSHARED_SUFFIX)
         self._record = b""
-        self._number = self._free_slot = 0
-        self._is_new = self._needs_sync = False
-        self._has_failed = False
+        self.wait_s: float | None = None
+        self._number = self._synced_number = 0
+        self._slot = 1  # that of the newest record
+        self._is_new = self._has_failed = False
+        self._lock = Lock()  # for the fields above, which a sync's thread uses too
+        self._idle = Event()
+        self._idle.set()
 
     def read(self) -> bytes:
         """Return the content that the daemon's previous run stored in ``config.db.past``.
@@ -58,8 +70,7 @@ class PastFile:
             return b""
         slots = [_record_in(content[slot * _SLOT_BYTES :]) for slot in (0, 1)]
         self._number, record = max(slots)
-        self._free_slot = 1 - slots.index((self._number, record))
-        self._needs_sync = True  # the previous daemon may have been killed before it synced
+        self._slot = slots.index((self._number, record))
         return record
 
     def unshared_since(self) -> int | None:
@@ -79,27 +90,61 @@ class PastFile:
     def store(self, record: bytes) -> None:
         """Write and sync a record, unless it is empty or was the last one to be stored.
 
-        The first call also syncs the record that was read, which would delay the daemon's start.
+        The first call also syncs the record that was read: its writer may have been killed before.
         """
-        if self._needs_sync:
-            with suppress(OSError):
-                sync(self._path)
-            self._needs_sync = False
+        self._begin_sync()
         if record in (b"", self._record):
             return
-        self._number += 1
-        head = _HEAD.pack(_MAGIC, self._number, len(record))
+        with self._lock:
+            if self._synced_number == self._number:  # or the other slot has the last synced record
+                self._slot = 1 - self._slot
+            self._number += 1
+            head = _HEAD.pack(_MAGIC, self._number, len(record))
+            checksum = crc32(head + record).to_bytes(_CHECKSUM_BYTES, "little")
+            try:
+                self._write(head + checksum + record)
+                self._record = record
+            except OSError as error:
+                self._give_up(error)
+        self._begin_sync()
+
+    def wait(self) -> None:
+        """Wait until all stored records would survive a power failure."""
+        self._idle.wait()
+
+    def _begin_sync(self) -> None:
+        with self._lock:
+            if self._synced_number == self._number or not self._idle.is_set():
+                return
+            self._idle.clear()
         try:
-            self._write(head + crc32(head + record).to_bytes(_CHECKSUM_BYTES, "little") + record)
-            sync(self._path)
-            if self._is_new:
-                sync(self._path.parent)
-                self._unshared.unlink(missing_ok=True)
-        except OSError as error:
-            self._give_up(error)
-        else:
-            self._record, self._free_slot = record, 1 - self._free_slot
-            self._is_new = self._has_failed = False
+            Thread(target=self._sync, name="past", daemon=True).start()
+        except RuntimeError:  # the host has no room for another thread
+            self._sync()
+        self._idle.wait(self.wait_s)
+
+    def _sync(self) -> None:
+        """Sync the file until no record has been written meanwhile."""
+        while True:
+            with self._lock:
+                number, is_new = self._number, self._is_new
+                if number == self._synced_number:
+                    self._idle.set()
+                    return
+                self._is_new = False
+            try:
+                sync(self._path)
+                if is_new:
+                    sync(self._path.parent)
+                    self._unshared.unlink(missing_ok=True)
+            except OSError as error:
+                with self._lock:
+                    self._record = b""
+                    self._give_up(error)
+            else:
+                with self._lock:
+                    self._synced_number = max(self._synced_number, number)
+                    self._has_failed = False
 
     def remove(self) -> None:
         """Delete ``config.db.past``, and ``config.db.unshared``, its predecessor in older releases.
@@ -118,7 +163,7 @@ class PastFile:
             if os.fstat(descriptor).st_size < 2 * _SLOT_BYTES:
                 self._is_new = True
                 os.posix_fallocate(descriptor, 0, 2 * _SLOT_BYTES)
-            if os.pwrite(descriptor, slot, self._free_slot * _SLOT_BYTES) < len(slot):
+            if os.pwrite(descriptor, slot, self._slot * _SLOT_BYTES) < len(slot):
                 raise OSError("the write to config.db.past was incomplete")
         finally:
             os.close(descriptor)
@@ -132,6 +177,7 @@ class PastFile:
         """
         with suppress(OSError):
             self._path.unlink()
+        self._synced_number = self._number
         if not self._has_failed:
             log.warning(
                 "cannot write the version history of /etc/pve. If pmxcfs restarts without it, a "

@@ -19,7 +19,7 @@ they were the same until its version.
 
 The tree is kept if a path that it has changed since then differs in the winning tree.
 ``config.db.past`` has the lineage and the version at which each node left. It is written when an
-era begins or ends, and flushed to disk before the changes that follow it are written.
+era begins or ends, before the changes that follow it (``kept/past_file.py``).
 
 Source: docs/formats.md, "Lineage".
 """

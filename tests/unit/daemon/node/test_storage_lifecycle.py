@@ -46,7 +46,7 @@ class Scene:
         with trio.fail_after(WITHIN_S), open_storage(options) as parts:
             storage, memdb, self.kept_trees = parts.storage, parts.memdb, parts.kept_trees
             replica = Replica(memdb, node_name="a", standalone=True)
-            syncs = SharedSync(storage.database.sync, storage.flush)
+            syncs = SharedSync(storage.sync, storage.flush)
             driver = Driver(replica, storage, lambda: 0, lambda: 0, sync_disk=syncs.wait)
             driver.start_standalone(ALONE.pid)
             self.storage = storage

@@ -1,7 +1,10 @@
 """config.db.past survives a restart, and its last synced record survives a power failure."""
 
+import threading
+
 import pytest
 
+from pmxcfs.core.storage.kept import past_file
 from pmxcfs.core.storage.kept.past_file import PastFile
 from tests.support.log_capture import capture_logs
 
@@ -35,6 +38,26 @@ def test_a_write_that_is_torn_leaves_the_record_that_was_synced(database, tmp_pa
     file.store(b"last unsynced")
     path.write_bytes(path.read_bytes().replace(b"last unsynced", b"last \0\0\0\0\0\0\0\0"))
     assert PastFile(database).read() == b"synced %d" % (syncs - 1)
+
+
+def test_a_slow_sync_delays_no_record_and_spares_the_synced_one(database, tmp_path, monkeypatch):
+    file, path = opened(database), tmp_path / "config.db.past"
+    file.store(b"synced")
+    may_end, synced = threading.Event(), []
+
+    def slow_sync(name):
+        synced.append(PastFile(database).read())
+        assert may_end.wait(30)
+
+    monkeypatch.setattr(past_file, "sync", slow_sync)
+    file.wait_s = 0.01
+    for record in (b"first", b"second", b"third"):
+        file.store(record)
+        assert PastFile(database).read() == record
+        assert b"synced" in path.read_bytes()
+    may_end.set()
+    file.wait()
+    assert synced[-1] == b"third"
 
 
 def test_a_record_that_cannot_be_written_is_logged_once(tmp_path):
