@@ -49,22 +49,22 @@ COMPILED = """
     daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers
     daemon/ipc/properties daemon/ipc/protocol
     daemon/loop/coroutines daemon/loop/event_loop daemon/loop/threads
-    daemon/node/commit_first daemon/node/committer daemon/node/driver
+    daemon/node/committer daemon/node/driver
     daemon/node/fsync daemon/node/identity_check daemon/node/orphaned_locks daemon/node/pacer
     daemon/node/ping daemon/node/status_driver daemon/node/timer daemon/node/vmid_conflicts
     daemon/process/boost daemon/process/counters
     daemon/replication/claims daemon/replication/cluster_id daemon/replication/core
-    daemon/replication/divergence/absences daemon/replication/divergence/detector
+    daemon/replication/divergence/detector
     daemon/replication/divergence/lineage daemon/replication/events
     daemon/replication/fsync/guarantee daemon/replication/fsync/messages
     daemon/replication/fsync/ping daemon/replication/fsync/protocol daemon/replication/gate
-    daemon/replication/monitor daemon/replication/pace daemon/replication/replica
+    daemon/replication/monitor daemon/replication/replica
     daemon/replication/reverted_files daemon/replication/startup_wait
     daemon/replication/state_machine daemon/replication/status_group daemon/replication/sync
     daemon/replication/tree_group daemon/replication/unapplied daemon/replication/wire
     daemon/rrd/files daemon/rrd/writer
     daemon/status/cluster_log daemon/status/log_entry daemon/status/state daemon/status/values
-    daemon/storage/disk_health daemon/storage/kept_jobs daemon/storage/pending
+    daemon/storage/disk_health daemon/storage/pending
     daemon/storage/schedule daemon/storage/writer
     daemon/virtual_files
 """

@@ -6,7 +6,7 @@ from pmxcfs.core.storage.connection import Connection
 from pmxcfs.core.storage.database import Table
 from pmxcfs.core.storage.effects import Commit
 from pmxcfs.daemon.storage.disk_health import DiskProgress
-from pmxcfs.daemon.storage.kept_jobs import MergeJobs
+from pmxcfs.daemon.storage.pending import MergeJobs
 
 
 def database_in_memory(now_s=0):

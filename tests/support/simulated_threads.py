@@ -12,7 +12,7 @@ import trio
 from pmxcfs.core.errors import TemporaryStorageError
 from pmxcfs.daemon.loop.coroutines import Future, is_in_runner
 from pmxcfs.daemon.loop.event_loop import run_directly
-from pmxcfs.daemon.node import commit_first
+from pmxcfs.daemon.node import committer
 from pmxcfs.daemon.storage import writer
 
 _threads = ContextVar("the nursery for the commit job's calls")
@@ -31,7 +31,7 @@ def simulate_threads(replace, in_thread):
 
     replace(writer, "in_thread", call)
     replace(writer, "run_directly", _run_beside_threads)
-    replace(commit_first, "run_directly", _run_beside_threads)
+    replace(committer, "run_directly", _run_beside_threads)
 
 
 async def _run_beside_threads(job, ask_to_end):

@@ -1,4 +1,4 @@
-"""Does a C daemon's work for the changes that ``replication.pace`` counts as outstanding.
+"""Does a C daemon's work for the changes that ``replication.gate`` counts as outstanding.
 
 The cost of a change for a C daemon depends on the file's size, the disk and the other writers, and
 no formula fits all of them. So this node does the same work. It does so for a few changes at a
@@ -36,7 +36,7 @@ from pmxcfs.core.errors import StorageError
 from pmxcfs.core.ids import Member
 from pmxcfs.core.storage.effects import Commit, Effect, Ticket
 from pmxcfs.daemon.replication.events import Answer
-from pmxcfs.daemon.replication.pace import CHANGES_MIN, ROW_BYTES, Pace
+from pmxcfs.daemon.replication.gate import CHANGES_MIN, ROW_BYTES, Pace
 from pmxcfs.daemon.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.daemon.storage.writer import Writer
 

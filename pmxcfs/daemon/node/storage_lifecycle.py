@@ -19,9 +19,9 @@ from pmxcfs.core.storage.backlog import Backlog
 from pmxcfs.core.storage.crash_recovery import keep_left_out
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.storage.logs import SpoolCopy, marker_of, remove_marker
 from pmxcfs.core.storage.migration import recover
 from pmxcfs.core.storage.spool import Spool
-from pmxcfs.core.storage.unstored import SpoolCopy, marker_of, remove_marker
 from pmxcfs.core.tree.entry import Change
 from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.join_placeholder import has_corosync_conf, reset_for_join
@@ -30,7 +30,7 @@ from pmxcfs.core.tree.operations import Create, Write
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.daemon.loop.threads import in_thread
-from pmxcfs.daemon.node.commit_first import CommitFirst
+from pmxcfs.daemon.node.committer import CommitFirst
 from pmxcfs.daemon.node.driver import Driver
 from pmxcfs.daemon.node.fsync import SharedSync
 from pmxcfs.daemon.node.timer import now_s

@@ -57,7 +57,6 @@ scripts in ``tests/unit/daemon/replication/scripts`` specify how one node reacts
 
 - ``replica.py``: one node and its tree
 - ``gate.py``: which writes it refuses, holds or sends, and every wait that one can meet
-- ``pace.py``: why writers are slowed beside a C daemon
 - ``startup_wait.py``: why a starting daemon is read-only until it has synchronised with the others
 - ``claims.py``: why taking a lock or a VMID waits for an ECHO
 - ``state_machine.py``: the state machine (modes and message types), for any group

@@ -19,7 +19,7 @@ place         file                     has a change                 survives
 it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
 behind that this node must refuse changes. ``node/committer.py`` says which answers wait for
 a commit. A stop that cannot commit
-copies the spool to the disk (``unstored.py``).
+copies the spool to the disk (``logs.py``).
 Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 ``database.py`` names the files that work in the thread.
 

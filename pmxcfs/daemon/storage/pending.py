@@ -1,9 +1,12 @@
-"""The transactions that the database lacks, and the spool that mirrors them."""
+"""What the disk lacks: transactions, which the spool mirrors, and kept trees and merge bases."""
 
 from collections.abc import Sequence
 
+import trio
+
 from pmxcfs.core.storage.backlog import Backlog
-from pmxcfs.core.storage.effects import Commit, Effect
+from pmxcfs.core.storage.effects import Commit, DropCommonTrees, Effect, KeepTree, StoreCommonTree
+from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.spool import Mark, Spool
 from pmxcfs.core.tree.entry import Change, inverse_of
 from pmxcfs.core.tree.state import Memdb
@@ -148,3 +151,52 @@ class Pending:
 
 def _mark_of(backlog: Backlog) -> Mark:
     return Mark(backlog.mark, backlog.root, backlog.fingerprint)
+
+
+MergeJob = StoreCommonTree | DropCommonTrees | KeepTree
+
+_QUEUED_MAX = {StoreCommonTree: 6, DropCommonTrees: 256}
+"""The limits while the disk is stalled. Beyond them the oldest and the newest jobs remain, which at
+worst leaves a kept tree without a merge base. A kept tree itself is never dropped."""
+
+
+class MergeJobs:
+    """A first-in, first-out queue: a kept tree needs the common trees that a later job deletes.
+
+    Attributes:
+        unsaved_trees: the number of kept trees that are only in memory.
+        loss_kept: set when a tree with lost changes has been saved. Its waiter replaces it.
+    """
+
+    def __init__(self) -> None:
+        self.queue: list[MergeJob] = []
+        self.unsaved_trees = 0
+        self.loss_kept = trio.Event()
+
+    def put(self, job: MergeJob) -> None:
+        """Add a job."""
+        self.queue.append(job)
+        if isinstance(job, KeepTree):
+            self.unsaved_trees += 1
+        places = [index for index, each in enumerate(self.queue) if type(each) is type(job)]
+        if len(places) > _QUEUED_MAX.get(type(job), len(places)):
+            del self.queue[places[len(places) // 2]]
+
+    def finish_first(self) -> None:
+        """Remove the first job, after ``do_job`` has succeeded."""
+        job = self.queue.pop(0)
+        if isinstance(job, KeepTree):
+            self.unsaved_trees -= 1
+            if job.loss is not None:
+                self.loss_kept.set()
+
+
+def do_job(job: MergeJob, kept_trees: KeptTrees) -> None:
+    """Do a job, which blocks. Raise StorageError if a kept tree cannot be saved."""
+    match job:
+        case KeepTree():
+            kept_trees.keep(job)
+        case StoreCommonTree():
+            kept_trees.common.store(job)
+        case DropCommonTrees(nodes, are_all):
+            kept_trees.common.drop(nodes, are_all=are_all)

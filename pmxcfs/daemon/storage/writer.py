@@ -4,7 +4,7 @@
 A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge
 bases. All code here runs in the event loop, except for the calls that are passed to a thread.
 The first loop is no trio task, so it can only wait for what ``run_directly`` lists. The same
-holds for the methods that ``node/commit_first.py`` awaits.
+holds for the methods that ``node/committer.py`` awaits.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -35,8 +35,7 @@ from pmxcfs.daemon.loop.event_loop import Alarm, run_directly
 from pmxcfs.daemon.loop.threads import ReserveThread, in_thread
 from pmxcfs.daemon.process.counters import Durations
 from pmxcfs.daemon.storage.disk_health import DiskCall, DiskProgress
-from pmxcfs.daemon.storage.kept_jobs import MergeJobs, do_job
-from pmxcfs.daemon.storage.pending import Pending
+from pmxcfs.daemon.storage.pending import MergeJobs, Pending, do_job
 from pmxcfs.daemon.storage.schedule import AT_ONCE, Schedule
 
 log = get_logger("database")

@@ -25,7 +25,7 @@ _ENDED: Final = '(info: |"message": ")ended cleanly'
 
 def failed_stop(database: Path) -> list[Advice]:
     """Return the finding, if the stop has left its marker, or its message in the journal."""
-    from pmxcfs.core.storage.unstored import marker_of  # late, as it loads SQLite
+    from pmxcfs.core.storage.logs import marker_of  # late, as it loads SQLite
 
     marker = unless_stalled(marker_of(database).stat)
     stopped_s = marker.st_mtime if marker else unstored_at_s(_stops_and_starts(), database)

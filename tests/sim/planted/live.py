@@ -6,10 +6,9 @@ from pmxcfs.core.storage.spool import Spool
 from pmxcfs.daemon.corosync import reconnecting
 from pmxcfs.daemon.corosync.group_member import CpgGroup
 from pmxcfs.daemon.node import cluster
-from pmxcfs.daemon.node.commit_first import CommitFirst
-from pmxcfs.daemon.node.committer import Committer, Confirmations
+from pmxcfs.daemon.node.committer import CommitFirst, Committer, Confirmations
 from pmxcfs.daemon.node.driver import Driver
-from pmxcfs.daemon.replication.pace import Pace
+from pmxcfs.daemon.replication.gate import Pace
 from pmxcfs.daemon.status.state import ClusterMembers
 from pmxcfs.daemon.storage.disk_health import DiskProgress
 from pmxcfs.daemon.storage.writer import Writer

@@ -42,7 +42,6 @@ with a three-way merge (``pmxcfs-ctl merge``).
   events. It returns the effects ``KeepTree``, ``StoreCommonTree``, ``DropCommonTrees`` and
   ``StorePast``
 - ``lineage.py``: eras, and the fork of two lineages
-- ``absences.py``: the version at which each absent node left
 
 ``storage/kept/`` stores the files:
 

@@ -2,7 +2,6 @@
 
 - ``detector.py``: decides whether the local tree must be saved for a merge. Start reading there.
 - ``lineage.py``: a tree's version history, and where two such histories diverge
-- ``absences.py``: the version at which each absent node left
 
 How diverged trees are saved and merged is described in ``pmxcfs/core/storage/kept/__init__.py``.
 """

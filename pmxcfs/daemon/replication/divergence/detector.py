@@ -7,7 +7,7 @@ tree at the fork.
 
 The fork is computed from the version histories of both trees (``lineage.py``). If a history is
 missing or incomplete, the fork is estimated from the version at which the other nodes left
-(``absences.py``). These records are stored around membership changes, not at every write. No clock
+(``Absences``). These records are stored around membership changes, not at every write. No clock
 is involved.
 
 Start reading at ``Past.note_copy``. For the overview, see ``pmxcfs/core/storage/kept/__init__.py``.
@@ -53,9 +53,10 @@ from pmxcfs.core.tree.entry import Change, is_lock_path
 from pmxcfs.core.tree.join_placeholder import is_placeholder
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_merged
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.replication.divergence.absences import OTHERS, Absences
 from pmxcfs.daemon.replication.divergence.lineage import (
+    OTHERS,
     RECENT_ERAS,
+    Absences,
     Era,
     Lineage,
     decode_lineage,

@@ -143,7 +143,7 @@ def test_no_branch_of_the_commit_job_awaits_trio():
 
 
 def test_no_branch_of_the_job_that_commits_first_awaits_trio():
-    source = WRITER.parents[1].joinpath("node/commit_first.py").read_text()
+    source = WRITER.parents[1].joinpath("node/committer.py").read_text()
     waits = waits_of(source, ["_work"])
     assert waits == {"self._has_work", "use_disk"}
     of_storage = {"storage.catch_up", "storage.database_lock", "storage.store_ahead"}

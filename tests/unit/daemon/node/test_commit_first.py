@@ -10,7 +10,7 @@ from pmxcfs.core.errors import FullDiskError, OperationError
 from pmxcfs.core.tree.operations import Create, Mkdir
 from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.node import driver as driver_module
-from pmxcfs.daemon.node.commit_first import CommitFirst
+from pmxcfs.daemon.node.committer import CommitFirst
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 from pmxcfs.daemon.storage.disk_health import CHECK_PERIOD_S
 from tests.support.fake_storage import Disk

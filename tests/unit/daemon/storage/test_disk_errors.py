@@ -23,11 +23,11 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.effects import KeepTree, StoreCommonTree
 from pmxcfs.core.storage.kept.encoding import decode_keeping
 from pmxcfs.core.storage.kept.past_file import PastFile
+from pmxcfs.core.storage.logs import SpoolCopy, marker_of
 from pmxcfs.core.storage.open_files import OpenFiles
 from pmxcfs.core.storage.schema import storage_error_class
-from pmxcfs.core.storage.unstored import SpoolCopy, marker_of
 from pmxcfs.core.tree.operations import Create
-from pmxcfs.daemon.storage.kept_jobs import MergeJobs
+from pmxcfs.daemon.storage.pending import MergeJobs
 from tests.support.crashed_state import NOW_S, options_for, started
 from tests.support.log_capture import capture_logs
 
@@ -174,7 +174,7 @@ def test_a_log_that_cannot_be_set_aside_fails_the_start_and_stays(path):
 def test_a_failed_copy_of_the_spool_leaves_a_marker_until_a_copy_succeeds(path, tmp_path):
     (tmp_path / "spool").write_bytes(b"changes")
     copy = SpoolCopy(tmp_path / "spool", path)
-    with patch("pmxcfs.core.storage.unstored.write_atomically", side_effect=error_of(ENOSPC)):
+    with patch("pmxcfs.core.storage.logs.write_atomically", side_effect=error_of(ENOSPC)):
         assert not copy.write()
     assert marker_of(path).exists()
     assert copy.write()
