@@ -96,8 +96,7 @@ def daemon(disk, new_daemon):
     assert daemon.stop() == 0
     daemon.start("-l")
     (daemon.mountpoint / "recent").write_text("recent")
-    # A disk that fills up while the history is being opened can cause SIGBUS, as documented.
-    ask(daemon.run_dir, "history")
+    ask(daemon.run_dir, "history")  # or it would be opened while the disk fills up
     return daemon
 
 
