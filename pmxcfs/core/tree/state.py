@@ -587,11 +587,3 @@ class AppliedMessage:
             root.writer,
             root.mtime,
         )
-
-    def has_led_to(self, root: Entry) -> bool:
-        """Whether this message was the last one applied to the tree whose root entry is ``root``.
-
-        The result can be a false negative if the message sets an explicit mtime (utimens).
-        """
-        # A message normally sets the root's mtime to its own time, but utimens can set another.
-        return (self.version + 1, self.writer, self.time) == (root.version, root.writer, root.mtime)

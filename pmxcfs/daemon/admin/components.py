@@ -1,4 +1,4 @@
-"""A container for the components of a running daemon. ``daemon.py`` builds and connects them."""
+"""A container for the components of a running daemon. ``main.py`` builds and connects them."""
 
 from typing import TYPE_CHECKING
 

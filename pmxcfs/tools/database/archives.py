@@ -236,11 +236,6 @@ def is_cpio(stream: Stream) -> bool:
     return stream.peek(6).startswith(_CPIO_MAGICS)
 
 
-def is_within(path: bytes, directory: bytes) -> bool:
-    """Whether a member's path is ``directory``, or below it."""
-    return not directory or path == directory or path.startswith(directory + b"/")
-
-
 def join(directory: bytes, name: bytes) -> bytes:
     """Return a member's path, without redundant slashes and dots. ``..`` is an ordinary name."""
     names = (*directory.split(b"/"), *name.split(b"/"))

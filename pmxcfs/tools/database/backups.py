@@ -19,6 +19,7 @@ from pmxcfs.core.options import resolve_link
 from pmxcfs.core.pve.answers import RecordedVolumes
 from pmxcfs.core.storage.wal import is_log, mark_in
 from pmxcfs.core.terminal.output import notes, path_argument, plural, printable
+from pmxcfs.core.tree.paths import is_within
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
     Kind,
@@ -26,7 +27,6 @@ from pmxcfs.tools.database.archives import (
     Stream,
     Walk,
     is_packed,
-    is_within,
     join,
     refuse_oversized,
 )

@@ -15,6 +15,7 @@ from pathlib import Path
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.wal import is_log
 from pmxcfs.core.terminal.output import notes, path_argument, printable
+from pmxcfs.core.tree.paths import is_within
 from pmxcfs.tools.database import guests, omissions, sql_dump
 from pmxcfs.tools.database.archives import (
     HOST_FILES,
@@ -25,7 +26,6 @@ from pmxcfs.tools.database.archives import (
     Walk,
     is_cpio,
     is_packed,
-    is_within,
     join,
 )
 from pmxcfs.tools.database.links import SymbolicLinks

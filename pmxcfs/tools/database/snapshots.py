@@ -85,7 +85,9 @@ def private_copy(original: Path) -> Iterator[Path]:
         yield copy
 
 
-def copy_database(original: Path, copy: Path, *, not_borrowed: Collection[Path] = ()) -> None:
+def copy_database(
+    original: Path, copy: Path, *, not_borrowed: Collection[Path] = ()
+) -> Recovery | None:
     """Copy a database with all acknowledged changes, even while its daemon runs.
 
     Recent changes are in the daemon's spool, which is replayed into the copy. It is
@@ -95,16 +97,9 @@ def copy_database(original: Path, copy: Path, *, not_borrowed: Collection[Path] 
     Logs that the daemon would leave out are ignored. So are those in ``not_borrowed``, unless they
     are certainly this database's own.
 
-    Raises StorageError if the original cannot be read or keeps changing, or if the copy cannot be
-    written.
+    Return how the copy was recovered; None without logs, or if it is damaged. Raise StorageError if
+    the original cannot be read or keeps changing, or if the copy cannot be written.
     """
-    _copy_and_recover(original, copy, not_borrowed)
-
-
-def _copy_and_recover(
-    original: Path, copy: Path, not_borrowed: Collection[Path] = ()
-) -> Recovery | None:
-    """Copy a database, and return how it was recovered; None without logs, or if it is damaged."""
     for _ in range(TRIES):
         try:
             found = logs.read_logs(resolve_link(original))
@@ -181,7 +176,7 @@ def _recover_for_restore(
     if trial.source and trial.count:  # it fits, but a restore must not replay it
         lacking[trial.source] = trial.source.changes
     with suppress(StorageError):
-        if old := _copy_and_recover(database, new.with_name("old.db")):
+        if old := copy_database(database, new.with_name("old.db")):
             paths = {log.path for log in old.left_out}
             return old.source, {log: lacking[log] for log in lacking if log.path in paths}
     return None, lacking  # the old database is missing or damaged

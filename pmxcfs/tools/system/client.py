@@ -23,7 +23,7 @@ JsonObject = dict[str, Any]
 
 
 class UnreachableError(Exception):
-    """The daemon does not answer. ``diagnosis.no_answer`` finds out why."""
+    """The daemon does not answer. ``explain.no_answer`` finds out why."""
 
     def __init__(self, run_dir: Path, failure: str, error: OSError | None = None) -> None:
         super().__init__(failure)

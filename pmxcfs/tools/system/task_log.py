@@ -42,14 +42,3 @@ def read_tasks(cluster_log: bytes) -> list[Task]:
         tasks += reversed(tasks_in((DIRECTORY / "active").read_bytes()))
     tasks += reversed(tasks_in(cluster_log))
     return sorted(dict.fromkeys(tasks), key=lambda each: each.start_s)
-
-
-def reaches_back_to(time_s: int) -> bool:
-    """Whether this host keeps a task log, of which nothing after a time was rotated away."""
-    try:
-        rotated = tasks_in((DIRECTORY / _ROTATED).read_bytes())
-    except FileNotFoundError:
-        return (DIRECTORY / "index").exists()
-    except OSError:
-        return False
-    return any(each.start_s < time_s for each in rotated)
