@@ -150,7 +150,6 @@ case ${PMXCFS_LAB_PLACE:-} in
 '') ;;
 host) choose host ;;
 container | nested-kernel) choose "$PMXCFS_LAB_PLACE" 'PMXCFS_LAB_PLACE is set' ;;
-guest) choose nested-kernel 'PMXCFS_LAB_PLACE is set' ;;  # its earlier name
 *) fail "PMXCFS_LAB_PLACE must be host, container or nested-kernel, not \"$PMXCFS_LAB_PLACE\"." ;;
 esac
 case ${PMXCFS_LAB_CONTAINER:-no} in no | 0 | false | off) ;; *) choose container 'PMXCFS_LAB_CONTAINER is set' ;; esac

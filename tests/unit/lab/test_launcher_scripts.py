@@ -94,7 +94,7 @@ def test_the_arguments_of_other_programs_and_help_are_not_refused(checkout, word
     assert "INSTALLING" in run(checkout, f"./pmxcfs-lab {words}", PMXCFS_LAB_PLACE="host").stderr
 
 
-@pytest.mark.parametrize("place", ["guest", "container"])
+@pytest.mark.parametrize("place", ["nested-kernel", "container"])
 def test_an_image_is_refused_where_no_machine_can_boot(checkout, place):
     done = run(checkout, "make lab-up IMAGE=debian", PMXCFS_LAB_PLACE=place)
     assert "only supports light nodes" in done.stderr
