@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,17 @@ def test_a_test_that_asks_for_no_cluster_loads_nothing_of_the_lab(tmp_path, monk
     command = [sys.executable, "-m", "pytest", "-p", "pmxcfs_lab.plugin"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout
+
+
+@pytest.mark.parametrize("missing", ["", "msgspec", "testinfra"])
+def test_the_entry_point_loads_the_plugin_only_with_the_extra(tmp_path, monkeypatch, missing):
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    (entry_point,) = project["entry-points"]["pytest11"].values()
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    program = f"import sys, pytest; sys.modules[{missing!r}] = None; pytest.main()"
+    command = [sys.executable, "-c", program, "-p", entry_point, "--help"]
+    text = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert ("--pmxcfs-provider" in text) == (not missing)
 
 
 def test_the_marker_takes_options_as_keywords_and_nodes_by_name_or_number():
