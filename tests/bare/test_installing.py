@@ -1,6 +1,7 @@
 """The ways to install the daemon, typed from the README and the manual."""
 
 import os
+import re
 import shutil
 import subprocess
 
@@ -104,3 +105,33 @@ def test_pip_installs_a_daemon_that_runs(machine):
         machine.run(command)
     stop = "kill $(cat /run/pve-cluster.pid) && while mountpoint -q /etc/pve; do sleep 0.1; done"
     assert_stores_a_file(machine, f"{stop} && /opt/pmxcfs/bin/pmxcfs")
+
+
+def test_each_distribution_from_a_git_url_provides_only_its_own_product(machine):
+    url = f"git+file://localhost{CLONE}"  # Debian 12's pip refuses a URL without a host
+    machine.run(install_libraries())
+
+    def run(command):
+        return machine.run(command, cwd="/")
+
+    def parts(environment):
+        listed = run(f"cd /opt/{environment}/lib/*/site-packages && ls -d pmxcfs*/ pmxcfs/*/")
+        return {name for name in listed.split() if not re.search("dist-info|__pycache__", name)}
+
+    def has_plugin(environment):
+        return "--pmxcfs-provider" in run(f"/opt/{environment}/bin/pytest --help")
+
+    run("python3 -m venv /opt/tools && python3 -m venv /opt/daemon")
+    run(f"/opt/tools/bin/pip install pytest '{url}#subdirectory=packaging/tools'")
+    assert parts("tools") == {"pmxcfs/", "pmxcfs/core/", "pmxcfs/tools/"}
+    assert not has_plugin("tools")
+
+    run(f"/opt/daemon/bin/pip install pytest 'pmxcfs @ {url}'")
+    assert not has_plugin("daemon")
+    run("groupadd --system --force www-data && /opt/daemon/bin/pmxcfs")
+    run("echo hello >/etc/pve/greeting")
+    assert "greeting" in run("/opt/tools/bin/pmxcfs-db dump /var/lib/pve-cluster/config.db")
+
+    run(f"/opt/daemon/bin/pip install 'pmxcfs[lab] @ {url}'")
+    assert has_plugin("daemon")
+    assert "brisk" in run("/opt/daemon/bin/pmxcfs-lab scenarios")
