@@ -3,8 +3,9 @@
 A program that reads a file in several parts must get one whole version:
 
 - **A file that another node replaces** keeps its id, so its descriptors see the new content. But a
-  descriptor that has begun to read continues in the old content, until it reads at another offset
-  or has been at the end for ``END_S``. So ``tail -f`` goes on in the new content.
+  descriptor that has begun to read continues in the old content, until it reads at another offset,
+  a local program changes the file, or it has been at the end for ``END_S``. So ``tail -f`` goes on
+  in the new content.
 - **A status file** is generated again for a read at offset 0, except for a descriptor's first read.
   That one gets the version whose size was last reported. Other reads continue in their version.
 - **``sendfile`` and mappings** go through the page cache, whose content and size all descriptors
@@ -57,13 +58,14 @@ class _Descriptor:
     Attributes:
         version: what it reads instead of the file's current content.
         position: the end of its last read.
+        edits: the file's count of local changes when that version was replaced.
         ended_s: when it first found the end of a replaced version; 0 if it has not.
     """
 
     def __init__(self, file: File) -> None:
         self.number = file.number
         self.version: _Version | None = None
-        self.position = 0
+        self.position = self.edits = 0
         self.ended_s = 0.0
 
 
@@ -123,7 +125,7 @@ class Descriptors:
             if offset == 0:
                 text = file.entry.data if is_first else self._current(file, file.virtual)
                 self._hold_status(descriptor, file, text)
-        elif descriptor.version is not None and not _continues(descriptor, offset):
+        elif descriptor.version is not None and not _continues(descriptor, file, offset):
             self._hold(descriptor, None)
         version = descriptor.version
         if version is None:
@@ -143,6 +145,7 @@ class Descriptors:
         for descriptor in self._open.values():
             is_reading = descriptor.number == file.number and descriptor.position > 0
             if is_reading and descriptor.version is None:
+                descriptor.edits = file.edits
                 self._hold(descriptor, version)
 
     def _hold(self, descriptor: _Descriptor, version: _Version | None) -> None:
@@ -202,10 +205,10 @@ class Descriptors:
         self._hold(descriptor, version)
 
 
-def _continues(descriptor: _Descriptor, offset: int) -> bool:
+def _continues(descriptor: _Descriptor, file: File, offset: int) -> bool:
     """Whether a read is a part of the same pass through a file as the last one."""
     has_ended = descriptor.ended_s and monotonic() > descriptor.ended_s + END_S
-    return offset == descriptor.position and not has_ended
+    return offset == descriptor.position and descriptor.edits == file.edits and not has_ended
 
 
 def content_of(file: File) -> bytes:

@@ -49,6 +49,7 @@ class File(KernelInode):
             file at that path gets this id.
         is_removed_here: whether it has become an orphan through this mount.
         opens: how often the file is open through this id.
+        edits: how often it was written or truncated through this id.
         is_temporary_file: whether the file was created with mode 0600 or 0700, as ``install`` and
             rsync do while they copy. A chmod to these modes, normally refused, is then accepted
             until the file is next looked up by name.
@@ -65,7 +66,7 @@ class File(KernelInode):
         self.entry = entry
         self.virtual: VirtualObject | None = None
         self.home = b""
-        self.opens = 0
+        self.opens = self.edits = 0
         self.is_orphan = self.is_removed_here = False
         self.is_temporary_file = False
         self.is_refused = self.is_write_refused = False

@@ -308,6 +308,7 @@ class PmxcfsOperations:
         except BaseException:
             file.is_refused = file.is_write_refused = True
             raise
+        file.edits += 1
         return len(data)
 
     async def write_and_sync(
@@ -418,6 +419,7 @@ class PmxcfsOperations:
             if file.opens and size < file.entry.size:
                 file.untruncated_for = caller
             raise
+        file.edits += 1
         file.untruncated_for = None
 
     async def _change_file(

@@ -82,6 +82,20 @@ async def test_a_reader_finishes_the_version_that_another_node_replaces(node, sa
         assert await node.call(os.pread, reader, 9, 0) == b"new"
 
 
+@pytest.mark.parametrize(
+    ("edit", "rest"),
+    [((os.pwrite, b"!", 1), b"!w"), ((os.ftruncate, 2), b"e")],
+    ids=["write", "cut"],
+)
+async def test_a_reader_of_a_replaced_version_sees_its_own_change(node, edit, rest):
+    await node.elsewhere(*OLD)
+    async with node.running(), node.opened("f", os.O_RDWR) as reader:
+        assert await node.call(os.read, reader, 1) == b"o"
+        node.deliver(*SAVES["in one message"])
+        await node.call(edit[0], reader, *edit[1:])
+        assert await node.call(os.read, reader, 9) == rest
+
+
 @pytest.mark.parametrize("save", ["by a rename", "in one message"])
 async def test_a_file_stays_hidden_by_a_mount_when_another_node_saves_it(node, save):
     """InaccessiblePaths= hides a file in this way."""
