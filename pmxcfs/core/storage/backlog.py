@@ -30,6 +30,11 @@ def is_status(change: Change, tree: Tree) -> bool:
     return may_wait(change.before, tree) and may_wait(change.after, tree)
 
 
+def _has_commands(entry: Entry | None) -> bool:
+    """Whether an entry has a person's requests to HA, which otherwise rewrites that file empty."""
+    return entry is not None and entry.size > 0 and entry.name == b"crm_commands"
+
+
 def _size_bytes(entry: Entry | None) -> int:
     return 0 if entry is None else ROW_BYTES + entry.size
 
@@ -92,6 +97,8 @@ class Backlog:
             if isinstance(effect, Commit):
                 for change in effect.changes:
                     if not is_status(change, tree) or self._releases_stored_lock(change):
+                        return False
+                    if _has_commands(change.before) or _has_commands(change.after):
                         return False
         return True
 

@@ -164,6 +164,17 @@ async def test_no_saved_file_waits_like_the_status_beside_it(
         assert sql(options, "SELECT version FROM tree WHERE inode = 0") == [str(version)]
 
 
+async def test_the_commands_for_ha_only_wait_while_there_are_none(options, running, autojump_clock):
+    path = b"ha/crm_commands"
+    put(running.storage, running.memdb, [Mkdir(b"ha"), Create(path)])
+    await running.storage.flush()
+    for text, is_committed in ((b"migrate vm:100 b\n", True), (b"", True), (b"", False)):
+        mark = running.database.mark
+        put(running.storage, running.memdb, [Write(path, 0, text, True)])
+        await trio.sleep(0.1)
+        assert (running.database.mark != mark) == is_committed
+
+
 async def test_the_release_of_a_lock_only_waits_if_the_lock_is_not_stored(
     options, running, autojump_clock
 ):
