@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
-from errno import ECHRNG
+from errno import EAGAIN, ECHRNG
 from pathlib import Path
 
 import pytest
@@ -242,6 +242,16 @@ def test_client_cannot_make_the_proxy_remove_arbitrary_files(own_daemon, tmp_pat
     assert connect(own_daemon).ask(MEMBERS)[0] == 0
     until(lambda: len(shared_memory_of(proxy)) == 2, within_s=WITHIN_S)
     assert victim.read_text() == "mine"
+
+
+@pytest.mark.tier("ci")
+def test_the_last_connections_are_reserved_for_root(own_daemon):
+    with contextlib.ExitStack() as stack:
+        for _ in range(1024 - 128):
+            stack.callback(connect(own_daemon, 4096).close)
+        assert ask_as(33, 33, own_daemon, [(MEMBERS, b"")]) == EAGAIN
+        [(error, _)] = ask_as(0, 0, own_daemon, [(MEMBERS, b"")])
+        assert error == 0
 
 
 def test_the_proxy_sees_nothing_but_shared_memory(own_daemon):

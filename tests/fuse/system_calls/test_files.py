@@ -22,6 +22,15 @@ def test_one_write_is_one_change_however_large(daemon, place):
     assert daemon.status()["tree_version"] == before + 1
 
 
+def test_one_write_of_1020_kib_is_one_change_wherever_its_buffer_begins(daemon, place):
+    file = os.open(place / "f", os.O_WRONLY | os.O_CREAT)
+    before = daemon.status()["tree_version"]
+    with mmap.mmap(-1, 2**21) as pages, memoryview(pages) as view:
+        assert os.write(file, view[4095 : 4095 + 1020 * 1024]) == 1020 * 1024
+    os.close(file)
+    assert daemon.status()["tree_version"] == before + 1
+
+
 def test_new_file_has_current_mtime(place):
     (place / "reference").touch()
     os.utime(place / "reference")

@@ -86,3 +86,10 @@ def test_the_environment_can_make_the_service_strict(monkeypatch, text, argument
     expected = parse(arguments)
     monkeypatch.setenv("PMXCFS_STRICT", text)
     assert parse([], is_service=True) == expected
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0:19221", "[::]:19221", "192.0.2.1:19221"])
+def test_metrics_may_only_listen_on_a_loopback_address(address, capsys):
+    with pytest.raises(SystemExit):
+        parse([f"--metrics-listen={address}"])
+    assert "use a loopback address" in " ".join(capsys.readouterr().err.split())

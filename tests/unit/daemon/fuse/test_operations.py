@@ -43,6 +43,23 @@ async def test_every_change_becomes_one_operation_with_the_current_path():
     ]
 
 
+async def test_after_a_refused_truncation_a_file_is_only_overwritten_once_it_is_opened_again():
+    """Otherwise vim would leave its new text, followed by the end of the old one."""
+    scene = Scene()
+    await scene.make("f", b"a long old text")
+    await scene.open("f")
+    number = await scene.find("f")
+    scene.set_quorate(False)
+    with refused(EACCES):
+        await scene.setattr("f", size=0)
+    scene.set_quorate(True)
+    with refused(EIO):
+        await scene.write(number, 0, b"new")
+    assert scene.content("f") == b"a long old text"
+    await scene.open("f")
+    assert await scene.write(number, 0, b"new") == 3
+
+
 async def test_an_empty_file_grows_by_a_write_of_zeros():
     scene = Scene()
     await scene.make("f", b"")

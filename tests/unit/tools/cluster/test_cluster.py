@@ -149,3 +149,9 @@ def test_subcommands_refer_to_pvecm_on_proxmox_ve(run, monkeypatch, tmp_path):
         ended = run("cluster", *words)
         assert ended.status == 1
         assert tool in ended.err
+
+
+def test_a_new_cluster_encrypts_and_authenticates_its_traffic():
+    assert {"crypto_cipher: aes256", "crypto_hash: sha256"} <= {
+        *map(str.strip, FOUNDED.splitlines())
+    }
