@@ -78,7 +78,7 @@ part_compiled() {
         rm -rf build/sample && mkdir build/sample && cp -a pmxcfs tests pyproject.toml build/sample
         PATH=$PWD/.venv/bin:$PATH
         cd build/sample
-        MYPYC_OPT_LEVEL=1 MYPYC_DEBUG_LEVEL=0 mypyc --config-file= pmxcfs/{core/tree/{apply,entry,index,paths,tree},daemon/replication/wire}.py
+        MYPYC_OPT_LEVEL=1 MYPYC_DEBUG_LEVEL=0 mypyc --config-file= pmxcfs/{core/tree/{entry,index,paths,state,tree},daemon/replication/wire}.py
         python -c "from pmxcfs.core.tree import index; print(index.__file__)" | grep "aarch64-linux-gnu.so$"
         python -m pytest -q --tier=quick tests/golden/test_{filesystem_vectors,replay}.py'
 }
