@@ -47,10 +47,10 @@ with a three-way merge (``pmxcfs-ctl merge``).
 
 - ``trees.py``: writes, lists and prunes kept trees
 - ``merge_bases.py``: common trees, merge bases, and the metadata of kept trees
-- ``jobs.py``: the queue of both, which ``storage/writer.py`` works off
 - ``encoding.py``: undo records, and a ``KeepTree`` in the spool
 - ``past_file.py``: ``config.db.past``, the persisted state of ``Past``
 
+``daemon/storage/pending.py`` queues them for the disk.
 ``admin/kept_trees.py`` announces unmerged trees to the other nodes.
 
 ``tree/comparison.py`` finds the lost changes, and rewinds a tree with undo records (no I/O).
