@@ -1,7 +1,7 @@
 """What a merge takes from its caller, and what it returns: merged files and conflicts."""
 
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum, auto, unique
 from typing import NamedTuple
 
 from pmxcfs.core.merge.files import File, Versions
@@ -23,51 +23,45 @@ class Removals(Enum):
     ONLY = auto()
 
 
+@unique
 class Reason(Enum):
-    """The reasons why a change is not merged."""
+    """Why a change is not merged. Its file or entry is printed before the sentence, as "it"."""
 
-    BOTH = auto()
-    OVERLAP = auto()
-    """Both sides changed the same lines."""
-    REMOVED_IN_CLUSTER = auto()
-    REMOVED_HERE = auto()
-    FIREWALL = auto()
-    """The combined firewall options could lock somebody out."""
-    NUMBER = auto()
-    """Each side created a guest with this VMID."""
-    OTHER_GUEST = auto()
-    LOCKED = auto()
-    IN_USE = auto()
-    NO_PLACE = auto()
-    """The cluster removed the parent directory, or has something else at this path."""
-    PAIR = auto()
-    """Both sides renewed a key or its certificate."""
-    UNKNOWN_BASE = auto()
-    UNKNOWN_SECRET = auto()
-    NEVER = auto()
-    NAMES = auto()
-    """The change refers to an object that differs between the two sides."""
-    NAMED = auto()
-    """The change removes or replaces an object that the cluster still refers to."""
-    CLAIMED = auto()
-    """Both sides made a change that takes the same resource."""
-    UNSAFE_RESULT = auto()
-    """The caller has found that the merged tree would be harmful."""
-    REMOVAL = auto()
-    WITH_REMOVAL = auto()
-    AWAITS_REMOVALS = auto()
-    """The merged tree would be harmful without the removals."""
-    EARLIER = auto()
-    """An earlier run has merged the change, which may have been reverted since."""
+    BOTH = "both sides have changed it"
+    OVERLAP = "both sides have changed the same lines"
+    REMOVED_IN_CLUSTER = "the cluster has removed it, but this node has changed it"
+    REMOVED_HERE = "this node has removed it, but the cluster has changed it"
+    FIREWALL = (
+        "both sides have changed this firewall, and the combined options could lock somebody out"
+    )
+    NUMBER = "each side has given this VMID to a new guest of its own"
+    OTHER_GUEST = "one side may have given this VMID to another guest"
+    LOCKED = "a task has locked this guest"
+    IN_USE = "{details}, so its configuration is neither moved nor removed"
+    NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
+    PAIR = "both sides have renewed this key or its certificate"
+    UNKNOWN_BASE = "it is not known which side has changed it"
+    UNKNOWN_SECRET = "it is an unknown file that may contain a key that is in use"
+    NEVER = "it is never merged"
+    NAMES = "it refers to {details}, which differs between the two sides"
+    NAMED = "this node has removed or replaced {details}, which the cluster still refers to"
+    CLAIMED = "both sides have made a change that affects {details}"
+    UNSAFE_RESULT = "the merged configuration would be inconsistent, as explained below"
+    REMOVAL = "removed on this node"
+    WITH_REMOVAL = "it depends on the removal of {details}"
+    AWAITS_REMOVALS = "it is only safe together with this node's file removals"
+    EARLIER = "it was merged before, and may have been reverted since"
 
 
+@unique
 class Skipped(Enum):
     """The reasons why a changed file is neither merged nor a conflict."""
 
-    TEMPORARY = auto()
-    """It is a temporary file, or HA's state."""
-    TICKET_KEY = auto()
-    """Both sides have rotated the key that signs login tickets."""
+    TEMPORARY = "temporary files and HA status files are never merged: {subjects}"
+    TICKET_KEY = (
+        "both sides have rotated the authentication ticket key, and the cluster's key is kept. "
+        "This is harmless, but users may have to log in again: {subjects}"
+    )
 
 
 class Veto(NamedTuple):
@@ -132,10 +126,10 @@ class MergedFile(NamedTuple):
         return self.result != self.versions.current
 
 
+@unique
 class MergeNote(Enum):
     """The reasons of a merge's notes. The details of a part name its sections or entries."""
 
-    PARTS_MERGED = auto()
-    PARTS_REMOVED = auto()
-    DIRECTORY_WITHOUT_BASE = auto()
-    """Only the kept tree has this directory, but it is unknown whether the cluster removed it."""
+    PARTS_MERGED = "{details}"
+    PARTS_REMOVED = "removes {details}"
+    DIRECTORY_WITHOUT_BASE = "only this node has this directory"

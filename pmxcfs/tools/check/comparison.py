@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum, unique
 from typing import Final
 
 from pmxcfs.core.pve.answers import Verdicts
@@ -14,38 +14,65 @@ from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.plans.plan import Files
 
 
+@unique
 class Finding(Enum):
-    """The reasons of the result check. ``sentences_check`` has their text."""
+    """The reasons of the result check. ``plans.decisions`` explains their templates."""
 
     # Objections
-    ASSET_LOST = auto()
-    VOLUME_MOVES = auto()
-    ASSET_DELETED = auto()
-    ASSET_UNCONFIRMED = auto()
-    VOLUME_OF_ANOTHER = auto()
-    PENDING_CHANGES = auto()
-    LOCK_CHANGES = auto()
-    IDENTITY_CHANGES = auto()
-    DUPLICATE_IDENTITY = auto()
-    DUPLICATE_VOLUME = auto()
-    HA_WITHOUT_GUEST = auto()
-    STORAGE_TAKEN = auto()
-    STORAGE_MOVES = auto()
-    STILL_NEEDED = auto()
-    REFERENCE_BROKEN = auto()
-    MEANT_FOR_ANOTHER = auto()
-    NEWER_GUEST_DROPPED = auto()
-    DUPLICATE_STORAGE = auto()
-    RULES_CONFLICT = auto()
-    REJECTED = auto()
+    ASSET_LOST = (
+        "volumes or snapshots would stay on the storage, but no configuration would name them: "
+        "{subjects}"
+    )
+    VOLUME_MOVES = "volumes would be attached, detached or move to another slot: {subjects}"
+    ASSET_DELETED = "a configuration would name volumes that were deleted: {subjects}"
+    ASSET_UNCONFIRMED = (
+        "volumes or snapshots would return, and the storage cannot confirm that they exist: "
+        "{subjects}"
+    )
+    VOLUME_OF_ANOTHER = "volumes would return that belong to another guest now: {subjects}"
+    PENDING_CHANGES = "pending changes would be dropped or return: {subjects}"
+    LOCK_CHANGES = "the lock of a task would be dropped or return: {subjects}"
+    IDENTITY_CHANGES = "the file to write describes another guest with the same VMID: {subjects}"
+    DUPLICATE_IDENTITY = "{subject} would have the same {details} as guest {other}"
+    DUPLICATE_VOLUME = "{subject} would share {details} with guest {other}"
+    HA_WITHOUT_GUEST = (
+        "an HA resource would be left without its guest, which stops Proxmox's HA manager from "
+        "recovering any guest: {subjects}"
+    )
+    STORAGE_TAKEN = "{subject} would no longer be available to guest {details}"
+    STORAGE_MOVES = (
+        "a storage would point to another pool or directory than the one with its volumes: "
+        "{subjects}"
+    )
+    STILL_NEEDED = "{subject} is still needed by {details}"
+    REFERENCE_BROKEN = "these would refer to something that is not available: {subjects}"
+    MEANT_FOR_ANOTHER = "these were made for an earlier guest with that VMID: {subjects}"
+    NEWER_GUEST_DROPPED = "{subject} would no longer include the newer guest {details}"
+    DUPLICATE_STORAGE = (
+        "{subject} would use the same pool or directory as the storage {other}, so each would "
+        "list the other's volumes"
+    )
+    RULES_CONFLICT = (
+        "{subject} would share a guest with the rule {other}, so Proxmox VE would ignore both"
+    )
+    REJECTED = "Proxmox VE would not accept {subjects}"
 
     # Remarks
-    STORAGE_UNAVAILABLE = auto()
-    CANNOT_START = auto()
-    NOT_A_MEMBER = auto()
-    VOLUME_UNUSED = auto()
-    STORAGE_NOT_ASKED = auto()
-    PARSER_NOT_ASKED = auto()
+    STORAGE_UNAVAILABLE = "{subjects} cannot start until storage.cfg offers {storage} on {node}"
+    CANNOT_START = "guests that cannot start, since something is not available: {vmids}"
+    NOT_A_MEMBER = (
+        "{subjects} cannot start on {node}, which is not a node any more. To move the guests of "
+        "{node} to a live node afterwards, run pmxcfs-ctl move-node --dead {node} NEW, or use "
+        "--rename instead of --dead if the host was renamed"
+    )
+    VOLUME_UNUSED = "the storage has volumes that no configuration names: {subjects}"
+    STORAGE_NOT_ASKED = (
+        "whether the storages have the volumes of {subjects}, since Proxmox VE is not installed "
+        "or gave no answer"
+    )
+    PARSER_NOT_ASKED = (
+        "whether Proxmox VE accepts the files, since it is not installed or gave no answer"
+    )
 
 
 ACCEPTABLE: Final = frozenset(Finding) - {

@@ -232,11 +232,11 @@ class PlanReport:
 
 
 def _advise(advice: Advice, **facts: str) -> None:
-    echo(INDENT + wording.advice_for_undo(advice, **facts))
+    echo(INDENT + advice.value.format(**facts))
 
 
 def _offer(purpose: Advice, command: str, **facts: str) -> None:
-    offer(wording.advice_for_undo(purpose, **facts), command)
+    offer(purpose.value.format(**facts), command)
 
 
 def _with_same_reasons(refusals: Iterable[Sequence[Decision]]) -> list[list[Sequence[Decision]]]:

@@ -1,12 +1,13 @@
 """Turns the decisions and changes of a plan into text and JSON. No planner imports this module.
 
-``sentences`` has a template for each reason. Decisions that differ only in their subjects and
-details share one line, so that a plan states each caveat once.
+Decisions that differ only in their subjects and details share one line, so that a plan states each
+caveat once.
 """
 
 import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from enum import Enum
 from itertools import groupby
 from typing import Final
 
@@ -14,9 +15,6 @@ from pmxcfs.core.terminal.output import guest_counts, join_words, plural, printa
 from pmxcfs.tools.diff import difference, shown_names, unified
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, NextStep, Plan
-from pmxcfs.tools.plans.undo_reasons import Advice
-from pmxcfs.tools.wording.sentences import KEPT_PARTS, SENTENCES
-from pmxcfs.tools.wording.sentences_undo import ADVICE
 
 ITEMS_MAX: Final = 20
 """A line lists at most this many items. JSON has all of them."""
@@ -32,12 +30,19 @@ PREFIXES: Final = {
     Kind.NOTE: "note: ",
 }
 
+KEPT_PARTS: Final[dict[Enum, str]] = {
+    Reason.SECRET_IN_USE: "the keys and state in use",
+    Reason.CREDENTIALS_STAY: "the credentials in {}",
+    Reason.NEWER_ENTRY: "newer entries",
+}
+"""How the last line names what stays, if that is only a part of the subject."""
+
 
 def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
     """Yield the sentences of a plan in the order of their kinds, without the kind's prefix."""
     groups: defaultdict[object, list[Decision]] = defaultdict(list)
     for each in sorted(dict.fromkeys(decisions), key=lambda each: each.kind.value):
-        is_shared = "{subject}" not in SENTENCES[each.reason]
+        is_shared = "{subject}" not in each.reason.value
         groups[(each.kind, each.reason, each.facts) if is_shared else each].append(each)
     for group in groups.values():
         yield group[0].kind, _sentence(group)
@@ -59,11 +64,6 @@ def notes_of(decisions: Iterable[Decision]) -> list[str]:
 def sentence_of(decision: Decision) -> str:
     """Return the sentence for a single decision."""
     return _sentence([decision])
-
-
-def advice_for_undo(advice: Advice, **facts: str) -> str:
-    """Return the text of an undo's advice."""
-    return ADVICE[advice].format(**facts)
 
 
 def as_json(decision: Decision) -> dict[str, object]:
@@ -264,7 +264,7 @@ def _sentence(group: Sequence[Decision]) -> str:
         parts.append(names_of(subjects) + suffix)
         numbers.append(vmid_list(x for x in subjects if isinstance(x, int)) + suffix)
     prefix = "the backup's version is not used: " if "not_used" in dict(first.facts) else ""
-    return prefix + SENTENCES[first.reason].format(
+    return prefix + str(first.reason.value).format(
         subject=name_of(first.subject),
         vmid=first.subject,
         details=listed(first.details),

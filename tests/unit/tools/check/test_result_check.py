@@ -10,7 +10,6 @@ from pmxcfs.tools.merge.merging import plan_merge
 from pmxcfs.tools.plans.decisions import Entry, Kind
 from pmxcfs.tools.plans.plan import Change, Snapshot
 from pmxcfs.tools.restore.plans.reverting import plan_revert
-from pmxcfs.tools.wording.sentences import SENTENCES
 from tests.support.scenes import merge
 
 VM = b"nodes/n1/qemu-server/100.conf"
@@ -54,10 +53,6 @@ def found(before, after, inventory=None, kind=Kind.WARNING, **context):
     old, new = ({k: v for k, v in (TREE | x).items() if v is not None} for x in (before, after))
     context = Context(inventory or having(DISK), {"n1"}, **{"origin": new} | context)
     return [(x.subject, x.reason) for x in check_result(old, new, context) if x.kind is kind]
-
-
-def test_each_finding_has_a_sentence():
-    assert {*Finding} <= SENTENCES.keys()
 
 
 @pytest.mark.parametrize("slot", SLOTS)

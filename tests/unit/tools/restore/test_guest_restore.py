@@ -7,8 +7,6 @@ import pytest
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import guest_config, guests
 from pmxcfs.core.pve.answers import Complaint
-from pmxcfs.tools.plans.decisions import Reason
-from pmxcfs.tools.wording.sentences import SENTENCES
 from tests.support.scenes.plans import reasons, said_by
 from tests.unit.tools.restore.scene import (
     CT,
@@ -277,10 +275,6 @@ def test_a_hibernated_guest_only_gets_a_version_of_the_same_hibernation(tasks):
 def test_a_guest_of_a_renamed_host_is_not_called_restored():
     _, plan = restored({}, {"nodes/old/lxc/100.conf": ROOT})
     assert reasons(plan.failures) == {"not_a_member"}
-
-
-def test_each_reason_has_a_sentence():
-    assert {*Reason} <= SENTENCES.keys()
 
 
 def test_the_undo_of_a_disk_line_is_forced_if_its_storage_is_offline():
