@@ -10,13 +10,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import traceback
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from importlib import import_module
 from pathlib import Path
 from pkgutil import walk_packages
-
-from tests.support.polling import until
 
 HERE = Path(__file__).parent
 MOUNT = Path("/etc/pve")
@@ -30,6 +29,7 @@ POOLS = RUN / "pools.json"  # the state of Mocks.pm
 PERL = "/usr/bin/perl"  # the one on the PATH is a stand-in
 NODE = "node1"
 START_WITHIN_S = 120
+C_START_WITHIN_S, C_STARTS_MAX = 10, 6
 
 PRIVATE = (STATE, BACKUPS, TASKS, STORAGES, PID_FILES, Path("/var/lib/pve-manager/jobs"))
 """The folders that each history finds empty. They are in memory, since no disk is under test."""
@@ -101,41 +101,56 @@ def shell(command):
 
 @contextmanager
 def _daemon(c_daemon, is_cluster, keeps_history):
+    """About one start of the C daemon in a hundred never gets a writable mount, and is repeated."""
+    for starts_left in reversed(range(C_STARTS_MAX if c_daemon else 1)):
+        pid = _start(c_daemon, is_cluster, keeps_history)
+        is_patient = is_cluster or not starts_left
+        try:
+            if _wait_for_start(pid, START_WITHIN_S if is_patient else C_START_WITHIN_S):
+                yield
+                return
+        finally:
+            _stop(pid)
+    sys.exit("/etc/pve has not become writable")
+
+
+def _start(c_daemon, is_cluster, keeps_history):
     options = ["-f"] if is_cluster else ["-f", "-l"]
     with (RUN / "daemon.log").open("w") as log:
         if c_daemon:
             redirect = [(os.POSIX_SPAWN_DUP2, log.fileno(), target) for target in (1, 2)]
-            pid = os.posix_spawn(
+            return os.posix_spawn(
                 c_daemon, [c_daemon, *options], os.environ, file_actions=redirect, setsid=True
             )
-        else:
-            options += [] if keeps_history else ["--history=0"]
-            pid = _fork_command("pmxcfs.__main__", ["pmxcfs", *options], log)
-    try:
-        _wait_for_start(pid)
-        yield
-    finally:
-        os.killpg(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-        subprocess.run(["umount", "--lazy", MOUNT], check=False)
-        for segment in Path("/dev/shm").glob(f"qb-{pid}-*"):
-            shutil.rmtree(segment, ignore_errors=True)
+        options += [] if keeps_history else ["--history=0"]
+        return _fork_command("pmxcfs.__main__", ["pmxcfs", *options], log)
 
 
-def _wait_for_start(pid):
-    """Wait for the mount. A daemon that hangs would block this process, so it is killed."""
-    watchdog = threading.Timer(START_WITHIN_S, os.kill, [pid, signal.SIGKILL])
+def _stop(pid):
+    os.killpg(pid, signal.SIGKILL)
+    os.waitpid(pid, 0)
+    subprocess.run(["umount", "--lazy", MOUNT], check=False)
+    for segment in Path("/dev/shm").glob(f"qb-{pid}-*"):
+        shutil.rmtree(segment, ignore_errors=True)
+
+
+def _wait_for_start(pid, within_s):
+    """Return whether the mount has become writable. A daemon that hangs is killed."""
+    watchdog = threading.Timer(within_s, os.kill, [pid, signal.SIGKILL])
     watchdog.start()
     try:
-        until(lambda: _has_started(pid), "/etc/pve is writable", within_s=START_WITHIN_S)
+        while not _is_writable():
+            if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                print(f"The daemon has not started: {(RUN / 'daemon.log').read_text()}")
+                return False
+            time.sleep(0.02)
+        return True
     finally:
         watchdog.cancel()
         watchdog.join()
 
 
-def _has_started(pid):
-    if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-        sys.exit(f"The daemon has ended: {(RUN / 'daemon.log').read_text()}")
+def _is_writable():
     try:
         if not (MOUNT / ".version").exists():
             return False

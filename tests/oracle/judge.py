@@ -18,7 +18,7 @@ REPAIRED = "repaired"
 REPAIRED_NEXT = "repaired by the next command"
 NO_DAMAGE = "nothing to repair"
 AS_IN_BACKUP = "as in the backup"
-"""The status is 0. What is still damaged is newer than the backup, and no revision was due."""
+"""The status is 0. What is still damaged is newer than the backup, and there is no history."""
 NOT_REPAIRED = "not repaired"
 """Damage remains, and the status says so."""
 OVERRIDDEN = "harm after --exact"
@@ -182,14 +182,6 @@ class Case:
 
         return owned(before) != owned(now)
 
-    def _is_knowable(self, subject):
-        """A volume that was deleted from an offline pool leaves no trace outside a history."""
-        unit = ("guest", subject)
-        if self.has_history or unit not in self.truth.units or not self._is_lost(unit):
-            return True
-        is_offline = self.recording["truth"]["offline"]
-        return not is_offline or self._backup_covers(unit) or self._storage_shows_change(subject)
-
     # Harm
 
     def _invented_versions(self):
@@ -239,8 +231,7 @@ class Case:
             if subject in victims and (subject, text) not in self.damaged.defects:
                 is_harm = text.startswith(("shares", "defines", "has"))
                 unit = ("guest", subject) if subject.isdigit() else (subject, "")
-                is_due = not self.next_command or self._is_requested(unit)
-                kind = REMAINS if is_due and self._is_knowable(subject) else UNKNOWABLE
+                kind = REMAINS if self._is_requested(unit) else UNKNOWABLE
                 yield Finding(HARM if is_harm else kind, subject, text)
             elif subject in broken:  # a consequence of the damage, which has its own finding
                 yield Finding(UNKNOWABLE, subject, text)
@@ -267,7 +258,7 @@ class Case:
                     HARM
                     if was_right or (is_known and is_changed)
                     else REMAINS
-                    if is_known
+                    if is_known or self.has_history
                     else UNKNOWABLE
                 )
                 yield Finding(
@@ -317,26 +308,21 @@ class Case:
             is_mixed = "--only" in self.words and unit in self.written_units
             if is_backups or is_mixed:
                 continue
-            is_due = self._is_in_history(unit) or self._backup_covers(unit)
+            is_due = self.has_history or self._backup_covers(unit)
             kind = REMAINS if is_due and self._is_requested(unit) else UNKNOWABLE
             state = "is missing" if found is None else "is still damaged"
             yield Finding(kind, " ".join(unit).strip(), state)
 
     def _is_requested(self, unit):
-        """Whether the operator has asked for the unit. An API call can damage other files too."""
-        path, name = unit
-        if self.next_command:
-            names = (self._path_of(unit), f":{name}")
-            return any(word == name or word.endswith(names) for word in self.next_command)
-        if "step" not in self.recording["accident"] or path == "guest":
+        """A next command only answers for the units that it names. The first has listed the rest.
+
+        What it leaves makes the verdict "not repaired".
+        """
+        if not self.next_command:
             return True
-        is_secret = path.startswith("priv/") and ("user.cfg", name) in self.written_units
-        entries = [
-            word for word in self.words if word.startswith(f"{path}:") and word.endswith(f":{name}")
-        ]
-        return (
-            is_secret or self.is_undo or bool(entries) or bool({"--rollback", path} & {*self.words})
-        )
+        _, name = unit
+        names = (self._path_of(unit), f":{name}")
+        return any(word == name or word.endswith(names) for word in self.next_command)
 
 
 def _differences(one, other):

@@ -174,11 +174,17 @@ WITH_HISTORY = {
     "the undo of a guest without its volumes": Case(
         [{VM: None}], f"undo /etc/pve/{VM}", 1, volumes=()
     ),
+    "a guest that was removed with its disk, whose storage is offline": Case(
+        [{VM: None}], "restore --rollback latest", 1, volumes=(), offline=("vgthin",)
+    ),
     "a last job that was deleted": Case(
         [{"jobs.cfg": JOB}, {"jobs.cfg": ""}], "restore --rollback latest", 1
     ),
 }  # fmt: skip
 WITHOUT_HISTORY = {
+    "a lost guest whose storage is offline": Case(
+        [{VM: None}], "restore latest 100", 1, volumes=(), offline=("vgthin",)
+    ),
     "a lost container that is newer than the backup": Case(
         NEWER_CONTAINER, "restore --rollback latest", 1, volumes=(DISK, SUBVOLUME)
     ),

@@ -275,6 +275,12 @@ def owner_of(path: bytes) -> tuple[str, bytes] | None:
     return (kind.owner, name) if kind.owner else None
 
 
+def guest_owning(path: bytes) -> int | None:
+    """Return the VMID whose firewall is at a path."""
+    what, name = (owner_of(path) if path.endswith(b".fw") else None) or ("", b"")
+    return int(name) if what == "guest" and name.isdigit() else None
+
+
 def locks_of(path: bytes) -> list[str]:
     """Return the locks that Proxmox VE holds while it changes a file."""
     kind, name = _find(path)

@@ -5,15 +5,12 @@ Where a file has several secrets, that holds for each of them.
 """
 
 import base64
-import json
 import re
 
-from pmxcfs.core.pve.entries import entries_of, is_json
+from pmxcfs.core.pve.entries import entries_of, is_json, with_entries
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import with_uid_of
 from pmxcfs.core.pve.sections import Section, by_name, joined, sections_of
-
-_PEER_FIELDS = ("server", "datastore", "monhost", "url", "issuer-url", "client-id")
 
 
 def rolled_back(path: bytes, now: bytes, old: bytes) -> bytes:
@@ -30,7 +27,7 @@ def rolled_back(path: bytes, now: bytes, old: bytes) -> bytes:
     if not kind.secrets:
         return old
     present = by_name(now)
-    return joined(_with_fields(kind.secrets, present.get(x.name), x) for x in sections_of(old))
+    return joined(_version_in_use(kind.secrets, present.get(x.name), x) for x in sections_of(old))
 
 
 def secrets_in(path: bytes, content: bytes) -> dict[bytes, bytes]:
@@ -38,10 +35,10 @@ def secrets_in(path: bytes, content: bytes) -> dict[bytes, bytes]:
     match kind_of(path).syntax:
         case Syntax.PASSWORDS | Syntax.TOKENS:
             return dict(entries_of(path, content))
+        case Syntax.SECTIONS:
+            return {name: each.text.strip() + b"\n" for name, each in by_name(content).items()}
         case Syntax.FACTORS if is_json(path, content):
             return dict(entries_of(path, content))
-        case Syntax.SECTIONS:
-            return {name: each.text.strip() for name, each in by_name(content).items()}
     return {}
 
 
@@ -74,30 +71,18 @@ def _id_ranges(content: bytes) -> list[tuple[int, int]]:
     return ranges
 
 
-def _with_fields(keys: str, present: Section | None, old: Section) -> Section:
-    """Give a section its present credentials. If they are another server's, all of it stays."""
+def _version_in_use(keys: str, present: Section | None, old: Section) -> Section:
+    """Return the present section if it has newer credentials, and otherwise the old one."""
     if present is None or present.type != old.type:
         return old
-    section = old
-    for key in keys.split():
-        for value in present.values(key):
-            section = section.with_value(key, value)
-    has_moved = any(present.values(key) not in ([], old.values(key)) for key in _PEER_FIELDS)
-    return present if has_moved and section != old else section
+    is_renewed = any(present.values(key) not in ([], old.values(key)) for key in keys.split())
+    return present if is_renewed else old
 
 
 def _with_missing_secrets(path: bytes, now: bytes, old: bytes) -> bytes:
     present = secrets_in(path, now)
     earlier = secrets_in(path, old)
-    syntax = kind_of(path).syntax
     missing = {name: text for name, text in earlier.items() if name not in present}
-    if not missing:
-        return now
-    if present.items() <= earlier.items():
+    if missing and present.items() <= earlier.items():
         return old
-    if syntax is Syntax.FACTORS:
-        factors = json.loads(now)
-        factors["users"] |= {name.decode(): json.loads(text) for name, text in missing.items()}
-        return json.dumps(factors).encode()
-    separator = b"\n\n" if syntax is Syntax.SECTIONS else b"\n"
-    return separator.join([now.rstrip(b"\n"), *missing.values()]) + b"\n"
+    return with_entries(path, now, missing)

@@ -144,11 +144,17 @@ def following_guest(job: Section, old: bytes, new: bytes) -> Section:
 
 
 def _renamed_item(old: bytes, new: bytes, value: bytes) -> bytes:
-    """Replace a name in a list like ``a:2,b``. A name that is listed already keeps its priority."""
+    """Replace a name in a list like ``a:2,b``. If both are listed, the higher priority stays."""
     items = {each.partition(b":")[0]: each for each in split_list(value)}
     if old in items and new in items:
-        return b",".join(each for name, each in items.items() if name != old)
+        items[new] = max(items[new], new + items.pop(old).removeprefix(old), key=_priority)
+        return b",".join(items.values())
     return re.sub(rb"(?<![^,;\s])" + _word(old), new, value)
+
+
+def _priority(item: bytes) -> int:
+    found = re.search(rb":(\d{1,9})$", item)
+    return int(found[1]) if found else 0
 
 
 def _word(name: bytes) -> bytes:

@@ -29,6 +29,11 @@ class Finding(Enum):
         "volumes or snapshots would return, and the storage cannot confirm that they exist: "
         "{subjects}"
     )
+    STORAGE_SILENT = (
+        "volumes would return that may have been deleted, and their storage gives no answer: "
+        "{subjects}. Run the command again once it answers"
+    )
+    VOLUME_RESIZED = "disks that were enlarged would get their old size: {subjects}"
     VOLUME_OF_ANOTHER = "volumes would return that belong to another guest now: {subjects}"
     PENDING_CHANGES = "pending changes would be dropped or return: {subjects}"
     LOCK_CHANGES = "the lock of a task would be dropped or return: {subjects}"
@@ -47,6 +52,7 @@ class Finding(Enum):
     STILL_NEEDED = "{subject} is still needed by {details}"
     REFERENCE_BROKEN = "these would refer to something that is not available: {subjects}"
     MEANT_FOR_ANOTHER = "these were made for an earlier guest with that VMID: {subjects}"
+    GUEST_IS_GONE = "the guest does not return, so a later one would inherit {subjects}"
     NEWER_GUEST_DROPPED = "{subject} would no longer include the newer guest {details}"
     DUPLICATE_STORAGE = (
         "{subject} would use the same pool or directory as the storage {other}, so each would "
@@ -98,6 +104,7 @@ class Context:
         later_volumes: the volumes that a later revision than the plan's content has named.
         read: lets Proxmox's parsers read files; None if the caller does not ask them.
         replaced: the VMIDs that are known to have passed to another guest, whatever the files say.
+        unnamed: the guests that the operator has not named. They may have been removed on purpose.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
             it drops or adds has then happened, unless a storage shows otherwise.
     """
@@ -108,6 +115,7 @@ class Context:
     last: Files = field(default_factory=dict)
     read: Callable[[Files], Verdicts] | None = None
     replaced: AbstractSet[int] = frozenset()
+    unnamed: AbstractSet[int] = frozenset()
     is_newer: bool = False
     is_single_file: bool = False
     later_volumes: AbstractSet[str] = frozenset()

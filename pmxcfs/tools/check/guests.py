@@ -6,9 +6,9 @@ from functools import cached_property
 
 from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.files import STORAGES
-from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest
+from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest, size_bytes
 from pmxcfs.tools.check.comparison import Comparison, Finding
-from pmxcfs.tools.check.inventory import storage_of
+from pmxcfs.tools.check.inventory import is_on_undefined_storage, storage_of
 from pmxcfs.tools.plans.decisions import Decision, Kind
 from pmxcfs.tools.plans.plan import node_of
 
@@ -53,6 +53,8 @@ class _Check:
         returning = guest_of(after).assets - guest_of(present).assets
         for asset in sorted(returning, key=str):
             yield from self._returning(vmid, asset, before)
+        if not self._is_newer:
+            yield from self._resized(vmid, before)
         # Then a disk that was added since may be missing from both versions.
         if guest_of(after).volumes - guest_of(before).volumes and not self._is_newer:
             yield from self._unnamed_volumes(vmid)
@@ -102,6 +104,8 @@ class _Check:
         is_new = asset.name not in guest_of(before).volumes
         if exists is None and is_new and needs_proof and self._inventory.has_proxmox:
             yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
+        elif exists is None and self._may_be_deleted(vmid, asset.name, before):
+            yield Kind.WARNING, Finding.STORAGE_SILENT, asset.name
         elif exists is None:
             yield Kind.UNCHECKED, Finding.STORAGE_NOT_ASKED, asset.name
         elif not exists:
@@ -113,6 +117,26 @@ class _Check:
             owner = self._inventory.volume(node_of(path), asset.name).vmid
             if owner and owner != vmid and self._trees.is_later_guest(owner):
                 yield Kind.WARNING, Finding.VOLUME_OF_ANOTHER, asset.name
+
+    def _may_be_deleted(self, vmid: int, volume: str, before: bytes) -> bool:
+        """If its storage is silent, only the last revision of a named guest confirms a volume."""
+        trees = self._trees
+        is_defined = not is_on_undefined_storage(volume, trees.after.sections(STORAGES))
+        was_asked = self._inventory.has_proxmox and is_defined and not volume.startswith("/")
+        if not was_asked or self._is_newer or volume in guest_of(trees.present.guest(vmid)).volumes:
+            return False
+        return volume not in guest_of(before).volumes or vmid in trees.context.unnamed
+
+    def _resized(self, vmid: int, before: bytes) -> _Findings:
+        """A container's vzdump backup with too small a size cannot be restored."""
+        planned = guest_of(self._trees.after.guest(vmid)).disks
+        for volume, disk in guest_of(before).disks.items():
+            size = planned[volume].size if volume in planned else None
+            if size and disk.size and size != disk.size:
+                actual = self._inventory.volume(node_of(self._trees.after.places[vmid]), volume)
+                is_mistyped = actual.size_bytes == size_bytes(size)
+                if size_bytes(size) < size_bytes(disk.size) and not is_mistyped:
+                    yield Kind.WARNING, Finding.VOLUME_RESIZED, volume
 
     def _unnamed_volumes(self, vmid: int) -> _Findings:
         """A volume that is newer than the plan's content is dropped. Others are old orphans."""

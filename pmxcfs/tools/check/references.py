@@ -1,5 +1,6 @@
 """Checks that guests, jobs and rules still find what they refer to, and do not conflict."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import combinations
@@ -7,7 +8,7 @@ from typing import Final
 
 from pmxcfs.core.pve import references, storages, users
 from pmxcfs.core.pve.entries import guests_of
-from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, owner_of
+from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, guest_owning
 from pmxcfs.core.pve.needs import (
     DEFINED_IN,
     GUEST,
@@ -28,6 +29,10 @@ from pmxcfs.tools.plans.plan import node_of
 _HA_RULES: Final = b"ha/rules.cfg"
 _JOBS: Final = b"jobs.cfg"
 _REFERRING: Final = (HA_RESOURCES, _HA_RULES, _JOBS, b"replication.cfg", b"vzdump.cron", USERS)
+
+_CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
+_FIREWALL_OBJECT: Final = re.compile(rb"(?m)^\[(?:group|ipset)\s+([\w-]+)\]")
+_FIREWALL_REFERENCE: Final = re.compile(rb"(?:\bgroup\s+|\+(?:dc/)?)([\w-]+)")
 
 _Deprived = defaultdict[tuple[int | Entry, Finding], list[str]]
 """Who would lose each object that the plan changes or removes."""
@@ -52,6 +57,8 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
     if STORAGES in trees.paths:
         yield from _duplicate_storages(trees)
         yield from _moving_storages(trees)
+    if _CLUSTER_FIREWALL in trees.paths:
+        yield from _deprived_firewalls(trees)
     if _HA_RULES in trees.paths:
         yield from _conflicting_rules(trees)
 
@@ -119,12 +126,30 @@ def _dangled_before(trees: Comparison, entry: Entry, need: Need, old: set[Need])
 
 
 def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
-    """Yield each firewall that was written for an earlier guest with its VMID."""
+    """Yield each firewall that was written for a guest which does not have that VMID afterwards."""
     for path in sorted(trees.paths & trees.after.files.keys()):
-        what, name = owner_of(path) or ("", b"")
-        is_known = trees.after.files[path] == trees.before.files.get(path)
-        if what == GUEST and name.isdigit() and not is_known and trees.is_another_guest(int(name)):
-            yield Kind.WARNING.of(path, Finding.MEANT_FOR_ANOTHER, [f"guest {int(name)}"])
+        if (vmid := guest_owning(path)) is None:
+            continue
+        if vmid in trees.origin.places and vmid not in trees.after.places:
+            yield Kind.WARNING.of(path, Finding.GUEST_IS_GONE)
+        elif trees.is_another_guest(vmid) and trees.after.files[path] != trees.before.files.get(
+            path
+        ):
+            yield Kind.WARNING.of(path, Finding.MEANT_FOR_ANOTHER, [f"guest {vmid}"])
+
+
+def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
+    """Object if a firewall uses a security group or an IP set that would disappear."""
+    texts = (tree.files.get(_CLUSTER_FIREWALL, b"") for tree in (trees.before, trees.after))
+    old, new = ({*_FIREWALL_OBJECT.findall(text.lower())} for text in texts)
+    dependants = [
+        printable(path)
+        for path, text in sorted(trees.after.files.items())
+        if path.endswith(b".fw") and path not in trees.paths
+        if (old - new) & {*_FIREWALL_REFERENCE.findall(text.lower())}
+    ]
+    if dependants:
+        yield Kind.WARNING.of(_CLUSTER_FIREWALL, Finding.STILL_NEEDED, dependants)
 
 
 def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:

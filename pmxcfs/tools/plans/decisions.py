@@ -162,7 +162,6 @@ class Reason(Enum):
         "history has: {subjects}"
     )
     NOTHING_TO_MIX = "--only needs a present version, and there is none of {subjects}"
-    VOLUME_RESIZED = "disks were enlarged after the backup: {subjects}"
     NOT_IN_BACKUP = "the backup has no version of {subjects}"
     NO_SUCH_KEY = "neither the present files nor the backup's have the key {subjects}"
     OVERRIDDEN_BY_PENDING = (
@@ -182,7 +181,6 @@ class Reason(Enum):
     )
     IS_DIRECTORY = "{subject} is a directory now: move it away"
     WRITTEN_BY_SERVICE = "{subject} is never restored, since its own service writes it"
-    GUEST_IS_GONE = "left out, since the guest does not return: {subjects}"
     SENSITIVE = (
         "logins, permissions, keys and unknown files only go back if you name them: {subjects}"
     )
@@ -214,7 +212,7 @@ class Reason(Enum):
     )
     SECRET_IN_USE = "keys and state that are in use stay as they are: {subjects}"
     STATE_IN_USE = "{subject} keeps what it has now, since it is state that is in use"
-    CREDENTIALS_STAY = "the present credentials and their servers stay: {subjects}"
+    CREDENTIALS_STAY = "entries with newer credentials stay as they are: {subjects}"
     UID_STAYS = "the present uid stays: {subjects}"
     REPLACED_ON_REQUEST = (
         "whether anything needs the present {subject}, which is {what}. It is only replaced "
@@ -268,8 +266,6 @@ class Reason(Enum):
         "this host leaves its cluster, which keeps all files and guests, but loses a vote"
     )
     AWAITS_CLUSTER = "this host is read-only until its old cluster is back"
-    REPLACED_BY_ANOTHER = "{subject} would be replaced by another guest, which had its VMID"
-    SWITCHES_VOLUME = "{subject} would use the old disk {old} instead of {new}, which has its data"
     FILES_REPLACED = "these files are replaced or removed: {subjects}"
     DISCARDS_CHANGES = (
         "this discards what has changed since the backup. To keep newer guests and files, run "

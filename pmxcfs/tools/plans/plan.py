@@ -76,12 +76,14 @@ class NextStep(NamedTuple):
     Attributes:
         options: those with which ``restore`` is to be repeated for the unit, or those of the undo.
         undo_before: for an ``undo`` instead, the revision numbers that all give the wanted state.
+        action: the group of changes that this undo reverts. Others may have been deliberate.
         sensitive_file: the file of a unit that only returns by name.
     """
 
     subject: int | bytes | Entry
     options: tuple[str, ...] = ()
     undo_before: range | None = None
+    action: int | None = None
     sensitive_file: bytes = b""
 
 

@@ -6,21 +6,14 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.plan import node_of
 
 
-def is_replica_outdated(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> bool:
-    """Whether a guest must not move back to its earlier path. A renamed host has only one copy."""
+def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
+    """Say why a guest must not move back to its earlier path. A renamed host has only one copy."""
     guest = parse_guest_path(path)
-    jobs = references.replication_jobs(replication).get(guest.vmid) if guest else None
-    if not jobs:
-        return False
+    if guest is None or not (jobs := references.replication_jobs(replication).get(guest.vmid)):
+        return None
     members = {host.name for host in settings_of(conf).hosts}
     is_turned_around = node_of(earlier) in references.nodes_in(jobs, "target")
-    return is_turned_around or {node_of(path), node_of(earlier)} <= members
-
-
-def replica_objection(path: bytes, earlier: bytes, replication: bytes, conf: bytes) -> str | None:
-    """Say why a guest must not move back to its earlier path."""
-    guest = parse_guest_path(path)
-    if guest is None or not is_replica_outdated(path, earlier, replication, conf):
+    if not (is_turned_around or {guest.node, node_of(earlier)} <= members):
         return None
     return (
         f"guest {guest.vmid} is replicated, and may have newer data on {guest.node}, which the "

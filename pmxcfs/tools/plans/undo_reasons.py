@@ -53,7 +53,6 @@ class UndoReason(Enum):
         "these disks stay rolled back to a snapshot, because undo does not restore disk images: "
         "{subjects}"
     )
-    DISK_RESIZED = "the configuration would list the old size of resized disks: {subjects}"
 
     # Dependencies between paths
     IS_NEW = "it is new"
@@ -95,8 +94,8 @@ class Advice(Enum):
         _STOP_GUEST + " If you know that it is stopped, name {paths}, and add {options}."
     )
     KEEP_BOTH_GUESTS = (
-        "The other guest was created shortly before this one was removed, as in a renumbering. If "
-        "you need both, give this file's path and add --force."
+        "The other guest may be a copy of this one, as in a renumbering. If you need both, give "
+        "this file's path and add --force."
     )
     RESTORE_GUESTS_FIRST = "Only these entries are left out. Restore their guests first."
     REMOVE_RESOURCE = "Remove the resource with 'ha-manager remove', then try again."

@@ -185,7 +185,9 @@ class Report:
         echo("The last actions, newest first. Each command rolls back to just before its action:")
         for action in reversed(actions[-ACTIONS_MAX:]):
             echo(f"\n{self._describe(action)}")
-            echo(f"    {self._commands.rollback(action.first, request)}")
+            command = self._commands.rollback(action.first, request)
+            is_tried = command == self._commands.undo(replace(request, is_forced=False))
+            echo("    (this is the action that was just tried)" if is_tried else f"    {command}")
             if action is actions[-1] and (step := last_step(timeline, action, paths)):
                 echo(
                     f"  or, to undo only its last step ({step.action} at "

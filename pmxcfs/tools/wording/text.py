@@ -32,7 +32,7 @@ PREFIXES: Final = {
 
 KEPT_PARTS: Final[dict[Enum, str]] = {
     Reason.SECRET_IN_USE: "the keys and state in use",
-    Reason.CREDENTIALS_STAY: "the credentials in {}",
+    Reason.CREDENTIALS_STAY: "the entries with newer credentials in {}",
     Reason.NEWER_ENTRY: "newer entries",
 }
 """How the last line names what stays, if that is only a part of the subject."""
@@ -124,19 +124,19 @@ def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
 def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
     """Return the command lines for a restore's next steps.
 
-    One line serves all that it can. But each sensitive file gets its own, so that whoever pastes
-    the line for a lost user does not get an old key too.
+    One line serves all that it can. But each action to undo and each sensitive file gets its own,
+    so that whoever pastes the line for a lost user does not get an old key too.
     """
-    undos: dict[int, list[NextStep]] = {}
+    undos: dict[tuple[int | None, int], list[NextStep]] = {}
     restores: defaultdict[tuple[tuple[str, ...], bytes], list[str]] = defaultdict(list)
     for step in sorted(dict.fromkeys(steps), key=lambda each: [*(each.undo_before or ())[-1:]]):
         if step.undo_before:
-            number = next((x for x in undos if x in step.undo_before), step.undo_before[-1])
-            undos.setdefault(number, []).append(step)
+            shared = (x for action, x in undos if action == step.action and x in step.undo_before)
+            undos.setdefault((step.action, next(shared, step.undo_before[-1])), []).append(step)
         else:
             restores[step.options, step.sensitive_file].append(_argument(step.subject))
     lines = []
-    for number, group in undos.items():
+    for (_, number), group in undos.items():
         options = dict.fromkeys(option for step in group for option in step.options)
         paths = (f"/etc/pve/{_argument(step.subject)}" for step in group)
         lines.append(shlex.join(["undo", "--before", str(number), *options, *paths]))

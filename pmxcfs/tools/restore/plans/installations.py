@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import Enum
-from typing import NamedTuple
 
 from pmxcfs.core.corosync_conf.identity import cluster_of
 from pmxcfs.core.corosync_conf.parser import settings_of
@@ -15,51 +13,7 @@ from pmxcfs.core.tree.entry import LOCK_DIRECTORY, ROOT_INODE
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, is_within
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
-from pmxcfs.tools.plans.plan import Snapshot
-
-
-class Mark(Enum):
-    """The fields of ``Marks`` in their order, each with its name in messages."""
-
-    UUID = "cluster_uuid"
-    CLUSTER_ID = "cluster-id"
-    CERTIFICATE = "root certificate"
-    ROOT_KEY = "root key"
-    WEB_KEY = "pve-www.key"
-    COROSYNC_KEY = "corosync key"
-
-
-class Marks(NamedTuple):
-    """What tells installations with the same names and addresses apart. Any may be missing."""
-
-    uuid: str | None
-    cluster_id: bytes
-    certificate: bytes
-    root_key: bytes
-    web_key: bytes
-    key: bytes
-
-    @classmethod
-    def of(cls, files: Mapping[bytes, bytes], conf: bytes = b"", key: bytes = b"") -> "Marks":
-        """Collect the marks from /etc/pve, and from corosync's configuration and key."""
-        uuid = settings_of(conf).value("totem.cluster_uuid")
-        return cls(
-            uuid,
-            files.get(CLUSTER_ID, b""),
-            files.get(ROOT_CERTIFICATE, b""),
-            files.get(ROOT_KEY, b""),
-            files.get(WEB_KEY, b""),
-            key,
-        )
-
-    def shares_any(self, other: "Marks") -> bool:
-        """Whether a mark is equal, which proves that the installation is the same."""
-        return any(ours and ours == theirs for ours, theirs in zip(self, other, strict=True))
-
-    def differences(self, other: "Marks") -> list[Mark]:
-        """Return the marks that both sides have, and that differ."""
-        pairs = zip(Mark, self, other, strict=True)
-        return [mark for mark, ours, theirs in pairs if ours and theirs and ours != theirs]
+from pmxcfs.tools.plans.plan import Files, Snapshot
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,24 +112,22 @@ def is_same_installation(here: ThisHost, backup: Snapshot) -> bool:
     """
     if not here.is_sound:
         return False
-    ours = Marks.of(here.snapshot.files)
-    theirs = Marks.of(backup.files)
-    return ours.shares_any(theirs) or not ours.differences(theirs)
+    is_shared, differences = _compared(_marks(here.snapshot.files), _marks(backup.files))
+    return is_shared or not differences
 
 
 def check_same_cluster(
     here: ThisHost, source: Source, *, is_partial: bool = False
 ) -> list[Decision]:
     """Fail if a backup is another cluster's or host's; return what was not checked."""
-    ours = Marks.of(here.snapshot.files, here.conf, here.key)
-    theirs = Marks.of(source.snapshot.files, source.conf, source.key)
-    if ours.shares_any(theirs):
+    ours = _marks(here.snapshot.files, here.conf, here.key)
+    is_shared, differences = _compared(ours, _marks(source.snapshot.files, source.conf, source.key))
+    if is_shared:
         # The host may have been renamed since, or have founded a cluster.
         is_earlier_self = not source.conf and (here.is_standalone or is_partial)
         if is_earlier_self or _nodes_fit(here, source):
             return []
         raise _foreign_backup(here, [])
-    differences = ours.differences(theirs)
     if here.is_standalone and source.is_own and not source.conf:
         return []  # a lost /etc/pve gets new keys
     if not _nodes_fit(here, source):
@@ -183,11 +135,28 @@ def check_same_cluster(
     owner = "host" if here.is_standalone else "cluster"
     if not differences:
         return [Kind.UNCHECKED.of(None, Reason.NO_MARK_TO_COMPARE, owner=owner)]
-    if differences in ([Mark.CERTIFICATE], [Mark.COROSYNC_KEY]):  # it may have been renewed
-        return [
-            Kind.UNCHECKED.of(None, Reason.MARK_RENEWED, owner=owner, mark=differences[0].value)
-        ]
+    if differences in (["root certificate"], ["corosync key"]):  # it may have been renewed
+        return [Kind.UNCHECKED.of(None, Reason.MARK_RENEWED, owner=owner, mark=differences[0])]
     raise _foreign_backup(here, differences)
+
+
+def _marks(files: Files, conf: bytes = b"", key: bytes = b"") -> dict[str, object]:
+    """Return what tells installations with the same names and addresses apart."""
+    return {
+        "cluster_uuid": settings_of(conf).value("totem.cluster_uuid"),
+        "cluster-id": files.get(CLUSTER_ID),
+        "root certificate": files.get(ROOT_CERTIFICATE),
+        "root key": files.get(ROOT_KEY),
+        "pve-www.key": files.get(WEB_KEY),
+        "corosync key": key,
+    }
+
+
+def _compared(ours: dict[str, object], theirs: dict[str, object]) -> tuple[bool, list[str]]:
+    """Return whether any mark is equal, which is proof of one installation, and which differ."""
+    in_both = [name for name in ours if ours[name] and theirs[name]]
+    differences = [name for name in in_both if ours[name] != theirs[name]]
+    return differences != in_both, differences
 
 
 def _nodes_fit(here: ThisHost, source: Source) -> bool:
@@ -199,10 +168,9 @@ def _nodes_fit(here: ThisHost, source: Source) -> bool:
     return ours is not None and theirs is not None and not ours.is_different_from(theirs)
 
 
-def _foreign_backup(here: ThisHost, differences: list[Mark]) -> CommandError:
+def _foreign_backup(here: ThisHost, differences: list[str]) -> CommandError:
     what = "this installation" if here.is_standalone else "this host's cluster"
-    names = [each.value for each in differences]
-    reason = f"another {join_words(names)}" if names else "other nodes"
+    reason = f"another {join_words(differences)}" if differences else "other nodes"
     advice = "To get files from it, use pmxcfs-db extract"
     if here.is_standalone:
         advice += (

@@ -24,28 +24,21 @@ from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene
 
-_NEEDS_NAME: Final = frozenset(
-    {Reason.SENSITIVE, Reason.MAY_OVERWRITE_REPLICA, Reason.MAY_BE_IN_DIRECTORY}
-)
+_NEEDS_NAME: Final = {Reason.SENSITIVE, Reason.MAY_OVERWRITE_REPLICA, Reason.MAY_BE_IN_DIRECTORY}
 _DAMAGE: Final = frozenset({Reason.NEWER_PARTS_LOST, Reason.STILL_DAMAGED})
 _OVERRIDABLE: Final = ACCEPTABLE | {
     Reason.HIBERNATED,
     Reason.MAY_BE_EDITED_JOB,
     Reason.NOTHING_TO_MIX,
-    Reason.VOLUME_RESIZED,
     *_DAMAGE,
 }
-_ONLY_RETURNS: Final = frozenset({Finding.ASSET_UNCONFIRMED, Reason.NOTHING_TO_MIX})
+_ONLY_RETURNS: Final = {Finding.ASSET_UNCONFIRMED, Finding.STORAGE_SILENT, Reason.NOTHING_TO_MIX}
 """The objections whose override drops nothing that a guest has now."""
 
-_FORCEABLE: Final = frozenset(
-    {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
-)
+_FORCEABLE: Final = {*_ONLY_RETURNS, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
 """The objections to an undo that leaves each volume and snapshot in its place."""
 
-_NO_VERSION_FITS: Final = frozenset(
-    {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.IDENTITY_CHANGES}
-)
+_NO_VERSION_FITS: Final = {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.IDENTITY_CHANGES}
 _EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
 
 _STATE_KEYS: Final = ("lock", "parent", "running", "snap", "template", "unused", "vmstate")
@@ -89,10 +82,9 @@ def next_steps(
             path = _path_of(subject)
             past = files.past(path)
             if past.previous and not _DAMAGE.isdisjoint(reasons.get(path, ())):
-                steps.append(NextStep(path, undo_before=past.while_previous))
+                steps.append(_undo(path, past))
             elif Reason.MAY_BE_DELETED in own:  # restore only accepts a name that the backup has
-                before = None if path in scene.backup.files else past.while_previous
-                steps.append(NextStep(path, undo_before=before))
+                steps.append(NextStep(path) if path in scene.backup.files else _undo(path, past))
             elif own <= _NEEDS_NAME:
                 name = files.name_for(subject)
                 steps.append(NextStep(name, sensitive_file=_path_of(name)))
@@ -100,6 +92,10 @@ def next_steps(
                 is_cron = kind_of(path).syntax is Syntax.CRON
                 steps.append(NextStep(path if is_cron else subject, _EXACT_DRY_RUN))
     return steps
+
+
+def _undo(path: bytes, past: Past, *options: str) -> NextStep:
+    return NextStep(path, options, past.while_previous, past.action)
 
 
 def _path_of(subject: bytes | Entry) -> bytes:
@@ -135,12 +131,13 @@ class _GuestSteps:
         for vmid, own in reasons.items():
             if Reason.NO_VERSION in own:
                 continue
-            if own <= _NEEDS_NAME:
+            is_doubted = Finding.STORAGE_SILENT in own and not guests.is_named(vmid)
+            if own <= _NEEDS_NAME or (is_doubted and guests.newest(vmid) != guests.current(vmid)):
                 yield NextStep(vmid)
             elif vmid in undos:
                 yield undos[vmid]
             elif Finding.STORAGE_UNAVAILABLE in own and self._had_its_storages(vmid):
-                yield NextStep(STORAGES, undo_before=self._past_storages.while_previous)
+                yield _undo(STORAGES, self._past_storages)
             elif self._is_final(vmid, own):
                 continue
             elif own <= _ONLY_RETURNS and not self._has_deleted_snapshot(vmid):
@@ -158,17 +155,14 @@ class _GuestSteps:
 
     def _is_suspect(self, vmid: int, reasons: AbstractSet[Enum], guests_in_action: int) -> bool:
         """Whether a guest's last change may be the accident, and is not a step of a task."""
-        before, now = (
-            guest_of(self._guests.past(vmid).previous),
-            guest_of(self._guests.current(vmid)),
-        )
+        before = guest_of(self._guests.past(vmid).previous)
+        now = guest_of(self._guests.current(vmid))
         if reasons & _DAMAGE:
             return True
         if changed := before.assets ^ now.assets:  # qm set first saves a value as a pending change
             is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
             return not is_applied and before.lock in (None, now.lock)
-        path = self._scene.backup_places.get(vmid) or self._guests.path_of(vmid)
-        if path in self._scene.selection.named and reasons & _NO_VERSION_FITS:
+        if self._guests.is_named(vmid) and reasons & _NO_VERSION_FITS:
             return True
         return guests_in_action > 1 or Reason.HIBERNATED in reasons
 
@@ -183,10 +177,7 @@ class _GuestSteps:
         for vmid in vmids:
             if all(self._drops_nothing(vmid, each) for each in objections[vmid]):
                 options = ("--force",) if objections[vmid] else ()
-                yield (
-                    vmid,
-                    NextStep(guests.path_of(vmid), options, guests.past(vmid).while_previous),
-                )
+                yield vmid, _undo(guests.path_of(vmid), guests.past(vmid), *options)
 
     def _drops_nothing(self, vmid: int, objection: Decision) -> bool:
         """A snapshot that is cut off counts as another one with the same name."""
@@ -194,10 +185,7 @@ class _GuestSteps:
             return objection.reason in _FORCEABLE
         before = guest_of(self._guests.past(vmid).previous)
         now = guest_of(self._guests.current(vmid))
-        dropped = {*map(str, now.assets), *now.volumes} - {
-            *map(str, before.assets),
-            *before.volumes,
-        }
+        dropped = {*map(str, now.assets)} - {*map(str, before.assets)}
         return all(self._place(vmid).has(x) is False for x in dropped & {*objection.details})
 
     def _had_its_storages(self, vmid: int) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
-from pmxcfs.core.pve.files import STORAGES, owner_of
+from pmxcfs.core.pve.files import STORAGES, guest_owning
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
@@ -45,9 +45,9 @@ def plan_rollback(
     guests = Guests(scene)
     files = OtherFiles(scene, guests)
     replaced = {vmid for vmid in scene.backup_places if guests.is_replaced(vmid)}
-    context = replace(
-        context or Context(), members=scene.nodes, origin=backup.files, replaced=replaced
-    )
+    unnamed = {vmid for vmid in guests.selected if not guests.is_named(vmid)}
+    context = replace(context or Context(), members=scene.nodes, origin=backup.files)
+    context = replace(context, replaced=replaced, unnamed=unnamed)
     units = [*guests.units(context.inventory), *files.units()]
     for unit in units:
         if unit.path in present.directories:
@@ -60,8 +60,6 @@ def plan_rollback(
         last = _last_revisions(scene, files, units)
         findings = check_result(present.files, result, replace(context, last=last))
         objections = [each for each in findings if _is_objection(each, scene, guests)]
-        objections += _files_without_guest(written, result, backup.files)
-        objections += _mixed_pools(scene, files.newest(USERS), written.get(USERS, b""))
         if not objections:
             break
         _step_back(units, objections)
@@ -128,7 +126,7 @@ def _is_for_earlier_guest(
         # A purge leaves an empty file, and only shortens the exclusions of a job for all guests.
         is_purged = unit.path in scene.present.files and not _ALL_GUESTS.search(unit.last or b"")
     else:
-        named = {*filter(None, [_guest_owning(unit.path)])}
+        named = {*filter(None, [guest_owning(unit.path)])}
         is_purged = True
     lost_at = files.past(unit.path).changed
     is_reused = any(guests.past(vmid).created > lost_at for vmid in named)
@@ -164,31 +162,6 @@ def _is_objection(finding: Decision, scene: Scene, guests: Guests) -> bool:
         return not (storages and all(is_on_undefined_storage(x, storages) for x in finding.details))
     is_accepted = selection.is_exact and finding.reason in ACCEPTABLE
     return finding.kind is Kind.WARNING and not is_accepted
-
-
-def _files_without_guest(written: Files, result: Files, backup: Files) -> Iterator[Decision]:
-    """A later guest with that VMID would inherit the firewall of one that does not return."""
-    owners = {path: vmid for path in written if (vmid := _guest_owning(path))}
-    gone = places_of(backup).keys() - places_of(result).keys() if owners else set()
-    return (Kind.WARNING.of(x, Reason.GUEST_IS_GONE) for x in owners if owners[x] in gone)
-
-
-def _mixed_pools(scene: Scene, newest: bytes, written: bytes) -> Iterator[Decision]:
-    """Unless it is named, a guest only rejoins a pool that then has the backup's members."""
-    if not (newest and written) or scene.selection.is_exact:
-        return
-    texts = (newest, written, scene.backup.files.get(USERS, b""))
-    now, after, then = (users.pools_in(each).items() for each in texts)
-    mixed = {pool for _, pool in after ^ then}
-    for vmid, pool in sorted(after - now):
-        entry = Entry(USERS, b"pool-of:%d" % vmid)
-        if pool in mixed and entry not in scene.selection.entries:
-            yield Kind.WARNING.of(entry, Reason.SENSITIVE)
-
-
-def _guest_owning(path: bytes) -> int | None:
-    what, name = (owner_of(path) if path.endswith(b".fw") else None) or ("", b"")
-    return int(name) if what == "guest" and name.isdigit() else None
 
 
 def _step_back(units: Sequence[Unit], objections: Sequence[Decision]) -> None:

@@ -30,7 +30,6 @@ from pmxcfs.core.pve.sections import changed_settings, sections_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.tools.check import Finding
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.plan import is_restorable, node_of
 from pmxcfs.tools.restore.plans.damage import Piece, pieces_of
@@ -39,9 +38,6 @@ from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit
 
 LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
-
-_FIREWALL_OBJECT: Final = re.compile(rb"(?m)^\[(?:group|ipset)\s+([\w-]+)\]")
-_FIREWALL_REFERENCE: Final = re.compile(rb"(?:\bgroup\s+|\+(?:dc/)?)([\w-]+)")
 
 _CREDENTIAL_OPTIONS: Final = frozenset({"http_proxy", "u2f", "webauthn"})
 """The keys of datacenter.cfg with a password, or on which registered security keys depend."""
@@ -173,8 +169,6 @@ class OtherFiles:
         ):
             outcome = Kind.IMPOSSIBLE if is_named else Kind.KEPT
             yield outcome.of(path, Reason.SECRET_IN_USE)
-        elif kind.is_global and (users_of_groups := self._firewalls_needing(newest, wanted)):
-            yield Kind.IMPOSSIBLE.of(path, Finding.STILL_NEEDED, users_of_groups)
         elif is_named:
             return
         elif kind.role is not Role.SETTING or not kind.module:
@@ -183,18 +177,6 @@ class OtherFiles:
             keys = _CREDENTIAL_OPTIONS & keys_in(newest) & {*changed_keys(newest, wanted)}
             if keys:
                 yield Kind.IMPOSSIBLE.of(path, Reason.SENSITIVE, sorted(keys))
-
-    def _firewalls_needing(self, newest: bytes, wanted: bytes) -> list[str]:
-        """Return the firewalls that use a security group or an IP set which would disappear."""
-        now, then = ({*_FIREWALL_OBJECT.findall(each.lower())} for each in (newest, wanted))
-        return [
-            printable(path)
-            for path, text in sorted(self._scene.present.files.items())
-            if path.endswith(b".fw")
-            and not kind_of(path).is_global
-            and not self._selection.is_exact
-            if (now - then) & {*_FIREWALL_REFERENCE.findall(text.lower())}
-        ]
 
     def _renewed_half(self, path: bytes) -> bytes | None:
         """Return a key's certificate, or a certificate's key, if it stays and no longer fits."""
@@ -356,9 +338,7 @@ def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
         return bool(is_enabled) or is_extended or has_other_keys
     if old.kind == b"role":
         return bool(now and {*old.fields[1].split(b",")} - {*now.fields[1].split(b",")})
-    if old.kind == b"guest":  # it would leave its present pool, and get the old one's permissions
-        return now is not None
-    return old.kind in (b"user", b"token", b"member", b"acl")
+    return old.kind in (b"user", b"token", b"member", b"acl", b"guest")  # a pool has permissions
 
 
 def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> bytes:

@@ -9,14 +9,12 @@ from typing import Final
 
 from pmxcfs.core.pve import references
 from pmxcfs.core.pve.files import HA_RESOURCES, HA_STATUS, REPLICATION
-from pmxcfs.core.pve.guest_config import volume_name
 from pmxcfs.core.pve.guest_keys import with_keys_of
 from pmxcfs.core.pve.guests import (
     Asset,
     AssetKind,
     guest_of,
     is_same_guest,
-    size_bytes,
     uid_of,
     with_uid_of,
     without_backup_lock,
@@ -74,6 +72,11 @@ class Guests:
         selection = self._scene.selection
         backup_path = self._scene.backup_places.get(vmid)
         return backup_path in selection.scopes or selection.covers(self.path_of(vmid))
+
+    def is_named(self, vmid: int) -> bool:
+        """Whether the operator has given a guest's VMID or file."""
+        paths = (self._scene.backup_places.get(vmid), self.path_of(vmid))
+        return not self._scene.selection.named.isdisjoint(paths)
 
     def current(self, vmid: int) -> bytes:
         """Return a guest's present file; nothing if it has none."""
@@ -146,7 +149,7 @@ class Guests:
         return not is_one_creation and any(all(pair) and pair[0] != pair[1] for pair in pairs)
 
     def removed_by_last_change(self, vmid: int, inventory: Inventory) -> list[str]:
-        """Return the newer snapshots and volumes that a file has just lost, although they exist.
+        """Return the newer snapshots and volumes that a file has just lost, and that may exist.
 
         No storage lists snapshots, but Proxmox VE locks a guest while it deletes one.
         """
@@ -161,7 +164,7 @@ class Guests:
         volumes = previous.volumes - current.volumes - in_backup.volumes
         assets = previous.assets - current.assets - in_backup.assets
         return [
-            *sorted(each for each in volumes if inventory.has(node, each)),
+            *sorted(each for each in volumes if inventory.has(node, each) is not False),
             *sorted(str(each) for each in assets if each.kind is AssetKind.SNAPSHOT),
         ]
 
@@ -206,25 +209,12 @@ class Guests:
             yield Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [str(in_backup.lock)])
         elif not selection.keys and (removed := self.removed_by_last_change(vmid, inventory)):
             yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
-        elif resized := [*self._resized_volumes(vmid, inventory)]:
-            yield Kind.IMPOSSIBLE.of(vmid, Reason.VOLUME_RESIZED, resized)
 
     def _has_slept_since(self, vmid: int) -> bool:
         """Whether the backup has a guest's present hibernation. The next one reuses its volume."""
         is_here = node_of(self.path_of(vmid)) == self._observed.node
         was_hibernated = _SUSPENDED in guest_of(self.in_backup(vmid) or b"").assets
         return is_here and was_hibernated and not self._observed.tasks.get(vmid)
-
-    def _resized_volumes(self, vmid: int, inventory: Inventory) -> Iterator[str]:
-        """A container's vzdump backup with too small a size cannot be restored."""
-        wanted = guest_of(self._wanted(vmid) or b"").disks
-        for volume, disk in guest_of(self.newest(vmid)).disks.items():
-            old = wanted.get(volume)
-            if old and old.size and disk.size and size_bytes(old.size) < size_bytes(disk.size):
-                listing = inventory.listing(node_of(self.path_of(vmid)), disk.storage) or {}
-                found = listing.get(volume_name(volume))
-                if not found or found.size_bytes != size_bytes(old.size):
-                    yield volume
 
     def _risks_of_writing(self, vmid: int) -> Iterator[Decision]:
         """Yield the reasons why a guest gets no version at all: a task, or a second start."""

@@ -14,6 +14,7 @@ from pmxcfs.core.pve.files import (
     STORAGES,
     Role,
     Syntax,
+    guest_owning,
     kind_of,
     owner_of,
 )
@@ -120,7 +121,7 @@ class Report:
     def _newer_units(self) -> Iterator[Decision]:
         for vmid in self._selected:
             if vmid in self._scene.places and vmid not in self._scene.backup_places:
-                if self._places[vmid] not in self._scene.selection.named:
+                if not self._guests.is_named(vmid):
                     yield Kind.NOTE.of(self._places[vmid], Reason.NEWER_FILE)
                 elif self._places[vmid] not in self._written:
                     yield Kind.IMPOSSIBLE.of(vmid, Reason.NOT_IN_BACKUP)
@@ -316,7 +317,7 @@ class Report:
         for name in entries_of(USERS, self._backup.get(USERS, b"")) if named else ():
             holder = name.split(b":")[2] if name.startswith(b"acl:") else b""
             if holder.partition(b"!")[0] in named and name not in present:
-                yield Kind.KEPT.of(Entry(USERS, name), Reason.SENSITIVE)
+                yield Kind.IMPOSSIBLE.of(Entry(USERS, name), Reason.SENSITIVE)
 
 
 def _secrets_needed(path: bytes, name: bytes, text: bytes) -> Iterator[tuple[bytes, Reason]]:
@@ -349,9 +350,8 @@ def _files_by_guest(files: Files) -> defaultdict[int, set[bytes]]:
     for path, content in files.items():
         if path.startswith(b"nodes/"):
             continue
-        what, owner = owner_of(path) or ("", b"")
-        if what == "guest" and owner.isdigit():
-            found[int(owner)].add(path)
+        if owner := guest_owning(path):
+            found[owner].add(path)
         for name, text in entries_of(path, content).items():
             for vmid in guests_of(path, name, text):
                 found[vmid].add(path)

@@ -7,20 +7,20 @@ need ``--force``. Who made a change is only shown.
 Source: docs/undo.md, "Files that are skipped by default".
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import Enum
 from typing import Final
 
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
 from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
-from pmxcfs.core.pve.guests import Disk, guest_of, is_same_guest, lock_of, size_bytes
+from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
 from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
 from pmxcfs.tools.plans.decisions import Decision, Kind
-from pmxcfs.tools.plans.plan import node_of, places_of
+from pmxcfs.tools.plans.plan import places_of
 from pmxcfs.tools.plans.replicas import replica_objection
 from pmxcfs.tools.plans.undo_reasons import UndoReason
 from pmxcfs.tools.undo.plans.differences import Difference, Facts, GuestPast, Request
@@ -85,8 +85,7 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
     if path == COROSYNC_CONF and difference.content != difference.last_text:
         yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
     if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
-        yield from _guest_risks(difference, difference.guest)
-        yield from _disk_risks(difference, difference.guest, facts)
+        yield from _guest_risks(difference, difference.guest, facts)
 
 
 def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
@@ -181,7 +180,7 @@ def _person(revision: Revision) -> str | int | None:
     return name.removesuffix("@pam")
 
 
-def _guest_risks(difference: Difference, guest: GuestPast) -> Iterator[Decision]:
+def _guest_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
     path = difference.path
     warn = Kind.WARNING.of
     if difference.goal.state is ABSENT:
@@ -193,28 +192,8 @@ def _guest_risks(difference: Difference, guest: GuestPast) -> Iterator[Decision]
         yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
     if guest.is_reused and is_same_guest(difference.content or b"", difference.last_text) is None:
         yield warn(path, UndoReason.VMID_REUSED)  # which the result check cannot see
-
-
-def _disk_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
-    """Yield the risks that concern a volume's data. The result check only sees its name."""
-    if not difference.content:
-        return
-    path = difference.path
-    disks = guest_of(difference.content).disks.values()
-    if any(lock_of(facts.timeline.text_of(each.after)) == "rollback" for each in guest.changes):
+    locks = (lock_of(facts.timeline.text_of(each.after)) for each in guest.changes)
+    if difference.content and "rollback" in locks:
+        disks = guest_of(difference.content).disks.values()
         attached = [f"{disk.key}={disk.volume}" for disk in disks if disk.is_attached]
-        yield Kind.WARNING.of(path, UndoReason.SNAPSHOT_ROLLBACK, attached)
-    if resized := [*_resized_disks(difference, disks, facts)]:
-        yield Kind.WARNING.of(path, UndoReason.DISK_RESIZED, resized)
-
-
-def _resized_disks(difference: Difference, old: Iterable[Disk], facts: Facts) -> Iterator[str]:
-    """A size that was only mistyped is no risk, if the storage shows that."""
-    last = guest_of(difference.last_text).disks
-    for disk in old:
-        size = last[disk.volume].size if disk.volume in last else None
-        if disk.size and size not in (None, disk.size):
-            inventory = facts.ask(facts.present.files, {}).inventory
-            volume = inventory.volume(node_of(difference.path), disk.volume)
-            if volume.size_bytes != size_bytes(disk.size):
-                yield f"{disk.key} stays {size}"
+        yield warn(path, UndoReason.SNAPSHOT_ROLLBACK, attached)

@@ -5,14 +5,12 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pmxcfs.core.pve.guests import guest_of
-from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import ACCEPTABLE, Finding, check_result
 from pmxcfs.tools.plans.decisions import Decision
 from pmxcfs.tools.plans.plan import Change, places_of
 from pmxcfs.tools.undo.plans.cases import as_fact
 from pmxcfs.tools.undo.plans.differences import Difference, Facts
-from pmxcfs.tools.undo.plans.last_action import SERIES_PAUSE_MS
-from pmxcfs.tools.undo.plans.timeline import ABSENT, BeforeRevision, Target, ToRevision, Transition
+from pmxcfs.tools.undo.plans.timeline import ABSENT, BeforeRevision, Target, ToRevision
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
 
@@ -45,7 +43,8 @@ def find_harm(
     findings = check_result(present, after, context)
     certain = set(findings)
     # A script that renumbers a guest first copies it, so for a moment both files exist.
-    if copies := (_recent_guests(written, facts) - differences.keys()) & origin.keys():
+    if any(each.guest and each.present is ABSENT for each in written):
+        copies = {*places_of(origin).values()} - differences.keys()
         without_copies = {path: text for path, text in origin.items() if path not in copies}
         doubts = check_result(present, after, replace(context, origin=without_copies))
         findings += [each for each in doubts if each.reason in DUPLICATES and each not in certain]
@@ -78,25 +77,3 @@ def _files_at(target: Target, facts: Facts) -> dict[bytes, bytes]:
         elif isinstance(goal.state, bytes):
             files[goal.path] = facts.timeline.text_of(goal.state)
     return files
-
-
-def _recent_guests(written: Sequence[Difference], facts: Facts) -> set[bytes]:
-    """Return the guests whose file was created shortly before one that returns was removed."""
-    returning = (each for each in written if each.guest and each.present is ABSENT)
-    removals_ms = [each.goal.undone[-1].revision.time_ms for each in returning]
-    if not removals_ms:
-        return set()
-    since_ms = min(removals_ms) - SERIES_PAUSE_MS
-    return {
-        path
-        for path, changes in facts.timeline.paths.items()
-        if parse_guest_path(path)
-        if any(_creates_guest(each) and each.revision.time_ms >= since_ms for each in changes)
-    }
-
-
-def _creates_guest(change: Transition) -> bool:
-    """Whether a guest's file appears, other than by a migration."""
-    revision = change.revision
-    is_migration = revision.target is not None and parse_guest_path(revision.path) is not None
-    return change.before is ABSENT and not is_migration

@@ -111,7 +111,10 @@ def test_other_spellings_are_the_same_guest_with_the_same_disks(text):
 
 def test_a_lost_guest_does_not_return_without_its_volumes():
     assert found({VM: None}, {}, having(), last={VM: GUEST}) == [(100, Finding.ASSET_DELETED)]
-    assert found({VM: None}, {}, having(offline=[b"thin"])) == []
+    offline = having(offline=[b"thin"])
+    assert found({VM: None}, {}, offline, last={VM: GUEST}) == []
+    for context in ({}, {"last": {VM: GUEST}, "unnamed": {100}}):
+        assert found({VM: None}, {}, offline, **context) == [(100, Finding.STORAGE_SILENT)]
 
 
 def test_only_a_volume_that_is_newer_than_the_backup_keeps_a_lost_guest_from_returning():

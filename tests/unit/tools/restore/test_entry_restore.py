@@ -133,6 +133,7 @@ def test_a_named_user_returns_with_its_secrets_and_its_permissions_are_offered()
     assert files["user.cfg"].split() == [ROOT.strip(), *ANN.split(), "group:ops:ann@pve::"]
     assert all(files[path] == LOGINS[path] for path in LOGINS if path != "user.cfg")
     assert advised(plan) == ["restore B user.cfg:acl:/:ann@pve:Administrator"]
+    assert reasons(plan.failures) == {"sensitive"}
 
 
 @pytest.mark.parametrize(("name", "is_exact"), [("user.cfg:ann@pve", False), ("user.cfg", True)])
@@ -295,6 +296,16 @@ def test_a_stray_line_outside_the_entries_stays_and_is_a_failure(stray):
     assert reasons(plan.failures) == {"still_damaged"}
 
 
+def test_a_storage_cfg_that_is_only_a_stray_line_is_repaired_by_the_printed_command():
+    files, plan = restored({"storage.cfg": "oops\n"}, {}, "storage.cfg")
+    assert advised(plan) == ["restore --exact --dry-run B storage.cfg"]
+    files, plan = restored(files, {}, "storage.cfg", is_exact=True)
+    assert (files["storage.cfg"], plan.failures) == (STORAGES, [])
+    history = {b"storage.cfg": past("storage.cfg", STORAGES)}
+    _, plan = restored({"storage.cfg": "oops\n"}, {}, "storage.cfg", files=history)
+    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
+
+
 def test_a_broken_newer_entry_is_not_taken_for_one_that_is_named_like_its_type():
     newer = "pbs newer\n\tserver t\n\n"
     files, plan = restored({"storage.cfg": newer}, {"storage.cfg": PBS}, "storage.cfg")
@@ -393,8 +404,9 @@ def test_a_guest_only_returns_by_name_to_a_pool_that_stays_incomplete():
     backup = {VM: vm(), "user.cfg": f"{ROOT}pool:p::100,101::\n"}
     backup[VM.replace("100", "101")] = another_vm()
     present = {VM: vm(), "user.cfg": f"{ROOT}pool:p::::\n"}
+    members = ["user.cfg:pool-of:100", "user.cfg:pool-of:101"]
     _, plan = restored(present, backup, "user.cfg")
-    assert (plan.changes, advised(plan)[0]) == ([], "restore B user.cfg:pool-of:100")
+    assert (plan.changes, advised(plan)) == ([], [f"restore B {' '.join(members)}"])
     assert "pool:p::100:" in restored(present, backup, "user.cfg:pool-of:100")[0]["user.cfg"]
 
 
@@ -410,7 +422,7 @@ def test_a_notification_target_returns_with_its_password():
 def test_a_user_from_a_single_file_is_not_said_to_work_without_its_secrets():
     saved = WITHOUT_ANN | {"user.cfg": LOGINS["user.cfg"]}
     _, plan = restored(WITHOUT_ANN, saved, "user.cfg:ann@pve", is_single_file=True)
-    assert reasons(plan.failures) == {"secret_missing", "factor_missing"}
+    assert reasons(plan.failures) == {"secret_missing", "factor_missing", "sensitive"}
     assert "will work again" not in said_by(plan)
 
 

@@ -74,7 +74,7 @@ def test_a_line_that_was_removed_at_the_end_is_not_taken_for_a_truncation():
     }
     history = {b"storage.cfg": past("storage.cfg", STORAGES + "\ndir: usb\n\tpath /usb\n")}
     _, plan = restored({VM: present} | newer, {VM: vm()}, guests=pasts, files=history, volumes=[])
-    assert (plan.changes, [each.subject for each in plan.failures]) == ([], [100])
+    assert (plan.changes, {each.subject for each in plan.failures}) == ([], {100})
 
 
 @pytest.mark.parametrize(
@@ -87,8 +87,53 @@ def test_a_guest_on_a_lun_or_an_offline_storage_does_not_get_its_outdated_disk(v
     present = storages | {VM: vm(scsi0=volume, memory=5)}
     files, plan = restored(present, storages | {VM: vm()}, "100", **facts)
     assert (files, advised(plan)) == (present, ["restore --only memory B 100"])
-    files, plan = restored(storages, storages | {VM: moved}, "100", **facts)
+    history = {100: past(VM, moved)}
+    files, plan = restored(storages, storages | {VM: moved}, "100", guests=history, **facts)
     assert (files[VM], plan.failures) == (moved, [])
+
+
+@pytest.mark.parametrize("backup", [{VM: vm()}, {}], ids=["in the backup", "newer"])
+def test_a_removed_guest_only_returns_by_name_while_its_storage_is_offline(backup):
+    facts = {"guests": {100: past(VM, vm())}, "volumes": [], "offline": ["tank"]}
+    files, plan = restored({}, backup, **facts)
+    assert (VM in files, advised(plan)) == (False, ["restore B 100"])
+    files, plan = restored({}, backup, "100", later_guests=[VM.encode()], **facts)
+    assert (files[VM], plan.failures) == (vm(), [])
+
+
+def test_without_a_history_a_volume_of_an_offline_storage_only_returns_by_override():
+    _, plan = restored({}, {VM: vm()}, "100", volumes=[], offline=["tank"])
+    assert (plan.changes, advised(plan)) == ([], ["restore --exact B 100"])
+
+
+@pytest.mark.parametrize("volumes", [[DISK], None], ids=["working storage", "plain Debian"])
+def test_a_rollback_brings_a_lost_guest_back_in_one_command(volumes):
+    files, plan = restored({}, {VM: vm()}, volumes=volumes)
+    assert (files[VM], plan.failures) == (vm(), [])
+
+
+def test_a_newer_passthrough_disk_that_was_cut_off_is_left_to_undo():
+    history = {100: past(VM, vm(virtio8="/dev/disk/by-id/a"))}
+    _, plan = restored({VM: vm()[:20]}, {VM: vm()}, "100", guests=history, volumes=[DISK])
+    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+
+
+def test_the_undo_of_one_action_does_not_include_another():
+    other = VM.replace("100", "101")
+    present = {VM: vm(), other: another_vm(101)}
+    history = {
+        100: past(VM, vm(virtio8="/dev/a"), action=1),
+        101: past(other, another_vm(101, virtio8="/dev/b"), action=2, changed=9),
+    }
+    assert len(advised(restored(present, present, guests=history, volumes=[DISK])[1])) == 2
+
+
+def test_the_content_types_of_newer_releases_and_unknown_tasks_are_accepted():
+    storages = {"storage.cfg": "zfspool: tank\n\tpool tank\n\tcontent vm-vol,vm-state,ct-vol\n"}
+    facts = {"volumes": [DISK], "tasks": {100: ["qmmove"]}}
+    files, plan = restored(storages, storages | {VM: vm()}, **facts)
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert "cannot start" not in said_by(plan)
 
 
 def test_a_lost_guest_that_is_newer_than_the_backup_returns_or_is_a_failure():

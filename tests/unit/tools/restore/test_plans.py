@@ -238,3 +238,11 @@ def test_a_disk_that_replication_skips_is_named():
     }
     said = said_by(plan_move(snapshot(files), "a", "b", is_rename=False))
     assert "b has no replica: 100 (mp0)\n" in said
+
+
+@pytest.mark.parametrize(("nodes", "renamed"), [("a:2,b:1", "b:2"), ("c,b:3,a", "c,b:3")])
+def test_a_rename_keeps_the_higher_priority_if_a_rule_has_both_names(nodes, renamed):
+    rule = "node-affinity: r\n\tnodes {}\n".format
+    present = snapshot({"ha/rules.cfg": rule(nodes)})
+    files, _ = applied(present, plan_move(present, "a", "b", is_rename=True).changes)
+    assert files["ha/rules.cfg"] == rule(renamed)

@@ -107,7 +107,7 @@ def changed_unrecorded(node, path):
         (HERE, OLD + b"lock: migrate\n", "the lock of a task would be dropped"),
         (HERE, OLD + b"scsi1: ceph:vm-100-disk-1\n", "name them: guest 100 (ceph:vm-100-disk-1)"),
         (HERE, OLD + SNAPSHOT, "name them: guest 100 (snapshot monday)"),
-        (HERE, OLD.replace(b"1G", b"2G"), "scsi0 stays 2G"),
+        (HERE, OLD.replace(b"1G", b"2G"), "would get their old size: guest 100"),
         (HERE, b"memory: 1\n", "were deleted: guest 100 (local:vm-100-disk-0)"),
     ],
 )

@@ -146,6 +146,15 @@ def test_a_renamed_guest_file_goes_back_with_the_printed_command(node):
     assert node.files() == before
 
 
+def test_a_refused_undo_does_not_offer_itself_again(node, monkeypatch):
+    monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
+    node.save(VM, guest())
+    node.pause()
+    node.do(Rename(VM, RENUMBERED))
+    tried, *_ = refused(node, VM.decode()).split("newest first")[1].split("\n\n")[1:]
+    assert "pmxcfs-ctl undo" not in tried
+
+
 def test_the_advice_for_a_renamed_guest_that_may_be_running_names_both_files(node, monkeypatch):
     monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
     node.save(VM, guest())
