@@ -60,7 +60,8 @@ def judged(recording, result):
         outcome = NO_DAMAGE
     if len(commands) > 1:
         outcome = {REPAIRED: REPAIRED_NEXT, AS_IN_BACKUP: NOT_REPAIRED}.get(outcome, outcome)
-        if outcome == HARM and "--exact" in commands[1]:
+        has_new_defect = case.repaired.defects - case.damaged.defects - case.truth.defects
+        if "--exact" in commands[1] and (outcome == HARM or has_new_defect):
             outcome = OVERRIDDEN
     return result | {
         "verdict": outcome,
@@ -254,13 +255,15 @@ class Case:
                     place in true or unit not in self.damaged_units
                 )
                 is_changed = found.get(place) != left.get(place)
-                kind = (
-                    HARM
-                    if was_right or (is_known and is_changed)
-                    else REMAINS
-                    if is_known or self.has_history
-                    else UNKNOWABLE
+                # The first command must report what the storage shows, even if nothing repairs it.
+                is_due = self.has_history or (is_known and not self.next_command)
+                is_due = is_due or self.backup.disks(vmid).get(place) == true.get(place)
+                is_left_out = "--only" in self.words and place not in ",".join(self.words).split(
+                    ","
                 )
+                kind = REMAINS if is_due and not is_left_out else UNKNOWABLE
+                if was_right or (is_known and is_changed):
+                    kind = HARM
                 yield Finding(
                     kind, vmid, f"{place} is {found.get(place)}, and was {true.get(place)}"
                 )

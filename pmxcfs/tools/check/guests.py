@@ -78,7 +78,8 @@ class _Check:
 
     def _dropped(self, vmid: int, asset: Asset) -> _Findings:
         if asset.kind is not AssetKind.VOLUME:
-            if not self._is_newer:
+            is_cut_off = asset.kind is AssetKind.SNAPSHOT and not asset.slot  # it has no time
+            if not (self._is_newer or (is_cut_off and self._has_section(vmid, asset.name))):
                 yield Kind.WARNING, _reason_for(asset, Finding.ASSET_LOST), str(asset)
             return
         exists = self._exists(self._trees.before.places[vmid], asset.name)

@@ -266,6 +266,8 @@ class Reason(Enum):
         "this host leaves its cluster, which keeps all files and guests, but loses a vote"
     )
     AWAITS_CLUSTER = "this host is read-only until its old cluster is back"
+    REPLACED_BY_ANOTHER = "{subject} would be replaced by another guest, which had its VMID"
+    SWITCHES_VOLUME = "{subject} would use the old disk {old} instead of {new}, which has its data"
     FILES_REPLACED = "these files are replaced or removed: {subjects}"
     DISCARDS_CHANGES = (
         "this discards what has changed since the backup. To keep newer guests and files, run "

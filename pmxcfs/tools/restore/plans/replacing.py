@@ -1,14 +1,15 @@
 """Decides what stays when a backup replaces a host's whole tree, and says what is lost."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 from pmxcfs.core.pve.files import HA_RESOURCES, Role, Syntax, kind_of, pair_of
-from pmxcfs.core.pve.guests import without_backup_lock
+from pmxcfs.core.pve.guests import guest_of, is_same_guest, without_backup_lock
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
 from pmxcfs.core.pve.references import managed_guests
+from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.paths import CLUSTER_ID
-from pmxcfs.tools.check import Ask, Finding, check_result
+from pmxcfs.tools.check import Ask, check_result
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, Snapshot, is_restorable, node_of, places_of
@@ -82,10 +83,18 @@ def keep_storage_keys(present: Snapshot, kept: Snapshot, *, is_same_installation
     return plan
 
 
-def guests_at_risk(decisions: Iterable[Decision]) -> dict[int, Decision]:
-    """Return the guests that must not run during the replacement, each with the objection."""
-    harm = (Finding.IDENTITY_CHANGES, Finding.ASSET_LOST, Finding.VOLUME_MOVES)
-    return {x.subject: x for x in decisions if isinstance(x.subject, int) and x.reason in harm}
+def guests_at_risk(present: Snapshot, wanted: Snapshot) -> dict[int, Decision]:
+    """Return the guests that must not run during the replacement, each with the reason."""
+    at_risk = {}
+    for vmid, current, restored in _guests_in_both(present, wanted):
+        if is_same_guest(restored, current) is False:
+            at_risk[vmid] = Kind.WARNING.of(vmid, Reason.REPLACED_BY_ANOTHER)
+            continue
+        old = _disks_only_in(restored, current)
+        new = _disks_only_in(current, restored)
+        if old and new:
+            at_risk[vmid] = Kind.WARNING.of(vmid, Reason.SWITCHES_VOLUME, old=old, new=new)
+    return at_risk
 
 
 def check_replacement(present: Snapshot, wanted: Snapshot, ask: Ask) -> list[Decision]:
@@ -98,6 +107,7 @@ def describe_replacement(present: Snapshot, wanted: Snapshot, me: str, ask: Ask)
     """Return what a replacement means."""
     differences = list(_differences(present, wanted))
     decisions = [*effects_of(differences), *check_replacement(present, wanted, ask)]
+    decisions += guests_at_risk(present, wanted).values()
     if managed_guests(wanted.files.get(HA_RESOURCES, b"")):
         decisions.append(Kind.EFFECT.of(None, Reason.HA_STARTS_GUESTS))
     for change in differences:
@@ -121,3 +131,16 @@ def _differences(present: Snapshot, wanted: Snapshot) -> Iterator[Change]:
             yield Change(path, present.files[origin], wanted.files[path], origin)
         elif present.files.get(path) != wanted.files.get(path):
             yield Change(path, present.files.get(path), wanted.files.get(path))
+
+
+def _guests_in_both(present: Snapshot, wanted: Snapshot) -> Iterator[tuple[int, bytes, bytes]]:
+    places = places_of(present.files)
+    for vmid, path in sorted(places_of(wanted.files).items()):
+        if vmid in places:
+            yield vmid, present.files[places[vmid]], wanted.files[path]
+
+
+def _disks_only_in(config: bytes, other: bytes) -> str:
+    guest = guest_of(config)
+    volumes = sorted(guest.attached - guest_of(other).attached)
+    return join_words([str(guest.disks[volume]) for volume in volumes]) if volumes else ""

@@ -95,9 +95,9 @@ def plan_restore(
     changed = format_time(source.tree.root.mtime)
     steps.append(Kind.STEP.of(None, Reason.RESTORE_TREE, _nodes_of_guests(wanted), time=changed))
     replacement.own_guests = _guests_on(here.name, wanted)
+    replacement.at_risk = guests_at_risk(here.snapshot, wanted)
 
     decisions = describe_replacement(here.snapshot, wanted, here.name, ask)
-    replacement.at_risk = guests_at_risk(decisions)
     decisions += [each for each in rename.decisions if each.kind is not Kind.EFFECT]
     decisions += _doubts_about_disks(here, wanted, ask)
     decisions += [*source.notes, *adaptation.decisions, *_other_files(here, source)]
@@ -151,7 +151,7 @@ def plan_host_revert(here: ThisHost, kept: Source, conf: bytes, ask: Ask = ask_n
         kept.key,
         steps=[Kind.STEP.of(None, Reason.REVERT_HOST, _nodes_of_guests(wanted))],
         own_guests=_guests_on(here.name, wanted),
-        at_risk=guests_at_risk(plan.decisions),
+        at_risk=guests_at_risk(here.snapshot, wanted),
         is_revert=True,
     )
     return plan

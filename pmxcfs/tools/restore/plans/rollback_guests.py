@@ -161,11 +161,11 @@ class Guests:
             return []
         in_backup = guest_of(self.in_backup(vmid) or b"")
         node = node_of(self.path_of(vmid))
-        volumes = previous.volumes - current.volumes - in_backup.volumes
-        assets = previous.assets - current.assets - in_backup.assets
+        lost = previous.assets - current.assets - in_backup.assets  # in that slot: names are reused
+        volumes = {each.name for each in lost if each.kind is AssetKind.VOLUME} - current.volumes
         return [
             *sorted(each for each in volumes if inventory.has(node, each) is not False),
-            *sorted(str(each) for each in assets if each.kind is AssetKind.SNAPSHOT),
+            *sorted(str(each) for each in lost if each.kind is AssetKind.SNAPSHOT),
         ]
 
     def _is_destroyed(self, vmid: int) -> bool:

@@ -40,5 +40,6 @@ def test_the_parser_of_sections_keeps_every_byte():
 
 
 def test_a_user_who_returns_gets_the_second_factor_back_and_the_others_keep_theirs():
-    now, old = (json.dumps({"users": x}).encode() for x in ({"a": 2}, {"a": 1, "b": 1}))
-    assert json.loads(rolled_back(b"priv/tfa.cfg", now, old)) == {"users": {"a": 2, "b": 1}}
+    one, two = {"totp": [1]}, {"totp": [2]}
+    now, old = (json.dumps({"users": x}).encode() for x in ({"a": two}, {"a": one, "b": one}))
+    assert json.loads(rolled_back(b"priv/tfa.cfg", now, old)) == {"users": {"a": two, "b": one}}

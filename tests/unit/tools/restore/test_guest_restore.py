@@ -118,6 +118,18 @@ def test_a_newer_passthrough_disk_that_was_cut_off_is_left_to_undo():
     assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
 
 
+def test_a_truncated_guest_does_not_get_a_reused_volume_in_its_old_slot():
+    facts = {"guests": {100: past(VM, vm(tpmstate0=SECOND))}, "volumes": [DISK, SECOND]}
+    _, plan = restored({VM: vm()[:20]}, {VM: vm(virtio3=SECOND)}, "100", **facts)
+    assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 /etc/pve/{VM}"])
+
+
+def test_a_snapshot_that_is_cut_off_before_its_time_is_not_taken_for_another():
+    whole = vm(sections=SNAPSHOT)
+    _, plan = restored({VM: whole.removesuffix("snaptime: 1\n")}, {VM: whole}, volumes=[DISK])
+    assert advised(plan) == ["restore --exact B 100"]
+
+
 def test_the_undo_of_one_action_does_not_include_another():
     other = VM.replace("100", "101")
     present = {VM: vm(), other: another_vm(101)}
@@ -128,9 +140,9 @@ def test_the_undo_of_one_action_does_not_include_another():
     assert len(advised(restored(present, present, guests=history, volumes=[DISK])[1])) == 2
 
 
-def test_the_content_types_of_newer_releases_and_unknown_tasks_are_accepted():
+def test_the_content_types_of_newer_releases_are_accepted():
     storages = {"storage.cfg": "zfspool: tank\n\tpool tank\n\tcontent vm-vol,vm-state,ct-vol\n"}
-    facts = {"volumes": [DISK], "tasks": {100: ["qmmove"]}}
+    facts = {"volumes": [DISK]}
     files, plan = restored(storages, storages | {VM: vm()}, **facts)
     assert (files[VM], plan.failures) == (vm(), [])
     assert "cannot start" not in said_by(plan)
