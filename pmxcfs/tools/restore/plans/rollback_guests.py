@@ -143,10 +143,11 @@ class Guests:
 
     def has_later_identity(self, vmid: int) -> bool:
         """Whether the files prove that a guest is another one. People edit MACs, and even UUIDs."""
-        old, new = (guest_of(x or b"").identity for x in (self.in_backup(vmid), self.newest(vmid)))
+        texts = (self.in_backup(vmid) or b"", self.newest(vmid))
+        old, new = (guest_of(each).identity for each in texts)
         is_one_creation = old.creation_time and old.creation_time == new.creation_time
-        pairs = ((old.uid, new.uid), (old.uuid, new.uuid), (old.creation_time, new.creation_time))
-        return not is_one_creation and any(all(pair) and pair[0] != pair[1] for pair in pairs)
+        has_only_macs = not all(x.uid or x.uuid or x.creation_time for x in (old, new))
+        return is_same_guest(*texts) is False and not (is_one_creation or has_only_macs)
 
     def removed_by_last_change(self, vmid: int, inventory: Inventory) -> list[str]:
         """Return the newer snapshots and volumes that a file has just lost, and that may exist.

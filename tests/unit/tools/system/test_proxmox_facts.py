@@ -19,3 +19,8 @@ def test_failed_tasks_are_left_out_of_all_three_logs(tmp_path, monkeypatch):
         "resize",
         "qmmove",
     ]
+
+
+def test_a_task_that_is_named_after_two_disks_is_read():
+    log = b"UPID:pve:00001234:00005678:00000009:qmmove:100-scsi1>101-scsi1:root@pam: 00000009 OK\n"
+    assert task_log.tasks_in(log) == [(9, "qmmove", 0)]
