@@ -13,7 +13,7 @@ from pmxcfs.core.pve.guests import guest_of, lock_of
 from pmxcfs.core.terminal.output import format_time, join_words, plural, printable, shell_quote
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file
-from pmxcfs.tools.check import Finding
+from pmxcfs.tools.check import ACCEPTABLE, Finding
 from pmxcfs.tools.diff import print_diff
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.effects import effects_of
@@ -240,13 +240,15 @@ def _offer(purpose: Advice, command: str, **facts: str) -> None:
 
 
 def _with_same_reasons(refusals: Iterable[Sequence[Decision]]) -> list[list[Sequence[Decision]]]:
-    """Group the refusals of several paths. Only a large group is kept together."""
+    """Group the refusals of several paths. A group stays together if it is large, or forceable."""
     groups: defaultdict[object, list[Sequence[Decision]]] = defaultdict(list)
     for reasons in refusals:
         groups[tuple((each.reason, _shared_facts(each)) for each in reasons)].append(reasons)
-    large = [group for group in groups.values() if len(group) > SEPARATE_MAX]
-    small = [[each] for group in groups.values() if len(group) <= SEPARATE_MAX for each in group]
-    return sorted(large + small, key=lambda group: path_of(group[0][0]))
+    shown: list[list[Sequence[Decision]]] = []
+    for group in groups.values():
+        is_forceable = all(each.reason in ACCEPTABLE for each in group[0])
+        shown += [group] if is_forceable or len(group) > SEPARATE_MAX else ([x] for x in group)
+    return sorted(shown, key=lambda group: path_of(group[0][0]))
 
 
 def _shared_facts(decision: Decision) -> tuple[tuple[str, str], ...]:

@@ -146,6 +146,19 @@ def test_a_renamed_guest_file_goes_back_with_the_printed_command(node):
     assert node.files() == before
 
 
+def test_one_command_forces_the_undo_of_two_guests_with_the_same_objection(node):
+    paths = {vmid: VM.replace(b"100", b"%d" % vmid) for vmid in (100, 101)}
+    for vmid, path in paths.items():
+        node.save(path, guest(vmid))
+    before = node.files()
+    node.pause()
+    for vmid, path in paths.items():
+        node.save(path, guest(vmid, b"\n[PENDING]\ncores: 2\n"))
+    said = refused(node, b" ".join(paths.values()).decode())
+    assert node.run(printed_commands(said)[0])[0] == 0
+    assert node.files() == before
+
+
 def test_a_refused_undo_does_not_offer_itself_again(node, monkeypatch):
     monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
     node.save(VM, guest())
