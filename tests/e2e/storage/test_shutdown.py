@@ -117,6 +117,30 @@ def test_saves_go_on_while_they_interrupt_slow_checkpoints(scene):
     scene.disk.take(0)
 
 
+def test_a_full_log_makes_saves_wait_for_syncs_and_with_the_c_daemon_locks_too(scene, request):
+    def duration_s(script):
+        began_s = time.monotonic()
+        status = scene.lab.exec("node1", "sh", "-c", script, timeout_s=200).exit_status
+        return time.monotonic() - began_s, status
+
+    def save_until_one_waits():
+        save = "dd if=/dev/urandom of=/etc/pve/large bs=100k count=1"
+        return any(duration_s(save)[0] > 15 for _ in range(100))
+
+    scene.lab.run("node1", "mkdir", "-p", "/etc/pve/priv/lock/ha")
+    scene.disk.take(20_000)
+    renewals = []
+    with ThreadPoolExecutor() as pool:
+        has_waited = pool.submit(save_until_one_waits)
+        while not has_waited.done():
+            renewals.append(duration_s("touch /etc/pve/priv/lock/ha"))
+            time.sleep(1)
+    assert has_waited.result()
+    assert not any(status for _, status in renewals)
+    print("the longest renewal:", max(renewals)[0])
+    assert (max(renewals)[0] > 15) == (request.node.callspec.params["scene"] == "c")
+
+
 def test_a_stop_during_a_checkpoint_leaves_a_complete_database_file(scene):
     scene.disk.take(7000)
     scene.save("node1", "first")
