@@ -15,13 +15,22 @@ from types import ModuleType
 UNUSED = ("ssl", "http.server", "urllib.error", "urllib.request", "wsgiref.simple_server")
 
 
+class _EmptyClass(type):
+    """The type of a class whose public attributes are all such classes too."""
+
+    def __getattr__(cls, name: str) -> type:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return _EmptyClass(name, (), {})
+
+
 class _Placeholder(ModuleType):
     """A module in which each name is an empty class, which is enough for an import to succeed."""
 
     def __getattr__(self, name: str) -> type:
         if name.startswith("__"):
             raise AttributeError(name)
-        return type(name, (), {})
+        return _EmptyClass(name, (), {})
 
 
 @contextmanager
