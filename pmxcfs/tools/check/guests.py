@@ -112,7 +112,8 @@ class _Check:
         elif not exists:
             at_backup = self._inventory.at_backup
             never_existed = at_backup and at_backup.has(node_of(path), asset.name) is False
-            if (needs_proof and is_new) or not never_existed:
+            is_old_fault = asset.name in guest_of(self._trees.origin.guest(vmid)).volumes
+            if (needs_proof and is_new) or not (never_existed and is_old_fault):
                 yield Kind.WARNING, Finding.ASSET_DELETED, asset.name
         elif is_new:
             owner = self._inventory.volume(node_of(path), asset.name).vmid

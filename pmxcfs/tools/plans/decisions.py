@@ -158,7 +158,7 @@ class Reason(Enum):
         "node's history has it. Try a newer backup, or the guest's vzdump backup"
     )
     NEWER_PARTS_LOST = (
-        "the last change also affected parts that are newer than the backup, and which only the "
+        "the last change also affected parts that this restore does not bring back, and which the "
         "history has: {subjects}"
     )
     NOTHING_TO_MIX = "--only needs a present version, and there is none of {subjects}"

@@ -82,7 +82,10 @@ def next_steps(
             path = _path_of(subject)
             past = files.past(path)
             if past.previous and not _DAMAGE.isdisjoint(reasons.get(path, ())):
-                steps.append(_undo(path, past))
+                # A user's secrets are in other files, which the same command has changed.
+                for other, its_past in scene.observed.files.items():
+                    if its_past.previous and its_past.action == past.action:
+                        steps.append(_undo(other, its_past))
             elif Reason.MAY_BE_DELETED in own:  # restore only accepts a name that the backup has
                 steps.append(NextStep(path) if path in scene.backup.files else _undo(path, past))
             elif own <= _NEEDS_NAME:

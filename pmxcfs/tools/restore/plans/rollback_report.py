@@ -56,6 +56,7 @@ class Report:
             *self._newer_units(),
             *self._ineffective_keys(),
             *self._newer_parts_that_are_lost(units),
+            *self._entries_that_are_lost(units),
             *self._unreadable_files(),
             *self._guests_without_any_version(),
             *self._broken_references(),
@@ -157,7 +158,7 @@ class Report:
     # Damage that remains
 
     def _newer_parts_that_are_lost(self, units: Sequence[Unit]) -> Iterator[Decision]:
-        """Yield what the last change of a damaged file took, and only the history has."""
+        """Yield what the last change of a damaged guest took, and only the history has."""
         for vmid in self._selected:
             if removed := self._guests.removed_by_last_change(vmid, self._context.inventory):
                 yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
@@ -167,22 +168,31 @@ class Report:
             past = self._guests.past(vmid)
             if past.action in actions and not guest_of(past.previous).lock:
                 yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST)
-        for path in filter(self._scene.selection.covers, self._files.paths):
-            if not has_entries(path) or self._scene.is_lost(path) or self._scene.selection.is_exact:
-                continue
-            previous = entries_of(path, self._files.past(path).previous)
-            present = entries_of(path, self._scene.present.files[path])
-            hit = {
-                name
-                for name, text in previous.items()
-                if name not in present or meaning_of(path, text) != meaning_of(path, present[name])
-            }
-            newer = hit - entries_of(path, self._backup.get(path, b"")).keys()
-            is_suspect = path in self._scene.selection.named and path not in self._written
-            if newer and (is_suspect or any(Entry(path, name) in differing for name in hit)):
-                yield Kind.IMPOSSIBLE.of(
-                    path, Reason.NEWER_PARTS_LOST, sorted(map(printable, newer))
-                )
+
+    def _entries_that_are_lost(self, units: Sequence[Unit]) -> Iterator[Decision]:
+        """Yield the other entries that the command which damaged a restored one has changed."""
+        scene = self._scene
+        differing = {unit.subject for unit in units}
+        hit = {path: self._hit_by_last_change(path) for path in scene.observed.files}
+        actions = {self._files.past(x).action for x in hit if hit[x] & differing}
+        for path, entries in hit.items() if not scene.selection.is_exact else ():
+            is_selected = path in self._files.paths
+            in_backup = entries_of(path, self._backup.get(path, b"")) if is_selected else {}
+            names = [printable(x.name) for x in entries - differing if x.name not in in_backup]
+            is_suspect = path in scene.selection.named and path not in self._written
+            if names and (is_suspect or self._files.past(path).action in actions):
+                yield Kind.IMPOSSIBLE.of(path, Reason.NEWER_PARTS_LOST, sorted(names))
+
+    def _hit_by_last_change(self, path: bytes) -> set[Entry]:
+        """A lost file that is selected starts from its last revision, and so lacks nothing."""
+        if self._scene.is_lost(path) and self._scene.selection.covers(path):
+            return set()
+        present = entries_of(path, self._scene.present.files.get(path, b""))
+        return {
+            Entry(path, name)
+            for name, text in entries_of(path, self._files.past(path).previous).items()
+            if name not in present or meaning_of(path, text) != meaning_of(path, present[name])
+        }
 
     def _unreadable_files(self) -> Iterator[Decision]:
         """Yield the selected files of which Proxmox VE rejects a line that the backup lacks."""

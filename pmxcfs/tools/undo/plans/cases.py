@@ -141,7 +141,8 @@ def _login_risks(
     extended = {name for name, end in expiries_in(old).items() if end > ends_now.get(name, end)}
     if revoked := logins | extended | (grants_in(old) - grants_in(now)):
         yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
-    users = {name.partition(b"!")[0] for name in logins}
+    returning = entries_of(path, old).keys() - entries_of(path, now).keys()  # even if disabled
+    users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}
     target = request.target
     if isinstance(target, ToRevision):
         target = BeforeRevision(difference.goal.undone[0].revision.number)

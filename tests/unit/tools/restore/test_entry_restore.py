@@ -306,6 +306,20 @@ def test_a_storage_cfg_that_is_only_a_stray_line_is_repaired_by_the_printed_comm
     assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
 
 
+@pytest.mark.parametrize("rules", ["", "node-affinity: other\n\tnodes pve\n\n"])
+def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_undo(rules):
+    backup = {VM: vm(), "ha/resources.cfg": "vm: 100\n"}
+    present = {VM: vm(), "ha/resources.cfg": "", "ha/rules.cfg": rules}
+    rule = "node-affinity: home\n\tnodes pve\n\tresources vm:100\n"
+    history = {
+        b"ha/resources.cfg": past("ha/resources.cfg", "vm: 100\n", action=1),
+        b"ha/rules.cfg": past("ha/rules.cfg", rules + rule, action=1),
+    }
+    files, plan = restored(present, backup, "ha/resources.cfg:vm:100", files=history)
+    assert files["ha/resources.cfg"] == "vm: 100\n"
+    assert advised(plan) == ["undo --before 7 /etc/pve/ha/resources.cfg /etc/pve/ha/rules.cfg"]
+
+
 def test_a_broken_newer_entry_is_not_taken_for_one_that_is_named_like_its_type():
     newer = "pbs newer\n\tserver t\n\n"
     files, plan = restored({"storage.cfg": newer}, {"storage.cfg": PBS}, "storage.cfg")

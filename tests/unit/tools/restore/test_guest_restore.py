@@ -130,6 +130,11 @@ def test_a_snapshot_that_is_cut_off_before_its_time_is_not_taken_for_another():
     assert advised(plan) == ["restore --exact B 100"]
 
 
+def test_a_newer_guest_that_was_removed_with_its_volume_does_not_return():
+    files, plan = restored({}, {}, guests={100: past(VM, vm())}, volumes=[], recorded=[])
+    assert (VM in files, plan.failures) == (False, [])
+
+
 def test_the_undo_of_one_action_does_not_include_another():
     other = VM.replace("100", "101")
     present = {VM: vm(), other: another_vm(101)}

@@ -159,6 +159,15 @@ def test_one_command_forces_the_undo_of_two_guests_with_the_same_objection(node)
     assert node.files() == before
 
 
+def test_a_disabled_user_does_not_return_without_its_second_factor(node):
+    node.save(b"user.cfg", b"user:eve@pam:0:0:::::x:\nuser:root@pam:1:0::::::\n")
+    node.save(b"priv/tfa.cfg", b'{"users": {"eve@pam": {"totp": [1]}}}')
+    node.pause()
+    node.save(b"user.cfg", b"user:root@pam:1:0::::::\n")
+    node.save(b"priv/tfa.cfg", b'{"users": {}}')
+    assert "without its secrets in priv/tfa.cfg" in refused(node, "user.cfg")
+
+
 def test_a_refused_undo_does_not_offer_itself_again(node, monkeypatch):
     monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
     node.save(VM, guest())
