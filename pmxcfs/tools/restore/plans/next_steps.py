@@ -132,7 +132,7 @@ class _GuestSteps:
         undos = dict(self._undos(suspects))
         keys = {}
         for vmid, own in reasons.items():
-            if Reason.NO_VERSION in own:
+            if own & {Reason.NO_VERSION, Reason.LOCKED}:
                 continue
             is_doubted = Finding.STORAGE_SILENT in own and not guests.is_named(vmid)
             if own <= _NEEDS_NAME or (is_doubted and guests.newest(vmid) != guests.current(vmid)):

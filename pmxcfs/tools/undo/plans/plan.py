@@ -16,6 +16,8 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from pmxcfs.core.pve.entries import Changes, entries_of, meaning_of, with_entries
+from pmxcfs.core.pve.files import kind_of
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Finding
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
@@ -251,14 +253,19 @@ def _stays_missing(
 
 
 def _origin(goal: TargetState, facts: Facts, request: Request) -> bytes | None:
-    """Return the path that a file to remove had before it was renamed; None if it is a new file.
+    """Return the path from which a file was renamed to this one; None if there is none.
 
-    A temporary file that one command creates and renames into place counts as new.
+    A temporary file that one command creates and renames into place does not count. Neither does
+    an unknown file, such as storage.cfg.new, that has replaced an existing one.
     """
-    if goal.state is not ABSENT:
-        return None
     path = goal.path
-    arrival = next((each for each in reversed(goal.undone) if each.before is ABSENT), None)
+    arrivals = (x for x in reversed(goal.undone) if x.before is ABSENT)
+    if goal.state is not ABSENT:
+        if parse_guest_path(path):  # it has migrated, or the result check protects its volumes
+            return None
+        renames = (x for x in reversed(goal.undone) if x.revision.target == path)
+        arrivals = (x for x in renames if kind_of(x.revision.path).module)
+    arrival = next(arrivals, None)
     while arrival is not None and arrival.revision.target == path:  # follow the renames back
         path = arrival.revision.path
         action = arrival.action

@@ -135,6 +135,12 @@ def test_a_newer_guest_that_was_removed_with_its_volume_does_not_return():
     assert (VM in files, plan.failures) == (False, [])
 
 
+def test_no_undo_is_advised_that_would_drop_the_lock_of_a_task():
+    facts = {"guests": {100: past(VM, vm(memory=5))}, "volumes": [DISK]}
+    _, plan = restored({VM: vm(memory=5, lock="backup")}, {VM: vm()}, "100", **facts)
+    assert (reasons(plan.failures), advised(plan)) == ({"locked"}, [])
+
+
 def test_the_undo_of_one_action_does_not_include_another():
     other = VM.replace("100", "101")
     present = {VM: vm(), other: another_vm(101)}

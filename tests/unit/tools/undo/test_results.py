@@ -168,6 +168,25 @@ def test_a_disabled_user_does_not_return_without_its_second_factor(node):
     assert "without its secrets in priv/tfa.cfg" in refused(node, "user.cfg")
 
 
+def test_a_file_that_was_moved_over_another_is_not_overwritten(node):
+    one, other = b"firewall/100.fw", b"firewall/101.fw"
+    node.save(one, b"[RULES]\nIN DROP\n")
+    node.save(other, b"[RULES]\nIN ACCEPT\n")
+    before = node.files()
+    node.pause()
+    node.do(Rename(one, other))
+    assert node.run(printed_commands(refused(node, other.decode()))[0])[0] == 0
+    assert node.files() == before
+
+
+def test_a_draft_that_was_moved_over_a_file_is_undone_in_one_command(node):
+    node.save(b"storage.cfg.new", b"oops\n")
+    node.pause()
+    node.do(Rename(b"storage.cfg.new", b"storage.cfg"))
+    assert node.run("undo --yes storage.cfg")[0] == 0
+    assert node.files()[b"storage.cfg"] == STORAGES
+
+
 def test_a_refused_undo_does_not_offer_itself_again(node, monkeypatch):
     monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
     node.save(VM, guest())
