@@ -85,7 +85,7 @@ def pasts_in(
         if guest := parse_guest_path(path):
             of_guest[guest.vmid] += recent
         elif is_restorable(path):
-            files[path] = _past(timeline, recent)
+            files[path] = _past(timeline, _with_last_action_as_one(timeline, recent))
     guests = {}
     for vmid, changes in of_guest.items():
         # In a migration, the file leaves its old node before it reaches the new one.
@@ -108,6 +108,17 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
             saved = changes[at - 1].revision.number if at else 0
             return Past(last.path, text, saved, each.revision.number, created, each.action)
     return Past(last.path, created=created)
+
+
+def _with_last_action_as_one(timeline: Timeline, changes: list[Transition]) -> list[Transition]:
+    """Proxmox VE disables a user before it deletes it. A lost file keeps its last revision."""
+    *earlier, last = changes
+    is_lost = not timeline.text_of(last.after).strip()
+    while not is_lost and earlier and earlier[-1].action == last.action:
+        if not timeline.text_of(earlier[-1].before).strip():
+            break
+        last = earlier.pop()._replace(after=last.after)
+    return [*earlier, last]
 
 
 def _last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:

@@ -151,8 +151,9 @@ class OtherFiles:
         what, name = owner_of(path) or ("", b"")
         if kind_of(path).role is not Role.SECRET:
             return bool(kind_of(path).module)
-        is_in_use = what in DEFINED_IN and name in self._entries(DEFINED_IN[what])
-        return is_in_use and path.rpartition(b"/")[0] not in self._scene.present.directories
+        is_in_use = what not in DEFINED_IN or name in self._entries(DEFINED_IN[what])
+        has_directory = path.rpartition(b"/")[0] in {b"", *self._scene.present.directories}
+        return bool(kind_of(path).module) and is_in_use and not has_directory
 
     def _objections_to_file(self, path: bytes, newest: bytes, wanted: bytes) -> Iterator[Decision]:
         kind = kind_of(path)

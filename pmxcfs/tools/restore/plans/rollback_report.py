@@ -27,7 +27,7 @@ from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.plan import Files, is_restorable, node_of, places_of
-from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
+from pmxcfs.tools.restore.plans.rollback_files import LOGIN_SECRETS, OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import DESTROYING_TASKS, Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit, members_of
 
@@ -176,7 +176,7 @@ class Report:
         hit = {path: self._hit_by_last_change(path) for path in scene.observed.files}
         actions = {self._files.past(x).action for x in hit if hit[x] & differing}
         for path, entries in hit.items() if not scene.selection.is_exact else ():
-            is_selected = path in self._files.paths
+            is_selected = path in self._files.paths or path in LOGIN_SECRETS  # they follow a login
             in_backup = entries_of(path, self._backup.get(path, b"")) if is_selected else {}
             names = [printable(x.name) for x in entries - differing if x.name not in in_backup]
             is_suspect = path in scene.selection.named and path not in self._written

@@ -320,6 +320,13 @@ def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_und
     assert advised(plan) == ["undo --before 7 /etc/pve/ha/resources.cfg /etc/pve/ha/rules.cfg"]
 
 
+def test_a_newer_key_returns_with_the_folder_of_its_node():
+    key = "nodes/pve/pveproxy-ssl.key"
+    history = {key.encode(): past(key, "newer")}
+    assert restored({}, {VM: vm()}, "nodes/pve", files=history)[0][key] == "newer"
+    assert key not in restored({VM: vm()}, {VM: vm()}, "nodes/pve", files=history)[0]
+
+
 def test_a_broken_newer_entry_is_not_taken_for_one_that_is_named_like_its_type():
     newer = "pbs newer\n\tserver t\n\n"
     files, plan = restored({"storage.cfg": newer}, {"storage.cfg": PBS}, "storage.cfg")

@@ -65,3 +65,12 @@ def test_the_undo_that_a_restore_offers_gives_the_previous_content(node):
     status, said = node.run(f"undo --yes --before {past.while_previous[0]} /etc/pve/nodes/a")
     assert (status, node.files()[GUEST]) == (0, past.previous), said
     assert past.previous == b"cores: 2\n"
+
+
+def test_the_previous_version_of_a_file_is_that_before_all_saves_of_the_last_command(node):
+    node.save(b"user.cfg", b"enabled")
+    node.pause()
+    node.save(b"user.cfg", b"disabled")
+    node.flush()
+    node.save(b"user.cfg", b"deleted")
+    assert pasts_after(node)[1][b"user.cfg"].previous == b"enabled"
