@@ -232,8 +232,9 @@ def _keys_to_take(current: bytes, in_backup: bytes, place: _Place) -> list[str]:
         line, old = now.lines.get(key), then.lines.get(key)
         if key.startswith(_STATE_KEYS) or (key in _IDENTITY_KEYS and line):
             continue
+        may_be_detached = not line and now.volumes - then.volumes  # its disks were worked on
         if not any(each and each.is_disk for each in (line, old)) or (
-            old and _may_take_drive(line, old, now.volumes, place)
+            old and not may_be_detached and _may_take_drive(line, old, now.volumes, place)
         ):
             keys.append(key)
         elif not (line and old):

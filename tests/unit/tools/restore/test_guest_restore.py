@@ -141,6 +141,12 @@ def test_no_undo_is_advised_that_would_drop_the_lock_of_a_task():
     assert (reasons(plan.failures), advised(plan)) == ({"locked"}, [])
 
 
+def test_a_missing_disk_line_is_not_offered_for_a_guest_with_newer_disks():
+    present = {VM: vm(memory=5, scsi0=None, efidisk0=SECOND)}
+    _, plan = restored(present, {VM: vm()}, "100", volumes=[DISK, SECOND])
+    assert advised(plan) == ["restore --only memory B 100"]
+
+
 def test_the_undo_of_one_action_does_not_include_another():
     other = VM.replace("100", "101")
     present = {VM: vm(), other: another_vm(101)}
