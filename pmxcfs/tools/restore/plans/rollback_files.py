@@ -281,6 +281,8 @@ class OtherFiles:
         node = node_of(self._guests.path_of(vmid))
         is_placed = self._guests.is_running(vmid) or self._scene.observed.has_whole_history
         starts = references.is_disabled(sections_of(current)[0]) if current else not is_placed
+        if self._guests.is_running(vmid) and not self._guests.known_node(vmid):
+            starts = True  # it runs on another node, which need not be the backup's
         if node != origin and not self._selection.keys:
             yield _stays(entry, Reason.JOB_HAS_MIGRATED, old=origin, new=node)
         elif starts and not is_named and not references.is_disabled(job):

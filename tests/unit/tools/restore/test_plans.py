@@ -246,3 +246,11 @@ def test_a_rename_keeps_the_higher_priority_if_a_rule_has_both_names(nodes, rena
     present = snapshot({"ha/rules.cfg": rule(nodes)})
     files, _ = applied(present, plan_move(present, "a", "b", is_rename=True).changes)
     assert files["ha/rules.cfg"] == rule(renamed)
+
+
+def test_a_job_is_not_turned_around_while_its_lost_guest_runs_on_an_unknown_node():
+    job = "local: 100-0\n\ttarget {}\n\tsource {}\n".format
+    present = snapshot({"replication.cfg": job("b", "c")})
+    backup = snapshot({"replication.cfg": job("c", "b"), "nodes/b/lxc/100.conf": "memory: 1\n"})
+    plan = plan_rollback(present, backup, Observed("a", running={100}))
+    assert b"replication.cfg" not in {each.path for each in plan.changes}
