@@ -257,6 +257,16 @@ def pytest_make_collect_report(
 
 
 @pytest.fixture(autouse=True)
+def own_process_name():
+    """A tool that writes renames its process, and the history shows that name as the author."""
+    comm = Path("/proc/self/comm")
+    name = comm.read_text().rstrip("\n")
+    yield
+    if comm.read_text().rstrip("\n") != name:
+        comm.write_text(name)
+
+
+@pytest.fixture(autouse=True)
 def no_host_locks(request):
     """Keep the tools in this process away from /run/lock, whose files may be another user's."""
     if tiers.level_of(request.node) not in IN_PROCESS:
