@@ -86,7 +86,7 @@ class Ambiguity(Enum):
 
 
 @unique
-class Advice(Enum):
+class Remedy(Enum):
     """What the operator can do about a path that an undo leaves out."""
 
     STOP_GUEST = "{objection}. " + _STOP_GUEST

@@ -18,7 +18,7 @@ from pmxcfs.tools.diff import print_diff
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import Change, Plan, node_of
-from pmxcfs.tools.plans.undo_reasons import Advice, UndoReason
+from pmxcfs.tools.plans.undo_reasons import Remedy, UndoReason
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.plans.cases import related_path
 from pmxcfs.tools.undo.plans.differences import Difference, Facts, Request, find_differences
@@ -33,11 +33,11 @@ SEPARATE_MAX: Final = 3
 
 DIFF_BYTES_MAX: Final = 2**19
 
-_PURPOSE_OF_OVERRIDE: Final[dict[Enum, Advice]] = {
-    UndoReason.IS_NEW: Advice.REMOVE,
-    UndoReason.SWAP_FILE: Advice.INCLUDE,
-    UndoReason.STATE_UNKNOWN: Advice.RESTORE_NEAREST,
-    UndoReason.GUEST_LEFT: Advice.RESTORE_ON_PRESENT_NODE,
+_PURPOSE_OF_OVERRIDE: Final[dict[Enum, Remedy]] = {
+    UndoReason.IS_NEW: Remedy.REMOVE,
+    UndoReason.SWAP_FILE: Remedy.INCLUDE,
+    UndoReason.STATE_UNKNOWN: Remedy.RESTORE_NEAREST,
+    UndoReason.GUEST_LEFT: Remedy.RESTORE_ON_PRESENT_NODE,
 }
 
 
@@ -130,7 +130,7 @@ class PlanReport:
         gap = difference.goal.gap
         if gap is not None and len(group) == 1:
             advice = (
-                Advice.GAP_ON_THIS_NODE if self._facts.has_other_nodes else Advice.GAP_IN_HISTORY
+                Remedy.GAP_ON_THIS_NODE if self._facts.has_other_nodes else Remedy.GAP_IN_HISTORY
             )
             _advise(advice, period=gap_period(gap), node=other_node(gap))
         if is_planned and (override := override_for(refusals, self._facts, self._request)):
@@ -139,7 +139,7 @@ class PlanReport:
             self._offer_alternative(difference, refusals[0])
         else:
             one = replace(self._request, paths=[difference.path], is_forced=False)
-            _offer(Advice.ASK_FOR_ONE_PATH, self._commands.undo(one))
+            _offer(Remedy.ASK_FOR_ONE_PATH, self._commands.undo(one))
 
     def _offer_override(self, override: Request, refusals: Sequence[Decision]) -> None:
         """Print the command that undoes refused paths, after any harm that is not yet shown."""
@@ -151,16 +151,16 @@ class PlanReport:
         if UndoReason.GUEST_IN_USE in reasons:
             paths = join_words([self._commands.full_path(each) for each in override.paths])
             options = "--exact --force" if override.is_exact else "--force"
-            _advise(Advice.STOP_GUEST_OR_FORCE, paths=paths, options=options)
+            _advise(Remedy.STOP_GUEST_OR_FORCE, paths=paths, options=options)
             return
         if not reasons.isdisjoint(DUPLICATES):
-            _advise(Advice.KEEP_BOTH_GUESTS)
+            _advise(Remedy.KEEP_BOTH_GUESTS)
             return
         refused = {path_of(each) for each in refusals}
         side_effects = effects_of(each for each in plan.changes if each.path not in refused)
         for line in _lines([*side_effects, *(each for each in warnings if each not in shown)]):
             echo(f"warning: if you run the next command: {line}")
-        purpose = _PURPOSE_OF_OVERRIDE.get(refusals[0].reason, Advice.FORCE)
+        purpose = _PURPOSE_OF_OVERRIDE.get(refusals[0].reason, Remedy.FORCE)
         _offer(purpose, self._commands.undo(override), it="them" if len(refused) > 1 else "it")
 
     def _offer_alternative(self, difference: Difference, refusal: Decision) -> None:
@@ -174,21 +174,21 @@ class PlanReport:
                 self._offer_guest_move(old=other, new=path)
             case UndoReason.VMID_TAKEN:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
-                _offer(Advice.PRINT_FOR_FREE_VMID, show)
+                _offer(Remedy.PRINT_FOR_FREE_VMID, show)
             case Finding.DUPLICATE_IDENTITY | Finding.DUPLICATE_VOLUME:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
-                _offer(Advice.PRINT_INSTEAD, show)
+                _offer(Remedy.PRINT_INSTEAD, show)
             case Finding.HA_WITHOUT_GUEST if isinstance(refusal.subject, Entry):
-                _advise(Advice.RESTORE_GUESTS_FIRST)
+                _advise(Remedy.RESTORE_GUESTS_FIRST)
             case Finding.HA_WITHOUT_GUEST:
-                _advise(Advice.REMOVE_RESOURCE)
+                _advise(Remedy.REMOVE_RESOURCE)
             case UndoReason.CONTENT_NOT_KEPT if self._facts.has_other_nodes:
                 history = self._commands.history([path])
-                _offer(Advice.FIND_REVISION_ANYWHERE, history)
+                _offer(Remedy.FIND_REVISION_ANYWHERE, history)
             case UndoReason.ONLY_ADVANCES | UndoReason.PART_OF_MOVE | UndoReason.REPLICA_OUTDATED:
                 pass
             case _:
-                _offer(Advice.FIND_REVISION, self._commands.history([path]))
+                _offer(Remedy.FIND_REVISION, self._commands.history([path]))
 
     def _offer_guest_move(self, old: bytes, new: bytes) -> None:
         """Print the command that moves a migrated guest back, which an undo never does."""
@@ -202,15 +202,15 @@ class PlanReport:
             tool = "qm" if kind == b"qemu-server" else "pct"
             vmid = name.partition(b".")[0].decode()
             migrate = f"{tool} migrate {vmid} {shell_quote(node)}"
-            _offer(Advice.MIGRATE_BACK, migrate, node=printable(node_of(new).encode()))
+            _offer(Remedy.MIGRATE_BACK, migrate, node=printable(node_of(new).encode()))
         elif objection := self._facts.objection(new):
-            _advise(Advice.STOP_GUEST, objection=objection)
+            _advise(Remedy.STOP_GUEST, objection=objection)
         else:
             directory, source, target = map(
                 self._commands.full_path, (old.rpartition(b"/")[0], new, old)
             )
             move = f"mkdir -p {directory} && mv {source} {target}"
-            _offer(Advice.MOVE_BACK, move)
+            _offer(Remedy.MOVE_BACK, move)
 
     def _list_short_lived_files(self) -> None:
         """List the files that were created and removed again within the period being undone."""
@@ -231,11 +231,11 @@ class PlanReport:
             echo(f"skip     {len(goals) - SHOWN_MAX} more files that were {when}")
 
 
-def _advise(advice: Advice, **facts: str) -> None:
+def _advise(advice: Remedy, **facts: str) -> None:
     echo(INDENT + advice.value.format(**facts))
 
 
-def _offer(purpose: Advice, command: str, **facts: str) -> None:
+def _offer(purpose: Remedy, command: str, **facts: str) -> None:
     offer(purpose.value.format(**facts), command)
 
 
