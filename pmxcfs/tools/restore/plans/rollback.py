@@ -130,7 +130,8 @@ def _is_for_earlier_guest(
         is_purged = True
     lost_at = files.past(unit.path).changed
     is_reused = any(guests.past(vmid).created > lost_at for vmid in named)
-    return is_reused or (is_purged and bool(named) and named.isdisjoint(existing))
+    had_guest = any(vmid in scene.backup_places or vmid in scene.observed.guests for vmid in named)
+    return is_reused or (is_purged and had_guest and named.isdisjoint(existing))
 
 
 def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> Files:

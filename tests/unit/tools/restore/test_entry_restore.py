@@ -320,6 +320,15 @@ def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_und
     assert advised(plan) == ["undo --before 7 /etc/pve/ha/resources.cfg /etc/pve/ha/rules.cfg"]
 
 
+@pytest.mark.parametrize("is_in_backup", [True, False])
+def test_an_emptied_file_keeps_its_entries_for_a_vmid_that_had_no_guest(is_in_backup):
+    last = f"{ROOT}pool:p::150::\nacl:1:/vms/150:root@pam:NoAccess:\n"
+    backup = {VM: vm(), "user.cfg": last if is_in_backup else ROOT}
+    history = {b"user.cfg": past("user.cfg", last)}
+    files, plan = restored({VM: vm(), "user.cfg": ""}, backup, "user.cfg", files=history)
+    assert (files["user.cfg"], plan.failures) == (last, [])
+
+
 def test_a_newer_key_returns_with_the_folder_of_its_node():
     key = "nodes/pve/pveproxy-ssl.key"
     history = {key.encode(): past(key, "newer")}
