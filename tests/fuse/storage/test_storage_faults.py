@@ -263,7 +263,7 @@ def use_up_the_log(daemon):
         assert time.monotonic() - began_s < SOON_S
         if any("refusing changes until it works again" in line for line in daemon.log):
             return
-    pytest.fail("the daemon has not begun to refuse changes")
+    pytest.fail("\n".join(["the daemon has not begun to refuse changes:", *daemon.log[-20:]]))
 
 
 def test_small_changes_succeed_while_the_disk_is_full(small_disk, daemon_on_small_disk):
@@ -371,9 +371,16 @@ def test_small_writes_stay_atomic_while_the_disk_fills_up(small_disk, daemon_on_
     for number in range(written):
         data = (daemon.mountpoint / f"f{number}").read_bytes()
         assert data == bytes([number % 256]) * 20_000
-    use_up_the_log(daemon)
+    # Whether small changes still fit depends on when the last checkpoint ran.
+    large = [daemon.mountpoint / f"large{number}" for number in range(12)]
+    assert refusal(lambda: [path.write_bytes(bytes(900_000)) for path in large]) == errno.EIO
     (small_disk / "ballast").unlink()
-    until(lambda: daemon.said("writable again: accepting changes"), "a word of recovery")
+
+    def stores_a_large_file():
+        with contextlib.suppress(OSError):
+            return large[-1].write_bytes(bytes(900_000))
+
+    until(stores_a_large_file, "a large file fits")
     before = {path.name: path.read_bytes() for path in daemon.mountpoint.glob("f*")}
     daemon.stop()
     daemon.start("-l")
