@@ -8,6 +8,7 @@ from typing import Final
 from pmxcfs.core.pve import references, users
 from pmxcfs.core.pve.entries import (
     entries_of,
+    guests_of,
     has_entries,
     login_of,
     meaning_of,
@@ -100,7 +101,9 @@ class OtherFiles:
             return
         old = entries_of(path, self._backup.get(path, b"")).get(unit.subject.name)
         is_as_in_backup = old and unit.last and _is_same_entry(path, old, unit.last)
-        if len(self._entries(path)) == 1 and not is_as_in_backup:
+        vmids = guests_of(path, unit.subject.name, old) if old else set()
+        is_reused = any(map(self._guests.is_replaced, vmids & self._scene.backup_places.keys()))
+        if len(self._entries(path)) == 1 and (is_reused or not is_as_in_backup):
             yield _stays(unit.subject, Reason.MAY_BE_DELETED)
 
     def name_for(self, subject: Entry | bytes) -> Entry | bytes:

@@ -6,6 +6,7 @@ import shlex
 import pytest
 
 from pmxcfs.core.errors import CommandError
+from pmxcfs.tools.restore.plans.evidence import Past
 from tests.support.scenes.plans import reasons, said_by
 from tests.unit.tools.restore.scene import (
     CT,
@@ -327,6 +328,16 @@ def test_an_emptied_file_keeps_its_entries_for_a_vmid_that_had_no_guest(is_in_ba
     history = {b"user.cfg": past("user.cfg", last)}
     files, plan = restored({VM: vm(), "user.cfg": ""}, backup, "user.cfg", files=history)
     assert (files["user.cfg"], plan.failures) == (last, [])
+
+
+@pytest.mark.parametrize("names", [(), ("jobs.cfg",)])
+def test_the_only_job_of_a_reused_vmid_returns_from_the_history_only_by_name(names):
+    job = "vzdump: nightly\n\tschedule 4:00\n\tvmid 100\n"
+    history = {b"jobs.cfg": past("jobs.cfg", job)}
+    present, backup = {VM: another_vm(), "jobs.cfg": ""}, {VM: vm(), "jobs.cfg": job}
+    guests = {100: Past(VM.encode(), created=3)}
+    files, _ = restored(present, backup, *names, files=history, guests=guests)
+    assert files["jobs.cfg"] == (job if names else "")
 
 
 def test_a_newer_key_returns_with_the_folder_of_its_node():
