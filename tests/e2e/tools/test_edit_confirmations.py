@@ -46,7 +46,8 @@ def test_a_dry_run_fails_if_the_real_run_would_ask(lab, script, words, option):
 
 
 def test_printed_override_command_works_in_any_locale(lab):
-    status, said = edit(lab, "/cluster_name/a consensus: 2000\\n# café", environment=ASCII)
+    script = "/cluster_name/a consensus: 2000\\n# café"
+    status, said = edit(lab, script, "--show-secrets", environment=ASCII)  # comments are hidden
     assert (status, "caf\\xe9" in said) == (1, True), said
     cook = Cook(lab)
     assert b"corosync uses version" in cook.run("node1", said.partition("To confirm: ")[2])
