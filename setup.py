@@ -49,7 +49,7 @@ COMPILED = """
     daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers
     daemon/ipc/properties daemon/ipc/protocol
     daemon/loop/coroutines daemon/loop/event_loop daemon/loop/threads
-    daemon/node/committer daemon/node/driver
+    daemon/node/committer daemon/node/confirmations daemon/node/driver
     daemon/node/fsync daemon/node/identity_check daemon/node/orphaned_locks daemon/node/pacer
     daemon/node/ping daemon/node/status_driver daemon/node/timer daemon/node/vmid_conflicts
     daemon/process/boost daemon/process/counters

@@ -27,6 +27,7 @@ from pmxcfs.daemon.node.pacer import Pacer
 from pmxcfs.daemon.node.status_driver import StatusDriver
 from pmxcfs.daemon.node.timer import Ticker, verify_periodically
 from pmxcfs.daemon.process import boost
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.replication.monitor import NodeListChanged, RingChanged
 from pmxcfs.daemon.replication.replica import QuorumChanged
 from pmxcfs.daemon.replication.wire import is_synchronisation
@@ -170,11 +171,13 @@ class ClusterConnection:
 
     def _on_node_list(self, info: ClusterInfo) -> None:
         names = NodeListChanged({node.node_id: node.name for node in info.nodes}, info.ring_s)
+        votes = Votes({node.node_id: node.votes for node in info.nodes}, info.other_votes)
+        self._driver.committer.confirmations.votes = votes
         self._driver.feed([names])
         self._status.feed([names])
         self._status.learn_nodes(info)
         if self._fsyncs is not None:
-            self._fsyncs.learn_nodes(info)
+            self._fsyncs.learn_nodes(votes, names.names)
         self.timer.speed_up()
 
 

@@ -1,25 +1,19 @@
 """Decides when a change is acknowledged, and tells the replica what the disk does.
 
-**The rule.** A *save* is any change but those of locks and HA's status, which never wait.
+**The rule.** A *save* is any change but those of locks and HA's status, which never wait. Every
+node commits a save as soon as it is delivered. It is acknowledged when this node's database has it,
+or those of other members with half of the votes. If neither happens in time, the call fails.
 
-1. A save is acknowledged when a database has committed it: this node's, or that of a member that
-   confirms it. If neither happens in time, the call fails.
-2. It is acknowledged on delivery only while two databases are keeping up: this node's and another
-   member's have each committed within ``RECENT_S``. A series of saves then shares its commits.
-
-corosync delivers a COMMIT_REQUEST after the saves that it concerns. So a member that is in sync
-only has to commit all that it has, and reply with COMMITTED. Nobody syncs a disk for this. The C
-daemon and earlier releases ignore both messages. A save that waits sends its request at once.
-In a series, the request follows this node's next commit, when the others have made theirs too.
+The others are only asked (``confirmations.py``) while this node's commit is late or failing.
 
 While the spool cannot be written, all changes wait for this node's commit.
 
-If only this node could store a save, ``CommitFirst`` makes sure that a refusal changes nothing:
+If too few members could confirm a save, ``CommitFirst`` makes sure that a refusal changes nothing:
 
 - A standalone node commits a save first, and applies it afterwards.
 - A cluster node cannot, since another node may join before corosync delivers the message. It
   commits all earlier changes, and sends the save if a trial allocation of its size succeeds, or as
-  soon as another member could store it.
+  soon as the other members could confirm it.
 
 Locks and HA's status pass the waiting saves. On a standalone node every save takes this path, so
 it is a direct job (``run_directly``).
@@ -27,8 +21,6 @@ it is a direct job (``run_directly``).
 A slow, full or silent disk never keeps a node from following its group. If that lasts too long, the
 node only refuses the changes of its own programs, until the disk works again. After any other
 failure it leaves the group, and refuses changes until a restart.
-
-Source: docs/formats.md, "Commit confirmations".
 """
 
 from collections.abc import Awaitable, Callable
@@ -36,12 +28,11 @@ from errno import EIO
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
 
 import trio
 
 from pmxcfs.core.errors import FullDiskError, StorageError, TemporaryStorageError
-from pmxcfs.core.ids import LOCAL_NODE_ID, Member
+from pmxcfs.core.ids import LOCAL_NODE_ID
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.backlog import is_status
 from pmxcfs.core.storage.database import log_bytes_for
@@ -52,14 +43,12 @@ from pmxcfs.core.tree.operations import Delete, Operation, Rename, Write, is_rep
 from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.loop.coroutines import Future
-from pmxcfs.daemon.loop.event_loop import CallbackScheduler, callback_scheduler, run_directly
+from pmxcfs.daemon.loop.event_loop import Alarm, CallbackScheduler, callback_scheduler, run_directly
+from pmxcfs.daemon.node.confirmations import Confirmations
 from pmxcfs.daemon.replication.events import Answer, CommitConfirmed, CommitRequested
 from pmxcfs.daemon.replication.gate import CALLERS_MAX, is_lock_release
 from pmxcfs.daemon.replication.replica import Replica
-from pmxcfs.daemon.replication.tree_group import DiskState, extension
-from pmxcfs.daemon.replication.wire import MessageType, encode_commit_request
-from pmxcfs.daemon.storage.disk_health import RECENT_S
-from pmxcfs.daemon.storage.schedule import COMMIT_DELAY_S
+from pmxcfs.daemon.replication.tree_group import DiskState
 from pmxcfs.daemon.storage.writer import Writer
 
 log = get_logger("database")
@@ -84,8 +73,15 @@ class CommitFirst:
         waiting: the changes that are not applied yet, in order. Removing one withdraws it.
     """
 
-    def __init__(self, replica: Replica, storage: Writer, clock: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        storage: Writer,
+        confirmations: Confirmations,
+        clock: Callable[[], int],
+    ) -> None:
         self.waiting: dict[Ticket, Operation] = {}
+        self._confirmations = confirmations
         self._replica = replica
         self._storage = storage
         self._clock = clock
@@ -176,9 +172,11 @@ class CommitFirst:
     def _may_send(self, operation: Operation) -> bool:
         """Whether a cluster node's change can go to the gate without a trial of the disk."""
         replica = self._replica
-        if replica.has_python_peer or replica.refusal is not None or not _is_save(operation):
+        if not replica.is_alone and not self._storage.progress.is_stalled:
             return True
-        return not replica.is_alone and not self._storage.progress.is_stalled
+        if replica.refusal is not None or not _is_save(operation):
+            return True
+        return self._confirmations.are_possible
 
     def _apply(self, ticket: Ticket, operation: Operation, now_s: int) -> list[Effect]:
         effects = self._replica.submit(ticket, operation, now_s)
@@ -314,12 +312,6 @@ def _message_bytes(operation: Operation) -> int:
     return len(operation.path) + (len(operation.target) if isinstance(operation, Rename) else 0)
 
 
-REQUEST_AGAIN_S: Final = 1.0
-"""A request is lost if no other member is in sync when it arrives."""
-
-_PER_SECOND: Final = 1_000_000
-
-
 class _Wait:
     """What an answer waits for. Either suffices.
 
@@ -338,6 +330,7 @@ class Committer:
 
     Attributes:
         held: the answers that wait for a commit.
+        confirmations: what the other members have committed, and have asked this node to.
         unconfirmed: the last held changes that were answered with EIO, although they are applied.
         commit_first: the local changes that wait for the disk before they are applied.
         accepting: unset while changes are refused until the disk works again.
@@ -356,7 +349,8 @@ class Committer:
         self.failed = trio.Event()
         self.accepting = trio.Event()
         self.accepting.set()
-        self._confirmations = Confirmations(replica, storage, clock)
+        self.confirmations = Confirmations(replica, storage, clock)
+        self._request_alarm = Alarm(self._request_due_s, monotonic)
         self._waits: dict[Ticket, _Wait] = {}  # also of claims, whose answers come later
 
     def commit(self, effects: list[Effect]) -> list[Effect]:
@@ -364,7 +358,7 @@ class Committer:
         if self._replica.disk is DiskState.FAILED:
             return effects
         self._storage.commit(effects)
-        confirmations = self._confirmations
+        confirmations = self.confirmations
         due: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Commit):
@@ -374,7 +368,7 @@ class Committer:
             elif isinstance(effect, CommitRequested):
                 confirmations.note_request(effect)
             elif isinstance(effect, CommitConfirmed):
-                confirmations.confirmed = max(confirmations.confirmed, effect.number)
+                confirmations.note_reply(effect)
             due.append(effect)
         if self.held or confirmations.owed:
             due += self._follow_commits()
@@ -386,15 +380,11 @@ class Committer:
             for wait in self._waits.values():
                 wait.request = None
         tree = self._replica.memdb.tree
-        if commit.ticket is None or all(is_status(change, tree) for change in commit.changes):
+        if all(is_status(change, tree) for change in commit.changes):
             return
-        storage = self._storage
-        confirmations = self._confirmations
-        if confirmations.is_recent and storage.progress.is_keeping_up:
-            confirmations.series_save = _now_us()
-        else:
-            batch = storage.request_commit()
-            self._waits[commit.ticket] = _Wait(batch, confirmations.requested + 1)
+        batch = self._storage.request_commit()
+        if commit.ticket is not None:
+            self._waits[commit.ticket] = _Wait(batch, self.confirmations.requested + 1)
 
     def _try_to_hold(self, answer: Answer) -> bool:
         storage = self._storage
@@ -408,7 +398,7 @@ class Committer:
         return True
 
     def _is_over(self, wait: _Wait) -> bool:
-        is_confirmed = wait.request is not None and wait.request <= self._confirmations.confirmed
+        is_confirmed = wait.request is not None and wait.request <= self.confirmations.confirmed
         return is_confirmed or wait.batch <= self._storage.progress.stored
 
     def _follow_commits(self) -> list[Effect]:
@@ -421,22 +411,37 @@ class Committer:
                 effects.append(answer)
             else:
                 self.held.append(answer)
-        confirmations = self._confirmations
-        if self._last_request and confirmations.is_due(self._last_request):
-            effects += confirmations.request(_now_us())
-        return effects + confirmations.replies()
+        if self._request_alarm.is_due:
+            effects.append(self.confirmations.request())
+        self._request_alarm.update()
+        return effects + self.confirmations.replies() if self.confirmations.owed else effects
+
+    def _request_due_s(self) -> float | None:
+        if not self.held:
+            return None
+        late_s = self._storage.progress.late_s
+        if late_s > monotonic():
+            return late_s
+        return self.confirmations.request_due_s(self._last_request)
 
     @property
     def _last_request(self) -> int:
-        """The request that covers all held answers; 0 if no member could confirm any."""
-        if not self.held or not self._replica.has_python_peer:
-            return 0
+        """The request that covers all held answers; 0 if none covers any."""
         return max([self._waits[each.ticket].request or 0 for each in self.held])
+
+    async def run(self, perform: Perform) -> None:
+        """Run ``commit_first``, and ask for confirmations when they are due, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            if self.commit_first is not None:
+                nursery.start_soon(self.commit_first.run, perform)
+            while True:
+                await self._request_alarm.wait()
+                perform(self._follow_commits)
 
     @property
     def has_news(self) -> bool:
         """Whether ``follow_disk`` may have anything to do."""
-        if self.held or self._confirmations.owed or self._confirmations.series_save:
+        if self.held or self.confirmations.owed:
             return True
         return (self._storage.progress.refusal is None) != (self.refusal is None)
 
@@ -444,8 +449,9 @@ class Committer:
         """Release the answers whose changes are stored, and begin or end refusing changes."""
         progress = self._storage.progress
         disk = self._replica.disk
-        effects = self._follow_commits() + self._confirmations.continue_series()
-        if self.held and isinstance(progress.trouble, FullDiskError) and not self._last_request:
+        effects = self._follow_commits()
+        is_full = isinstance(progress.trouble, FullDiskError)
+        if self.held and is_full and not (self._last_request and self.confirmations.are_possible):
             effects += self._fail_held()  # waiting does not help
         refusal = progress.refusal
         if refusal is not None and disk is DiskState.WRITABLE:
@@ -484,94 +490,3 @@ class Committer:
             del self._waits[answer.ticket]
         effects = [] if self.commit_first is None else self.commit_first.fail_waiting()
         return [*effects, *[Answer(answer.ticket, -EIO) for answer in held]]
-
-
-class Confirmations:
-    """Asks the other members to commit this node's saves, and answers their requests.
-
-    A request's number is a time in monotonic microseconds, at which it or its last save was made.
-
-    Attributes:
-        requested: the number of our last request.
-        confirmed: the highest number that another member has confirmed.
-        series_save: the time of the last save that did not wait; 0 after ``continue_series``.
-        owed: for each member, its oldest and its newest open request, each with its batch.
-    """
-
-    def __init__(self, replica: Replica, storage: Writer, clock: Callable[[], int]) -> None:
-        self.requested = self.confirmed = self.series_save = 0
-        self.owed: dict[Member, list[tuple[int, int]]] = {}
-        self._replica = replica
-        self._storage = storage
-        self._clock = clock
-        self._era = -1
-        self._first_of_era = 0
-
-    @property
-    def is_recent(self) -> bool:
-        """Whether another member of the present group has just shown that it commits."""
-        chain = self._replica.chain
-        is_same_group = chain.is_open and chain.era == self._era
-        is_confirmed = is_same_group and self.confirmed >= self._first_of_era
-        return is_confirmed and _age_s(self.confirmed) < RECENT_S
-
-    @property
-    def request_age_s(self) -> float:
-        """The time since our last request."""
-        return _age_s(self.requested)
-
-    def is_due(self, needed: int) -> bool:
-        """Whether to send a request now, for a save that only those from ``needed`` on cover."""
-        if needed <= self.requested:
-            return self.request_age_s >= REQUEST_AGAIN_S
-        # Members that never answer get few requests.
-        return self.confirmed == self.requested or self.request_age_s >= COMMIT_DELAY_S
-
-    def continue_series(self) -> list[Effect]:
-        """After a commit, ask for the confirmation that keeps ``is_recent`` true, if it is due."""
-        saved, self.series_save = self.series_save, 0
-        is_due = saved > self.requested and self.request_age_s >= COMMIT_DELAY_S
-        return self.request(saved) if is_due else []
-
-    def request(self, number: int) -> list[Effect]:
-        """Ask for a commit of all changes so far, if any member could confirm it."""
-        replica = self._replica
-        me = replica.application.me
-        if me is None or not replica.chain.is_open or not replica.has_python_peer:
-            return []
-        self.requested = max(self.requested + 1, number)
-        if self._era != replica.chain.era:
-            self._era = replica.chain.era
-            self._first_of_era = self.requested
-        return [self._message(MessageType.COMMIT_REQUEST, me, self.requested)]
-
-    def note_request(self, request: CommitRequested) -> None:
-        """Begin the commit that another member has asked for."""
-        requests = self.owed.setdefault(request.requester, [])
-        requests[1:] = [(self._storage.request_commit(), request.number)]
-
-    def replies(self) -> list[Effect]:
-        """Return the confirmations whose commits have succeeded."""
-        if not self._replica.chain.is_open:  # the members ask again after the synchronisation
-            self.owed.clear()
-        stored = self._storage.progress.stored
-        effects: list[Effect] = []
-        for member, requests in list(self.owed.items()):
-            done = [number for batch, number in requests if batch <= stored]
-            if done:
-                effects.append(self._message(MessageType.COMMITTED, member, done[-1]))
-                del requests[: len(done)]
-            if not requests:
-                del self.owed[member]
-        return effects
-
-    def _message(self, kind: MessageType, requester: Member, number: int) -> Effect:
-        return extension(kind, encode_commit_request(requester, number), self._clock())
-
-
-def _now_us() -> int:
-    return int(monotonic() * _PER_SECOND)
-
-
-def _age_s(number: int) -> float:
-    return monotonic() - number / _PER_SECOND

@@ -361,10 +361,9 @@ class Driver:
     def _may_release(self) -> bool:
         return self.replica.mode is Mode.SYNCED and self.replica.gate.release_refusal is None
 
-    async def run_commit_first(self) -> None:
-        """Make the changes that wait for the disk, until cancelled."""
-        if self.committer.commit_first is not None:
-            await self.committer.commit_first.run(self._pump)
+    async def run_committer(self) -> None:
+        """Complete the changes that wait for the disk, until cancelled."""
+        await self.committer.run(self._pump)
 
     def publish_corosync_conf(self) -> None:
         """Queue /etc/pve/corosync.conf for copying to /etc/corosync, when a cluster node starts."""

@@ -17,14 +17,14 @@ directory need the same lock. So ``WaitBudget`` limits the wait, and a call past
 
 import itertools
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from errno import EIO
 from time import perf_counter_ns
 
 import trio
 
 from pmxcfs.core.errors import OperationError, StorageError, TemporaryStorageError
-from pmxcfs.core.ids import value
+from pmxcfs.core.ids import NodeId, value
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.options import FSYNC_WAIT_S
 from pmxcfs.core.storage.effects import Effect, Ticket
@@ -37,7 +37,6 @@ from pmxcfs.daemon.replication.fsync.protocol import FsyncProtocol, SyncDisk
 from pmxcfs.daemon.replication.monitor import TimePassed
 from pmxcfs.daemon.replication.replica import Replica
 from pmxcfs.daemon.replication.tree_group import DiskState
-from pmxcfs.daemon.status.state import ClusterInfo
 
 log = get_logger("dcdb")
 
@@ -286,10 +285,8 @@ class FsyncDriver:
                 self.pinger.note(event)
                 self._perform(self._node.step(event))
 
-    def learn_nodes(self, info: ClusterInfo) -> None:
+    def learn_nodes(self, votes: Votes, names: Mapping[NodeId, str]) -> None:
         """Process a new node list from corosync's configuration."""
-        votes = Votes({node.node_id: node.votes for node in info.nodes}, info.other_votes)
-        names = {node.node_id: node.name for node in info.nodes}
         self._perform(self._node.learn_nodes(votes, names))
 
     def learn_quorum(self, is_quorate: bool) -> None:

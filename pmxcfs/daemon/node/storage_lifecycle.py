@@ -221,7 +221,8 @@ async def run_storage(
         StorageError: the database cannot be written at startup, and retrying would not help.
     """
     storage = stored.storage
-    driver.committer.commit_first = CommitFirst(driver.replica, storage, now_s)
+    committer = driver.committer
+    committer.commit_first = CommitFirst(driver.replica, storage, committer.confirmations, now_s)
 
     def on_check() -> None:
         storage.pending.check_spool()  # in a stall it has the only copy, even if no change follows
@@ -232,7 +233,7 @@ async def run_storage(
             await nursery.start(storage.run, driver.follow_disk, driver.on_storage_failed)
             await nursery.start(_watch, stored)
             nursery.start_soon(syncs.run)
-            nursery.start_soon(driver.run_commit_first)
+            nursery.start_soon(driver.run_committer)
             nursery.start_soon(storage.progress.watch, on_check)
             nursery.start_soon(_keep_tree_on_failure, stored, driver)
             yield

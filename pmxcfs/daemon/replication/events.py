@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from pmxcfs.core.errors import ProtocolError
-from pmxcfs.core.ids import Member, value
+from pmxcfs.core.ids import Member, NodeId, value
 from pmxcfs.core.storage.effects import Effect, Ticket
 from pmxcfs.core.tree.entry import Entry
 
@@ -174,9 +174,11 @@ class CommitRequested(Effect):
 class CommitConfirmed(Effect):
     """Another member's database has all changes that preceded our request with this number."""
 
+    node_id: Final[NodeId]
     number: Final[int]
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, node_id: NodeId, number: int) -> None:
+        self.node_id = node_id
         self.number = number
 
 

@@ -22,7 +22,7 @@ Every member applies a change that was sent. Its caller can then still wait:
 
 - for corosync to accept the message (``corosync/sender.py``), and to deliver it (``monitor.py``),
 - for another round of the token, if it takes a lock or a VMID (``claims.py``),
-- for this node's or another member's database (``node/committer.py``),
+- for this node's or the other members' databases (``node/committer.py``),
 - for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
 
 Before the gate, the mount orders the writes to one file (``fuse/drafts.py``), and validates a

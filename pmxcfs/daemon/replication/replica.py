@@ -163,9 +163,12 @@ class Replica:
         return len(self._core.members.all) == 1
 
     @property
-    def has_python_peer(self) -> bool:
-        """Whether another member is no C daemon, and so may confirm a commit."""
-        return len(self._core.members.all) > 1 + len(self.gate.pace.c_members)
+    def confirming_nodes(self) -> list[NodeId]:
+        """The other members' nodes, except those known to run the C daemon or an old release."""
+        application = self.application
+        old = application.extension_senders - application.replacing_members
+        others = application.members.difference(self.gate.pace.c_members, old, [application.me])
+        return [member.node_id for member in others]
 
     @property
     def awaiting(self) -> frozenset[Member]:

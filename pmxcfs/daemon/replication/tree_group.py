@@ -280,16 +280,16 @@ class TreeApplication(Application):
                 past.absences.confirm(version)
                 return self.claims.answer((era, version), self.memdb.tree)
         elif kind in (wire.MessageType.COMMIT_REQUEST, wire.MessageType.COMMITTED):
-            return () if sender == self.me else self._on_commit_message(kind, payload)
+            return () if sender == self.me else self._on_commit_message(sender, kind, payload)
         return ()
 
-    def _on_commit_message(self, kind: int, payload: bytes) -> Sequence[Effect]:
+    def _on_commit_message(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
         try:
             requester, number = wire.decode_commit_request(payload)
         except ProtocolError:
             return ()
         if kind == wire.MessageType.COMMITTED:
-            return [CommitConfirmed(number)] if requester == self.me else ()
+            return [CommitConfirmed(sender.node_id, number)] if requester == self.me else ()
         has_applied_all = self._chain.is_open and not self.unapplied.is_in_doubt
         return [CommitRequested(requester, number)] if has_applied_all else ()
 

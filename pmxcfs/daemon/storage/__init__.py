@@ -9,7 +9,7 @@ place         file                     has a change                 survives
 ============  =======================  ===========================  ==========================
 ``backlog``   none                     at once                      nothing
 ``spool``     in ``/run/pve-cluster``  before it is acknowledged    a crash of the daemon
-``database``  ``config.db-wal``        50 ms later; locks and HA's  a reboot; after ``fsync``
+``database``  ``config.db-wal``        at once; locks and HA's      a reboot; after ``fsync``
                                        status within 30 s           also a power failure
 ``database``  ``config.db``            8 to 60 s later              a copy without the WAL
 ============  =======================  ===========================  ==========================
@@ -18,8 +18,7 @@ place         file                     has a change                 survives
 ``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread, and lets the spool drop
 it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
 behind that this node must refuse changes. ``node/committer.py`` says which answers wait for
-a commit. A stop that cannot commit
-copies the spool to the disk (``logs.py``).
+a commit. A stop that cannot commit copies the spool to the disk (``logs.py``).
 Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
 ``database.py`` names the files that work in the thread.
 

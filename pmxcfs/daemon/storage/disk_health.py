@@ -19,8 +19,8 @@ log = get_logger("database")
 FAILING_S_MAX = 60.0
 """How long changes are accepted while a full disk or a locked database cannot take them."""
 
-RECENT_S = 0.2
-"""For how long a successful commit shows that a database is keeping up."""
+LATE_S = 0.05
+"""A working disk commits well within this time."""
 
 FAILURES_UNLOGGED_MAX = 10
 CHECK_PERIOD_S = 1.0
@@ -65,7 +65,6 @@ class DiskProgress:
         self.checked = trio.Event()
         # The number and time of the first batch after each ``take``, until it is stored.
         self._firsts: deque[tuple[int, float]] = deque()
-        self._stored_s = -inf
         self._failures = 0
         self._has_grace = True
         self._calls: list[DiskCall] = []
@@ -88,7 +87,6 @@ class DiskProgress:
     def note_stored(self, number: int) -> None:
         """Record that the database has all batches up to a number from ``take``."""
         self.stored = max(self.stored, number)
-        self._stored_s = monotonic()
         while self._firsts and self._firsts[0][0] <= number:
             self._firsts.popleft()
 
@@ -143,9 +141,11 @@ class DiskProgress:
         return (max([1, *[call.checks for call in self._calls]]) - 1) * CHECK_PERIOD_S
 
     @property
-    def is_keeping_up(self) -> bool:
-        """Whether the last commit has succeeded a moment ago, and no change has waited long."""
-        return self.trouble is None and max(monotonic() - self._stored_s, self.behind_s) < RECENT_S
+    def late_s(self) -> float:
+        """The time from which a commit is late. One that has failed is late at once."""
+        if self.trouble is not None or not self._firsts:
+            return -inf
+        return self._firsts[0][1] + LATE_S
 
     @property
     def is_stalled(self) -> bool:

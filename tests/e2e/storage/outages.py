@@ -1,8 +1,8 @@
 """Plays an outage on real daemons of any kind, and returns the acknowledged saves that it loses.
 
-An outage is a script of steps such as ``full 1, freeze 2, series 1``. Afterwards all nodes are
-repaired and started again. Steps are a second apart, since the promise excludes two nodes that fail
-at the same moment. No step is a power failure: a disk keeps whatever it has accepted.
+An outage is a script of steps such as ``full 1, freeze 2, series 1``, and one of ``ENDINGS``.
+Afterwards all nodes are repaired and started again. A ``late`` node only starts when the others
+have made many changes. No step is a power failure: a disk keeps whatever it has accepted.
 """
 
 import fcntl
@@ -32,6 +32,8 @@ SAVERS = {"series": (0.003, 100), "large-series": (0.01, 60_000), "single-saves"
 
 DISK_FAULTS = ("full", "hang", "fail")
 DAEMON_FAULTS = ("freeze", "kill", "lose-run", "reboot")
+ENDINGS = ("restart-all", "reset-all", "crash-all")
+"""All daemons are killed: with their run directories kept, emptied, or emptied amid the saves."""
 
 FIFREEZE, FITHAW, XFS_IOC_GOINGDOWN = 0xC0045877, 0xC0045878, 0x8004587D
 
@@ -50,7 +52,7 @@ def random_outage(seed, node_count):
         ends = [f"{fault} {node}" for fault in DAEMON_FAULTS]
         last = next((place for place, step in enumerate(steps) if step in ends), len(steps))
         steps.insert(rng.choice((0, rng.randint(0, last))), f"{rng.choice([*SAVERS])} {node}")
-    return ", ".join([*steps, rng.choice(("reset-all", "reset-all", "restart-all"))])
+    return ", ".join([*steps, rng.choice(ENDINGS)])
 
 
 class SimulatedDisk:
@@ -65,12 +67,15 @@ class SimulatedDisk:
     def hang(self):
         set_failures(self._lab, self._node, stalled=True)
 
+    def slow(self):
+        set_failures(self._lab, self._node, delay_ms=10)
+
     def fail(self):
         """Fail all writes, also those that hang."""
         set_failures(self._lab, self._node, failing=("write", "fsync"), stalled=False)
 
     def repair(self):
-        set_failures(self._lab, self._node, failing=(), full=False)
+        set_failures(self._lab, self._node, failing=(), full=False, delay_ms=0)
 
 
 class Xfs:
@@ -128,6 +133,7 @@ class Outage:
         self._lab, self._disks = lab, disks
         self._name = f"outage{next(_numbers)}"
         self._savers = {}
+        self._late = set()
         self.acknowledged_count = 0
 
     def lost_saves(self, script):
@@ -144,8 +150,12 @@ class Outage:
                 self._perform(verb, f"node{number}")
                 time.sleep(STEP_S)
         finally:
-            self._end(keeps_run=ending == "restart-all")
-        on_all(nodes, lab.start)
+            self._end(ending)
+        early = [node for node in nodes if node not in self._late]
+        on_all(early, lab.start)
+        if self._late:
+            self._overtake(early[0])
+            on_all(sorted(self._late), lab.start)
         lab.wait(within_s=SETTLED_WITHIN_S)
         lost = {saver: [*self._lost_of(saver)] for saver in self._savers}
         lab.run(nodes[0], "rm", "-rf", f"/etc/pve/{self._name}")
@@ -155,7 +165,9 @@ class Outage:
         lab = self._lab
         if verb in SAVERS:
             self._start_saver(node, *SAVERS[verb])
-        elif verb in DISK_FAULTS:
+        elif verb == "late":
+            self._late.add(node)
+        elif verb in (*DISK_FAULTS, "slow"):
             getattr(self._disks[node], verb)()
         elif verb == "freeze":
             lab.signal(node, DAEMON, "SIGSTOP")
@@ -178,9 +190,21 @@ class Outage:
         with suppress(WaitTimeoutError):  # its saves may be refused
             until(lambda: len(self._saves_of(node)) > 5, within_s=2 * STEP_S)
 
-    def _end(self, *, keeps_run):
+    def _overtake(self, node):
+        """Make more changes than the savers have, so that this node's tree wins."""
+        path = f"/etc/pve/{self._name}/overtaking"
+        until(
+            lambda: self._lab.exec(node, "touch", path).exit_status == 0, within_s=SETTLED_WITHIN_S
+        )
+        changes = 3 * sum(len(self._saves_of(saver)) + 10 for saver in self._savers)
+        self._lab.run(node, "sh", "-ec", f"for n in $(seq {changes}); do echo >>{path}; done")
+
+    def _end(self, ending):
         """Stop the savers and all daemons, and repair the disks."""
-        lab = self._lab
+        assert ending in ENDINGS, f"unknown ending: {ending}"
+        lab, keeps_run = self._lab, ending == "restart-all"
+        if ending == "crash-all":
+            lab.signal(lab.plan.names, DAEMON, "SIGKILL")
         for node in self._savers:
             self._log(node).with_suffix(".stop").touch()
         time.sleep(STEP_S)
@@ -205,9 +229,8 @@ class Outage:
             for name, number in dict(saves).items():
                 path = folder / name
                 found = path.read_text().strip() if path.exists() else None
-                if int(found or -1) < int(
-                    number
-                ):  # a later save may have applied without an answer
+                # A later save may have applied without an answer.
+                if int(found or -1) < int(number):
                     yield f"{node} has {found!r} in {name}, although {saver} acknowledged {number}"
 
     def _saves_of(self, node):

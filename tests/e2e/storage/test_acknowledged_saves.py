@@ -80,6 +80,30 @@ def test_a_node_with_a_stalled_disk_saves_through_the_other_member(make_lab):
     assert not losses
 
 
+@pytest.mark.parametrize("cluster", [*clusters("ppp", "ccc", "ppc", in_ci="ppp")])
+def test_killing_all_nodes_amid_a_series_loses_no_save(make_lab, cluster):
+    script = "slow 1, slow 2, slow 3, series 1, crash-all"
+    save_count, losses = play(make_lab, cluster, SimulatedDisk, [script] * 2)
+    assert save_count
+    assert not losses
+
+
+@pytest.mark.parametrize("cluster", [*clusters("ppp", "ccc", "ppc", in_ci="ppp")])
+def test_a_quorum_without_the_only_working_disk_has_every_save(make_lab, cluster):
+    script = "full 2, full 1, series 1, late 3, reset-all"
+    _, losses = play(make_lab, cluster, SimulatedDisk, [script])
+    assert not losses
+
+
+@pytest.mark.tier("release")
+@pytest.mark.parametrize("late", [2, 3])
+def test_any_quorum_has_the_saves_of_a_node_with_a_stalled_disk(make_lab, late):
+    script = f"hang 1, series 1, late {late}, reset-all"
+    save_count, losses = play(make_lab, "ppp", SimulatedDisk, [script])
+    assert save_count > 1
+    assert not losses
+
+
 def test_a_random_outage_of_three_nodes_loses_no_save(make_lab):
     save_count, losses = play(make_lab, "ppp", SimulatedDisk, [random_outage(1, 3)])
     assert save_count

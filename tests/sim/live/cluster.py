@@ -96,7 +96,6 @@ class Cluster:
             await trio.sleep(FLOOD_PERIOD_S)
             driver = self._flooder and self._flooder.driver
             if driver and driver.is_settled and not driver.replica.gate.pace.held:
-                self._flooder.saved_s = trio.current_time()
                 with running_as(self._flooder):
                     driver.begin(Write(FLOODED, 0, b"%d" % number), partial(note, number))
 
@@ -118,6 +117,8 @@ class Cluster:
                 self._flooder = None
             case ["reboot-all"]:
                 await self._reboot_all()
+            case ["reboot-all", "without", node]:
+                await self._reboot_all(int(node))
             case ["save", node, ("acknowledged" | "refused") as outcome]:
                 await self._save(self.hosts[int(node)], outcome)
             case ["shut-down", node]:
@@ -177,7 +178,7 @@ class Cluster:
             self._saved, outcome = content, "acknowledged"
         assert outcome == expected, f"the save on node {host.node_id} was {outcome}"
 
-    async def _reboot_all(self):
+    async def _reboot_all(self, absent=None):
         """Kill all daemons, empty their run directories, repair the disks, and start again."""
         for host in self.hosts.values():
             host.defect = "never-starts"
@@ -187,8 +188,8 @@ class Cluster:
         for host in self.hosts.values():
             host.disk.set_fault(None)
         await trio.sleep(2)
-        for host in self.hosts.values():
-            await self.perform(f"boot {host.node_id}")
+        for node_id in sorted(self.hosts.keys() - {absent}):
+            await self.perform(f"boot {node_id}")
 
     async def _shut_down(self, host):
         host.defect = "never-starts"

@@ -26,7 +26,6 @@ from pmxcfs.daemon.node.storage_lifecycle import open_storage, run_storage
 from pmxcfs.daemon.node.timer import Ticker
 from pmxcfs.daemon.replication.status_group import StatusNode
 from pmxcfs.daemon.status.state import ClusterStatus
-from pmxcfs.daemon.storage.disk_health import RECENT_S
 from tests.sim.checkers.counters import ClientCache, status_answers
 from tests.sim.live.corosync import CmapConnection, CpgConnection, QuorumConnection
 from tests.sim.live.disk import Disk, intercept
@@ -57,7 +56,6 @@ class Host:
         guarded: the descriptors that a running membership guard has.
         started_s: when the daemon last started.
         woke_s: when its last hang ended.
-        saved_s: when it last made a save.
         hosts: all hosts of its cluster.
     """
 
@@ -73,7 +71,7 @@ class Host:
         self.member = Member(node_id, Pid(0))
         self.disk = Disk(self.options.state_dir)
         self.driver = self.defect = None
-        self.started_s = self.woke_s = self.saved_s = -inf
+        self.started_s = self.woke_s = -inf
         self.hosts = [self]
         self.starved_s = inf
         self.is_foreign = False
@@ -97,13 +95,9 @@ class Host:
         return self.starved_s < inf
 
     async def save(self, path, content):
-        """Overwrite a file. Unless it continues a series, a database must have it afterwards."""
-        is_first = trio.current_time() - self.saved_s > RECENT_S
-        try:
-            await self.driver.submit(Write(path, 0, content, truncate=True))
-        finally:
-            self.saved_s = trio.current_time()
-        assert not is_first or any(host.has_stored(path, content) for host in self.hosts), (
+        """Overwrite a file. A database must have it afterwards."""
+        await self.driver.submit(Write(path, 0, content, truncate=True))
+        assert any(host.has_stored(path, content) for host in self.hosts), (
             f"node {self.node_id} has acknowledged a save that no database has"
         )
 

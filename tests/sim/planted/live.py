@@ -6,12 +6,14 @@ from pmxcfs.core.storage.spool import Spool
 from pmxcfs.daemon.corosync import reconnecting
 from pmxcfs.daemon.corosync.group_member import CpgGroup
 from pmxcfs.daemon.node import cluster
-from pmxcfs.daemon.node.committer import CommitFirst, Committer, Confirmations
+from pmxcfs.daemon.node.committer import CommitFirst, Committer
+from pmxcfs.daemon.node.confirmations import Confirmations
 from pmxcfs.daemon.node.driver import Driver
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.replication.gate import Pace
 from pmxcfs.daemon.status.state import ClusterMembers
-from pmxcfs.daemon.storage.disk_health import DiskProgress
 from pmxcfs.daemon.storage.writer import Writer
+from tests.sim.live.cluster import FLOODED
 
 ROLLING = "wait 1, restart-corosync 3, wait 3, restart-corosync 2, wait 21"
 ONLY_2_AND_3 = "never-starts 1, wait 3, starve 3, flood 2, wait 7, never-starts 2, repair 1"
@@ -33,7 +35,7 @@ def outage(node_count, own, others, *, is_series):
 def random_outage(seed, node_count):
     """Like ``outage``, with any faults of each node's disk and daemon, in any order.
 
-    They are further apart than ``RECENT_S``. A reset host has lost its run directory.
+    A reset host has lost its run directory.
     """
     rng, nodes = random.Random(seed), range(1, node_count + 1)
     kinds = ("full", "stalled", "locked", "failed"), ("hang", "never-starts", "kill", "power-cut")
@@ -47,7 +49,7 @@ def random_outage(seed, node_count):
     steps.insert(rng.randint(0, last), f"flood {writer}")
     actions = [f"flood {writer}", "wait 0.5", "end-flood"]
     for step in steps:
-        actions += [step, f"wait {rng.choice((0.3, 1, 4))}"]
+        actions += [step, f"wait {rng.choice((0.01, 0.3, 1, 4))}"]
     return ", ".join([*actions, "reboot-all", "wait 12", *[f"expect-flood {n}" for n in nodes]])
 
 
@@ -66,6 +68,15 @@ SCRIPTS = {
     "stalled disk, and other members": (2, "stalled 1, wait 3, save 1 acknowledged, reboot-all"),
     "full disk, and a frozen member": (2, outage(2, "full", "hang", is_series=False)),
     "a series, and a frozen member": (2, outage(2, "failed", "hang", is_series=True)),
+    "a series until all are reset": (
+        3,
+        "flood 1, wait 1.02, reboot-all, end-flood, wait 12, expect-flood 1",
+    ),
+    "a quorum without the only working disk": (
+        3,
+        "flood 1, wait 0.5, full 2, full 1, wait 1, end-flood, wait 0.1, "
+        "reboot-all without 3, wait 12, expect-flood 1, boot 3",
+    ),
     "stalled disk, and one member": (1, "stalled 1, wait 3, save 1 refused, wait 31"),
     "stalled disk": (3, "stalled 3, wait 3, restart 2, wait 21, kill 3, wait 11"),
     "full disk": (3, f"full 3, {ROLLING}"),
@@ -157,13 +168,18 @@ def acknowledge_on_delivery(patch):
     patch.setattr(Committer, "_note_change", lambda self, commit: False)
 
 
-def count_on_any_member(patch):
-    patch.setattr(Confirmations, "is_recent", property(lambda self: not self._replica.is_alone))
+def trust_a_series(patch):
+    note_change = Committer._note_change
+
+    def skip_the_flood(self, commit):
+        if all(each.after is None or each.after.name != FLOODED for each in commit.changes):
+            note_change(self, commit)
+
+    patch.setattr(Committer, "_note_change", skip_the_flood)
 
 
-def trust_an_idle_disk(patch):
-    count_on_any_member(patch)
-    patch.setattr(DiskProgress, "is_keeping_up", property(lambda self: self.trouble is None))
+def count_on_one_member(patch):
+    patch.setattr(Votes, "are_in_every_quorum", lambda self, node_ids: bool(node_ids))
 
 
 def confirm_nothing(patch):
@@ -176,8 +192,10 @@ def apply_a_save_that_does_not_fit(patch):
 
 BUGS = [
     (acknowledge_on_delivery, "full disk, and one member", "no database has"),
-    (count_on_any_member, "a series, and a frozen member", "lacks acknowledged"),
-    (trust_an_idle_disk, "full disk, and a frozen member", "no database has|lacks acknowledged"),
+    (trust_a_series, "a series, and a frozen member", "lacks acknowledged"),
+    (trust_a_series, "full disk, and a frozen member", "lacks acknowledged"),
+    (trust_a_series, "a series until all are reset", "lacks acknowledged"),
+    (count_on_one_member, "a quorum without the only working disk", "lacks acknowledged"),
     (confirm_nothing, "stalled disk, and other members", "was refused"),
     (apply_a_save_that_does_not_fit, "stalled disk, and one member", "last acknowledged save"),
     (count_no_change_of_quorum, "flapping link", "changed without its counter"),

@@ -12,6 +12,7 @@ from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.node import driver as driver_module
 from pmxcfs.daemon.node.committer import CommitFirst
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.storage.disk_health import CHECK_PERIOD_S
 from tests.support.fake_storage import Disk
 from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
@@ -40,7 +41,10 @@ class Scene:
         for path in (b"priv", b"priv/lock"):
             driver.begin(Mkdir(path), lambda result: None)
         self.deliver()
-        driver.committer.commit_first = CommitFirst(driver.replica, self.disk, lambda: NOW_S)
+        committer = driver.committer
+        committer.commit_first = CommitFirst(
+            driver.replica, self.disk, committer.confirmations, lambda: NOW_S
+        )
         self.disk.is_slow = True
 
     async def begin(self, operation):
@@ -65,7 +69,7 @@ class Scene:
 @pytest.fixture
 async def scene(nursery):
     scene = Scene()
-    nursery.start_soon(scene.driver.run_commit_first)
+    nursery.start_soon(scene.driver.run_committer)
     yield scene
     scene.driver.committer.commit_first.waiting.clear()
     if not scene.disk.trial.is_done:
@@ -126,6 +130,7 @@ async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(scene
     await trio.sleep(5)
     assert scene.driver.committer.commit_first.waiting
     other = ME._replace(node_id=ME.node_id + 1)
+    scene.driver.committer.confirmations.votes = Votes({ME.node_id: 1, other.node_id: 1})
     scene.driver.feed([ConfigurationChange((ME, other), joined=(other,))])
     await trio.sleep(1)
     assert not scene.driver.committer.commit_first.waiting

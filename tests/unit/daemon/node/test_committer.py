@@ -4,16 +4,21 @@ from dataclasses import replace
 from errno import EIO
 
 import pytest
+import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.core.errors import FullDiskError, OperationError
+from pmxcfs.core.ids import Member, NodeId, Pid
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir
-from pmxcfs.daemon.node import committer
+from pmxcfs.daemon.node import committer, confirmations
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.storage import disk_health
-from pmxcfs.daemon.storage.disk_health import RECENT_S
+from pmxcfs.daemon.storage.disk_health import LATE_S
 from tests.support.fake_storage import Disk
 from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, OTHER, Outbox, clustered
+
+THIRD = Member(NodeId(3), Pid(303))
 
 
 class Scene:
@@ -76,31 +81,39 @@ def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_f
     assert scene.results == [result]
 
 
-class Pair:
-    """The node of a scene and another one, with slow disks and a clock that the test sets."""
+class Group:
+    """The node of a scene and others, with slow disks and a clock that the test sets."""
 
-    def __init__(self, scene, monkeypatch):
+    def __init__(self, monkeypatch, peers=(OTHER,), votes=None):
         self.now_s = 100.0
-        for module in (committer, disk_health):
+        for module in (committer, confirmations, disk_health):
             monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
-        self.scene, self.outbox, self.disk = scene, Outbox(), Disk()
-        self.other = clustered(self.disk, self.outbox, me=OTHER)
-        self.receivers = [scene.driver, self.other]
-        scene.disk.is_slow = True
+        self.scene = Scene()
+        self.disks = {ME: self.scene.disk} | {peer: Disk() for peer in peers}
+        self.outboxes = {ME: self.scene.group} | {peer: Outbox() for peer in peers}
+        self.drivers = {ME: self.scene.driver}
+        for peer in peers:
+            self.drivers[peer] = clustered(self.disks[peer], self.outboxes[peer], me=peer)
+        one_each = Votes({member.node_id: 1 for member in self.drivers})
+        self.scene.driver.committer.confirmations.votes = votes or one_each
+        self.scene.disk.is_slow = True
+        self.messages = 0
 
     def join(self, *before):
-        """Let the other node join, in the same batch of events as these messages."""
-        self.disk.is_slow = True
-        change = ConfigurationChange((ME, OTHER), joined=(OTHER,))
-        self.scene.driver.feed([*[Delivered(ME, data) for data in before], change])
-        self.other.feed([replace(change, joined=(ME,))])
+        """Let the other nodes join, in the same batch of events as these messages."""
+        members = tuple(self.drivers)
+        for member, driver in self.drivers.items():
+            self.disks[member].is_slow = True
+            joined = tuple(each for each in members if each != member)
+            earlier = [Delivered(ME, data) for data in before if member == ME]
+            driver.feed([*earlier, ConfigurationChange(members, joined=joined)])
         self.deliver()
 
     def deliver(self):
-        ours, theirs = self.scene.group.sent, self.outbox.sent
-        while ours or theirs:
-            message = Delivered(ME, ours.pop(0)) if ours else Delivered(OTHER, theirs.pop(0))
-            for driver in self.receivers:
+        while senders := [member for member, outbox in self.outboxes.items() if outbox.sent]:
+            message = Delivered(senders[0], self.outboxes[senders[0]].sent.pop(0))
+            self.messages += 1
+            for driver in self.drivers.values():
                 driver.feed([message])
 
     def save(self, name):
@@ -110,131 +123,122 @@ class Pair:
         self.deliver()
         return results
 
-    def commit_there(self):
-        self.disk.catch_up()
-        self.other.follow_disk()
+    def commit(self, member):
+        self.disks[member].catch_up()
+        self.drivers[member].follow_disk()
         self.deliver()
 
-    def pass_time(self, seconds):
+    def pass_time(self, seconds=2 * LATE_S):
         self.now_s += seconds
         self.scene.driver.follow_disk()
         self.deliver()
 
 
 @pytest.fixture
-def pair(scene, monkeypatch):
-    return Pair(scene, monkeypatch)
+def pair(monkeypatch):
+    return Group(monkeypatch)
 
 
 @pytest.mark.parametrize("is_one_batch", [False, True])
-def test_a_lone_member_does_not_acknowledge_because_a_peer_joins(scene, pair, is_one_batch):
-    scene.recover()  # its own commits are recent
+def test_a_lone_member_does_not_acknowledge_because_a_peer_joins(pair, is_one_batch):
+    scene = pair.scene
     scene.driver.begin(Create(b"a"), scene.results.append)
     if not is_one_batch:
         scene.deliver()
     pair.join(*[scene.group.sent.pop()] if is_one_batch else ())
-    pair.pass_time(1)
-    assert pair.other.replica.memdb.tree.find(b"a") is not None
+    pair.pass_time()
+    assert pair.drivers[OTHER].replica.memdb.tree.find(b"a") is not None
     assert scene.results == []
-    pair.commit_there()
+    pair.commit(OTHER)
     assert scene.results == [0]
 
 
-def test_a_peer_whose_tree_has_won_cannot_confirm_an_earlier_save(scene, pair):
+def test_a_peer_whose_tree_has_won_cannot_confirm_an_earlier_save(pair):
+    scene, other = pair.scene, pair.drivers[OTHER]
     for number in range(5):
-        pair.other.begin(Create(b"other%d" % number), lambda result: None)
-        pair.other.feed([Delivered(OTHER, pair.outbox.sent.pop(0))])
+        other.begin(Create(b"other%d" % number), lambda result: None)
+        other.feed([Delivered(OTHER, pair.outboxes[OTHER].sent.pop(0))])
     scene.create(b"a")
     pair.join()
     later = pair.save(b"later")
-    pair.commit_there()
+    pair.pass_time()
+    pair.commit(OTHER)
     assert (scene.results, later) == ([], [0])
     scene.recover()
     assert scene.results == [0]
 
 
-@pytest.mark.parametrize("where", ["here", "there"])
-def test_after_a_pause_a_save_waits_for_either_database(scene, pair, where):
+def test_each_save_of_a_series_is_one_message_and_waits_for_its_commit(pair):
     pair.join()
-    results = pair.save(b"a")
-    assert results == []
-    scene.recover() if where == "here" else pair.commit_there()
-    assert results == [0]
-
-
-def test_a_full_disk_is_no_error_while_another_member_commits(scene, pair):
-    pair.join()
-    results = pair.save(b"a")
-    scene.disk.progress.note_failure(FullDiskError("the disk is full"))
-    scene.driver.follow_disk()
-    pair.commit_there()
-    assert results == [0]
-
-
-@pytest.mark.parametrize("fault", [None, "own disk", "full disk", "other disk", "frozen", "left"])
-def test_a_save_is_acknowledged_on_delivery_only_while_two_databases_keep_up(scene, pair, fault):
-    pair.join()
-    for number in range(8):
-        if number > 1 and fault == "frozen":
-            pair.receivers = [scene.driver]
-        pair.save(b"%d" % number)
-        if number < 2 or fault != "own disk":
-            scene.recover()
-        if number < 2 or fault != "other disk":
-            pair.commit_there()
-        pair.pass_time(RECENT_S / 3)
-    if fault == "full disk":
-        scene.disk.progress.note_failure(FullDiskError("the disk is full"))
-    elif fault == "left":
-        pair.receivers = [scene.driver]
-        scene.driver.feed([ConfigurationChange((ME,), left=(OTHER,))])
-    assert pair.save(b"last") == ([0] if fault is None else [])
-
-
-def test_a_save_in_a_series_is_one_message_and_its_confirmation_follows_the_commit(scene, pair):
-    pair.join()
-    pair.save(b"first")
-    scene.recover()
-    pair.commit_there()
     for number in range(5):
-        pair.pass_time(RECENT_S * 0.6)
-        results = []
-        scene.driver.begin(Create(b"%d" % number), results.append)
-        save = Delivered(ME, scene.group.sent.pop())
-        for driver in pair.receivers:
-            driver.feed([save])
-        assert (results, scene.group.sent) == ([0], [])
-        scene.recover()
-        pair.deliver()
-        pair.commit_there()
+        pair.commit(OTHER)
+        before = pair.messages
+        results = pair.save(b"%d" % number)
+        pair.pass_time(LATE_S / 2)
+        assert results == []
+        assert pair.disks[OTHER].progress.behind_s, "the other member has begun no commit"
+        pair.commit(ME)
+        assert (results, pair.messages - before) == ([0], 1)
 
 
-def test_a_late_request_does_not_make_the_commit_of_an_old_save_recent(scene, pair):
+def test_a_full_disk_is_no_error_while_another_member_commits(pair):
     pair.join()
-    pair.save(b"first")
-    scene.recover()
-    pair.commit_there()
-    pair.pass_time(RECENT_S * 0.6)
-    assert pair.save(b"second") == [0]
-    pair.now_s += RECENT_S * 0.9
-    scene.recover()
-    pair.deliver()
-    pair.commit_there()
-    pair.pass_time(RECENT_S * 0.2)
-    assert pair.save(b"third") == []
+    results = pair.save(b"a")
+    pair.scene.disk.progress.note_failure(FullDiskError("the disk is full"))
+    pair.pass_time(0)
+    pair.commit(OTHER)
+    assert results == [0]
+
+
+@pytest.mark.parametrize(
+    ("votes", "needed"),
+    [
+        pytest.param(Votes({1: 1, 2: 1, 3: 1}), 2, id="three nodes"),
+        pytest.param(Votes({1: 1, 2: 1, 3: 1, 4: 1}), 2, id="four nodes, one down"),
+        pytest.param(Votes({1: 1, 2: 2, 3: 1}), 1, id="a member with half of the votes"),
+        pytest.param(Votes({1: 1, 2: 1, 3: 1, 4: 1, 5: 1}), None, id="five nodes, two down"),
+        pytest.param(Votes({1: 1, 2: 1, 3: 1}, 2), None, id="a quorum device"),
+        pytest.param(Votes(), None, id="unknown votes"),
+    ],
+)
+def test_confirmations_only_count_with_half_of_the_votes(monkeypatch, votes, needed):
+    group = Group(monkeypatch, (OTHER, THIRD), votes)
+    group.join()
+    results = group.save(b"a")
+    group.pass_time()
+    for count, member in enumerate((OTHER, THIRD), 1):
+        group.commit(member)
+        assert results == ([0] if needed and count >= needed else [])
+    group.commit(ME)
+    assert results == [0]
 
 
 def test_a_confirmation_does_not_cover_a_later_save(pair):
     pair.join()
     first = pair.save(b"first")
-    batch = pair.disk.progress.take()
+    pair.pass_time()
+    progress = pair.disks[OTHER].progress
+    batch = progress.take()
     later = [pair.save(b"second"), pair.save(b"third")]
-    pair.disk.progress.note_stored(batch)
-    pair.other.follow_disk()
+    progress.note_stored(batch)
+    pair.drivers[OTHER].follow_disk()
     pair.deliver()
     assert (first, later) == ([0], [[], []])
-    pair.commit_there()
+    pair.commit(OTHER)
     assert later == [[0], [0]]
+
+
+async def test_a_late_commit_is_noticed_without_any_event(monkeypatch, nursery, autojump_clock):
+    pair = Group(monkeypatch)
+    pair.join()
+    nursery.start_soon(pair.scene.driver.run_committer)
+    await wait_all_tasks_blocked()
+    results = pair.save(b"a")
+    pair.now_s += 2 * LATE_S
+    await trio.sleep(2 * LATE_S)
+    pair.deliver()
+    pair.commit(OTHER)
+    assert results == [0]
 
 
 def test_changes_fail_until_the_disk_works_again(scene):

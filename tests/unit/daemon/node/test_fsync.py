@@ -13,18 +13,16 @@ from pmxcfs.daemon.node.fsync import FsyncDriver, Fsyncs, FsyncWait, SharedSync
 from pmxcfs.daemon.node.ping import PING_WAIT_S_MAX
 from pmxcfs.daemon.replication.core import MessageChain
 from pmxcfs.daemon.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.replication.fsync.messages import FsyncMessageType, Message, decode
 from pmxcfs.daemon.replication.fsync.protocol import ASK_PERIOD_S, FsyncProtocol
 from pmxcfs.daemon.replication.monitor import TimePassed
-from pmxcfs.daemon.status.state import ClusterInfo, ClusterNode
 from tests.support import fake_storage
 from tests.support.log_capture import capture_logs
 from tests.unit.daemon.node import scene as drivers
 
 ME, TWO, THREE = (Member(NodeId(number), Pid(number * 11)) for number in (1, 2, 3))
-CLUSTER = ClusterInfo(
-    "clu", 1, tuple(ClusterNode(NodeId(number), f"node{number}") for number in (1, 2, 3))
-)
+NAMES = {NodeId(number): f"node{number}" for number in (1, 2, 3)}
 
 
 class Disk:
@@ -51,7 +49,7 @@ class Scene:
         self.chain.begin(b"era", is_replaced=False)
         protocol = FsyncProtocol(self.chain, lambda: True)
         self.driver = FsyncDriver(protocol, self.disk.sync, self.multicast, is_strict=is_strict)
-        self.driver.learn_nodes(CLUSTER)
+        self.driver.learn_nodes(Votes(dict.fromkeys(NAMES, 1)), NAMES)
         self.driver.learn_quorum(is_quorate=True)
         self.driver.feed([Connected(ME), ConfigurationChange(tuple(members))])
 

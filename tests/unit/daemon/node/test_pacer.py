@@ -20,12 +20,13 @@ from pmxcfs.core.tree.operations import (
     Write,
     encode_operation,
 )
-from pmxcfs.daemon.node import committer, pacer
+from pmxcfs.daemon.node import committer, confirmations, pacer
 from pmxcfs.daemon.node import driver as driver_module
 from pmxcfs.daemon.node.driver import Driver, Wiring
 from pmxcfs.daemon.node.storage_lifecycle import open_storage
 from pmxcfs.daemon.replication import wire
 from pmxcfs.daemon.replication.events import ConfigurationChange, Connected, Delivered
+from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.replication.replica import QuorumChanged, Replica
 from pmxcfs.daemon.storage import disk_health, writer
 from tests.support.crashed_state import options_for
@@ -49,6 +50,7 @@ class Scene:
         self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
         self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: (*ours, CONFIRMER))
         self.driver.wiring = Wiring(self, pacer=self.pacer)
+        self.driver.committer.confirmations.votes = Votes({CONFIRMER.node_id: 1}, others=1)
 
     def multicast(self, data):
         is_state = data[0] == wire.MessageType.STATE  # the others have the same tree
@@ -97,8 +99,9 @@ class Scene:
 def running(monkeypatch, tmp_path):
     @asynccontextmanager
     async def run(commit_s, ours=(), members=(ME, OTHER, THIRD, CONFIRMER)):
-        for module in (pacer, driver_module, writer, disk_health, committer):
+        for module in (pacer, driver_module, writer, disk_health, committer, confirmations):
             monkeypatch.setattr(module, "monotonic", trio.current_time)
+        monkeypatch.setattr(disk_health, "LATE_S", 0)  # so that only the pace delays a save
         (tmp_path / "state").mkdir()
         with open_storage(options_for(tmp_path / "state")) as stored:
             scene = Scene(stored, ours, members)
