@@ -11,11 +11,11 @@ import os
 import shlex
 import socket
 import stat
-import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from pmxcfs.core.advice import Advice, Condition, Recipe
+from pmxcfs.core.host.blocking import call_with_timeout
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.host.instance import StartError, daemon_in, daemon_of
 from pmxcfs.core.host.mountpoint import abbreviate_names, is_dead
@@ -103,8 +103,8 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
     mount = mount_on(mountpoint)
     if mount is None:
         yield from check_files_below(mountpoint, moves_them=mountpoint == MOUNTPOINT)
-    elif _call_with_timeout(lambda: is_dead(mountpoint)):  # a hanging mount is not dead
-        return  # startup removes the mount of a crashed daemon
+    elif call_with_timeout(lambda: is_dead(mountpoint), ANSWER_S_MAX):
+        return  # startup removes the mount of a crashed daemon; one that hangs is not dead
     elif mount.kind.startswith("fuse"):
         sentence = f"{daemon_in(pid_file)} serves {mountpoint}: stop it first"
         yield Advice("other-daemon", sentence, (), ("ps -C pmxcfs -o pid,lstart,args",))
@@ -116,7 +116,7 @@ def check_mount(mountpoint: Path, pid_file: Path) -> Iterator[Advice]:
 
 def check_address(name: str) -> Iterator[Advice]:
     """Yield a problem if the host name has no usable address. Blocks for a few seconds at most."""
-    if _call_with_timeout(lambda: resolve(name)) is None:
+    if call_with_timeout(lambda: resolve(name), ANSWER_S_MAX) is None:
         yield no_address(name)
 
 
@@ -264,12 +264,3 @@ def check_files_below(mountpoint: Path, *, moves_them: bool) -> Iterator[Advice]
         fix=f"mkdir -p /root/found-below-mount && find {place} -xdev -mindepth 1 -maxdepth 1 "
         "-exec mv --backup=numbered -t /root/found-below-mount {} +",
     )
-
-
-def _call_with_timeout(call: Callable[[], object]) -> object:
-    """Return the result of a call that may hang; None if it takes longer than ``ANSWER_S_MAX``."""
-    results: list[object] = []
-    thread = threading.Thread(target=lambda: results.append(call()), daemon=True)
-    thread.start()
-    thread.join(ANSWER_S_MAX)
-    return results[0] if results else None

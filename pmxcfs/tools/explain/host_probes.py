@@ -4,11 +4,11 @@ import errno
 import json
 import os
 import re
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
@@ -19,7 +19,9 @@ from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.corosync_conf.this_host import text_in_use
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host import procfs
+from pmxcfs.core.host.blocking import call_with_timeout
 from pmxcfs.core.host.files import mount_on
+from pmxcfs.core.host.mountpoint import is_dead
 from pmxcfs.core.options import BACKUP_TIMER, COROSYNC_CONF, host_name
 from pmxcfs.core.pve.files import HA_RESOURCES
 from pmxcfs.core.pve.guests import lock_of
@@ -221,13 +223,14 @@ def _read(path: str) -> bytes | None:
 def dead_mounts(mountpoint: str) -> Iterator[DeadMount]:
     """Yield the bind mounts whose daemon has exited, without touching the running one's mount."""
     own = os.getpid()
-    is_dead = {device: False for device, path in _mounts(own) if path == os.fsencode(mountpoint)}
+    has_exited = {device: False for device, path in _mounts(own) if path == os.fsencode(mountpoint)}
     for pid in procfs.pid_of_each_mount_namespace():
         paths = []
         for device, path in _mounts(pid):
-            if device not in is_dead:
-                is_dead[device] = _is_dead(os.fsencode(procfs.root_of(pid)) + path)
-            if is_dead[device]:
+            if device not in has_exited:
+                probe = partial(is_dead, Path(procfs.root_of(pid) + os.fsdecode(path)))
+                has_exited[device] = bool(call_with_timeout(probe, PROBE_S_MAX))
+            if has_exited[device]:
                 paths.append(printable(path))
         if paths:
             yield DeadMount(0 if pid == own else pid, procfs.cgroups_of(pid), paths)
@@ -241,22 +244,6 @@ def _mounts(pid: int) -> Iterator[tuple[bytes, bytes]]:
             if kind.startswith(b"fuse /dev/fuse "):
                 _, _, device, _, path, *_ = place.split(b" ")
                 yield device, re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), path)
-
-
-def _is_dead(path: bytes) -> bool:
-    """Whether accessing a mount fails with ENOTCONN. A mount that hangs does not count."""
-    errors: list[int | None] = []
-
-    def probe() -> None:
-        try:
-            os.statvfs(path)
-        except OSError as error:
-            errors.append(error.errno)
-
-    thread = threading.Thread(target=probe, daemon=True)
-    thread.start()
-    thread.join(PROBE_S_MAX)
-    return errors == [errno.ENOTCONN]
 
 
 def damaged_logs(paths: Sequence[str]) -> dict[str, int] | None:

@@ -3,7 +3,6 @@
 import json
 import os
 import socket
-import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 from pmxcfs.core.control.node_report import CONTROL_VERSION, NodeReport
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host import procfs
+from pmxcfs.core.host.blocking import call_with_timeout
 from pmxcfs.tools.system.c_daemon import process
 
 ANSWER_WAIT_S_MAX = 5.0
@@ -136,8 +136,5 @@ def daemon_process(run_dir: Path) -> tuple[int | None, str]:
 
 def _may_be_pmxcfs(pid: int) -> bool:
     """Check a command line, which is unreadable while its process hangs in a page fault."""
-    lines: list[bytes] = []
-    reader = threading.Thread(target=lambda: lines.append(procfs.command_line_of(pid)), daemon=True)
-    reader.start()
-    reader.join(COMMAND_LINE_WAIT_S_MAX)
-    return not lines or b"pmxcfs" in lines[0]
+    line = call_with_timeout(lambda: procfs.command_line_of(pid), COMMAND_LINE_WAIT_S_MAX)
+    return line is None or b"pmxcfs" in line
