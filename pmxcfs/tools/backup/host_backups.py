@@ -19,7 +19,7 @@ from typing import Final
 from pmxcfs import __version__
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.errors import CommandError, StorageError
-from pmxcfs.core.host.files import mount_on, write_atomically
+from pmxcfs.core.host.files import mount_on, unused_dated_path, write_atomically
 from pmxcfs.core.options import DATABASE_NAME, MOUNTPOINT, host_name
 from pmxcfs.core.terminal.output import notes, path_argument
 from pmxcfs.core.tree.paths import COROSYNC_CONF
@@ -35,7 +35,7 @@ from pmxcfs.tools.database.catalog import (
 )
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
-from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot, unused_name
+from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.last_backup import LastBackup
 from pmxcfs.tools.system.volumes import record_volumes
@@ -242,7 +242,7 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
         earlier = archives_in([directory], installation(), last)
         losses = losses_since(earlier, present)
         number = _next_number(earlier, last)
-        archive = unused_name(directory, f"pmxcfs-{host_name()}-", ".tar.gz")
+        archive = unused_dated_path(directory, f"pmxcfs-{host_name()}-", "Z.tar.gz")
         saved = host_files.collect(ROOT, settings.selection, _is_archive_in(directory.resolve()))
         manifest = {
             "name": archive.name,

@@ -122,7 +122,7 @@ def take_snapshot(database: Path, target: Path) -> Path:
     If the target is a directory, the new file's name includes the current time (UTC).
     """
     if target.is_dir():
-        target = unused_name(target, f"{database.name}.")
+        target = unused_dated_path(target, f"{database.name}.", "Z")
     refuse_existing(target)
     with temporary_file_for(target) as temporary:
         _copy_as_one_file(database, temporary)
@@ -489,13 +489,3 @@ def _sidecar(database: Path, suffix: str) -> Path:
 def _readable(database: Path, endings: Sequence[str]) -> list[str]:
     """Return the endings of the files that exist. ``Path.is_file`` raises for a damaged inode."""
     return [each for each in endings if os.path.isfile(_sidecar(database, each))]  # noqa: PTH113
-
-
-def unused_name(directory: Path, prefix: str, suffix: str = "") -> Path:
-    """Return a path with the current time (UTC) in its name, or the next second that is free."""
-    moment_s = time.time()
-    while True:
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(moment_s))
-        if not os.path.lexists(path := directory / f"{prefix}{stamp}{suffix}"):
-            return path
-        moment_s += 1
