@@ -21,6 +21,7 @@ LINE_BYTES_MAX = 510
 """The longest line that corosync accepts, not counting the line feed."""
 
 PATH_CHARACTERS_MAX = 253
+FIRST_PORT = 5405
 _BLANKS = " \t\udca0"
 """The characters that count as blank. corosync skips the non-breaking space from 3.1.8 on."""
 
@@ -189,6 +190,11 @@ class Configuration:
         """Return a setting's value if it is a number, else the default."""
         number = as_number(self.value(path) or "")
         return default if number is None else number
+
+    def port(self, link: int) -> int:
+        """Return the UDP port of a link."""
+        setting = self.links.get(link, {}).get("mcastport")
+        return (setting and as_number(setting.value)) or FIRST_PORT + link
 
     def host(self, name: str) -> Host | None:
         """Return the host with this name from the node list; None if there is none."""

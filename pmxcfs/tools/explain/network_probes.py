@@ -17,14 +17,7 @@ from typing import Any, Final
 
 from pmxcfs.core.corosync.running import run_tool, settings
 from pmxcfs.core.corosync.statistics import read_statistics
-from pmxcfs.core.corosync_conf.parser import (
-    Configuration,
-    Host,
-    as_number,
-    host_of,
-    ip_of,
-    settings_of,
-)
+from pmxcfs.core.corosync_conf.parser import Configuration, Host, host_of, ip_of, settings_of
 from pmxcfs.core.corosync_conf.this_host import text_in_use
 from pmxcfs.core.corosync_conf.value_rules import LINKS_MAX
 from pmxcfs.core.options import COROSYNC_CONF
@@ -35,7 +28,6 @@ from pmxcfs.tools.system.logs import corosync_log
 from pmxcfs.tools.system.ping_check import ping_senders
 from pmxcfs.tools.system.state_names import BEFORE_RESTORE_PREFIX
 
-FIRST_PORT: Final = 5405
 SAMPLE_S: Final = 1.0
 LISTEN_S: Final = 2.0
 """How long ``explain`` counts heartbeats on a link that is down. Four are due per token timeout."""
@@ -46,7 +38,7 @@ def inspect_network(facts: Facts, *, listens: bool) -> Network:
     status, corosync = facts.status, facts.corosync
     conf = settings_of(text_in_use(COROSYNC_CONF))
     now_s = time.time()
-    network = Network(now_s, conf.hosts, [_port(conf, number) for number in range(LINKS_MAX)])
+    network = Network(now_s, conf.hosts, [conf.port(number) for number in range(LINKS_MAX)])
     if corosync.state == "unknown" or corosync.is_stopped:
         return network
     network = replace(network, log=corosync_log(conf, now_s - RECENT_S, now_s))
@@ -138,11 +130,6 @@ def _resolve(name: str) -> list[str] | None:
     if (listed := run_tool("getent", "--no-addrconfig", "ahosts", "--", name)) is None:
         return None
     return sorted({line.partition(" ")[0] for line in listed.splitlines()})
-
-
-def _port(conf: Configuration, number: int) -> int:
-    setting = conf.links.get(number, {}).get("mcastport")
-    return (as_number(setting.value) if setting else None) or FIRST_PORT + number
 
 
 def _running_hosts() -> list[Host]:

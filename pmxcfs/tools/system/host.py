@@ -39,7 +39,7 @@ COROSYNC, PMXCFS = "corosync", "pve-cluster"
 
 DEFAULT_TIMEOUT_S = 60.0
 POLL_S = 0.1
-COROSYNC_PORT, DISCARD_PORT = 5405, 9
+DISCARD_PORT = 9
 ARP_TABLE, ARP_INCOMPLETE = Path("/proc/net/arp"), "0x0"
 IPV6_RECVERR = 25
 """The socket option that reports ICMPv6 errors to the sender. Source: ipv6(7)."""

@@ -12,7 +12,6 @@ from typing import Final
 from pmxcfs.core.corosync.running import run_tool
 from pmxcfs.core.corosync_conf.parser import Configuration, Host, ip_of
 from pmxcfs.core.corosync_conf.this_host import has_address, resolve
-from pmxcfs.tools.system import ping_check
 from pmxcfs.tools.system.host import ARP_S_MAX
 
 SSH_PORT: Final = 22
@@ -93,7 +92,7 @@ def answers(address: str) -> bool:
 def may_be_member(cluster: Configuration, node: Host) -> bool:
     """Whether a machine at one of a node's addresses may run the cluster's corosync."""
     return any(
-        may_run_corosync(address, ping_check.port_of(cluster, link))
+        may_run_corosync(address, cluster.port(link))
         for link, name in node.by_link.items()
         for address in answering({node.name: [name]}).values()
     )

@@ -14,11 +14,10 @@ import time
 from collections import Counter
 from collections.abc import Set as AbstractSet
 
-from pmxcfs.core.corosync_conf.parser import Configuration, Host, as_number
+from pmxcfs.core.corosync_conf.parser import Configuration, Host
 from pmxcfs.core.corosync_conf.this_host import interface_addresses, resolve
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.terminal.output import join_words, notes, quote_argument
-from pmxcfs.tools.system.host import COROSYNC_PORT
 
 LISTEN_S_MIN = 8.0
 TURN_S_MAX = 25.0
@@ -48,7 +47,7 @@ def wait_for_turn(cluster: Configuration, own: Host) -> None:
     awaited = None
     while others and (senders := ping_senders(cluster, own, listen_s_max)) is not None:
         if not senders:
-            ports = join_words([str(port_of(cluster, link)) for link in own.links])
+            ports = join_words([str(cluster.port(link)) for link in own.links])
             raise CommandError(
                 f"no packet from the cluster's corosync reaches {own.name}. Open UDP port {ports} "
                 f"between all hosts, and check that corosync is running on {others[0].name}. If "
@@ -81,12 +80,6 @@ def invite_command(cluster: Configuration, own: Host) -> str:
     return f"ssh {quote_argument(member)} {invite} | pmxcfs-ctl cluster join"
 
 
-def port_of(cluster: Configuration, link: int) -> int:
-    """Return the UDP port of a link."""
-    port = cluster.links.get(link, {}).get("mcastport")
-    return (port and as_number(port.value)) or COROSYNC_PORT + link
-
-
 def ping_senders(
     cluster: Configuration, own: Host, listen_s_max: float, *, stops_early: bool = True
 ) -> AbstractSet[str] | None:
@@ -107,7 +100,7 @@ def ping_senders(
     for link, name in own.by_link.items():
         for address in set(resolve(name)) & set(interface_addresses()):
             try:
-                senders |= _listen(str(address), port_of(cluster, link), listen_s_max, stops_early)
+                senders |= _listen(str(address), cluster.port(link), listen_s_max, stops_early)
             except OSError:
                 continue
             could_listen = True
