@@ -3,7 +3,6 @@
 import base64
 import hashlib
 import json
-import re
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -51,11 +50,8 @@ class Invitation:
                 f'this is not an invitation: it should begin with "{_HEADER.partition(":")[0]}". '
                 "To get one, run this on a node of the cluster: pmxcfs-ctl cluster invite"
             )
-        squeezed, _, end = rest.partition(_without_whitespace(_TRAILER))
-        # Earlier releases wrote blanks into the line with the content.
-        bodies = (squeezed, *re.findall(r'\{"node": .*\}', text))
-        body = next((each for each in bodies if end.startswith(_digest(each))), None)
-        if body is None:
+        body, _, end = rest.partition(_without_whitespace(_TRAILER))
+        if not end.startswith(_digest(body)):
             raise CommandError(
                 "the invitation is damaged or incomplete: get a new one with pmxcfs-ctl "
                 "cluster invite"

@@ -1,7 +1,5 @@
 """How the ``pmxcfs-ctl cluster`` subcommands edit a corosync.conf, and what they refuse."""
 
-import hashlib
-import json
 import textwrap
 from dataclasses import replace
 
@@ -82,13 +80,6 @@ def test_name_that_would_break_the_syntax_is_refused(name):
 )
 def test_white_space_in_an_invitation_does_not_matter(spoil):
     assert Invitation.decode(spoil(INVITATION.encode())) == INVITATION
-
-
-def test_invitation_with_spaces_from_earlier_releases_is_accepted():
-    first, body, _ = INVITATION.encode().splitlines()
-    body = json.dumps(json.loads(body))
-    last = f"end of invitation, sha256 {hashlib.sha256(body.encode()).hexdigest()}"
-    assert Invitation.decode(f"{first}\r\n  {body}\r\n{last}\r\n") == INVITATION
 
 
 def test_invitation_is_accepted_with_surrounding_shell_output():
