@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
+from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.terminal.output import path_argument, plural
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
@@ -154,7 +155,4 @@ def split_hint(source: Path) -> str:
 
 def _named(vmids: Iterable[int]) -> str:
     numbers = [*map(str, sorted(vmids))]
-    shown = ", ".join(numbers[:_LISTED_MAX])
-    if len(numbers) > _LISTED_MAX:
-        shown += ", ..."
-    return f"{plural(len(numbers), 'guest')} ({shown})"
+    return f"{plural(len(numbers), 'guest')} ({abbreviate_names(numbers, _LISTED_MAX)})"

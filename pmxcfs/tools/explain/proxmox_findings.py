@@ -7,6 +7,7 @@ from dataclasses import replace
 from pmxcfs.core.advice import Advice, Recipe
 from pmxcfs.core.control.node_report import HA_LATE_S, HA_RESET_S
 from pmxcfs.core.host import proxmox
+from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import RRD_DIR
 from pmxcfs.core.terminal.output import format_duration, format_time, join_words, percent, plural
 from pmxcfs.tools.explain.facts import LOGS, Facts, InvalidLine, Loss
@@ -180,8 +181,7 @@ def _join_advice(loss: Loss, facts: Facts) -> Advice:
 
 
 def _some(vmids: Sequence[int]) -> str:
-    named = ", ".join(map(str, vmids[:NAMED_MAX]))
-    return f"{named}, ..." if len(vmids) > NAMED_MAX else named
+    return abbreviate_names([*map(str, vmids)], NAMED_MAX)
 
 
 def ha_lock_late(facts: Facts) -> Iterator[Advice]:
