@@ -20,7 +20,7 @@ from pmxcfs.core.tree.paths import is_temporary_file
 VIRTUAL_FILES = frozenset(
     {b".clusterlog", b".debug", b".members", b".rrd", b".version", b".vmlist"}
 )
-"""The files that the mount generates. They are not in the database."""
+"""The files that the mount generates. They are not in the database, and have no change events."""
 
 LINKS_MAX: Final = 40
 
@@ -43,7 +43,7 @@ def find_named(name: bytes, paths: Collection[bytes], node: bytes) -> list[bytes
     nodes = {path.split(b"/")[1] for path in paths if path.startswith(b"nodes/")}
     if len(nodes) == 1:
         (node,) = nodes
-    scope = _through_own_links(name, node)
+    scope = through_own_links(name, node)
     if matches := [path for path in expand(scope, paths) if path in paths]:
         return matches
     if guest := parse_guest_path(scope):
@@ -165,10 +165,11 @@ def _follow_links(place: Path, top: Path) -> Path:
 
 def _resolve_own_links(names: tuple[str, ...]) -> bytes:
     """Join path components, and resolve the mount's symbolic links such as ``local``."""
-    return _through_own_links(os.fsencode("/".join(names)), os.fsencode(host_name()))
+    return through_own_links(os.fsencode("/".join(names)), os.fsencode(host_name()))
 
 
-def _through_own_links(path: bytes, node: bytes) -> bytes:
+def through_own_links(path: bytes, node: bytes) -> bytes:
+    """Return where a path leads on a node, if it begins with one of the mount's links."""
     first, slash, rest = path.partition(b"/")
     if first == b"local":
         return b"nodes/" + node + slash + rest

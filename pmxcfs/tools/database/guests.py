@@ -18,6 +18,7 @@ from pmxcfs.core.tree.operations import Create, Mkdir, Operation, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.findings import Examination, ProblemKind, RejectedEntry, Severity
+from pmxcfs.tools.paths import through_own_links
 
 VIRTUAL_LINKS = (b"local", b"lxc", b"openvz", b"qemu-server")
 
@@ -77,7 +78,7 @@ def check_links(found: Examination) -> None:
         ]
         if not files:
             continue
-        hidden = (parse_guest_path(_link_target(path, b"node")) for path, _ in files)
+        hidden = (parse_guest_path(through_own_links(path, b"node")) for path, _ in files)
         vmids = sorted(guest.vmid for guest in hidden if guest and not guests.get(guest.vmid))
         sentence = (
             f"the mount shows a link at '{name.decode()}', which hides {plural(len(files), 'file')}"
@@ -108,7 +109,7 @@ def reveal(found: Examination, node: bytes | None) -> bool:
     memdb = Memdb(tree, now_s=0)
     moved = 0
     for path, entry in hidden:
-        target = _link_target(path, node)
+        target = through_own_links(path, node)
         twin = tree.find(_path_of_same_guest(memdb, target) or target)
         if twin is not None and (twin.type, twin.data) == (entry.type, entry.data):
             continue
@@ -170,11 +171,6 @@ def _path_of_same_guest(memdb: Memdb, path: bytes) -> bytes | None:
     return b"nodes/%s/%s/%d.conf" % (guest.node.encode(), DIRECTORY_OF_KIND[guest.kind], guest.vmid)
 
 
-def _link_target(path: bytes, node: bytes) -> bytes:
-    first, slash, rest = path.partition(b"/")
-    return b"nodes/" + node + (slash + rest if first == b"local" else b"/" + path)
-
-
 def _below(tree: Tree, name: bytes) -> list[tuple[bytes, Entry]]:
     """Return a directory of the root and all below it with their paths, parents first."""
     top = tree.child(ROOT_INODE, name)
@@ -195,7 +191,8 @@ def _likely_node(tree: Tree, files: list[tuple[bytes, Entry]]) -> bytes | None:
             node
             for node in nodes
             if any(
-                (twin := tree.find(_link_target(path, node))) and twin.data == entry.data != b""
+                (twin := tree.find(through_own_links(path, node)))
+                and twin.data == entry.data != b""
                 for path, entry in files
             )
         ]

@@ -14,11 +14,11 @@ from typer.core import TyperCommand
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import MOUNTPOINT, RUN_DIR
 from pmxcfs.core.terminal.output import AsJson, MountPoint, RunDir, notes, out, printable
-from pmxcfs.tools.paths import fixed_part, is_in_scope, tree_path
+from pmxcfs.tools.paths import VIRTUAL_FILES, fixed_part, is_in_scope, tree_path
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.client import JsonObject, UnreachableError, follow
 from pmxcfs.tools.undo import revisions
-from pmxcfs.tools.watch.runner import DISCONNECTED, STATUS_FILES, run_on_changes
+from pmxcfs.tools.watch.runner import DISCONNECTED, run_on_changes
 
 EXIT_UNREACHABLE: Final = 2
 RECONNECT_S: Final = 0.25
@@ -87,7 +87,7 @@ def watch(
         raise typer.BadParameter("--run needs a PATH before it and a COMMAND after it")
     if as_json:
         raise typer.BadParameter("--json cannot be combined with --run")
-    if generated := set(scopes).intersection(STATUS_FILES):
+    if generated := set(scopes).intersection(VIRTUAL_FILES):
         name = min(generated).decode()
         raise typer.BadParameter(f"{name} is generated on demand, and cannot be watched")
     run_on_changes(events, scopes, context.meta["command"], mountpoint)
@@ -138,7 +138,7 @@ def _with_warnings(
 
 def _warn_if_silent(scope: bytes, top: bytes) -> None:
     name = printable(top + b"/" + scope)
-    if scope in STATUS_FILES:
+    if scope in VIRTUAL_FILES:
         notes.print(f"warning: {name} is generated on demand, and cannot be watched")
     elif not os.path.lexists(top + b"/" + scope) and not glob.glob(scope, root_dir=top):  # noqa: PTH207
         notes.print(f"warning: {name} does not exist, or is private; waiting for it")

@@ -20,7 +20,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.terminal.output import notes, printable
 from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
-from pmxcfs.tools.paths import fixed_part, is_in_scope, is_named
+from pmxcfs.tools.paths import VIRTUAL_FILES, fixed_part, is_in_scope, is_named
 from pmxcfs.tools.system.client import JsonObject
 
 QUIET_S: Final = 1.0
@@ -31,9 +31,6 @@ DELAY_S_MAX: Final = 10.0
 
 DISCONNECTED: Final[JsonObject] = {"disconnected": True}
 """The event that stands for the loss of the connection to the daemon."""
-
-STATUS_FILES: Final = (b".version", b".members", b".vmlist", b".clusterlog", b".rrd", b".debug")
-"""The files that the daemon generates when they are read. No event reports their changes."""
 
 EMPTY_CHECKSUM: Final = hashlib.sha256().digest()
 
@@ -94,7 +91,7 @@ class WatchedFiles:
             return
         for entry in entries:
             below = (path + b"/" + entry.name).lstrip(b"/")
-            if not entry.is_symlink() and below not in STATUS_FILES:
+            if not entry.is_symlink() and below not in VIRTUAL_FILES:
                 yield from self._walk(below) if entry.is_dir() else [below]
 
     def _checksum(self, path: bytes) -> bytes | None:
