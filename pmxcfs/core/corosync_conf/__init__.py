@@ -24,11 +24,9 @@ The modules are:
     editing             changes the version, nodes and votes, and preserves all other lines
     value_rules, rules  fatal problems: of single values, and of the file as a whole
     this_host           finds this host in a node list, and the files and users that it lacks
-    own_address         the address that this node announces, from its name or the node list
-    validator           refuses an invalid file that is written to the mount, and records why
     likely_mistakes     lines that corosync accepts, but that look unintended or are ignored
     timeouts            the effective timeouts, and those that are risky
-    cluster_identity    detects that a node's files belong to another cluster, before a join
+    identity            decides whether two files describe the same cluster
 
 Nothing here uses corosync's libraries, so the tools can import this package.
 ``pmxcfs.daemon.corosync.config_file`` writes /etc/corosync/corosync.conf. ``pmxcfs.tools.cluster``

@@ -38,7 +38,7 @@ from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
 from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.last_backup import LastBackup
-from pmxcfs.tools.system.volumes import record_volumes
+from pmxcfs.tools.system.volumes import VolumeLister
 
 ROOT = Path("/")
 SETTINGS: Final = "etc/pmxcfs-backup.json"
@@ -293,7 +293,7 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
 def _volumes_of(present: Contents) -> bytes:
     """Return the list of volumes that the archive records; nothing without Proxmox VE."""
     nodes = sorted(map(os.fsdecode, _cluster_members(present)))
-    volumes = record_volumes(host_name(), nodes, present.files.get(b"storage.cfg", b""))
+    volumes = VolumeLister(host_name(), present.files.get(b"storage.cfg", b"")).record(nodes)
     text = b"" if volumes is None else volumes.to_json()
     if len(text) > VOLUMES_BYTES_MAX:
         notes.print("warning: there are too many volumes, so the archive does not list them")

@@ -16,6 +16,7 @@ from pathlib import Path
 from pmxcfs.core.corosync import running
 from pmxcfs.core.corosync_conf import editing, this_host
 from pmxcfs.core.corosync_conf.editing import encode, parse
+from pmxcfs.core.corosync_conf.identity import cluster_of
 from pmxcfs.core.corosync_conf.parser import Configuration, Host, settings_of
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.history.author_lookup import CLUSTER_NAME
@@ -279,9 +280,6 @@ def _is_already_configured(invited_to: str, first_text: str) -> bool:
 
 def _is_same_cluster(one: str, other: str) -> bool:
     """Whether two versions of corosync.conf describe the same cluster."""
-    # Imported late, so that other subcommands do not have to load pmxcfs.core.tree.
-    from pmxcfs.core.corosync_conf.identity import cluster_of
-
     first, second = cluster_of(encode(one)), cluster_of(encode(other))
     if first is None or second is None:
         return False

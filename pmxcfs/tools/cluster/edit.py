@@ -33,6 +33,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host.files import write_atomically
 from pmxcfs.core.options import host_name
 from pmxcfs.core.terminal.output import join_words, notes, out, printable, quote_argument
+from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.dry_run import dry_run
 from pmxcfs.tools.diff import difference, print_diff, unified
@@ -133,9 +134,6 @@ def _current_conf(options: EditOptions) -> str:
 
 
 def _read_conf(path: Path) -> str:
-    # Imported late, so that other subcommands do not have to load pmxcfs.core.tree.
-    from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
-
     try:
         with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
             text = file.read(FILE_SIZE_BYTES_MAX + 1)

@@ -22,6 +22,7 @@ from pmxcfs.core.host import procfs
 from pmxcfs.core.host.blocking import call_with_timeout
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.host.mountpoint import is_dead
+from pmxcfs.core.host.start_checks import check_address
 from pmxcfs.core.options import BACKUP_TIMER, COROSYNC_CONF, host_name
 from pmxcfs.core.pve.files import HA_RESOURCES
 from pmxcfs.core.pve.guests import lock_of
@@ -90,8 +91,6 @@ def restart_problems(facts: Facts) -> list[Advice]:
     """Return what would keep a daemon that does not check itself from starting again."""
     if facts.repairs_itself:
         return []
-    from pmxcfs.core.host.start_checks import check_address  # late, as it loads the event loop
-
     database = facts.status["database"]
     damage = unless_stalled(_damage, Path(database["path"])) if database["answers"] else None
     state_dir = Path(database["path"]).parent

@@ -10,6 +10,7 @@ from typing import Final
 
 from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.history.author_lookup import OWN_PROGRAMS
+from pmxcfs.core.history.db_reader import READ_ERRORS, UNKNOWN_DIGEST, History
 from pmxcfs.core.options import HISTORY_NAME
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.explain.facts import Facts, Loss
@@ -87,9 +88,6 @@ def _search_backups(
 
 def _removed(path: Path, known: set[int], since_s: int) -> Iterator[Loss]:
     """Yield the guests that were deleted with their folder or all at once, unless ``known``."""
-    # Imported late, because it loads SQLite.
-    from pmxcfs.core.history.db_reader import READ_ERRORS, UNKNOWN_DIGEST, History
-
     try:
         with closing(History(path)) as history:
             revisions = history.revisions(b"nodes", REVISIONS_MAX)

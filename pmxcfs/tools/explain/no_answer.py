@@ -10,7 +10,7 @@ from pmxcfs.core.advice import Advice, is_check
 from pmxcfs.core.corosync_conf.parser import ip_of, settings_of
 from pmxcfs.core.corosync_conf.this_host import another_node, text_in_use
 from pmxcfs.core.errors import UNMOUNTED, ExitStatus
-from pmxcfs.core.host import procfs
+from pmxcfs.core.host import procfs, start_checks
 from pmxcfs.core.host.files import is_read_only, mount_on
 from pmxcfs.core.options import Options
 from pmxcfs.core.terminal.output import command_with
@@ -254,9 +254,7 @@ def _last_exit(facts: Silence) -> str:
 
 def startup_problems(options: Options) -> Iterator[Advice]:
     """Run the daemon's own startup checks in its order, and yield every problem."""
-    # Imported late, because they load SQLite and the event loop.
-    from pmxcfs.core.host import start_checks
-    from pmxcfs.tools.database.check import damage_advice
+    from pmxcfs.tools.database.check import damage_advice  # late, as it loads the storage
 
     if os.geteuid() != 0:
         sentence = "only root can check what prevents pmxcfs from starting"
@@ -285,8 +283,6 @@ def c_startup_problems(options: Options) -> list[Advice]:
 
 def c_host_problems(options: Options) -> Iterator[Advice]:
     """Yield the obstacles that only stop the C daemon. It may be running."""
-    from pmxcfs.core.host import start_checks
-
     yield from start_checks.check_address(options.node_name)
     if mount_on(options.mountpoint) is None:
         yield from start_checks.check_files_below(options.mountpoint, moves_them=False)

@@ -68,10 +68,3 @@ class VolumeLister:
             return node_answer_of(perl.ask("volumes", details, ANSWER_S_MAX + perl.START_S_MAX))
         except ValueError:
             return {}
-
-
-def record_volumes(
-    this_node: str, nodes: Iterable[str], storage_cfg: bytes
-) -> RecordedVolumes | None:
-    """Return the volumes of all nodes, for a backup; None if there is no Proxmox VE."""
-    return VolumeLister(this_node, storage_cfg).record(nodes)

@@ -66,7 +66,8 @@ def test_only_one_node_waits_for_a_shared_storage_that_fails(proxmox):
 
 @pytest.mark.usefixtures("proxmox")
 def test_recorded_volumes_survive_a_backup():
-    recorded = volumes.record_volumes("pve", ["pve", "other", "offline"], b"shared\nempty\nfailing")
+    lister = volumes.VolumeLister("pve", b"shared\nempty\nfailing")
+    recorded = lister.record(["pve", "other", "offline"])
     stored = RecordedVolumes.from_json(recorded.to_json())
     assert stored == recorded
     assert stored("offline", b"shared") == stored("pve", b"shared") != {}
@@ -108,4 +109,4 @@ def test_without_proxmox_nothing_is_known(tmp_path, monkeypatch):
     assert not perl.has_proxmox_modules()
     assert parsers.ask_parsers({b"a.cfg": b"bad: 1"}, ["pve"]) == {}
     assert lister("full")("pve", b"full") is None
-    assert volumes.record_volumes("pve", ["pve"], b"full") is None
+    assert volumes.VolumeLister("pve", b"full").record(["pve"]) is None
