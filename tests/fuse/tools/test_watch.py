@@ -182,7 +182,8 @@ def test_explain_names_a_dead_bind_mount(running, tmp_path):
         assert dead_mounts() == []
         running.stop(signal.SIGKILL)
         running.start("-l")
-        [advice] = dead_mounts()
+        # A mount namespace that another test creates meanwhile has a copy, which is named too.
+        [advice] = [each for each in dead_mounts() if each["sentence"].startswith("this host")]
         assert advice["sentence"].startswith(f"this host still has a dead mount at {bound},")
     finally:
         subprocess.run(["umount", "--lazy", bound], check=True)
