@@ -228,11 +228,11 @@ def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
 
 def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab):
     with renewing(lab) as clients:
-        for node in others(lab, "node3"):
-            Active(lab).inject(DiskStall(node))
+        Active(lab).inject(DiskStall("node2"))
         clients.wait()
-        save(lab, "node2", "acknowledged")  # node3 confirms it
-        Active(lab).inject(DiskStall("node3"))
+        save(lab, "node2", "acknowledged")  # the others confirm it
+        for node in others(lab, "node2"):
+            Active(lab).inject(DiskStall(node))
         for node in lab.plan.names:
             lab.kill(node, ["pmxcfs"])
     assert_saved(lab, "acknowledged")

@@ -38,12 +38,11 @@ def wait_for_findings(lab, node, *codes, without=()):
 
 @pytest.mark.tier("release")
 def test_other_nodes_report_a_stalled_disk_and_the_changes_that_it_cannot_save(lab):
-    # node2 stays with node3: alone, node3 would not acknowledge a save during the stall.
     stall, split = DiskStall("node3"), ForcedQuorum((("node1",),))
     troubles = ("disk-elsewhere", "unsaved-elsewhere")
     Active(lab).inject(stall)
     split.split(lab)
-    shell(lab, "node3", "echo lost >/etc/pve/minority")
+    shell(lab, "node2", "echo lost >/etc/pve/minority")
     shell(lab, "node1", "for name in $(seq 20); do echo won >/etc/pve/$name; done")
     lab.reconnect()
     wait_for_findings(lab, "node1", *troubles)
@@ -57,7 +56,7 @@ def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
     Active(lab).inject(DiskStall("node2"))
     Active(lab).inject(ForcedQuorum((("node1",),)))
     assert sorted(lab.groups()) == [("node1",), ("node2", "node3")]
-    shell(lab, "node2", "echo merged >/etc/pve/minority")
+    shell(lab, "node3", "echo merged >/etc/pve/minority")
     shell(lab, "node1", "for name in $(seq 20); do echo won >/etc/pve/$name; done")
     Active(lab).heal_all()
     assert shell(lab, "node1", "cat /etc/pve/minority") == "merged\n"

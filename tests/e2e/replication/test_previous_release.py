@@ -94,7 +94,7 @@ def test_the_other_release_confirms_an_fsync(lab, writer, reader):
 
 
 @pytest.mark.parametrize("kind", [DiskFull, DiskStall, SlowSyncs])
-@pytest.mark.parametrize(("sick", "healthy"), [(OLD, (NEW,)), (NEW, (OLD, NEW))])
+@pytest.mark.parametrize(("sick", "healthy"), [(OLD, (NEW,)), (NEW, (OLD, OTHER_NEW))])
 def test_saves_go_on_while_a_disk_is_sick(lab, kind, sick, healthy):
     path = "/etc/pve/beside-a-sick-disk"
     Active(lab).inject(kind(sick))
@@ -102,6 +102,15 @@ def test_saves_go_on_while_a_disk_is_sick(lab, kind, sick, healthy):
         for node in healthy:
             save(lab, node, path, *[f"{kind.name} {node} {number}" for number in range(20)])
         lab.trees_are_equal()
+    finally:
+        Active(lab).heal_all()
+
+
+def test_a_node_with_a_full_disk_cannot_count_on_the_previous_release(lab):
+    Active(lab).inject(DiskFull(NEW))
+    try:
+        refused = lab.exec(NEW, PYTHON, "-c", SAVE, "/etc/pve/unconfirmed", "text")
+        assert b"Input/output error" in refused.stdout + refused.stderr
     finally:
         Active(lab).heal_all()
 
