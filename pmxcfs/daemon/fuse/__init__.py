@@ -29,7 +29,7 @@ and a directory's id identifies its path.**
 =======================  ==========================================================================
 ``inodes``               maps ids to files and directories; implements only the rule above
 ``kernel_inodes``        the record of each id, and the limit for content that is kept for it
-``attributes``           modes, times and directory listings, encoded for the kernel
+``attributes``           modes and times, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
 ``listings``             gives each open directory a snapshot of its entries
 ``drafts``               keeps a save's temporary file on this node, so that a save is one message

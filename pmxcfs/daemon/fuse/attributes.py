@@ -1,4 +1,4 @@
-"""File attributes and directory listings as reported to the kernel: modes, sizes and times.
+"""File attributes as reported to the kernel: modes, sizes and times.
 
 Everything is owned by root and the group www-data. Modes depend on the path and on quorum, and the
 kernel enforces them. Without quorum there are no write bits, which also shows clients that the
@@ -10,10 +10,7 @@ Source: docs/formats.md, "Owners and permissions".
 import re
 import stat
 import struct
-from array import array
-from bisect import bisect_right
-from errno import EACCES, EPERM, ESTALE
-from itertools import accumulate
+from errno import EACCES, EPERM
 from typing import Any, Final, NewType
 
 from pmxcfs.core.errors import OperationError
@@ -42,8 +39,6 @@ _OPENVZ_SCRIPT = re.compile(
     rb"(?:.*/)?(?:vps|[1-9][0-9]*)\.(?:mount|umount|start|stop|premount|postumount)", re.DOTALL
 )
 _WRAP = 2**64
-_DIRENT: Final = struct.Struct("=QQII")
-"""The kernel's ``fuse_dirent``: inode, offset of the next one, length of the name, and type."""
 _ATTR: Final = "6Q12x2I4xI12x"
 """``fuse_attr``: inode, size, blocks, three times, mode, links, gid."""
 _ENTRY_OUT: Final = struct.Struct("=Q8x2Q8x" + _ATTR)
@@ -100,32 +95,6 @@ class Stat:
     def as_attributes(self) -> bytes:
         """Return the encoded GETATTR reply: ``fuse_attr_out``, the tail of ``fuse_entry_out``."""
         return self.as_entry()[_ATTR_TIMEOUT_AT:]
-
-
-class Listing:
-    """A snapshot of a directory's names, ``st_ino`` and types. A readdir offset is a list index."""
-
-    def __init__(self, names: list[tuple[bytes, int, int]]) -> None:
-        parts = [
-            _DIRENT.pack(st_ino, index, len(name), kind) + name + bytes(-len(name) % 8)
-            for index, (name, st_ino, kind) in enumerate(names, 1)
-        ]
-        self._text = b"".join(parts)
-        self._starts = array("I", [0, *accumulate(map(len, parts))])
-        self.size_bytes = len(self._text)
-        self.readers = 0
-        self.is_dropped = False
-
-    def drop(self) -> None:
-        """Free the entries. Reading them then fails with ESTALE."""
-        self._text, self._starts, self.is_dropped = b"", array("I"), True
-
-    def encoded(self, offset: int, size: int) -> bytes:
-        """Return the entries from ``offset`` that fit into ``size`` bytes, as a READDIR reply."""
-        if self.is_dropped:
-            raise OperationError(ESTALE)
-        start = self._starts[min(offset, len(self._starts) - 1)]
-        return self._text[start : self._starts[bisect_right(self._starts, start + size) - 1]]
 
 
 @value(slots=True, unsafe_hash=True)

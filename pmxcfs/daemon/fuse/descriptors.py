@@ -13,16 +13,14 @@ A program that reads a file in several parts must get one whole version:
   calls ``read``, for at most ``PIN_S``. A LOOKUP that would report a newer version waits for that.
 """
 
-from errno import ESTALE
 from functools import partial
 from time import monotonic
 from typing import Final
 
-from pmxcfs.core.errors import OperationError
 from pmxcfs.core.tree.entry import Entry
 from pmxcfs.daemon.fuse.attributes import InodeId
-from pmxcfs.daemon.fuse.inodes import SNAPSHOTS_BYTES_MAX, Inodes
-from pmxcfs.daemon.fuse.kernel_inodes import File, Retained
+from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.kernel_inodes import File, Snapshot, Snapshots
 from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.loop.event_loop import callback_scheduler
 from pmxcfs.daemon.virtual_files import VirtualFile
@@ -34,22 +32,6 @@ PIN_S = 0.05
 
 _FIRST_HANDLE: Final = 2**61 + 2**60
 """Above all node ids, since the handle of a file's creator is the file's id."""
-
-
-class _Version:
-    """The content that some descriptors share; None once it was dropped to save memory."""
-
-    def __init__(self, text: bytes) -> None:
-        self.text: bytes | None = text
-        self.readers = 0
-
-    def drop(self) -> None:
-        self.text = None
-
-    def part(self, offset: int, size: int) -> bytes:
-        if self.text is None:
-            raise OperationError(ESTALE)
-        return self.text[offset : offset + size]
 
 
 class _Descriptor:
@@ -64,7 +46,7 @@ class _Descriptor:
 
     def __init__(self, file: File) -> None:
         self.number = file.number
-        self.version: _Version | None = None
+        self.version: Snapshot | None = None
         self.position = self.edits = 0
         self.ended_s = 0.0
 
@@ -80,8 +62,8 @@ class Descriptors:
         self.pins: dict[int, tuple[File, float]] = {}
         self._inodes = inodes
         self._open: dict[int, _Descriptor] = {}
-        self._newest: dict[bytes, _Version] = {}
-        self._retained: Retained[_Version] = Retained(SNAPSHOTS_BYTES_MAX, _Version.drop)
+        self._newest: dict[bytes, Snapshot] = {}
+        self._snapshots = Snapshots()
         self._waiting: list[tuple[File, Future[None]]] = []
         self._last_handle = _FIRST_HANDLE
         inodes.on_replacing = self._keep_for_readers
@@ -131,7 +113,7 @@ class Descriptors:
         if version is None:
             part = content_of(file)[offset : offset + size]
         else:
-            part = version.part(offset, size)
+            part = version.content()[offset : offset + size]
             if not part and not descriptor.ended_s:
                 descriptor.ended_s = monotonic()
         descriptor.position = offset + len(part)
@@ -141,23 +123,17 @@ class Descriptors:
         """Keep the content of a file that is about to be replaced, for those who are reading it."""
         if new.data.startswith(content_of(file)):  # they can finish in the new content
             return
-        version = _Version(content_of(file))
+        version = Snapshot(content_of(file))
         for descriptor in self._open.values():
             is_reading = descriptor.number == file.number and descriptor.position > 0
             if is_reading and descriptor.version is None:
                 descriptor.edits = file.edits
                 self._hold(descriptor, version)
 
-    def _hold(self, descriptor: _Descriptor, version: _Version | None) -> None:
-        old, descriptor.version = descriptor.version, version
+    def _hold(self, descriptor: _Descriptor, version: Snapshot | None) -> None:
+        self._snapshots.exchange(descriptor.version, version)
+        descriptor.version = version
         descriptor.ended_s = 0.0
-        if old is not None:
-            old.readers -= 1
-            if not old.readers:
-                self._retained.discard(old)
-        if version is not None:
-            version.readers += 1
-            self._retained.add(version, len(version.text or b""))
 
     # Status files
 
@@ -201,7 +177,7 @@ class Descriptors:
     def _hold_status(self, descriptor: _Descriptor, file: File, text: bytes) -> None:
         version = self._newest.get(file.path)
         if version is None or version.text != text:
-            version = self._newest[file.path] = _Version(text)
+            version = self._newest[file.path] = Snapshot(text)
         self._hold(descriptor, version)
 
 

@@ -43,8 +43,6 @@ REMOVED_MAX: Final = 1024
 """The limit for the number of closed orphans, and of removed directories. The kernel only forgets
 a name that another node has removed when it is looked up again, or when memory is short."""
 
-SNAPSHOTS_BYTES_MAX = 64 * 2**20
-"""The limit for each kind of outdated content: of virtual files, and of listings."""
 
 _BUSY_LOOKUPS: Final = 8
 """From how many lookups on a file's attributes are kept. A walk of the tree makes a few of each."""

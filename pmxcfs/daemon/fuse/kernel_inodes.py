@@ -2,12 +2,14 @@
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from errno import ESTALE
 from stat import S_IFDIR, S_IFLNK, S_IFREG
 from typing import Final, Generic, TypeVar
 
+from pmxcfs.core.errors import OperationError
 from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
-from pmxcfs.daemon.fuse.attributes import InodeId, Listing, Stat, link_permissions, permissions_of
+from pmxcfs.daemon.fuse.attributes import InodeId, Stat, link_permissions, permissions_of
 from pmxcfs.daemon.virtual_files import VirtualFile, VirtualLink, VirtualObject
 
 CACHE_S: Final = 1
@@ -129,7 +131,7 @@ class Directory(KernelInode):
         self.name = name
         self.is_name_cached = parent is None or name not in parent.contested
         self.entry: Entry | None = None
-        self.listing: Listing | None = None
+        self.listing: Snapshot | None = None
         self.children: dict[bytes, Directory] = {}
         self.contested: set[bytes] = set()
 
@@ -196,3 +198,48 @@ class Retained(Generic[Item]):
     def discard(self, item: Item) -> None:
         """Stop counting an item, if it is counted."""
         self._free_bytes += self.sizes.pop(item, 0)
+
+
+SNAPSHOTS_BYTES_MAX = 64 * 2**20
+"""The limit for each kind of outdated content: of files, and of listings."""
+
+
+class Snapshot:
+    """One version of a file or a listing, which the handles that are reading it share.
+
+    Attributes:
+        text: None once it was dropped to save memory.
+        starts: in a listing, where each entry begins in ``text``.
+    """
+
+    def __init__(self, text: bytes, starts: Sequence[int] = ()) -> None:
+        self.text: bytes | None = text
+        self.starts = starts
+        self.readers = 0
+
+    def drop(self) -> None:
+        """Free the content."""
+        self.text, self.starts = None, ()
+
+    def content(self) -> bytes:
+        """Return the content; ESTALE if it was dropped."""
+        if self.text is None:
+            raise OperationError(ESTALE)
+        return self.text
+
+
+class Snapshots:
+    """The snapshots that open handles hold, within ``SNAPSHOTS_BYTES_MAX``."""
+
+    def __init__(self) -> None:
+        self._retained: Retained[Snapshot] = Retained(SNAPSHOTS_BYTES_MAX, Snapshot.drop)
+
+    def exchange(self, old: Snapshot | None, new: Snapshot | None) -> None:
+        """Record that a handle has stopped reading ``old``, and reads ``new`` instead."""
+        if old is not None:
+            old.readers -= 1
+            if not old.readers:
+                self._retained.discard(old)
+        if new is not None:
+            new.readers += 1
+            self._retained.add(new, len(new.text or b""))

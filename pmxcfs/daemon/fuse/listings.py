@@ -1,17 +1,25 @@
 """The open directories, and the snapshots of their entries."""
 
 import stat
+import struct
+from array import array
+from bisect import bisect_right
+from itertools import accumulate
 from operator import attrgetter
+from typing import Final
 
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.tree.entry import EntryType, split
 from pmxcfs.core.tree.limits import NAME_BYTES_MAX
-from pmxcfs.daemon.fuse.attributes import InodeId, Listing
-from pmxcfs.daemon.fuse.inodes import SNAPSHOTS_BYTES_MAX, Inodes
-from pmxcfs.daemon.fuse.kernel_inodes import Directory, Retained
+from pmxcfs.daemon.fuse.attributes import InodeId
+from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.kernel_inodes import Directory, Snapshot, Snapshots
 from pmxcfs.daemon.virtual_files import VirtualLink
 
 log = get_logger("main")
+
+_DIRENT: Final = struct.Struct("=QQII")
+"""The kernel's ``fuse_dirent``: inode, offset of the next one, length of the name, and type."""
 
 
 class Listings:
@@ -19,8 +27,8 @@ class Listings:
 
     def __init__(self, inodes: Inodes) -> None:
         self._inodes = inodes
-        self._open: dict[int, tuple[Directory, Listing | None]] = {}
-        self._listed: Retained[Listing] = Retained(SNAPSHOTS_BYTES_MAX, Listing.drop)
+        self._open: dict[int, tuple[Directory, Snapshot | None]] = {}
+        self._snapshots = Snapshots()
         self._last_handle = 0
 
     def open(self, number: InodeId) -> int:
@@ -38,34 +46,24 @@ class Listings:
         """
         directory, listing = self._open[handle]
         if listing is None or offset == 0:
-            listing = self._listing(directory)
-            self._hold(handle, listing)
-        return listing.encoded(offset, size)
+            old, listing = listing, self._listing(directory)
+            self._open[handle] = directory, listing
+            self._snapshots.exchange(old, listing)
+        text, starts = listing.content(), listing.starts
+        start = starts[min(offset, len(starts) - 1)]
+        return text[start : starts[bisect_right(starts, start + size) - 1]]
 
     def release(self, handle: int) -> None:
         """Handle RELEASEDIR: close an open directory handle."""
-        self._hold(handle, None)
-        del self._open[handle]
+        self._snapshots.exchange(self._open.pop(handle)[1], None)
 
-    def _hold(self, handle: int, listing: Listing | None) -> None:
-        """Replace the snapshot of an open directory. Many handles can share one."""
-        directory, old = self._open[handle]
-        self._open[handle] = directory, listing
-        if old is not None:
-            old.readers -= 1
-            if not old.readers:
-                self._listed.discard(old)
-        if listing is not None:
-            listing.readers += 1
-            self._listed.add(listing, listing.size_bytes)
-
-    def _listing(self, directory: Directory) -> Listing:
+    def _listing(self, directory: Directory) -> Snapshot:
         """Return a directory's listing: virtual files, then stored entries in creation order."""
         inodes = self._inodes
         here = inodes.resolve(directory)
         if here is None:
-            return Listing([])
-        if directory.listing is None or directory.listing.is_dropped:
+            return _encode([])
+        if directory.listing is None or directory.listing.text is None:
             folder = EntryType.DIRECTORY
             names = [(b".", here.inode + 1, int(folder)), (b"..", here.parent + 1, int(folder))]
             if directory is inodes.root:
@@ -86,5 +84,14 @@ class Listings:
                 elif not inodes.is_virtual(directory, entry.name) and entry.name not in drafts:
                     names.append((entry.name, inodes.st_ino(entry), int(entry.type)))
             names += [(name, st_ino, int(EntryType.FILE)) for name, st_ino in drafts.items()]
-            directory.listing = Listing(names)
+            directory.listing = _encode(names)
         return directory.listing
+
+
+def _encode(names: list[tuple[bytes, int, int]]) -> Snapshot:
+    """Encode names, ``st_ino`` and types for the kernel. A readdir offset is a list index."""
+    parts = [
+        _DIRENT.pack(st_ino, index, len(name), kind) + name + bytes(-len(name) % 8)
+        for index, (name, st_ino, kind) in enumerate(names, 1)
+    ]
+    return Snapshot(b"".join(parts), array("I", [0, *accumulate(map(len, parts))]))

@@ -39,7 +39,7 @@ LIMITS = {
         "daemon.fuse.inodes.ORPHANS_BYTES_MAX",
     ],
     "open versions of status files, and listings of open directories": [
-        "daemon.fuse.inodes.SNAPSHOTS_BYTES_MAX"
+        "daemon.fuse.kernel_inodes.SNAPSHOTS_BYTES_MAX"
     ],
     "size of a published value": ["daemon.status.values.VALUE_BYTES_MAX"],
     "values that a node publishes": [

@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.core.tree.entry import EntryType
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.daemon.fuse import descriptors, inodes, listings
+from pmxcfs.daemon.fuse import descriptors, inodes, kernel_inodes
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
 from tests.unit.daemon.fuse.scene import CALLER, Scene, refused
 
@@ -245,7 +245,7 @@ async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
 
 
 async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatch):
-    monkeypatch.setattr(listings, "SNAPSHOTS_BYTES_MAX", 2000)
+    monkeypatch.setattr(kernel_inodes, "SNAPSHOTS_BYTES_MAX", 2000)
     scene, handles = Scene(), []
     for name in "abcdefghij":
         await scene.make(name)
