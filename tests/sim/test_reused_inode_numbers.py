@@ -79,15 +79,15 @@ async def test_open_file_never_affects_another_with_the_same_inode_number(world)
     assert world.number(THREE, b"theirs") + 1 == world.fs.getattr(draft).st_ino
 
     world.assert_write_is_refused(draft)
-    assert world.fs.read(draft, 0, 100) == b"before"
+    assert world.fs.descriptors.read(draft, 0, 100) == b"before"
     world.write(TWO, "/theirs", "changed")
     world.settle()
-    assert world.fs.read(draft, 0, 100) == b"before"
+    assert world.fs.descriptors.read(draft, 0, 100) == b"before"
     world.isolate(TWO)
     world.heal()
     world.settle()
     world.assert_write_is_refused(draft)
-    assert world.fs.read(draft, 0, 100) == b"before"
+    assert world.fs.descriptors.read(draft, 0, 100) == b"before"
     assert world.fs.getattr(draft).st_nlink == 0
 
     found = world.fs.lookup(ROOT_ID, b"theirs")
@@ -112,4 +112,4 @@ async def test_directory_with_reused_inode_number_hides_no_other_file(world):
         world.fs.lookup(mine, b"conf")
     world.settle()
     assert {world.text(node_id, "/theirs/conf") for node_id in (ONE, TWO, THREE)} == {"kept"}
-    assert world.fs.read(conf, 0, 100) == b""
+    assert world.fs.descriptors.read(conf, 0, 100) == b""

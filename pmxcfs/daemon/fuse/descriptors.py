@@ -75,7 +75,7 @@ class Descriptors:
 
     def open(self, file: File) -> int:
         """Return a new handle."""
-        self._inodes.open(file)
+        self._inodes.count_opens(file, 1)
         descriptor = _Descriptor(file)
         self._last_handle += 1
         self._open[self._last_handle] = descriptor
@@ -94,7 +94,7 @@ class Descriptors:
         self._hold(descriptor, None)
         self._unpin(handle)
 
-    def read(self, handle: int, offset: int, size: int, is_direct: bool) -> bytes:
+    def read(self, handle: int, offset: int, size: int, is_direct: bool = True) -> bytes:
         """Return a part of the content; ESTALE if it continues a version that was dropped.
 
         ``is_direct`` is false if the kernel is filling its page cache.

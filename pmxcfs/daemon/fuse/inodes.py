@@ -577,15 +577,11 @@ class Inodes:
 
     # Open files
 
-    def open(self, file: File) -> None:
-        """Handle OPEN: keep the file until ``release``, even if it is deleted."""
-        self._count_opens(file, 1)
-
     def release(self, number: InodeId) -> None:
         """Handle RELEASE."""
         file = self._known.get(number)
         if isinstance(file, File):
-            self._count_opens(file, -1)
+            self.count_opens(file, -1)
 
     def has_open_orphan(self, directory: bytes) -> bool:
         """Whether a deleted file below a directory is still open."""
@@ -603,7 +599,8 @@ class Inodes:
             self._apply_own_change(file, entry)
             self._orphans_like(file).add(file, entry.size)
 
-    def _count_opens(self, file: File, step: int) -> None:
+    def count_opens(self, file: File, step: int) -> None:
+        """Record an OPEN (1) or a RELEASE (-1). An open file is kept, even if it is deleted."""
         if file.is_orphan:
             self._orphans_like(file).discard(file)
         file.opens += step

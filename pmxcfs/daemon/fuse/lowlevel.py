@@ -12,10 +12,10 @@ from collections.abc import Callable
 from errno import EIO, ENOENT
 from functools import partial
 from pathlib import Path
-from time import perf_counter_ns
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
+from pmxcfs.core.errors import OperationError
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.tree.entry import EntryType
 from pmxcfs.daemon._libfuse import ffi, lib
@@ -28,7 +28,7 @@ from pmxcfs.daemon.fuse.attributes import (
     StatVfs,
 )
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
-from pmxcfs.daemon.fuse.requests import RequestRunner, errno_of
+from pmxcfs.daemon.fuse.requests import Handler, Reply, RequestRunner
 
 if TYPE_CHECKING:
     from pmxcfs.daemon._libfuse import CData
@@ -49,17 +49,13 @@ class LowlevelConnection:
         self._session = lib.pmxcfs_mount(os.fsencode(mountpoint), ",".join(options).encode())
         if self._session == ffi.NULL:
             raise OSError(ffi.errno, os.strerror(ffi.errno))
-        self._requests = RequestRunner(operations, _send_errno, lib.pmxcfs_let_wait)
+        self.requests = RequestRunner(operations, _send_errno, lib.pmxcfs_let_wait)
 
     async def serve(self) -> None:
         """Answer FUSE requests until stopped or unmounted."""
-        answer_with(self._requests)
+        answer_with(self.requests)
         take_request = partial(lib.pmxcfs_take_request, self._session)
-        await self._requests.serve(lib.fuse_session_fd(self._session), take_request)
-
-    def stop(self) -> None:
-        """Stop reading new FUSE requests from the kernel."""
-        self._requests.stop()
+        await self.requests.serve(lib.fuse_session_fd(self._session), take_request)
 
     def invalidate_attributes(self, number: InodeId) -> None:
         """Invalidate the attributes of an inode in the kernel."""
@@ -124,28 +120,22 @@ def answer_with(requests: RequestRunner) -> None:
     _fs = requests.operations
 
 
-def _on_lookup(request: "CData", parent: InodeId, name: "CData") -> None:
-    """Handle LOOKUP directly instead of through ``RequestRunner.answer``, for speed.
+def _run(request: "CData", name: str, reply: Reply, handler: Handler) -> None:
+    _requests.run(request, name, reply, handler, _caller(request))
 
-    LOOKUP is the most frequent request, since every access to a file by path causes one.
-    """
-    began_ns = perf_counter_ns()
-    errno = 0
-    try:
-        if _fs.descriptors.pins and _fs.must_delay_lookup(parent, _string(name)):
-            waiting = _fs.delayed_lookup(_string(name))
-            _requests.run(request, "lookup", _reply_entry, waiting, _caller(request))
-            return
-        stat = _fs.lookup(parent, _string(name))
-        if stat is None:
-            errno = ENOENT
-        else:
-            _reply_entry(request, stat)
-    except Exception as error:
-        errno = errno_of(error)
-    if errno:
-        _send_errno(request, errno)
-    _requests.count("lookup", began_ns, errno)
+
+def _on_lookup(request: "CData", parent: InodeId, name: "CData") -> None:
+    if _fs.descriptors.pins and _fs.must_delay_lookup(parent, _string(name)):
+        _run(request, "lookup", _reply_entry, _fs.delayed_lookup(_string(name)))
+    else:
+        _requests.answer(request, "lookup", _reply_entry, _existing, parent, _string(name))
+
+
+def _existing(parent: InodeId, name: bytes) -> Stat:
+    stat = _fs.lookup(parent, name)
+    if stat is None:
+        raise OperationError(ENOENT)
+    return stat
 
 
 def _on_forget(number: InodeId, count: int) -> None:
@@ -173,9 +163,8 @@ def _on_setattr(
         size=size if fields & _SIZE else None,
         mtime_s=mtime_s if fields & _MTIME else None,
     )
-    caller = _caller(request)
-    setting = _fs.setattr(number, wanted, caller)
-    _requests.run(request, "setattr", _reply_attributes, setting, caller)
+    setting = _fs.setattr(number, wanted, _caller(request))
+    _run(request, "setattr", _reply_attributes, setting)
 
 
 def _on_readlink(request: "CData", number: InodeId) -> None:
@@ -183,35 +172,30 @@ def _on_readlink(request: "CData", number: InodeId) -> None:
 
 
 def _on_mknod(request: "CData", parent: InodeId, name: "CData", mode: int) -> None:
-    caller = _caller(request)
-    creating = _fs.create(parent, _string(name), mode, caller)
-    _requests.run(request, "mknod", _reply_entry, creating, caller)
+    creating = _fs.create(parent, _string(name), mode, _caller(request))
+    _run(request, "mknod", _reply_entry, creating)
 
 
 def _on_mkdir(request: "CData", parent: InodeId, name: "CData") -> None:
-    caller = _caller(request)
-    making = _fs.mkdir(parent, _string(name), caller)
-    _requests.run(request, "mkdir", _reply_entry, making, caller)
+    making = _fs.mkdir(parent, _string(name), _caller(request))
+    _run(request, "mkdir", _reply_entry, making)
 
 
 def _on_unlink(request: "CData", parent: InodeId, name: "CData") -> None:
-    caller = _caller(request)
-    removing = _fs.remove(parent, _string(name), EntryType.FILE, caller)
-    _requests.run(request, "unlink", _reply_done, removing, caller)
+    removing = _fs.remove(parent, _string(name), EntryType.FILE, _caller(request))
+    _run(request, "unlink", _reply_done, removing)
 
 
 def _on_rmdir(request: "CData", parent: InodeId, name: "CData") -> None:
-    caller = _caller(request)
-    removing = _fs.remove(parent, _string(name), EntryType.DIRECTORY, caller)
-    _requests.run(request, "rmdir", _reply_done, removing, caller)
+    removing = _fs.remove(parent, _string(name), EntryType.DIRECTORY, _caller(request))
+    _run(request, "rmdir", _reply_done, removing)
 
 
 def _on_rename(
     request: "CData", parent: InodeId, name: "CData", to: InodeId, new_name: "CData", flags: int
 ) -> None:
-    caller = _caller(request)
-    renaming = _fs.rename(parent, _string(name), to, _string(new_name), flags, caller)
-    _requests.run(request, "rename", _reply_done, renaming, caller)
+    renaming = _fs.rename(parent, _string(name), to, _string(new_name), flags, _caller(request))
+    _run(request, "rename", _reply_done, renaming)
 
 
 def _on_open(request: "CData", number: InodeId) -> None:
@@ -219,11 +203,12 @@ def _on_open(request: "CData", number: InodeId) -> None:
 
 
 def _on_release(request: "CData", handle: int) -> None:
-    _requests.answer(request, "release", _reply_done, _fs.release, handle)
+    _requests.answer(request, "release", _reply_done, _fs.descriptors.release, handle)
 
 
 def _on_read(request: "CData", handle: int, size: int, offset: int, is_direct: int) -> None:
-    _requests.answer(request, "read", _reply_data, _fs.read, handle, offset, size, bool(is_direct))
+    read = _fs.descriptors.read
+    _requests.answer(request, "read", _reply_data, read, handle, offset, size, bool(is_direct))
 
 
 def _on_write(
@@ -263,9 +248,8 @@ def _on_statfs(request: "CData") -> None:
 
 
 def _on_create(request: "CData", parent: InodeId, name: "CData", mode: int) -> None:
-    caller = _caller(request)
-    creating = _fs.create(parent, _string(name), mode, caller, opens=True)
-    _requests.run(request, "create", _reply_created, creating, caller)
+    creating = _fs.create(parent, _string(name), mode, _caller(request), opens=True)
+    _run(request, "create", _reply_created, creating)
 
 
 def _on_interrupt(request: "CData") -> None:

@@ -26,6 +26,7 @@ from pmxcfs.core.options import FuseBinding
 from pmxcfs.daemon._libfuse import lib
 from pmxcfs.daemon.fuse.attributes import InodeId
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
+from pmxcfs.daemon.fuse.requests import RequestRunner
 from pmxcfs.daemon.loop.threads import in_thread
 
 log = get_logger("main")
@@ -51,11 +52,10 @@ class MountLostError(MountError):
 class KernelConnection(Protocol):
     """A FUSE mount's connection to the kernel, through either libfuse directly or pyfuse3."""
 
-    async def serve(self) -> None:
-        """Answer FUSE requests until ``stop`` is called and no request is pending."""
+    requests: RequestRunner
 
-    def stop(self) -> None:
-        """Stop reading new FUSE requests from the kernel."""
+    async def serve(self) -> None:
+        """Answer FUSE requests until ``requests`` is stopped and no request is pending."""
 
     def invalidate_attributes(self, number: InodeId) -> None:
         """Invalidate the attributes of an inode in the kernel. It never blocks."""
@@ -112,7 +112,7 @@ class Mount:
         self._is_stopping = True
         if self._serving_scope is not None:
             self._serving_scope.deadline = trio.current_time() + ANSWERING_S_MAX
-            self._connection.stop()
+            self._connection.requests.stop()
 
     async def _stop_when_cancelled(self) -> None:
         try:

@@ -89,14 +89,10 @@ class PmxcfsOperations:
         self.requests = RequestCounts()
         self.authors: AuthorTracker | None = None
         self.is_strict = is_strict
-        self._driver = driver
+        self.driver = driver
         self._ignores_chmod = ignores_chmod
         self._in_flight = InFlight()
         self._drafts = Drafts(self.inodes, driver.replica, self._in_flight, self._change)
-
-    def end_overdue(self) -> None:
-        """Fail the pending file system requests that have exceeded their timeout."""
-        self._driver.end_overdue()
 
     # Names and attributes
 
@@ -240,7 +236,7 @@ class PmxcfsOperations:
                 _check_file_path(target_path)
                 if target_path == COROSYNC_CONF:
                     in_use = (target.version, target.data) if target is not None else (0, b"")
-                    await self._driver.conf_validator.check(path, source.data, *in_use)
+                    await self.driver.conf_validator.check(path, source.data, *in_use)
         self._in_flight.begin(target_path)
         try:
             await self._change(Rename(path, target_path), caller)
@@ -281,14 +277,6 @@ class PmxcfsOperations:
         file.untruncated_for = None
         return handle
 
-    def release(self, handle: int) -> None:
-        """Close an open file."""
-        self.descriptors.release(handle)
-
-    def read(self, handle: int, offset: int, size: int, is_direct: bool = True) -> bytes:
-        """Return up to ``size`` bytes of a file from ``offset``; empty at the end of the file."""
-        return self.descriptors.read(handle, offset, size, is_direct)
-
     async def write(self, handle: int, offset: int, data: bytes, appends: bool, caller: int) -> int:
         """Write to a file, and return the number of bytes written; there are no partial writes.
 
@@ -302,7 +290,7 @@ class PmxcfsOperations:
                 raise OperationError(EIO)
             return write(data)
         if file.untruncated_for == caller and not appends:
-            raise OperationError(self._driver.replica.refusal or EIO)
+            raise OperationError(self.driver.replica.refusal or EIO)
         try:
             await self._change_file(file, None if appends else offset, data, caller)
         except BaseException:
@@ -335,21 +323,21 @@ class PmxcfsOperations:
         # The writes cannot validate corosync.conf: it may be incomplete until the last one.
         is_conf = file.path == COROSYNC_CONF and not file.is_orphan
         if is_refused or (
-            is_conf and await self._driver.conf_validator.problems_of(file.entry.data)
+            is_conf and await self.driver.conf_validator.problems_of(file.entry.data)
         ):
             raise OperationError(EIO)
         if is_draft(file):
             await self._drafts.publish(file.path)
         await self._publish_drafts()
         if file.path == DEBUG_FILE:  # no other program needs this file's lock in the kernel
-            await self._driver.fsyncs.wait_in_full()
+            await self.driver.fsyncs.wait_in_full()
         else:
-            await self._driver.fsyncs.wait()
+            await self.driver.fsyncs.wait()
 
     async def fsyncdir(self) -> None:
         """Handle fsync on a directory: wait until all acknowledged changes are durable."""
         await self._publish_drafts()
-        await self._driver.fsyncs.wait()
+        await self.driver.fsyncs.wait()
 
     async def _publish_drafts(self) -> None:
         if self.inodes.drafts and not await self._drafts.publish_below(b""):
@@ -363,18 +351,18 @@ class PmxcfsOperations:
         ``file`` is the inode that is being written or created. The kernel already knows about that
         change, so its cache for this inode is not invalidated.
         """
-        ticket = self._driver.next_ticket
+        ticket = self.driver.next_ticket
         authors = self.authors
         expected = self.inodes.expected
         is_lock = is_lock_path(operation.path)
         if authors is not None and authors.is_enabled and not is_lock:
-            if self._driver.replica.is_standalone:
+            if self.driver.replica.is_standalone:
                 authors.note(ticket, caller)
             else:
                 authors.postpone(ticket, caller)
         expected[ticket] = file
         try:
-            await self._driver.submit(operation)
+            await self.driver.submit(operation)
         except OperationError:
             if authors is not None:
                 authors.take(ticket)
@@ -467,7 +455,7 @@ class PmxcfsOperations:
         text = content_after_write(conf.data, write)[1]
         in_use = conf.version if conf.data else 0
         try:
-            self._driver.conf_validator.check_hosts(COROSYNC_CONF, text, in_use, conf.data)
+            self.driver.conf_validator.check_hosts(COROSYNC_CONF, text, in_use, conf.data)
         except OperationError:
             if not conf.data:
                 # Even an empty corosync.conf would make the daemon start in cluster mode next time.

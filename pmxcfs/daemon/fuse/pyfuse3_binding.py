@@ -180,9 +180,9 @@ class Pyfuse3Connection:
         self, operations: PmxcfsOperations, mountpoint: Path, options: tuple[str, ...]
     ) -> None:
         self._workers = Workers()
-        self._requests = RequestRunner(operations, _refuse)
+        self.requests = RequestRunner(operations, _refuse)
         # A compiled class cannot inherit from pyfuse3's.
-        handlers = _Handlers(self._requests, self._workers)
+        handlers = _Handlers(self.requests, self._workers)
         table = pyfuse3.Operations()
         vars(table).update({name: getattr(handlers, name) for name in _REQUESTS.split()})
         mount(table, mountpoint, options)
@@ -196,13 +196,9 @@ class Pyfuse3Connection:
         """Answer FUSE requests until stopped or unmounted."""
         self._workers.start()
         try:
-            await self._requests.serve(self._workers.descriptor, self._workers.take_request)
+            await self.requests.serve(self._workers.descriptor, self._workers.take_request)
         finally:
             self._workers.notify_closing(self._workers.descriptor)
-
-    def stop(self) -> None:
-        """Stop reading new FUSE requests from the kernel."""
-        self._requests.stop()
 
     def invalidate_attributes(self, number: InodeId) -> None:
         """Invalidate the attributes of an inode in the kernel."""
@@ -252,7 +248,7 @@ class _Handlers:
         began_ns = perf_counter_ns()
         self._workers.expects_more = True
         try:
-            self._fs.release(fh)
+            self._fs.descriptors.release(fh)
         except Exception as error:
             raise self._refusal("release", began_ns, error) from None
         self._requests.count("release", began_ns, 0)
@@ -338,7 +334,7 @@ class _Handlers:
     async def read(self, fh: int, off: int, size: int) -> object:
         if _request.lists:
             return self._answer("readdir", self._fs.listings.read, fh, off, size)
-        return self._answer("read", self._fs.read, fh, off, size, _request.is_direct)
+        return self._answer("read", self._fs.descriptors.read, fh, off, size, _request.is_direct)
 
     async def write(self, fh: int, off: int, buf: bytes) -> object:
         caller: int = _request.caller

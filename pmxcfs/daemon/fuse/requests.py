@@ -197,18 +197,14 @@ class RequestRunner:
         """
         self._is_check_scheduled = False
         if self.waiting:
-            self.operations.end_overdue()
-            self._end_interrupted()
-        if self.waiting:
-            self._schedule_check()
-
-    def _end_interrupted(self) -> None:
-        """Abort the pending requests of processes that are being killed; they fail with EINTR."""
+            self.operations.driver.end_overdue()
         for request, waiting in list(self.waiting.items()):
             is_due = waiting.waited_s >= GRACE_S and request in self.waiting
             waiting.waited_s += CHECK_PERIOD_S
             if is_due and is_being_killed(waiting.caller, unseen=waiting.is_interrupted):
                 waiting.cancel()
+        if self.waiting:
+            self._schedule_check()
 
     def _wait(self, request: Request, cancel: Callable[[], None], caller: int) -> None:
         """Record that a FUSE request is waiting for its result; this call does not block."""

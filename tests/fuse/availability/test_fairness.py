@@ -11,6 +11,7 @@ import trio
 from pmxcfs_lab.eventually import eventually
 
 from pmxcfs.core.tree.operations import Create, Write
+from pmxcfs.daemon.fuse.descriptors import Descriptors
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from tests.fuse.calls import refusal
 from tests.fuse.mounted_node import WITHIN_S
@@ -60,7 +61,7 @@ async def test_slow_requests_do_not_starve_the_event_loop(node, monkeypatch):
 
 async def test_a_read_does_not_queue_behind_the_closes_of_busy_readers(node, monkeypatch):
     """The kernel sends RELEASE and readahead from one queue, for which no reader waits."""
-    readers, backlogs, read = 64, [], PmxcfsOperations.read
+    readers, backlogs, read = 64, [], Descriptors.read
 
     def note_read(*arguments):
         backlogs.append(node.count("open") - node.count("release"))
@@ -73,7 +74,7 @@ async def test_a_read_does_not_queue_behind_the_closes_of_busy_readers(node, mon
                 reader = subprocess.Popen(["sh", "-c", script, node.mountpoint])
                 processes.callback(processes.enter_context(reader).kill)
             eventually(lambda: node.count("lookup") > 200 * readers, within_s=WITHIN_S)
-            monkeypatch.setattr(PmxcfsOperations, "read", note_read)
+            monkeypatch.setattr(Descriptors, "read", note_read)
             return (node.mountpoint / "uncached").read_bytes()
 
     await node.elsewhere(Create(b"busy"), Create(b"uncached"), Write(b"uncached", 0, bytes(20_000)))

@@ -42,7 +42,7 @@ async def test_remote_change_racing_with_own_write_keeps_the_inode_id(scene):
     scene.before_next_delivery(Write(b"f", 3, b" and theirs"))
     await scene.write(number, 0, b"own")
     assert await scene.find("f") == number
-    assert scene.fs.read(number, 0, 99) == b"own and theirs"
+    assert scene.fs.descriptors.read(number, 0, 99) == b"own and theirs"
 
 
 async def test_write_that_reached_a_new_file_at_its_path_is_read_back(scene):
@@ -51,7 +51,7 @@ async def test_write_that_reached_a_new_file_at_its_path_is_read_back(scene):
     scene.before_next_delivery(Rename(b"f", b"f~"), Create(b"f"))
     await scene.write(number, 0, b"own")
     assert (scene.content("f"), scene.content("f~")) == (b"own", b"old")
-    assert scene.fs.read(number, 0, 9) == b"own"
+    assert scene.fs.descriptors.read(number, 0, 9) == b"own"
 
 
 async def test_a_write_that_loses_the_race_with_a_rename_fails(scene):
@@ -68,14 +68,14 @@ async def test_a_write_that_loses_the_race_with_a_removal_fails(scene):
     scene.before_next_delivery(Delete(b"f"))
     with refused(ENOENT):
         await scene.write(number, 3, b"er")
-    assert scene.fs.read(number, 0, 100) == b"old"
+    assert scene.fs.descriptors.read(number, 0, 100) == b"old"
 
 
 async def test_unlinked_open_file_is_writable_without_replication(scene):
     number = await scene.find("f")
     await scene.fs.remove(ROOT_ID, b"f", EntryType.FILE, CALLER)
     await scene.write(number, 5, b"xyz")
-    assert scene.fs.read(number, 0, 100) == b"old\0\0xyz"
+    assert scene.fs.descriptors.read(number, 0, 100) == b"old\0\0xyz"
     await scene.setattr(number, size=4, mtime_s=9)
     attributes = scene.fs.getattr(number)
     assert (attributes.st_size, attributes.mtime_s, attributes.st_nlink) == (4, 9, 0)
@@ -88,10 +88,10 @@ async def test_unlinked_file_is_kept_until_its_lookup_count_is_zero(scene):
     number, _ = await scene.find("f"), await scene.find("f")
     await scene.others(Delete(b"f"))
     scene.fs.inodes.forget(number, 1)
-    assert scene.fs.read(number, 0, 9) == b"old"
+    assert scene.fs.descriptors.read(number, 0, 9) == b"old"
     scene.fs.inodes.forget(number, 1)
     with refused(ESTALE):
-        scene.fs.read(number, 0, 9)
+        scene.fs.descriptors.read(number, 0, 9)
 
 
 async def test_memory_for_unlinked_files_is_bounded(monkeypatch):
@@ -102,8 +102,8 @@ async def test_memory_for_unlinked_files_is_bounded(monkeypatch):
         numbers.append(await scene.open(name))
         await scene.others(Delete(name.encode()))
     with refused(ESTALE):
-        scene.fs.read(numbers[0], 0, 9)
-    assert [scene.fs.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
+        scene.fs.descriptors.read(numbers[0], 0, 9)
+    assert [scene.fs.descriptors.read(number, 0, 9) for number in numbers[1:]] == [b"1234", b"1234"]
 
 
 async def test_id_of_a_dropped_orphan_is_not_reused(monkeypatch):
@@ -117,9 +117,9 @@ async def test_id_of_a_dropped_orphan_is_not_reused(monkeypatch):
     other = scene.fs.lookup(ROOT_ID, b"other")
     assert other.st_ino == number != other.number
     with refused(ESTALE):
-        scene.fs.read(number, 0, 9)
+        scene.fs.descriptors.read(number, 0, 9)
     scene.fs.inodes.forget(number, 1)
-    assert scene.fs.read(other.number, 0, 9) == b"kept"
+    assert scene.fs.descriptors.read(other.number, 0, 9) == b"kept"
 
 
 async def test_names_that_other_nodes_remove_leave_nothing_if_the_kernel_never_forgets(scene):
@@ -142,14 +142,14 @@ async def test_names_that_other_nodes_remove_leave_nothing_if_the_kernel_never_f
             )
     assert records[1] <= records[0]
     assert b"f" in names(scene, stays)
-    assert scene.fs.read(opened, 0, 9) == b"old"
+    assert scene.fs.descriptors.read(opened, 0, 9) == b"old"
 
 
 async def test_open_file_follows_its_path_after_a_synchronisation(scene):
     number = await scene.find("f")
     await scene.take_over("f")
     await scene.write(number, 0, b"K")
-    assert scene.fs.read(number, 0, 9) == scene.content("f") == b"Kept"
+    assert scene.fs.descriptors.read(number, 0, 9) == scene.content("f") == b"Kept"
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [("draft", "theirs"), ("a/conf", "b/conf")])
@@ -163,8 +163,12 @@ async def test_open_file_never_affects_another_with_the_same_inode_number(mine, 
     await scene.others(Write(theirs.encode(), 4, b"!"))
     with refused(ENOENT):
         await scene.write(number, 0, b"MY")
-    assert scene.fs.read(number, 0, 9) == b"mine"
-    assert scene.fs.read(await scene.find(theirs), 0, 9) == scene.content(theirs) == b"kept!"
+    assert scene.fs.descriptors.read(number, 0, 9) == b"mine"
+    assert (
+        scene.fs.descriptors.read(await scene.find(theirs), 0, 9)
+        == scene.content(theirs)
+        == b"kept!"
+    )
 
 
 async def test_removed_directory_is_empty_and_refuses_new_entries(scene):
@@ -199,7 +203,11 @@ async def test_a_status_file_keeps_its_id_and_a_reader_its_version(scene, monkey
     scene.set_quorate(False)
     assert scene.fs.getattr(number).st_size == 10
     assert await scene.find(".version") == number
-    assert [scene.fs.read(handle, at, 99) for at in (8, 0, 8)] == [b"1", b"version 22", b"22"]
+    assert [scene.fs.descriptors.read(handle, at, 99) for at in (8, 0, 8)] == [
+        b"1",
+        b"version 22",
+        b"22",
+    ]
 
 
 async def test_a_file_that_another_node_has_moved_gets_a_new_id(scene):
@@ -220,12 +228,12 @@ async def test_two_files_never_share_an_st_ino_after_a_synchronisation(scene):
 
 async def test_a_reader_at_the_end_of_a_replaced_file_goes_on_in_the_new_one(scene, monkeypatch):
     handle = await scene.open("f")
-    assert scene.fs.read(handle, 0, 9) == b"old"
+    assert scene.fs.descriptors.read(handle, 0, 9) == b"old"
     scene.deliver(Write(b"f", 0, b"new text", truncate=True))
     monkeypatch.setattr(descriptors, "END_S", 3600.0)
-    assert [scene.fs.read(handle, 3, 9) for _ in range(2)] == [b"", b""]
+    assert [scene.fs.descriptors.read(handle, 3, 9) for _ in range(2)] == [b"", b""]
     monkeypatch.setattr(descriptors, "END_S", -1.0)
-    assert scene.fs.read(handle, 3, 9) == b" text"
+    assert scene.fs.descriptors.read(handle, 3, 9) == b" text"
 
 
 async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
@@ -237,11 +245,11 @@ async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
         await opened(version) for version in (*range(70), *[70] * 20)
     ]  # equal ones count once
     for version in range(80, 100):
-        scene.fs.release(await opened(version))
+        scene.fs.descriptors.release(await opened(version))
     with refused(ESTALE):
-        scene.fs.read(handles[0], 1, 1)
-    assert scene.fs.read(handles[10], 1, 1) == bytes([10])
-    assert scene.fs.read(handles[0], 0, 1) == bytes([99])
+        scene.fs.descriptors.read(handles[0], 1, 1)
+    assert scene.fs.descriptors.read(handles[10], 1, 1) == bytes([10])
+    assert scene.fs.descriptors.read(handles[0], 0, 1) == bytes([99])
 
 
 async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatch):

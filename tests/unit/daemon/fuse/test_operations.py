@@ -73,7 +73,7 @@ async def test_file_with_size_but_no_data_reads_as_zeros_and_is_fixed_by_truncat
     scene = Scene()
     await scene.make("f", b"")
     scene.driver.replica.memdb.apply(Write(b"f", 9, b"", truncate=True), 0, 0, 0)
-    assert (scene.content("f"), scene.fs.read(await scene.find("f"), 4, 99)) == (
+    assert (scene.content("f"), scene.fs.descriptors.read(await scene.find("f"), 4, 99)) == (
         b"",
         bytes(5),
     )
@@ -130,7 +130,7 @@ async def test_create_succeeds_despite_immediate_remote_removal():
     assert (made.st_nlink, made.name_timeout_s) == (0, 0)
     with refused(ENOENT):
         await scene.write(made.number, 0, b"text")
-    assert scene.fs.read(made.number, 0, 9) == b""
+    assert scene.fs.descriptors.read(made.number, 0, 9) == b""
     with refused(ENOENT):
         await scene.lookup(ROOT_ID, b"f")
     follow_with(scene, Delete(b"d"))

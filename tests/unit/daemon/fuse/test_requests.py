@@ -148,7 +148,7 @@ async def test_timeout_checks_run_only_while_requests_are_pending(
 ):
     looked_s = []
     monkeypatch.setattr(
-        kernel.operations, "end_overdue", lambda: looked_s.append(trio.current_time())
+        kernel.operations.driver, "end_overdue", lambda: looked_s.append(trio.current_time())
     )
     for times in (1, 2):
         looked_s.clear()
