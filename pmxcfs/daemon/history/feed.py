@@ -23,7 +23,7 @@ from pmxcfs.daemon.history.author_messages import AuthorAnnouncer
 from pmxcfs.daemon.history.author_tracker import AuthorTracker, Caller
 from pmxcfs.daemon.history.coalescing import AppliedCommit, action_of, path_of
 from pmxcfs.daemon.history.recorder import HistoryRecorder
-from pmxcfs.daemon.loop.event_loop import CallbackScheduler, callback_scheduler
+from pmxcfs.daemon.loop.event_loop import callback_scheduler
 from pmxcfs.daemon.replication.events import ChangesDropped
 
 QUEUE_MAX: Final = 1024
@@ -126,9 +126,8 @@ class ChangeFeed:
         self._clock = clock
         self._history = history
         self._watchers: list[Watcher] = []
-        self._batch: list[AppliedCommit] = []
+        self._batch: list[tuple[Commit, Caller | None, float, int | None]] = []
         self._is_timer_set = False
-        self._loop: CallbackScheduler | None = None
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -159,28 +158,22 @@ class ChangeFeed:
             return
         now_s = self._clock()
         commits = [
-            (AppliedCommit(one, now_s), self.authors.take(one.ticket))
-            for one in effects
-            if isinstance(one, Commit)
+            (one, self.authors.take(one.ticket)) for one in effects if isinstance(one, Commit)
         ]
         if self._watchers:
-            for change in _with_paths(commits, self._tree()):
+            applied = [(AppliedCommit(commit, now_s), caller) for commit, caller in commits]
+            for change in _with_paths(applied, self._tree()):
                 for watcher in self._watchers:
                     watcher.put(change)
         if self.announcer is not None:
             for commit, caller in commits:
-                if commit.is_copy:
-                    commit.fork_version = _fork_version(effects)
-                self._batch.append(commit)
-                if caller is not None:
-                    self.announcer.add(commit, caller)
+                fork_version = _fork_version(effects) if commit.is_copy else None
+                self._batch.append((commit, caller, now_s, fork_version))
             if len(self._batch) >= BATCH_MAX:
                 self._record()
             if not self._is_timer_set:
                 self._is_timer_set = True
-                # The scheduler is cached, because looking it up runs uncompiled code.
-                self._loop = self._loop or callback_scheduler()
-                self._loop.call_later(BATCH_DELAY_S, self._on_batch_timer)
+                callback_scheduler().call_later(BATCH_DELAY_S, self._on_batch_timer)
 
     def catch_up(self) -> bool:
         """Pass pending commits to the history, and send their authors to the other nodes.
@@ -191,9 +184,17 @@ class ChangeFeed:
         return self.announcer is None or self.announcer.announce()
 
     def _record(self) -> None:
-        if self._batch and self._history is not None:
-            self._history.put(self._batch)
-            self._batch = []
+        if not self._batch or self._history is None or self.announcer is None:
+            return
+        batch, self._batch = self._batch, []
+        commits = []
+        for commit, caller, time_s, fork_version in batch:
+            applied = AppliedCommit(commit, time_s)
+            applied.fork_version = fork_version
+            commits.append(applied)
+            if caller is not None:
+                self.announcer.add(applied, caller)
+        self._history.put(commits)
 
     def _on_batch_timer(self) -> None:
         self._is_timer_set = not self.catch_up()
