@@ -1,4 +1,4 @@
-"""Makes and protects the file ``cluster-id``, by which Proxmox VE tells clusters apart.
+"""Makes the file ``cluster-id``, by which Proxmox VE tells clusters apart.
 
 Source: docs/formats.md, "Cluster id".
 """
@@ -11,7 +11,7 @@ from typing import Final
 
 from pmxcfs.core.ids import NodeId
 from pmxcfs.core.log import get_logger
-from pmxcfs.core.tree.operations import Create, Delete, Operation, Rename, Write
+from pmxcfs.core.tree.operations import Create, Operation, Write
 from pmxcfs.core.tree.paths import CLUSTER_ID
 from pmxcfs.core.tree.tree import Tree
 
@@ -71,14 +71,3 @@ class ClusterId:
             write = Write(CLUSTER_ID, 0, self._pending + b"\n", True)
             return [Create(CLUSTER_ID), write] if entry is None else [write]
         return []
-
-    def refuses(self, operation: Operation, tree: Tree) -> bool:
-        """Whether a local program's change must be refused, because it concerns the id."""
-        is_target = isinstance(operation, Rename) and operation.target == CLUSTER_ID
-        if operation.path != CLUSTER_ID and not is_target:
-            return False
-        entry = tree.find(CLUSTER_ID)
-        is_directory = entry is not None and entry.is_directory
-        if isinstance(operation, Delete) and (is_directory or self.is_removable):
-            return False
-        return self.random_bytes is not None or cluster_id_of(tree) is not None

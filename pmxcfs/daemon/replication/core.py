@@ -1,7 +1,7 @@
 """The state shared by all parts of a process group's replication state machine.
 
 It comprises the mode, the membership, this node's undelivered messages, and a running hash (*hash
-chain*) of the applied messages.
+chain*) of the applied messages. ``Core.message`` numbers a message, and ``Core.apply`` applies it.
 
 A version number does not identify a tree's history: partitioned members continue counting from the
 same number. So a ``MessageChain`` starts from the state that a synchronisation agreed on, and
@@ -13,7 +13,7 @@ Source: docs/formats.md, "Modes" and "Fsync group".
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
-from errno import EBUSY, EIO
+from errno import EBUSY, EIO, EPERM
 from hashlib import blake2b
 from struct import Struct
 from typing import Final
@@ -30,7 +30,13 @@ from pmxcfs.daemon.replication.events import (
     MulticastAll,
     Send,
 )
-from pmxcfs.daemon.replication.wire import Epoch, MessageType, StateHeader, encode_normal
+from pmxcfs.daemon.replication.wire import (
+    NORMAL_BYTES,
+    Epoch,
+    MessageType,
+    StateHeader,
+    encode_normal,
+)
 
 DIGEST_BYTES: Final = 16
 
@@ -399,6 +405,27 @@ class Core:
             self.callers.ticket_of[count] = ticket
         header = encode_normal(subtype, self.protocol_version, now_s, count)
         return Multicast(header + payload)
+
+    def apply(
+        self, sender: Member, count: int, subtype: int, time_s: int, data: bytes, now_s: int
+    ) -> None:
+        """Apply a message and answer its local caller; raise ProtocolError if it is refused."""
+        is_own = sender == self.me
+        payload = data[NORMAL_BYTES:]
+        ticket = self.callers.ticket_of.get(count) if is_own else None
+        try:
+            result, effects = self.application.deliver(
+                sender, subtype, payload, time_s, now_s, ticket
+            )
+        except ProtocolError:
+            if is_own:
+                self.effects += self.callers.settle(count, -EPERM, self.repeated)
+            raise
+        self.chain.note(sender, count)
+        if effects:
+            self.perform(effects, now_s)
+        if is_own:
+            self.effects += self.callers.settle(count, result, self.repeated)
 
     def multicast(self, kind: MessageType, payload: bytes, now_s: int) -> None:
         """Multicast a control message, tagged with the id of the current synchronisation."""

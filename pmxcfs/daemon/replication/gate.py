@@ -77,8 +77,9 @@ from pmxcfs.core.tree.operations import (
     Unlock,
     Write,
 )
-from pmxcfs.core.tree.paths import is_ha_state
+from pmxcfs.core.tree.paths import CLUSTER_ID, is_ha_state
 from pmxcfs.core.tree.tree import Tree
+from pmxcfs.daemon.replication.cluster_id import cluster_id_of
 from pmxcfs.daemon.replication.core import Mode
 from pmxcfs.daemon.replication.monitor import Monitor
 from pmxcfs.daemon.replication.state_machine import Machine
@@ -302,7 +303,8 @@ class Gate:
         memdb = self._application.memdb
         reverted = self._application.reverted
         tree = memdb.tree
-        if self._application.cluster_id.refuses(operation, tree):
+        target = operation.target if isinstance(operation, Rename) else b""
+        if CLUSTER_ID in (operation.path, target) and self._protects_cluster_id(operation, tree):
             return EACCES
         if (reverted.files or reverted.rewrites) and reverted.refuses(
             tree, operation, memdb.locks.steady_s(now_s)
@@ -320,6 +322,14 @@ class Gate:
             except OperationError as error:
                 return error.errno
         return SEND
+
+    def _protects_cluster_id(self, operation: Operation, tree: Tree) -> bool:
+        cluster_id = self._application.cluster_id
+        entry = tree.find(CLUSTER_ID)
+        is_directory = entry is not None and entry.is_directory
+        if isinstance(operation, Delete) and (is_directory or cluster_id.is_removable):
+            return False
+        return cluster_id.random_bytes is not None or cluster_id_of(tree) is not None
 
     def _check_names(self, ticket: Ticket, operation: Operation) -> int:
         """Refuse to move a directory that will not be empty, and note the path of a new entry.

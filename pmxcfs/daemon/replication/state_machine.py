@@ -185,7 +185,7 @@ class Machine:
                 if core.repeated and sender == core.me:
                     core.repeated.discard(count)
                 if core.mode is Mode.SYNCED:
-                    self._queue.apply(sender, count, subtype, time_s, data, now_s)
+                    core.apply(sender, count, subtype, time_s, data, now_s)
                 else:
                     self._queue.hold(HeldMessage(sender, count, subtype, time_s, data))
         except (ProtocolError, StorageError) as error:

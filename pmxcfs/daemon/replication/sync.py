@@ -14,7 +14,7 @@ Source: docs/formats.md, "Modes" and "Synchronisation".
 from bisect import insort_right
 from collections import deque
 from collections.abc import Mapping
-from errno import EIO, EPERM
+from errno import EIO
 from functools import cmp_to_key
 from hashlib import sha256
 
@@ -66,7 +66,7 @@ _OVERHEAD_BYTES = 256
 
 
 class DeliveryQueue:
-    """Applies delivered messages, and queues those that arrive during a synchronisation.
+    """Queues the messages that arrive during a synchronisation.
 
     A queued message is applied once both its sender and this node have the leader's state.
     """
@@ -88,31 +88,9 @@ class DeliveryQueue:
         """Whether any message is waiting to be applied."""
         return bool(self._held) or bool(self._after_updates)
 
-    def apply(
-        self, sender: Member, count: int, subtype: int, time_s: int, data: bytes, now_s: int
-    ) -> None:
-        """Apply a message and answer its local caller; raise ProtocolError if it is refused."""
-        core = self._core
-        is_own = sender == core.me
-        payload = data[wire.NORMAL_BYTES :]
-        ticket = core.callers.ticket_of.get(count) if is_own else None
-        try:
-            result, effects = core.application.deliver(
-                sender, subtype, payload, time_s, now_s, ticket
-            )
-        except ProtocolError:
-            if is_own:
-                core.effects += core.callers.settle(count, -EPERM, core.repeated)
-            raise
-        core.chain.note(sender, count)
-        if effects:
-            core.perform(effects, now_s)
-        if is_own:
-            core.effects += core.callers.settle(count, result, core.repeated)
-
     def apply_held(self, message: HeldMessage, now_s: int) -> None:
         """Apply a message that was queued during a synchronisation."""
-        self.apply(
+        self._core.apply(
             message.sender, message.count, message.subtype, message.time_s, message.data, now_s
         )
 
