@@ -23,7 +23,7 @@ from zlib import crc32
 from pmxcfs.core.errors import FullDiskError, StorageError
 from pmxcfs.core.storage import checkpoints, connection, logs, schema, spool, wal
 from pmxcfs.core.storage.database import Database
-from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.storage import schedule, writer
 from pmxcfs.tools.database.snapshots import take_snapshot

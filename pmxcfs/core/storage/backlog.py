@@ -7,8 +7,8 @@ from typing import Final
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.effects import Commit, Effect, KeepTree, StorePast
 from pmxcfs.core.storage.kept.past_file import PastFile
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, Inode
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.paths import is_recorded
 from pmxcfs.core.tree.tree import Tree
 

@@ -20,8 +20,8 @@ from pmxcfs.core.storage.backlog import may_wait
 from pmxcfs.core.storage.effects import Commit, Effect
 from pmxcfs.core.storage.logs import REDO_SUFFIX, Log, set_aside
 from pmxcfs.core.storage.schema import storage_error_class
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import Change, Entry
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.operations import Rename, SetMtime, decode_operation
 from pmxcfs.core.tree.paths import is_recorded
 from pmxcfs.core.tree.state import AppliedMessage, Memdb

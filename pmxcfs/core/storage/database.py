@@ -53,8 +53,8 @@ from pmxcfs.core.storage.schema import (
     storage_error_class,
     tree_of,
 )
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 

@@ -30,8 +30,8 @@ from pmxcfs.core.storage.crash_recovery import (
     root_after,
 )
 from pmxcfs.core.storage.logs import Log, read_logs
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import Entry
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.operations import Create, Mkdir, Rename, Write, decode_operation
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree

@@ -13,9 +13,10 @@ Source: docs/formats.md, "Spool".
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from errno import ENOSPC
+from hashlib import sha256
 from pathlib import Path
 from struct import Struct
 from typing import Final
@@ -27,7 +28,7 @@ from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.disk_space import allocate
 from pmxcfs.core.storage.effects import Commit, Effect, KeepTree, StorePast
 from pmxcfs.core.storage.kept.encoding import decode_keeping, encode_keeping
-from pmxcfs.core.tree.entry import Change, Entry, Inode
+from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, Inode
 from pmxcfs.core.tree.operations import decode_update, encode_update
 from pmxcfs.core.tree.state import AppliedMessage, Memdb
 
@@ -61,6 +62,8 @@ _WRITER_BYTES: Final = 8
 
 _ENTRY: Final = Struct("<QI")
 """An inode, and the size of the encoded entry that follows; 0 if it was removed."""
+
+_ROW = Struct("<QQQIIBII")  # inode, parent, version, writer, mtime, type, size and CRC of the data
 
 
 @value(slots=True, unsafe_hash=True)
@@ -285,6 +288,25 @@ def replays_of(records: Sequence[AppliedMessage]) -> dict[int, list[AppliedMessa
             mark = int.from_bytes(record.payload, "little", signed=True)
             replays.setdefault(mark, [record, *lineage, *records[index + 1 :]])
     return replays
+
+
+def fingerprint_of(entries: Iterable[Entry | None]) -> int:
+    """Return the XOR of a 64-bit hash of each entry's row in the database.
+
+    To update a tree's fingerprint, XOR it with that of the old and the new entries.
+    """
+    total = 0
+    for each in entries:
+        if each is not None:
+            # The root of a new database has another mtime in memory than in its row.
+            mtime = 0 if each.inode == ROOT_INODE and each.version == 1 else each.mtime
+            size = len(each.data)
+            crc = crc32(each.data)
+            row = _ROW.pack(
+                each.inode, each.parent, each.version, each.writer, mtime, each.type, size, crc
+            )
+            total ^= int.from_bytes(sha256(row + each.name).digest()[:8], "little")
+    return total
 
 
 def fingerprint_in(replay: Sequence[AppliedMessage]) -> int:

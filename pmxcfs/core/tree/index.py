@@ -8,7 +8,6 @@ from dataclasses import replace
 from hashlib import sha256
 from struct import Struct
 from typing import TypeAlias
-from zlib import crc32
 
 from pmxcfs.core.errors import InvalidTreeError, ProtocolError, StorageError
 from pmxcfs.core.ids import value
@@ -21,7 +20,6 @@ Digest: TypeAlias = bytes
 
 _RECORD = Struct("<QIIIBQ")  # version, writer, mtime, size, type, parent
 _INODE = Struct("<Q")
-_ROW = Struct("<QQQIIBII")  # inode, parent, version, writer, mtime, type, size and CRC of the data
 _HEADER = Struct("<QQIIII")  # version, last inode, writer, mtime, entries, total bytes
 _ENTRY = Struct("<Q32s")  # inode, digest
 
@@ -59,27 +57,6 @@ def tree_checksum(tree: Tree) -> bytes:
             total.update(_INODE.pack(entry.inode) + _record(entry))
         tree.checksum = total.digest()
     return tree.checksum
-
-
-def fingerprint_of(entries: Iterable[Entry | None]) -> int:
-    """Return the XOR of a 64-bit hash of each entry's row in the database.
-
-    To update a tree's fingerprint, XOR it with that of the old and the new entries.
-
-    Source: docs/formats.md, "Spool".
-    """
-    total = 0
-    for each in entries:
-        if each is not None:
-            # The root of a new database has another mtime in memory than in its row.
-            mtime = 0 if each.inode == ROOT_INODE and each.version == 1 else each.mtime
-            size = len(each.data)
-            crc = crc32(each.data)
-            row = _ROW.pack(
-                each.inode, each.parent, each.version, each.writer, mtime, each.type, size, crc
-            )
-            total ^= int.from_bytes(sha256(row + each.name).digest()[:8], "little")
-    return total
 
 
 @value(frozen=True, slots=True)

@@ -21,9 +21,8 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import SpoolCopy, marker_of, remove_marker
 from pmxcfs.core.storage.migration import recover
-from pmxcfs.core.storage.spool import Spool
+from pmxcfs.core.storage.spool import Spool, fingerprint_of
 from pmxcfs.core.tree.entry import Change
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.join_placeholder import has_corosync_conf, reset_for_join
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Write

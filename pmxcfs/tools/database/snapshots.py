@@ -42,7 +42,7 @@ from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.core.storage.logs import REDO_SUFFIX
 from pmxcfs.core.storage.migration import recover
-from pmxcfs.core.tree.index import fingerprint_of
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.database.page_recovery import MAGIC
 from pmxcfs.tools.system.c_daemon.process import deleted_log

@@ -31,9 +31,8 @@ from textwrap import indent
 from pmxcfs.core.options import MOUNTPOINT, RUN_DIR, STATE_DIR
 from pmxcfs.core.storage.database import read_database
 from pmxcfs.core.storage.logs import read_logs
-from pmxcfs.core.storage.spool import fingerprint_in
+from pmxcfs.core.storage.spool import fingerprint_in, fingerprint_of
 from pmxcfs.core.storage.wal import content_of, marks_in
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.daemon.storage.schedule import QUIET_S
 from tests.fuse.storage import operator_disks, operator_repairs
 from tests.fuse.storage.operator_host import (

@@ -13,9 +13,9 @@ from pmxcfs.core.storage.database import read_database
 from pmxcfs.core.storage.effects import Commit, KeepTree, Loss, StorePast
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import left_out_logs, parse_log, spool_of
+from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.storage.wal import mark_in
 from pmxcfs.core.tree.comparison import Fork, Undo
-from pmxcfs.core.tree.index import fingerprint_of
 from pmxcfs.core.tree.operations import Create, Mkdir, SetMtime, Write
 from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
 from pmxcfs.tools.db.left_out import tree_of_log
