@@ -96,7 +96,7 @@ class _Process:
                 _say(lag_s=self._lag_s)
                 self._lag_s = 0.0
             case "traffic":
-                traffic = self._group.traffic
+                traffic = self._group.sender
                 _say(traffic={"sent": traffic.sent, "retries": traffic.retries})
             case "cancel":
                 began_s = trio.current_time()

@@ -8,7 +8,9 @@ import time
 from collections.abc import Iterator, Mapping
 from errno import errorcode
 from itertools import accumulate
+from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily as Counter
@@ -24,8 +26,11 @@ from pmxcfs.core.corosync.statistics import Statistics
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.daemon.admin.components import Components
 from pmxcfs.daemon.node.cluster_identity import tree_hosts
-from pmxcfs.daemon.process.counters import BOUNDS_S, Durations, MessageCounts, RequestCounts
+from pmxcfs.daemon.process.counters import BOUNDS_S, Durations, RequestCounts
 from pmxcfs.daemon.replication.fsync.guarantee import Guarantee
+
+if TYPE_CHECKING:  # the module needs corosync's libraries, which a standalone node may lack
+    from pmxcfs.daemon.corosync.group_member import CpgGroup
 
 IO_COUNTS = Path("/proc/self/io")
 
@@ -367,16 +372,15 @@ def _fsync(components: Components) -> Families:
     )
 
 
-def _traffic(components: Components) -> dict[str, MessageCounts]:
-    groups = {} if components.cluster is None else components.cluster.groups
-    return {name: group.traffic for name, group in groups.items()}
+def _groups_of(components: Components) -> "dict[str, CpgGroup]":
+    return {} if components.cluster is None else components.cluster.groups
 
 
 def _groups(components: Components) -> Families:
-    traffic = _traffic(components)
+    groups = _groups_of(components)
     texts = {
-        "sent": ("pmxcfs_group_messages_sent", "Messages that corosync accepted."),
-        "sent_bytes": (
+        "sender.sent": ("pmxcfs_group_messages_sent", "Messages that corosync accepted."),
+        "sender.sent_bytes": (
             "pmxcfs_group_sent_bytes",
             "Total bytes of the messages that this node has sent through corosync.",
         ),
@@ -384,14 +388,14 @@ def _groups(components: Components) -> Families:
             "pmxcfs_group_messages_delivered",
             "Messages that corosync delivered, including this node's own.",
         ),
-        "retries": ("pmxcfs_group_send_retries", "How often corosync returned TRY_AGAIN."),
-        "given_back": (
+        "sender.retries": ("pmxcfs_group_send_retries", "How often corosync returned TRY_AGAIN."),
+        "sender.given_back": (
             "pmxcfs_group_messages_given_back",
             "Messages that could not be sent to corosync.",
         ),
     }
     for field, (name, text) in texts.items():
-        values = {group: getattr(counts, field) for group, counts in traffic.items()}
+        values = {label: attrgetter(field)(group) for label, group in groups.items()}
         yield counters(name, text, "group", values)
 
 
@@ -412,9 +416,9 @@ def _queues(components: Components) -> Families:
     )
     if driver.fsyncs.majority is not None:
         lengths["fsync"] = driver.fsyncs.majority.callers
-    for group, counts in _traffic(components).items():
-        lengths[f"outbox_{group}"] = counts.waiting
-        lengths[f"under_way_{group}"] = counts.under_way
+    for label, group in _groups_of(components).items():
+        lengths[f"outbox_{label}"] = len(group.sender.outbox.waiting)
+        lengths[f"under_way_{label}"] = len(group.sender.outbox.sizes_in_flight)
     yield gauges("pmxcfs_queue_length", "Current length of each internal queue.", "queue", lengths)
 
 

@@ -28,7 +28,6 @@ from pmxcfs.daemon.loop.event_loop import (
     callback_scheduler,
     serve_readable,
 )
-from pmxcfs.daemon.process.counters import MessageCounts
 from pmxcfs.daemon.replication.events import (
     ConfigurationChange,
     Connected,
@@ -74,6 +73,7 @@ class CpgGroup(ServiceClient):
 
     Attributes:
         members: the current members.
+        delivered: how many messages corosync has delivered, including ours.
 
     Source: docs/formats.md, "Replication".
     """
@@ -100,19 +100,14 @@ class CpgGroup(ServiceClient):
         self._admission = admission
         self._on_change = on_change
         self._guard = guard or MembershipGuard()
-        self._sender = Sender(self._report_failures, self._log)
+        self.sender = Sender(lambda failed: sink([SendFailed(data) for data in failed]), self._log)
         self._quorum = quorum
-        self._delivered = 0
+        self.delivered = 0
         self.members: tuple[Member, ...] = ()
         self._handle: CpgHandle | None = None
         self._is_member = self._is_alone = False
         self._leave_requested = trio.Event()
         self._has_left_permanently = False
-
-    @property
-    def traffic(self) -> MessageCounts:
-        """The counts of sent, delivered and queued messages of this process group."""
-        return self._sender.traffic(self._delivered)
 
     @property
     def has_unread(self) -> bool:
@@ -125,7 +120,7 @@ class CpgGroup(ServiceClient):
         If sending fails, the group's event callback receives a ``SendFailed`` event.
         """
         if not (self._is_change_next and self._is_void_after_change(data)):
-            self._sender.put(data)
+            self.sender.put(data)
 
     def multicast_all(self, messages: Iterator[bytes]) -> None:
         """Send an iterator's messages to the group, generating each one just before it is sent.
@@ -133,7 +128,7 @@ class CpgGroup(ServiceClient):
         If sending is aborted, the rest of the iterator is dropped without a ``SendFailed`` event.
         """
         if not self._is_change_next:
-            self._sender.put_all(messages)
+            self.sender.put_all(messages)
 
     def leave(self, *, permanently: bool) -> None:
         """Leave the process group, and join it again unless ``permanently`` is set. Never blocks.
@@ -144,13 +139,13 @@ class CpgGroup(ServiceClient):
         affects_others = not (permanently or self._is_alone)
         if affects_others and not self._leave_requested.is_set():
             self.note_left()
-        self._sender.close()
+        self.sender.close()
         self._leave_requested.set()
 
     async def run(self) -> None:
         """Stay in the group, and rejoin it whenever necessary. Leave it when cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._sender.report_refusals)
+            nursery.start_soon(self.sender.report_refusals)
             while not self._has_left_permanently:
                 await self.wait_for_next_attempt()
                 if not self._has_left_permanently:  # it may have been set while we waited
@@ -174,7 +169,7 @@ class CpgGroup(ServiceClient):
             # On a reused connection, corosync 3.1.7 to 3.1.10 answers EXIST (notify_lib_joinlist).
             await self._request(handle, handle.join, ANSWER_S_MAX)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._sender.run, handle)
+                nursery.start_soon(self.sender.run, handle)
                 nursery.start_soon(self._leave_on_request, handle, nursery.cancel_scope)
                 nursery.start_soon(self._receive, handle, nursery.cancel_scope)
         finally:
@@ -183,7 +178,7 @@ class CpgGroup(ServiceClient):
             self._is_member = False
             self.members = ()
             self._on_change()
-            self._sink([*map(SendFailed, self._sender.take_refused()), Disconnected()])
+            self._sink([*map(SendFailed, self.sender.take_refused()), Disconnected()])
 
     async def _receive(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         """Pass corosync's events to the ``sink`` callback until this process has left the group.
@@ -211,9 +206,9 @@ class CpgGroup(ServiceClient):
         last_change = -1
         for index, event in enumerate(events):
             if isinstance(event, Delivered):
-                self._delivered += 1
+                self.delivered += 1
                 if event.sender == handle.me:
-                    self._sender.note_delivered()
+                    self.sender.note_delivered()
             elif self._handle_membership_change(event, handle):
                 last_change = index
             else:
@@ -223,7 +218,7 @@ class CpgGroup(ServiceClient):
                 membership.cancel()  # at once, so that no other task requests a second leave
                 return False
         if last_change >= 0:
-            self._sender.discard(self._is_void_after_change)
+            self.sender.discard(self._is_void_after_change)
         if last_change > 0:
             self._is_change_next = True
             self._sink(events[:last_change])
@@ -252,7 +247,7 @@ class CpgGroup(ServiceClient):
         self.note_success()
         self._log.info("joined the group", group=self._name.rstrip(b"\0").decode(), pid=os.getpid())
         if not self._leave_requested.is_set():
-            self._sender.open()
+            self.sender.open()
 
     async def _leave_on_request(self, handle: CpgHandle, membership: trio.CancelScope) -> None:
         await self._leave_requested.wait()
@@ -287,6 +282,3 @@ class CpgGroup(ServiceClient):
                     waited_s=round(waited_s),
                 )
             await trio.sleep(RETRY_S_MAX)
-
-    def _report_failures(self, messages: Sequence[bytes]) -> None:
-        self._sink([SendFailed(data) for data in messages])

@@ -9,7 +9,6 @@ import trio
 from pmxcfs.core.log import Logger
 from pmxcfs.daemon.corosync.cpg import CpgHandle
 from pmxcfs.daemon.corosync.handle import Code, CorosyncError, in_worker
-from pmxcfs.daemon.process.counters import MessageCounts
 
 MESSAGES_IN_FLIGHT_MAX = 512
 """The maximum number of our messages in flight (sent, but not yet delivered). This keeps corosync
@@ -139,17 +138,22 @@ class Sender:
 
     Messages are only accepted while the daemon is a member of the group. Messages that are refused
     or cannot be sent are passed to the callback ``on_failure``, but never from within ``put``.
+
+    Attributes:
+        sent: how many messages corosync has accepted.
+        retries: how often it has returned TRY_AGAIN.
+        given_back: how many messages could not be sent.
     """
 
     def __init__(self, on_failure: Callable[[Sequence[bytes]], None], log: Logger) -> None:
         self._on_failure = on_failure
         self._log = log
-        self._outbox = Outbox()
+        self.outbox = Outbox()
         self._refused: list[bytes] = []
-        self._sent = 0
-        self._sent_bytes = 0
-        self._retries = 0
-        self._given_back = 0
+        self.sent = 0
+        self.sent_bytes = 0
+        self.retries = 0
+        self.given_back = 0
         self._is_open = False
         self._handle: CpgHandle | None = None
         self._retry_s = RETRY_S_MIN
@@ -163,7 +167,7 @@ class Sender:
         if not self._is_open:
             self._refuse([data])
             return
-        waiting = self._outbox.waiting
+        waiting = self.outbox.waiting
         waiting.append(data)
         if len(waiting) == 1 and self._handle is not None:
             self._send_waiting(self._handle)
@@ -176,16 +180,16 @@ class Sender:
         If sending is aborted, the rest of the iterator is dropped without calling ``on_failure``.
         """
         if self._is_open:
-            is_first = not self._outbox.waiting
-            self._outbox.put_all(messages)
+            is_first = not self.outbox.waiting
+            self.outbox.put_all(messages)
             if is_first and self._handle is not None:
                 self._send_waiting(self._handle)
-            if self._outbox.waiting:
+            if self.outbox.waiting:
                 self._wakeup.set()
 
     def discard(self, is_void: Callable[[bytes], bool]) -> None:
         """Silently drop the queued messages that are void, and the iterators of ``put_all``."""
-        self._outbox.discard(is_void)
+        self.outbox.discard(is_void)
         self._wakeup.set()
 
     def open(self) -> None:
@@ -195,29 +199,13 @@ class Sender:
     def close(self) -> None:
         """Stop accepting messages and fail all queued ones, because we are leaving or have left."""
         self._is_open = False
-        self._refuse(self._outbox.drain())
+        self._refuse(self.outbox.drain())
 
     def note_delivered(self) -> None:
         """Record that corosync has delivered one of our messages, so it is no longer in flight."""
-        self._outbox.note_delivered()
-        if self._outbox.waiting:
+        self.outbox.note_delivered()
+        if self.outbox.waiting:
             self._wakeup.set()
-
-    def traffic(self, delivered: int) -> MessageCounts:
-        """Return the message statistics of the process group.
-
-        The sender only counts outgoing messages. So the caller supplies ``delivered``, the number
-        of messages received from all members, including this one.
-        """
-        return MessageCounts(
-            sent=self._sent,
-            sent_bytes=self._sent_bytes,
-            delivered=delivered,
-            retries=self._retries,
-            given_back=self._given_back,
-            waiting=len(self._outbox.waiting),
-            under_way=len(self._outbox.sizes_in_flight),
-        )
 
     def take_refused(self) -> list[bytes]:
         """Close the sender, and return the messages that it will now never send.
@@ -226,7 +214,7 @@ class Sender:
         this when the connection has ended.
         """
         self.close()
-        self._outbox.clear_in_flight()
+        self.outbox.clear_in_flight()
         refused, self._refused = self._refused, []
         return refused
 
@@ -262,15 +250,15 @@ class Sender:
 
         If any message was sent, restart the timeout that detects a hanging corosync.
         """
-        sent = self._sent
+        sent = self.sent
         obstacle = self._send_waiting(handle)
-        if self._sent > sent:
+        if self.sent > sent:
             self._note_progress()
         return obstacle
 
     def _send_waiting(self, handle: CpgHandle) -> Obstacle:
         """Send queued messages until sending would block; return the reason for stopping."""
-        outbox = self._outbox
+        outbox = self.outbox
         while outbox.waiting:
             if outbox.sizes_in_flight and not outbox.has_room:
                 return Obstacle.TOO_MANY_IN_FLIGHT
@@ -293,10 +281,10 @@ class Sender:
 
     def _send_some(self, handle: CpgHandle) -> bool:
         """Send one batch of queued messages without blocking; return whether any was sent."""
-        messages = self._outbox.start_some()
+        messages = self.outbox.start_some()
         count = handle.multicast_some(messages)
         for data in reversed(messages[count:]):
-            self._outbox.undo_start(data)
+            self.outbox.undo_start(data)
         for data in messages[:count]:
             self._note_sent(data)
         return count > 0
@@ -307,7 +295,7 @@ class Sender:
         That blocks, so it is done in a worker thread. Then continue with the rest of the queue.
         Return why nothing more can be sent now, for example ``Obstacle.QUEUE_EMPTY``.
         """
-        data = self._outbox.start()
+        data = self.outbox.start()
         failure: CorosyncError | None = None
         async with trio.open_nursery() as nursery:
             # If corosync hangs, the messages queued behind this one fail after ``STALL_S_MAX``.
@@ -328,7 +316,7 @@ class Sender:
     async def _fail_queued_on_stall(self) -> None:
         while True:
             await trio.sleep(STALL_S_MAX)
-            if self._outbox.waiting:
+            if self.outbox.waiting:
                 self._fail_queued()
 
     async def _wait_for_retry(self, obstacle: Obstacle, handle: CpgHandle) -> None:
@@ -359,8 +347,8 @@ class Sender:
             self._log.notice(f"cpg_send_message retry {10 * stall_s}")
 
     def _note_sent(self, data: bytes) -> None:
-        self._sent += 1
-        self._sent_bytes += len(data)
+        self.sent += 1
+        self.sent_bytes += len(data)
 
     def _note_progress(self) -> None:
         self._progress_s = trio.current_time()
@@ -369,7 +357,7 @@ class Sender:
 
     def _fail_queued(self) -> None:
         """Report all queued messages as failed, because corosync has accepted none for too long."""
-        waiting = self._outbox.drain()
+        waiting = self.outbox.drain()
         self._log.warning(
             "cpg_send_message failed: CS_ERR_TRY_AGAIN: corosync is not accepting messages",
             messages=len(waiting),
@@ -383,13 +371,13 @@ class Sender:
         After any other error, report the message as failed and return false. If the connection is
         lost, report all queued messages as failed too.
         """
-        self._outbox.undo_start(data)
+        self.outbox.undo_start(data)
         if error.is_temporary and self._is_open:
-            self._retries += 1
+            self.retries += 1
             return True
         is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
         self._is_open &= not is_lost
-        failed = self._outbox.drain() if is_lost else [self._outbox.pop()]
+        failed = self.outbox.drain() if is_lost else [self.outbox.pop()]
         self._log.warning(
             "cpg_send_message failed: could not send messages to the process group",
             messages=len(failed),
@@ -400,6 +388,6 @@ class Sender:
 
     def _refuse(self, messages: Sequence[bytes]) -> None:
         if messages:
-            self._given_back += len(messages)
+            self.given_back += len(messages)
             self._refused += messages
             self._refusals.set()

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from pmxcfs.core.ids import value
-
 SHORTEST_NS: Final = 1 << 14
 """The upper bound of the first histogram bucket, about 16 us; it doubles with each bucket."""
 
@@ -54,26 +52,3 @@ class RequestCounts:
         durations.note(duration_ns)
         if errno:
             self.errors[name, errno] = self.errors.get((name, errno), 0) + 1
-
-
-@value(frozen=True, slots=True)
-class MessageCounts:
-    """The message counters for one corosync process group.
-
-    Attributes:
-        sent: our messages that corosync has accepted.
-        delivered: delivered messages, including ours.
-        retries: how often corosync returned TRY_AGAIN.
-        given_back: messages that could not be sent, and were returned to the code that sent them.
-        waiting: the length of the send queue. All unsent updates of one synchronisation count as
-            a single item.
-        under_way: messages in flight: accepted, but not yet delivered.
-    """
-
-    sent: int
-    sent_bytes: int
-    delivered: int
-    retries: int
-    given_back: int
-    waiting: int
-    under_way: int

@@ -279,7 +279,7 @@ async def test_messages_delivered_after_leaving_are_ignored(rig):
     await rig.requested("leave")
     rig.handle.tell(WITHOUT_US, Delivered(OTHER, b"between"), Delivered(OTHER, b"us"))
     assert (await rig.heard(5))[2:] == [WITHOUT_US, Disconnected(), Connected(ME)]
-    assert rig.group.traffic.delivered == 0
+    assert rig.group.delivered == 0
 
 
 async def test_permanent_leave_while_corosync_is_down_prevents_joining(world, clock, monkeypatch):
