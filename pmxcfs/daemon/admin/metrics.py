@@ -362,7 +362,7 @@ def _fsync(components: Components) -> Families:
         "pmxcfs_fsync_late_disks",
         "Number of fsync calls that succeeded with this node's disk alone, because the disks of "
         "other nodes were late.",
-        0 if majority is None else majority.late_results,
+        0 if majority is None else majority.protocol.late_results,
     )
     yield Gauge(
         "pmxcfs_silent_members",
@@ -415,7 +415,7 @@ def _queues(components: Components) -> Families:
         driver.replica.gate.pace.delayed,
     )
     if driver.fsyncs.majority is not None:
-        lengths["fsync"] = driver.fsyncs.majority.callers
+        lengths["fsync"] = len(driver.fsyncs.majority.callers)
     for label, group in _groups_of(components).items():
         lengths[f"outbox_{label}"] = len(group.sender.outbox.waiting)
         lengths[f"under_way_{label}"] = len(group.sender.outbox.sizes_in_flight)

@@ -75,7 +75,6 @@ class Node:
             group=cluster.groups["tree"],
             publisher=cluster.publisher,
             fsync_group=cluster.groups.get("durable"),
-            on_fsync_wait=cluster.timer.speed_up,
             on_doubt=cluster.prepare_rejoin,
             pacer=cluster.pacer,
         )

@@ -92,6 +92,8 @@ class ClusterConnection:
             self.groups["durable"] = new_group(
                 DURABLE_GROUP, fsyncs.feed, admission=self._wait_for_disk
             )
+            fsyncs.multicast = self.groups["durable"].multicast
+            fsyncs.on_wait = self.timer.speed_up
             fsyncs.pinger.on_ping = status.send_time
         driver.replica.monitor.has_unread = lambda: self.groups["tree"].has_unread
         durable = self.groups.get("durable")
@@ -161,7 +163,7 @@ class ClusterConnection:
         if is_quorate:
             self.groups["tree"].shorten_pause()
         if self._fsyncs is not None:
-            self._fsyncs.learn_quorum(is_quorate)
+            self._fsyncs.protocol.learn_quorum(is_quorate)
         self.timer.speed_up()
 
     def _on_ring(self, node_ids: frozenset[NodeId]) -> None:

@@ -114,7 +114,6 @@ class Wiring:
         on_wait: called when a submitted change has to wait, for work that can use that time.
         publisher: writes each new corosync.conf to the host.
         fsync_group: the process group in which nodes confirm that changes are on their disks.
-        on_fsync_wait: called before an ``fsync`` call waits for those confirmations.
         on_doubt: called when this node plans to rejoin the group, to compare the trees.
         pacer: stores the changes one by one, while a C daemon is a member.
     """
@@ -126,7 +125,6 @@ class Wiring:
     on_wait: Callable[[Ticket], None] | None = None
     publisher: ConfPublisher | None = None
     fsync_group: Group | None = None
-    on_fsync_wait: Callable[[], None] | None = None
     on_doubt: Callable[[], None] | None = None
     pacer: Pacer | None = None
 
@@ -178,8 +176,6 @@ class Driver:
             fsync_wait_s,
             is_strict=is_fsync_strict,
             is_settled=lambda: self.is_settled,
-            multicast=self._multicast_fsync,
-            on_wait=self._on_fsync_wait,
             on_storage_failed=self.on_storage_failed,
         )
         self._steady_clock = steady_clock
@@ -498,16 +494,6 @@ class Driver:
                 self._orphaned.kept[path] = entry
             case ChangesDropped():
                 self.fsyncs.dropped_at_s = trio.current_time() if self._has_acknowledged else None
-
-    def _multicast_fsync(self, data: bytes) -> None:
-        group = self.wiring.fsync_group
-        assert group is not None, "the fsync protocol must not send before its group is connected"
-        group.multicast(data)
-
-    def _on_fsync_wait(self) -> None:
-        if self.wiring.on_fsync_wait is not None:
-            # This speeds up the timer, whose ticks the fsync protocol needs for its timeouts.
-            self.wiring.on_fsync_wait()
 
     def _log_and_give_up(self, ticket: Ticket, operation: Operation) -> int:
         culprits = ["our database"] if self.queued else self.replica.monitor.culprits

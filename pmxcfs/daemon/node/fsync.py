@@ -210,12 +210,14 @@ class FsyncDriver:
     Args:
         sync_local_disk: returns when all earlier commits are durable on this node; raises
             OperationError if they may not be.
-        multicast: sends a message to the fsync process group. It must not call back into this
-            object.
         wait_s_max: how long an ``fsync`` call waits for other nodes before it fails with EIO.
         is_strict: whether it also fails if they answer, and only their disks are late.
 
     Attributes:
+        multicast: sends a message to the fsync process group. It must not call back into this
+            object. Set it before the first event.
+        on_wait: called before a caller waits, to start the timer that the timeouts need.
+        callers: the local ``fsync`` calls that are waiting.
         waits: a histogram of the durations of ``fsync`` calls, including the local disk sync.
         results: the number of ``fsync`` calls by outcome: ``done``, ``gave_up`` (timed out) or
             ``failed``.
@@ -225,90 +227,67 @@ class FsyncDriver:
         self,
         node: FsyncProtocol,
         sync_local_disk: Callable[[], Awaitable[None]],
-        multicast: Callable[[bytes], None],
         wait_s_max: float = FSYNC_WAIT_S,
         is_strict: bool = False,
     ) -> None:
         self.waits = Durations()
         self.results = Counter({"done": 0, "gave_up": 0, "failed": 0})
-        self._node = node
+        self.protocol = node
         self._sync_local_disk = sync_local_disk
         self._wait_s_max = wait_s_max
         self._is_strict = is_strict
-        self._multicast = multicast
+        self.multicast: Callable[[bytes], None] = lambda message: None
+        self.on_wait: Callable[[], None] = lambda: None
         self._tickets = itertools.count(1)
-        self._callers: dict[Ticket, _Caller] = {}
+        self.callers: dict[Ticket, _Caller] = {}
         self._sync_wanted = trio.Event()
         self._logged_at_s = -LOG_PERIOD_S
         self.pinger = Pinger(node, self._perform)
 
     @property
-    def guarantee(self) -> Guarantee:
-        """The durability that ``fsync`` can currently guarantee.
-
-        With ``MAJORITY``, it returns once a majority of the nodes has the changes on disk. With
-        ``THIS_NODE``, it returns once the local disk has them. With ``NOTHING``, it cannot succeed
-        for now, for example because there is no quorum.
-        """
-        return self._node.guarantee
-
-    @property
     def needs_time(self) -> bool:
         """Whether a timeout is pending, so that the timer must send a tick every second."""
-        return self._node.needs_time
-
-    @property
-    def late_results(self) -> int:
-        """How many calls have succeeded although the disks of a majority were late."""
-        return self._node.late_results
-
-    @property
-    def callers(self) -> int:
-        """The number of local ``fsync`` calls that are waiting."""
-        return len(self._callers)
+        return self.protocol.needs_time
 
     @property
     def waiting(self) -> FsyncWait | None:
         """The status of the pending ``fsync`` calls; None if there are none."""
-        if not self._callers:
+        if not self.callers:
             return None
-        ticket, caller = next(iter(self._callers.items()))
+        ticket, caller = next(iter(self.callers.items()))
         whom = self._awaited_by(ticket, caller)
-        return FsyncWait(len(self._callers), tuple(whom), trio.current_time() - caller.began_s)
+        return FsyncWait(len(self.callers), tuple(whom), trio.current_time() - caller.began_s)
 
     def feed(self, events: Iterable[GroupEvent | TimePassed]) -> None:
         """Pass group events and timer ticks to the fsync protocol, and do the I/O it asks for."""
         for event in events:
             if isinstance(event, TimePassed):
-                self._perform(self._node.pass_time(event.passed_s))
+                self._perform(self.protocol.pass_time(event.passed_s))
             else:
                 self.pinger.note(event)
-                self._perform(self._node.step(event))
+                self._perform(self.protocol.step(event))
 
     def learn_nodes(self, votes: Votes, names: Mapping[NodeId, str]) -> None:
         """Process a new node list from corosync's configuration."""
-        self._perform(self._node.learn_nodes(votes, names))
-
-    def learn_quorum(self, is_quorate: bool) -> None:
-        """Process a change of quorum."""
-        self._node.learn_quorum(is_quorate)
+        self._perform(self.protocol.learn_nodes(votes, names))
 
     def on_progress(self) -> None:
         """Check whether waiting ``fsync`` calls can proceed; called after each stored change."""
-        if not self._node.is_idle:
-            self._perform(self._node.advance())
+        if not self.protocol.is_idle:
+            self._perform(self.protocol.advance())
 
     async def wait(self) -> None:
         """Wait until a majority of the nodes has written all of this node's changes to disk.
 
-        While ``guarantee`` is ``THIS_NODE``, wait only for the local disk.
+        While the guarantee is ``THIS_NODE``, wait only for the local disk.
 
         Raises:
             OperationError: EIO if the local disk has failed, or no majority has confirmed in time.
         """
+        self.on_wait()
         ticket = Ticket(next(self._tickets))
         caller = _Caller(trio.current_time())
-        self._callers[ticket] = caller
+        self.callers[ticket] = caller
         limit_s = trio.current_effective_deadline()
         try:
             await self._wait_as(ticket, caller, limit_s)
@@ -317,27 +296,27 @@ class FsyncDriver:
                 self._give_up(ticket, caller)
             raise
         finally:
-            self._node.withdraw(ticket)
-            del self._callers[ticket]
+            self.protocol.withdraw(ticket)
+            del self.callers[ticket]
             self.waits.note(int((trio.current_time() - caller.began_s) * 1e9))
 
     async def _wait_as(self, ticket: Ticket, caller: "_Caller", limit_s: float) -> None:
-        self._perform(self._node.ask(ticket))
-        sync_point = self._node.sync_point()
+        self._perform(self.protocol.ask(ticket))
+        sync_point = self.protocol.sync_point()
         try:
             await self._sync_local_disk()
         except OperationError:
             self.results["failed"] += 1
             raise
         caller.is_on_disk = True
-        self._perform(self._node.note_synced(sync_point, ticket))
+        self._perform(self.protocol.note_synced(sync_point, ticket))
         deadline_s = min(caller.began_s + self._wait_s_max, limit_s)
         if not self._is_strict:
             probe_s = min(PROBE_S, (deadline_s - caller.began_s) / 2)
-            if not self._node.has_late_disks:  # or each call would wait for them again
+            if not self.protocol.has_late_disks:  # or each call would wait for them again
                 with trio.move_on_at(deadline_s - probe_s):
                     await caller.woken.wait()
-            self._perform(self._node.accept_late_disks(ticket))
+            self._perform(self.protocol.accept_late_disks(ticket))
             deadline_s = max(deadline_s, trio.current_time() + probe_s)
         with trio.move_on_at(deadline_s):
             await caller.woken.wait()
@@ -353,26 +332,26 @@ class FsyncDriver:
         while True:
             await self._sync_wanted.wait()
             self._sync_wanted = trio.Event()
-            sync_point = self._node.sync_point()
+            sync_point = self.protocol.sync_point()
             try:
                 await self._sync_local_disk()
             except OperationError:
                 continue  # the error is already logged, and the other nodes will ask again
             self._sync_wanted = trio.Event()  # the protocol asks again if this sync was too early
-            self._perform(self._node.note_synced(sync_point))
+            self._perform(self.protocol.note_synced(sync_point))
 
     def _perform(self, effects: Sequence[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Multicast(data):
-                    self._multicast(data)
+                    self.multicast(data)
                 case Answer(ticket, result):
-                    self._callers[ticket].wake(result)
+                    self.callers[ticket].wake(result)
                 case SyncDisk():
                     self._sync_wanted.set()
 
     def _awaited_by(self, ticket: Ticket, caller: "_Caller") -> list[str]:
-        return list(self._node.missing_nodes(ticket)) if caller.is_on_disk else ["our disk"]
+        return list(self.protocol.missing_nodes(ticket)) if caller.is_on_disk else ["our disk"]
 
     def _give_up(self, ticket: Ticket, caller: "_Caller") -> None:
         self.results["gave_up"] += 1
@@ -383,7 +362,7 @@ class FsyncDriver:
                 "fsync timed out waiting for a majority of the nodes to store the changes",
                 waits_for=self._awaited_by(ticket, caller),
                 waited_s=round(now_s - caller.began_s),
-                waiting=len(self._callers),
+                waiting=len(self.callers),
             )
 
 
@@ -411,8 +390,6 @@ class Fsyncs:
         wait_s_max: the timeout for other nodes to confirm. With 0, only the local disk is synced.
         is_strict: see ``FsyncDriver``.
         is_settled: returns whether the storage has taken all changes, and the group is in sync.
-        multicast: sends a message to the process group used for ``fsync``.
-        on_wait: called before a caller waits for other nodes.
         on_storage_failed: called if the disk has failed permanently.
 
     Attributes:
@@ -432,15 +409,12 @@ class Fsyncs:
         *,
         is_strict: bool,
         is_settled: Callable[[], bool],
-        multicast: Callable[[bytes], None],
-        on_wait: Callable[[], None],
         on_storage_failed: Callable[[StorageError], None],
     ) -> None:
         self.dropped_at_s: float | None = None
         self.majority: FsyncDriver | None = None
         self._replica = replica
         self._sync_disk = sync_disk
-        self._on_wait = on_wait
         self._on_storage_failed = on_storage_failed
         self._budget = WaitBudget(max(wait_s_max, FSYNC_WAIT_S))
         self._logged_at_s = -LOG_PERIOD_S
@@ -451,19 +425,12 @@ class Fsyncs:
                 is_settled,
                 lambda: {member.node_id for member in replica.members},
             )
-            self.majority = FsyncDriver(
-                node, self._wait_for_local_disk, multicast, wait_s_max, is_strict
-            )
+            self.majority = FsyncDriver(node, self._wait_for_local_disk, wait_s_max, is_strict)
 
     @property
     def guarantee(self) -> Guarantee:
-        """The durability that ``fsync`` can currently guarantee.
-
-        With ``MAJORITY``, it returns once a majority of the nodes has the changes on disk. With
-        ``THIS_NODE``, it returns once the local disk has them. With ``NOTHING``, it cannot succeed
-        for now, for example because there is no quorum.
-        """
-        return Guarantee.THIS_NODE if self.majority is None else self.majority.guarantee
+        """The durability that ``fsync`` can currently guarantee."""
+        return Guarantee.THIS_NODE if self.majority is None else self.majority.protocol.guarantee
 
     async def wait(self) -> None:
         """Like ``wait_in_full``, but fail with EIO once the ``WaitBudget`` is used up."""
@@ -506,7 +473,6 @@ class Fsyncs:
         if self.majority is None:
             await self._wait_for_local_disk()
         else:
-            self._on_wait()
             await self.majority.wait()
 
     async def _wait_for_local_disk(self) -> None:

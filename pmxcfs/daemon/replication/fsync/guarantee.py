@@ -64,7 +64,9 @@ class Guarantee(Enum):
     """What a successful ``fsync`` guarantees. The values are shown to operators."""
 
     MAJORITY = "majority"
+    """It returns once a majority of the nodes has the changes on disk."""
     THIS_NODE = "this node"
+    """It returns once the local disk has them."""
     NOTHING = "nothing"
     """``fsync`` does not return yet, because quorum, other nodes or the node list are missing."""
 
@@ -86,14 +88,7 @@ class GuaranteeTracker:
 
     @property
     def now(self) -> Guarantee:
-        """The durability that ``fsync`` can currently guarantee.
-
-        ``MAJORITY``: it returns once a majority of the nodes has the changes on disk.
-
-        ``THIS_NODE``: it returns once the local disk has them.
-
-        ``NOTHING``: no guarantee is available yet, so it blocks.
-        """
+        """The guarantee that follows from the votes of the present nodes."""
         if self.votes.are_majority(self.present):
             return Guarantee.MAJORITY
         return Guarantee.THIS_NODE if self._minority_s >= FALLBACK_DELAY_S else Guarantee.NOTHING

@@ -139,14 +139,7 @@ class FsyncProtocol:
 
     @property
     def guarantee(self) -> Guarantee:
-        """The durability that ``fsync`` can currently guarantee.
-
-        ``MAJORITY``: it returns once a majority of the nodes has the changes on disk.
-
-        ``THIS_NODE``: it returns once the local disk has them.
-
-        ``NOTHING``: no guarantee is available yet, so it blocks.
-        """
+        """The durability that ``fsync`` can currently guarantee."""
         return Guarantee.THIS_NODE if self.has_late_disks else self._guarantees.now
 
     @property

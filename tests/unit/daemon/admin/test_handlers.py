@@ -48,6 +48,8 @@ class Majority:
     def pinger(self):
         return self
 
+    protocol = pinger
+
     def on_progress(self):
         pass
 

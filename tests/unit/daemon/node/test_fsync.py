@@ -48,9 +48,10 @@ class Scene:
         self.disk, self.chain = Disk(), MessageChain()
         self.chain.begin(b"era", is_replaced=False)
         protocol = FsyncProtocol(self.chain, lambda: True)
-        self.driver = FsyncDriver(protocol, self.disk.sync, self.multicast, is_strict=is_strict)
+        self.driver = FsyncDriver(protocol, self.disk.sync, is_strict=is_strict)
+        self.driver.multicast = self.multicast
         self.driver.learn_nodes(Votes(dict.fromkeys(NAMES, 1)), NAMES)
-        self.driver.learn_quorum(is_quorate=True)
+        self.driver.protocol.learn_quorum(is_quorate=True)
         self.driver.feed([Connected(ME), ConfigurationChange(tuple(members))])
 
     def multicast(self, data):
@@ -173,9 +174,12 @@ async def test_late_disks_of_a_majority_that_answers_delay_one_fsync(autojump_cl
         assert await fsync_beside_late_disks(scene, TWO) == ("done", 8)
         assert await fsync_beside_late_disks(scene, TWO) == ("done", 0)
     assert str(lines).count("their disks are late") == 1
-    assert (scene.driver.guarantee.value, scene.driver.late_results) == ("this node", 2)
+    assert (scene.driver.protocol.guarantee.value, scene.driver.protocol.late_results) == (
+        "this node",
+        2,
+    )
     scene.hear(TWO, FsyncMessageType.DURABLE)
-    assert scene.driver.guarantee.value == "majority"
+    assert scene.driver.protocol.guarantee.value == "majority"
 
 
 async def test_an_earlier_answer_does_not_count_for_a_later_fsync(autojump_clock, scene):
@@ -188,7 +192,7 @@ async def test_late_disks_fail_a_strict_fsync_and_one_without_quorum(
     autojump_clock, is_strict, is_quorate
 ):
     scene = Scene(is_strict=is_strict)
-    scene.driver.learn_quorum(is_quorate)
+    scene.driver.protocol.learn_quorum(is_quorate)
     assert await fsync_beside_late_disks(scene, TWO, THREE) == ("EIO", 10)
 
 
@@ -284,7 +288,7 @@ def standalone_fsyncs(nursery, disk):
     syncs = SharedSync(lambda: None, flush)
     nursery.start_soon(syncs.run)
     replica = SimpleNamespace(chain=MessageChain(), is_standalone=True, disk=None)
-    unused = dict.fromkeys(("is_settled", "multicast", "on_wait", "on_storage_failed"))
+    unused = dict.fromkeys(("is_settled", "on_storage_failed"))
     return Fsyncs(replica, syncs.wait, 10, is_strict=False, **unused)
 
 
