@@ -26,7 +26,7 @@ class Future(Generic[Result]):
 
     def __init__(self) -> None:
         self.is_done = False
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
         self._on_done: Callable[[], None] | None = None
 
     def set(self, result: Result) -> None:
@@ -40,7 +40,7 @@ class Future(Generic[Result]):
         if self._on_done is not None:
             self._on_done()
 
-    def fail(self, error: Exception) -> None:
+    def fail(self, error: BaseException) -> None:
         """Like ``set``, but make the ``await`` raise an exception."""
         self.is_done = True
         self._error = error
@@ -104,16 +104,27 @@ class CoroutineRunner:
         self._parts = coroutine.__await__()
         self.awaited: Future[Any] | None = None
 
-    def run(self) -> None:
-        """Run until the coroutine awaits a pending future, or finishes."""
+    def run(self, error: Exception | None = None) -> None:
+        """Run until the coroutine awaits a pending future, or finishes.
+
+        An ``error`` is first raised in it, at its ``await``.
+        """
         _running.append(self)
         try:
-            awaited = next(self._parts, None)
+            awaited: object = next(self._parts, None) if error is None else self._parts.throw(error)
+        except StopIteration:
+            awaited = None
         finally:
             _running.pop()
         self.awaited = None
-        if awaited is not None:
-            self._wait_for(awaited)
+        if isinstance(awaited, Future):
+            self.awaited = awaited
+            awaited.then(
+                self.run if self._call_soon is None else partial(self._call_soon, self.run)
+            )
+        elif awaited is not None:
+            sentence = f"a coroutine outside a trio task can only await a Future, not {awaited!r}"
+            self.run(TypeError(sentence))
 
     def interrupt(self) -> None:
         """Raise ``OperationError(EINTR)`` in the waiting coroutine, at its ``await``.
@@ -122,34 +133,7 @@ class CoroutineRunner:
         """
         assert self.awaited is not None, "only a waiting coroutine can be interrupted"
         self.awaited.then(_ignore)
-        self._raise(OperationError(EINTR))
-
-    def _raise(self, error: Exception) -> None:
-        """Resume the waiting coroutine by raising an exception in it."""
-        _running.append(self)
-        try:
-            awaited = self._parts.throw(error)
-        except StopIteration:
-            awaited = None
-        finally:
-            _running.pop()
-        self.awaited = None
-        if awaited is not None:
-            self._wait_for(awaited)
-
-    def _wait_for(self, awaited: object) -> None:
-        """Arrange for the coroutine to resume when the future that it awaits has a result."""
-        if isinstance(awaited, Future):
-            self.awaited = awaited
-            awaited.then(
-                self.run if self._call_soon is None else partial(self._call_soon, self.run)
-            )
-        else:
-            self._raise(
-                TypeError(
-                    f"a coroutine outside a trio task can only await a Future, not {awaited!r}"
-                )
-            )
+        self.run(OperationError(EINTR))
 
 
 def _ignore() -> None:

@@ -49,9 +49,13 @@ async def in_thread(
     """
     if is_in_runner():
         assert thread is not None, "a direct job needs a thread of its own"
-        return await _submit_directly(partial(call, *arguments), thread)
+        loop = getattr(of_this_thread, "loop", None)
+        work = _ThreadCall(partial(call, *arguments), None, loop)
+        if not thread.try_submit(work.run):
+            raise RuntimeError("the thread of a direct job is busy")
+        return cast("Result", await work.done)
     await trio.lowlevel.checkpoint_if_cancelled()
-    work = _ThreadCall(lambda: call(*arguments), limiter)
+    work = _ThreadCall(partial(call, *arguments), limiter)
     if limiter is not None:
         await limiter.acquire_on_behalf_of(work)
     try:
@@ -61,55 +65,43 @@ async def in_thread(
         work.free()
         raise
     with trio.CancelScope(shield=not abandon_on_cancel):
-        await work.ended.wait()
-    if work.error is not None:
-        raise work.error
-    return cast("Result", work.result)
-
-
-def _submit_directly(call: Callable[[], Result], thread: "ReserveThread") -> Future[Result]:
-    """Begin a call whose result reaches the event loop without trio."""
-    done: Future[Result] = Future()
-    loop = getattr(of_this_thread, "loop", None)
-    call_soon = trio.lowlevel.current_trio_token().run_sync_soon if loop is None else loop.call_soon
-
-    def run(on_return: _OnReturn) -> None:
-        try:
-            deliver = partial(done.set, call())
-        except Exception as error:
-            deliver = partial(done.fail, error)
-        on_return()
-        call_soon(deliver)
-
-    if not thread.try_submit(run):
-        raise RuntimeError("the thread of a direct job is busy")
-    return done
+        result = await work.done
+    return cast("Result", result)
 
 
 class _ThreadCall:
-    """A blocking function call that runs in a worker thread, and the call's result."""
+    """A blocking function call that runs in a worker thread.
 
-    def __init__(self, call: Callable[[], Any], limiter: trio.CapacityLimiter | None) -> None:
-        self.ended = trio.Event()
-        self.result: Any = None
-        self.error: BaseException | None = None
+    Args:
+        loop: the daemon's event loop, if the result is to reach it without trio.
+    """
+
+    def __init__(
+        self,
+        call: Callable[[], Any],
+        limiter: trio.CapacityLimiter | None,
+        loop: Any = None,  # noqa: ANN401
+    ) -> None:
+        self.done: Future[Any] = Future()
         self._call = call
         self._limiter = limiter
-        self._token = trio.lowlevel.current_trio_token()
+        self._call_soon: Callable[[Callable[[], None]], None] = (
+            trio.lowlevel.current_trio_token().run_sync_soon if loop is None else loop.call_soon
+        )
 
-    def run(self, on_return: Callable[[], None]) -> None:
-        """Call the function in the current worker thread, then wake the waiting trio task."""
+    def run(self, on_return: _OnReturn) -> None:
+        """Call the function in the current worker thread, then wake whoever waits for it."""
         try:
-            self.result = self._call()
+            deliver = partial(self.done.set, self._call())
         except BaseException as error:
-            self.error = error
+            deliver = partial(self.done.fail, error)
         on_return()
         with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._end)
+            self._call_soon(partial(self._end, deliver))
 
-    def _end(self) -> None:
+    def _end(self, deliver: Callable[[], None]) -> None:
         self.free()
-        self.ended.set()
+        deliver()
 
     def free(self) -> None:
         """Release this call's slot in the thread limiter, if any."""
