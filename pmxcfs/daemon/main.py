@@ -58,7 +58,7 @@ from pmxcfs.daemon.node.storage_lifecycle import (
     run_storage,
     store_last_saves,
 )
-from pmxcfs.daemon.node.timer import now_s, report_suppressed_logs, return_free_memory, steady_s
+from pmxcfs.daemon.node.timer import now_s, steady_s, tidy_periodically
 from pmxcfs.daemon.process import boost, systemd
 from pmxcfs.daemon.process.resident import become_resident
 from pmxcfs.daemon.process.systemd import ServiceManager
@@ -266,8 +266,7 @@ async def _serve(
         become_resident()  # before the first await, and so before any group is joined
         ended = trio.Event()
         services.start_soon(_serve_mount, mount, ended)  # serve the mount while the rest starts
-        services.start_soon(report_suppressed_logs)
-        services.start_soon(return_free_memory)
+        services.start_soon(tidy_periodically)
         services.start_soon(answers.ha_locks.run)
         services.start_soon(components.status.send_in_batches)
         services.start_soon(supervisor.ping_watchdog)

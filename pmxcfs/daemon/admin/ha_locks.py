@@ -6,7 +6,6 @@ This only observes. The lines in the log and the cluster log are evidence for ``
 import time
 from collections import deque
 from dataclasses import dataclass
-from syslog import LOG_WARNING
 from typing import Final
 
 import trio
@@ -16,6 +15,7 @@ from pmxcfs.core.control.node_report import HA_LATE_S, HA_RESET_S, HaReport
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.tree.locks import LOCK_LIFETIME_S
 from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.daemon.admin.announcements import warn_cluster
 from pmxcfs.daemon.admin.components import Components
 from pmxcfs.daemon.node.timer import steady_s
 
@@ -127,10 +127,4 @@ class HaLockWatch:
             f"{HA_RESET_S} s after that; {state}"
         )
         log.warning(text)
-        self._components.status.log(
-            priority=LOG_WARNING,
-            ident=b"root",
-            tag=b"pmxcfs",
-            text=text.encode(),
-            pid=self._components.process.pid,
-        )
+        warn_cluster(self._components.status, text.encode())

@@ -102,16 +102,10 @@ async def verify_periodically(tell: Callable[[Sequence[VerifyDue]], None]) -> No
         tell([VerifyDue()])
 
 
-async def report_suppressed_logs() -> None:
-    """Periodically log how many repeated log messages were suppressed, until cancelled."""
-    while True:
-        await sleep_until_tick(IDLE_PERIOD_S)
-        logging.log_suppressed_counts()
-
-
-async def return_free_memory() -> None:
-    """Periodically give unused memory back to the system, until cancelled."""
+async def tidy_periodically() -> None:
+    """Log the counts of suppressed messages, and return unused memory, until cancelled."""
     heap = Heap()
     while True:
         await sleep_until_tick(IDLE_PERIOD_S)
+        logging.log_suppressed_counts()
         heap.trim()
