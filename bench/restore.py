@@ -6,13 +6,15 @@ As root, or in the lab's runtime:
 """
 
 import os
+import subprocess
 import sys
+from pathlib import Path
 
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.providers import open_lab
 
 GUESTS = 10_000
-TIMEOUT_S = 900
+LAB = Path(sys.executable).with_name("pmxcfs-lab")
 
 ON_NODE = r"""
 import os, subprocess, sys, threading, time
@@ -86,12 +88,13 @@ print(f"{'the longest lock':24}{max(held_s):6.1f} s")
 
 
 def main() -> None:
-    """Print the times."""
+    """Print each time as soon as it is measured."""
     guests = sys.argv[1] if sys.argv[1:] else str(GUESTS)
     lab = open_lab(f"restore-{os.getpid()}", lambda text: None)
     try:
         lab.up(make_plan(lab.name, 1), is_owned=True)
-        print(lab.run("node1", sys.executable, "-c", ON_NODE, guests, timeout_s=TIMEOUT_S).decode())
+        on_node = [sys.executable, "-u", "-c", ON_NODE, guests]
+        subprocess.run([LAB, "--lab", lab.name, "exec", "node1", "--", *on_node], check=True)
     finally:
         lab.down()
 

@@ -25,7 +25,7 @@ HOLD_S_MAX = 0.5
 """After this time all locks are released between two changes, so that other programs get them."""
 
 READ_UNDER_LOCKS_MAX = 100
-"""More files than this are read back after the locks are released."""
+"""More files than this are synced and read back after the locks are released."""
 
 _OUTDATED = "the files have changed since the plan: run the command again"
 
@@ -72,10 +72,11 @@ def execute(plan: Plan, job: Job, mount: Mount) -> dict[Change, str]:
                 raise OutdatedPlanError(_OUTDATED)
             failures = _write_all(plan, job, mount, locks)
             written = [each for each in plan.changes if each not in failures]
-            if written and job.settle():
-                _sync(mount)
+            can_sync = bool(written) and job.settle()
             if len(written) > READ_UNDER_LOCKS_MAX:
                 locks.release()
+            if can_sync:
+                _sync(mount)
             lost = (each for each in written if not _has_lasted(each, mount))
             failures |= dict.fromkeys(lost, "it was written, but has changed again")
     except OSError as error:

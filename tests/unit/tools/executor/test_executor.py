@@ -73,6 +73,38 @@ def test_a_long_plan_lets_go_of_its_locks(mount, monkeypatch):
     assert mount.held == [{"file-user_cfg"}, {"domain-ha"}, set()]
 
 
+class SlowMount(WatchedMount):
+    """A directory with its own clock, which records for how long each cluster lock is held."""
+
+    def __init__(self, root):
+        super().__init__(root)
+        self.now_s, self.taken_s, self.held_s = 0.0, {}, []
+
+    def call(self, function, *arguments):
+        self.now_s += 0.005
+        result = super().call(function, *arguments)
+        names = {*self.locks.iterdir()}
+        self.held_s += (self.now_s - self.taken_s.pop(x) for x in self.taken_s.keys() - names)
+        self.taken_s = dict.fromkeys(names, self.now_s) | self.taken_s
+        return result
+
+    def sync(self):
+        self.now_s += 5
+
+    def write(self, change):
+        Mount.write(self, change)
+
+
+def test_no_cluster_lock_is_held_for_a_second_however_large_the_plan_is(tmp_path, monkeypatch):
+    mount = SlowMount(tmp_path)
+    monkeypatch.setattr("pmxcfs.tools.executor.locks.time", Mock(monotonic=lambda: mount.now_s))
+    guests = [GUEST._replace(path=b"nodes/a/lxc/%d.conf" % vmid) for vmid in range(100, 600)]
+    changes = [*guests, RULES, USERS]
+    execute(mount, *changes, plan_again=lambda: Plan(changes))
+    assert (mount.now_s > 10, mount.taken_s) == (True, {})
+    assert 0.5 <= max(mount.held_s) < 1
+
+
 def test_nothing_of_a_move_begins_while_the_lock_of_ha_is_held(mount):
     execute(mount, GUEST)
     (mount.locks / "domain-ha").mkdir()
