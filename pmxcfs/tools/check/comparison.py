@@ -33,6 +33,10 @@ class Finding(Enum):
         "volumes would return that may have been deleted, and their storage gives no answer: "
         "{subjects}. Run the command again once it answers"
     )
+    STORAGE_ELSEWHERE = (
+        "volumes would return that are not where their storage points now, but where it pointed "
+        "earlier: {subjects}. Correct storage.cfg first"
+    )
     VOLUME_RESIZED = "disks that were enlarged would get their old size: {subjects}"
     VOLUME_OF_ANOTHER = "volumes would return that belong to another guest now: {subjects}"
     PENDING_CHANGES = "pending changes would be dropped or return: {subjects}"
@@ -95,6 +99,9 @@ class Context:
     """What is known besides the files.
 
     Attributes:
+        inventory: the volumes on the storages, as the present storage.cfg defines them.
+        planned: the same by the definitions in the plan's source. It is only asked about a storage
+            that has another place there.
         members: the nodes of the cluster, or the name of a single host. Empty if unknown.
         origin: the tree from which the plan takes its content. Guests and storages that share
             something there do so on purpose.
@@ -119,6 +126,7 @@ class Context:
     is_newer: bool = False
     is_single_file: bool = False
     later_volumes: AbstractSet[str] = frozenset()
+    planned: Inventory = field(default_factory=Inventory)
 
 
 Ask = Callable[[Files, Files], Context]

@@ -34,8 +34,9 @@ class _Check:
         self._trees = comparison
         self._inventory = comparison.context.inventory
         self._is_newer = comparison.context.is_newer
-        old, new = (each.sections(STORAGES) for each in (comparison.present, comparison.after))
-        self._moving_storages = storages.moved(old, new)
+        present = comparison.present.sections(STORAGES)
+        self._moving_storages = storages.moved(present, comparison.after.sections(STORAGES))
+        self._moved_storages = storages.moved(comparison.origin.sections(STORAGES), present)
 
     def findings(self, vmid: int) -> _Findings:
         """Compare a guest's file with the one that it replaces."""
@@ -86,8 +87,8 @@ class _Check:
         if self._is_newer:
             if exists and not self._holders.get(asset.name):
                 yield Kind.WARNING, Finding.ASSET_LOST, asset.name
-        elif exists is False:
-            return
+        elif exists is False and storage_of(asset.name) not in self._moving_storages:
+            return  # a storage that moves may have had a third place, which has the volume
         elif asset.name not in guest_of(self._trees.after.guest(vmid)).volumes:
             yield Kind.WARNING, Finding.ASSET_LOST, asset.name
         elif not asset.section or self._has_section(vmid, asset.section):
@@ -103,12 +104,14 @@ class _Check:
         path = self._trees.after.places[vmid]
         exists = self._exists(path, asset.name)
         is_new = asset.name not in guest_of(before).volumes
-        if exists is None and is_new and needs_proof and self._inventory.has_proxmox:
-            yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
-        elif exists is None and self._may_be_deleted(vmid, asset.name, before):
+        if exists is None and self._may_be_deleted(vmid, asset.name, before):
             yield Kind.WARNING, Finding.STORAGE_SILENT, asset.name
+        elif exists is None and is_new and needs_proof and self._inventory.has_proxmox:
+            yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
         elif exists is None:
             yield Kind.UNCHECKED, Finding.STORAGE_NOT_ASKED, asset.name
+        elif not exists and self._is_in_earlier_place(path, asset.name):
+            yield Kind.WARNING, Finding.STORAGE_ELSEWHERE, asset.name
         elif not exists:
             at_backup = self._inventory.at_backup
             never_existed = at_backup and at_backup.has(node_of(path), asset.name) is False
@@ -141,7 +144,7 @@ class _Check:
                     yield Kind.WARNING, Finding.VOLUME_RESIZED, volume
 
     def _unnamed_volumes(self, vmid: int) -> _Findings:
-        """A volume that is newer than the plan's content is dropped. Others are old orphans."""
+        """A volume that may be newer than the plan's content is dropped. Others are old orphans."""
         node = node_of(self._trees.after.places[vmid])
         reported = guest_of(self._trees.before.guest(vmid)).volumes
         for storage in {*self._trees.after.sections(STORAGES), b"local"}:
@@ -158,12 +161,20 @@ class _Check:
         if at_backup is None:
             return volume in self._trees.context.later_volumes
         old_storages = (b"local", *self._trees.origin.sections(STORAGES))
-        return storage_of(volume) not in old_storages or at_backup.has(node, volume) is False
+        return storage_of(volume) not in old_storages or not at_backup.has(node, volume)
 
     def _exists(self, guest: bytes, volume: str) -> bool | None:
-        """A storage that the plan points elsewhere cannot show that a volume is gone."""
+        """A storage that the plan points elsewhere must lack a volume in both places."""
         exists = self._inventory.has(node_of(guest), volume)
-        return exists or None if storage_of(volume) in self._moving_storages else exists
+        if exists or storage_of(volume) not in self._moving_storages:
+            return exists
+        is_in_new_place = self._trees.context.planned.has(node_of(guest), volume)
+        return is_in_new_place or (exists if is_in_new_place is False else None)
+
+    def _is_in_earlier_place(self, guest: bytes, volume: str) -> bool:
+        """A storage whose path is mistyped seems to have lost all its volumes."""
+        has_moved = storage_of(volume) in self._moved_storages
+        return has_moved and bool(self._trees.context.planned.has(node_of(guest), volume))
 
     def _has_section(self, vmid: int, name: str) -> bool:
         return any(each.name == name for each in guest_of(self._trees.after.guest(vmid)).blocks)

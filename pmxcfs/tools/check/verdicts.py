@@ -39,7 +39,7 @@ def check_verdicts(trees: Comparison) -> Iterator[Decision]:
 
 def _text_before(trees: Comparison, path: bytes) -> bytes:
     guest = parse_guest_path(path)
-    return trees.present.guest(guest.vmid) if guest else trees.present.files.get(path, b"")
+    return trees.before.guest(guest.vmid) if guest else trees.before.files.get(path, b"")
 
 
 def _keyed(text: bytes, complaints: Sequence[Complaint]) -> list[tuple[object, Complaint]]:

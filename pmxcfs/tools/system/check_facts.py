@@ -1,10 +1,11 @@
 """Connects the result check to Proxmox VE, and asks each question once however often it plans."""
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 
 from pmxcfs.core.options import host_name
 from pmxcfs.core.pve.answers import Complaint, ListVolumes, Verdicts
-from pmxcfs.core.pve.entries import entries_of, with_entries
+from pmxcfs.core.pve.entries import Changes, entries_of, with_entries
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
@@ -28,14 +29,21 @@ class CheckFacts:
 
     def __call__(self, present: Files, after: Files) -> Context:
         """Return the context for a plan. A storage that only the plan defines is asked too."""
-        now, planned = (files.get(STORAGES, b"") for files in (present, after))
-        storages = with_entries(
-            STORAGES, b"", {**entries_of(STORAGES, planned), **entries_of(STORAGES, now)}
+        now, planned = (entries_of(STORAGES, x.get(STORAGES, b"")) for x in (present, after))
+        return Context(
+            self._inventory({**planned, **now}), read=self._read, planned=self._inventory(planned)
         )
+
+    def _inventory(self, entries: Changes) -> Inventory:
+        storages = with_entries(STORAGES, b"", entries)
         if storages not in self._inventories:
-            lister = VolumeLister(host_name(), storages) if has_proxmox_modules() else None
+            lister = VolumeLister(host_name(), storages) if self._has_proxmox else None
             self._inventories[storages] = Inventory(lister, host_name(), self._recorded)
-        return Context(self._inventories[storages], read=self._read)
+        return self._inventories[storages]
+
+    @cached_property
+    def _has_proxmox(self) -> bool:
+        return has_proxmox_modules()
 
     def _read(self, files: Files) -> Verdicts:
         if new := {

@@ -89,7 +89,8 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
     cook.run(
         "node1", "cd /etc/pve; echo 'scsi1: ceph:vm-100-disk-1,size=8G' >>qemu-server/100.conf"
     )
-    cook.run("node1", "cd /etc/pve; echo 'memory: 16' >>qemu-server/100.conf")
+    # The pause makes the removal another action. Otherwise an undo would be advised.
+    cook.run("node1", "cd /etc/pve; echo 'memory: 16' >>qemu-server/100.conf; sleep 3")
     cook.run("node1", "cd /etc/pve; rm lxc/201.conf; echo 'user:root@pam:1:0::::::' >user.cfg")
     cook.carry_out(recipe_named("backup.md", "Read the plan"))
     cook.run("node1", "pmxcfs-ctl restore --yes backup.tar.gz 201 user.cfg:ann@pve")

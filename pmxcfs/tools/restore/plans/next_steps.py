@@ -1,6 +1,7 @@
 """Chooses, for each unit that a restore has left, the one command that would do more.
 
-Each of these commands shows its own plan, and asks.
+Each of these commands shows its own plan, and asks. ``--exact`` is only offered as a dry run, since
+the check may be right.
 """
 
 from collections import Counter, defaultdict
@@ -16,7 +17,7 @@ from pmxcfs.core.pve.guest_config import Line, volume_name
 from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
 from pmxcfs.core.pve.guests import AssetKind, guest_of, is_same_guest
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
-from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage
+from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage, storage_of
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
 from pmxcfs.tools.plans.plan import NextStep, Plan, node_of
 from pmxcfs.tools.restore.plans.evidence import Past
@@ -32,11 +33,8 @@ _OVERRIDABLE: Final = ACCEPTABLE | {
     Reason.NOTHING_TO_MIX,
     *_DAMAGE,
 }
-_ONLY_RETURNS: Final = {Finding.ASSET_UNCONFIRMED, Finding.STORAGE_SILENT, Reason.NOTHING_TO_MIX}
-"""The objections whose override drops nothing that a guest has now."""
-
-_FORCEABLE: Final = {*_ONLY_RETURNS, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
-"""The objections to an undo that leaves each volume and snapshot in its place."""
+_FORCEABLE: Final = {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
+"""The objections to an undo that drops nothing, and that no storage could ever settle."""
 
 _NO_VERSION_FITS: Final = {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.IDENTITY_CHANGES}
 _EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
@@ -46,7 +44,6 @@ _STATE_KEYS: Final = ("lock", "parent", "running", "snap", "template", "unused",
 
 _IDENTITY_KEYS: Final = ("meta", "smbios1", "vmgenid")
 _KEYS_TIED_TO_DRIVES: Final = ("bios", "boot", "bootdisk")
-_SNAPSHOT_DELETIONS: Final = frozenset({"qmdelsnapshot", "vzdelsnapshot"})
 
 
 class _Place(NamedTuple):
@@ -68,9 +65,11 @@ def next_steps(
 ) -> list[NextStep]:
     """Return the commands that would do more than a plan."""
     reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
-    steps = []
+    steps: list[NextStep] = []
     for each in plan.decisions:
-        if each.kind is Kind.IMPOSSIBLE or each.reason in _NEEDS_NAME:
+        if each.reason is Finding.STORAGE_ELSEWHERE and each.kind is Kind.IMPOSSIBLE:
+            steps += (NextStep(Entry(STORAGES, storage_of(volume))) for volume in each.details)
+        elif each.kind is Kind.IMPOSSIBLE or each.reason is Reason.MAY_BE_IN_DIRECTORY:
             reasons[each.subject].add(each.reason)
         elif each.reason is Reason.ALSO_HAD:
             steps.append(NextStep(dict(each.facts)["path"].encode()))
@@ -106,7 +105,7 @@ def _path_of(subject: bytes | Entry) -> bytes:
 
 
 class _GuestSteps:
-    """Prefers an undo, then ``--only``. ``--exact`` is a dry run, unless it would drop nothing."""
+    """Prefers an undo, then ``--only``, and last a dry run of ``--exact``."""
 
     def __init__(self, scene: Scene, guests: Guests, context: Context, plan: Plan) -> None:
         self._scene = scene
@@ -135,7 +134,8 @@ class _GuestSteps:
             if own & {Reason.NO_VERSION, Reason.LOCKED}:
                 continue
             is_doubted = Finding.STORAGE_SILENT in own and not guests.is_named(vmid)
-            if own <= _NEEDS_NAME or (is_doubted and guests.newest(vmid) != guests.current(vmid)):
+            has_last_revision = guests.newest(vmid) != guests.current(vmid)
+            if own <= {*_NEEDS_NAME, Reason.NOTHING_TO_MIX} or (is_doubted and has_last_revision):
                 yield NextStep(vmid)
             elif vmid in undos:
                 yield undos[vmid]
@@ -143,8 +143,6 @@ class _GuestSteps:
                 yield _undo(STORAGES, self._past_storages)
             elif self._is_final(vmid, own):
                 continue
-            elif own <= _ONLY_RETURNS and not self._has_deleted_snapshot(vmid):
-                yield NextStep(vmid, ("--exact",))
             elif taken := self._keys(vmid, own):
                 keys[vmid] = taken
             else:
@@ -152,7 +150,7 @@ class _GuestSteps:
         # One command serves the guests for which the others' keys change nothing.
         common = {key for each in keys.values() for key in each}
         for vmid, taken in keys.items():
-            differing = changed_keys(guests.current(vmid), guests.in_backup(vmid) or b"")
+            differing = changed_keys(self._afterwards(vmid), guests.in_backup(vmid) or b"")
             chosen = common if common.intersection(differing) == taken else taken
             yield NextStep(vmid, ("--only", ",".join(sorted(chosen))))
 
@@ -204,11 +202,8 @@ class _GuestSteps:
         is_later = Finding.IDENTITY_CHANGES in reasons and self._guests.has_later_identity(vmid)
         return is_later or not reasons <= _OVERRIDABLE
 
-    def _has_deleted_snapshot(self, vmid: int) -> bool:
-        return not _SNAPSHOT_DELETIONS.isdisjoint(self._scene.observed.tasks.get(vmid, ()))
-
     def _keys(self, vmid: int, reasons: AbstractSet[Enum]) -> set[str]:
-        current = self._guests.current(vmid)
+        current = self._afterwards(vmid)
         is_unsuitable = reasons & {Finding.IDENTITY_CHANGES, Reason.HIBERNATED}
         if is_unsuitable or self._scene.selection.keys or not current.strip():
             return set()
@@ -218,6 +213,9 @@ class _GuestSteps:
         keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
         # A file without any volume may be all that is left of another guest.
         return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()
+
+    def _afterwards(self, vmid: int) -> bytes:
+        return self._result.get(self._guests.path_of(vmid), b"")
 
     def _place(self, vmid: int) -> _Place:
         return _Place(node_of(self._guests.path_of(vmid)), self._storages, self._context.inventory)

@@ -14,7 +14,7 @@ from typing import Final
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
-from pmxcfs.core.pve.files import STORAGES, guest_owning
+from pmxcfs.core.pve.files import LOGIN_SECRETS, STORAGES, guest_owning
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
@@ -25,7 +25,7 @@ from pmxcfs.tools.plans.effects import effects_of
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Files, Plan, Snapshot, parents_of, places_of
 from pmxcfs.tools.restore.plans.evidence import Observed
 from pmxcfs.tools.restore.plans.next_steps import next_steps
-from pmxcfs.tools.restore.plans.rollback_files import LOGIN_SECRETS, OtherFiles
+from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.rollback_report import Report
 from pmxcfs.tools.restore.plans.selection import EVERYTHING, Scene, Selection, Unit, members_of

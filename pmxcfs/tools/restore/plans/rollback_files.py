@@ -16,6 +16,7 @@ from pmxcfs.core.pve.entries import (
     with_entries,
 )
 from pmxcfs.core.pve.files import (
+    LOGIN_SECRETS,
     REPLICATION,
     Role,
     Syntax,
@@ -38,7 +39,7 @@ from pmxcfs.tools.restore.plans.evidence import Past
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit
 
-LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
+_CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
 
 _CREDENTIAL_OPTIONS: Final = frozenset({"http_proxy", "u2f", "webauthn"})
 """The keys of datacenter.cfg with a password, or on which registered security keys depend."""
@@ -243,6 +244,16 @@ class OtherFiles:
         """Deleting the last user empties a file of secrets. Its last revision lets nobody in."""
         return entries_of(path, self._scene.present.files.get(path, b""))
 
+    def _may_return_unnamed(self, entry: Entry) -> bool:
+        """Whether no later version of its file shows that an entry may have been revoked.
+
+        Proxmox VE leaves an empty file when it deletes the last password or token.
+        """
+        path = entry.path
+        is_emptied = path in self._scene.present.files and path not in self._selection.named
+        is_login = entry.name in entries_of(USERS, self._backup.get(USERS, b""))
+        return not (self.newest(path) or (path in _CREDENTIALS and is_emptied and is_login))
+
     def _objections_to_entry(
         self, entry: Entry, current: bytes | None, wanted: bytes
     ) -> Iterator[Decision]:
@@ -251,7 +262,7 @@ class OtherFiles:
         is_named = self._is_named(entry, wanted)
         if path == REPLICATION:
             yield from self._objections_to_replication(entry, current, wanted, is_named=is_named)
-        elif is_named or not self.newest(path):
+        elif is_named or self._may_return_unnamed(entry):
             return
         elif kind.syntax is Syntax.CRON:
             # Its jobs have no names, so a job that was edited would run twice.
@@ -308,7 +319,7 @@ class OtherFiles:
                 # A missing second factor would let a user in more easily than in the backup.
                 is_needed = name not in in_use and (is_exact or path == b"priv/tfa.cfg")
                 unit = Unit(entry, path, wanted, None if name in in_use else newest.get(name))
-                if not (is_named or is_needed or not self.newest(path)):
+                if not (is_named or is_needed or self._may_return_unnamed(entry)):
                     if name in newest and name not in named:
                         continue
                     unit.reject(_stays(entry, Reason.SENSITIVE))

@@ -10,6 +10,7 @@ from pmxcfs.core.pve import references, users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, meaning_of, unreadable_in
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
+    LOGIN_SECRETS,
     REPLICATION,
     STORAGES,
     Role,
@@ -25,9 +26,10 @@ from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
+from pmxcfs.tools.check.comparison import Comparison
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.plan import Files, is_restorable, node_of, places_of
-from pmxcfs.tools.restore.plans.rollback_files import LOGIN_SECRETS, OtherFiles
+from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import DESTROYING_TASKS, Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit, members_of
 
@@ -47,6 +49,7 @@ class Report:
         self._result = {**scene.present.files, **written}
         self._places = places_of(self._result)
         self._selected = guests.selected
+        self._comparison = Comparison(scene.present.files, self._result, context)
 
     def decisions(self, units: Sequence[Unit], findings: Sequence[Decision]) -> list[Decision]:
         """Return them together with the check's remaining findings."""
@@ -65,7 +68,16 @@ class Report:
             *self._belongings(),
         ]
         failures = {x.as_kind(Kind.EFFECT) for x in decisions if x.kind is Kind.IMPOSSIBLE}
-        return [each for each in decisions if each not in failures]
+        return [self._with_first_reason(each) for each in decisions if each not in failures]
+
+    def _with_first_reason(self, decision: Decision) -> Decision:
+        """Naming a permission or a pool membership does not help if its guest was replaced."""
+        entry = decision.subject
+        if decision.reason is Reason.SENSITIVE and isinstance(entry, Entry) and entry.path == USERS:
+            vmid = users.records_in(self._backup[USERS])[entry.name].guest
+            if vmid and vmid in self._places and self._comparison.is_another_guest(vmid):
+                return decision._replace(reason=Finding.MEANT_FOR_ANOTHER)
+        return decision
 
     def _of_unit(self, unit: Unit) -> Iterator[Decision]:
         scene = self._scene

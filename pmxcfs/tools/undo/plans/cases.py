@@ -13,7 +13,7 @@ from typing import Final
 
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
-from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
+from pmxcfs.core.pve.files import LOGIN_SECRETS, REPLICATION, Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
 from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in
@@ -28,7 +28,6 @@ from pmxcfs.tools.undo.plans.timeline import ABSENT, DIRECTORY, BeforeRevision, 
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
 _ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
-_LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
 
 
 def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
@@ -146,7 +145,7 @@ def _login_risks(
     target = request.target
     if isinstance(target, ToRevision):
         target = BeforeRevision(difference.goal.undone[0].revision.number)
-    for goal in facts.timeline.goals(_LOGIN_SECRETS, target) if users else ():
+    for goal in facts.timeline.goals(LOGIN_SECRETS, target) if users else ():
         present = facts.text_at(goal.path)
         returns_too = goal.path in request.named or (request.covers(goal.path) and not present)
         if returns_too or goal.state is ABSENT or goal.state == facts.state_at(goal.path):

@@ -69,7 +69,7 @@ def test_a_volume_in_any_slot_only_returns_if_it_is_present(slot):
     more = {VM: GUEST + f"{slot}: {SECOND}\n".encode()}
     assert found({}, more, having(DISK, SECOND)) == []
     assert found({}, more) == [(100, Finding.ASSET_DELETED)]
-    assert found({}, more, having(offline=[b"thin"])) == [(100, Finding.ASSET_UNCONFIRMED)]
+    assert found({}, more, having(offline=[b"thin"])) == [(100, Finding.STORAGE_SILENT)]
     assert found({}, more, Inventory()) == []
     assert found({}, more, Inventory(), Kind.UNCHECKED) == [(100, Finding.STORAGE_NOT_ASKED)]
 
@@ -121,8 +121,9 @@ def test_only_a_volume_that_is_newer_than_the_backup_keeps_a_lost_guest_from_ret
     lost = {VM: None}
     assert found(lost, {}, having(DISK, SECOND, recorded=listing(DISK, SECOND))) == []
     assert found(lost, {}, having(DISK, SECOND), Kind.EFFECT) == [(100, Finding.VOLUME_UNUSED)]
-    newer = having(DISK, SECOND, recorded=listing(DISK))
-    assert found(lost, {}, newer) == [(100, Finding.ASSET_LOST)]
+    for recorded in (listing(DISK), listing(offline=[b"thin"])):
+        newer = having(DISK, SECOND, recorded=recorded)
+        assert found(lost, {}, newer) == [(100, Finding.ASSET_LOST)]
 
 
 def test_a_volume_of_a_later_guest_does_not_return():

@@ -1,5 +1,7 @@
 """A single host with a few storages, on which the tests plan restores."""
 
+from dataclasses import replace
+
 from pmxcfs.core.pve.answers import Volume
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
@@ -62,7 +64,8 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     """Plan a restore, check that a second one changes nothing, and return the files and the plan.
 
     ``volumes`` are those on the storages, and ``recorded`` those that the backup lists. Without
-    them, the host has no Proxmox VE. A file that is None is missing.
+    them, the host has no Proxmox VE. ``planned`` are those in the places where the backup has its
+    storages. A file that is None is missing.
     """
     trees = ({"storage.cfg": STORAGES} | files for files in (present, backup))
     before, old = (snapshot({x: y for x, y in each.items() if y is not None}) for each in trees)
@@ -73,6 +76,7 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     inventory = Inventory(lister(volumes, offline), "pve", lister(recorded))
     is_single_file = options.pop("is_single_file", False)
     context = Context(inventory, read=options.pop("read", None), is_single_file=is_single_file)
+    context = replace(context, planned=Inventory(lister(options.pop("planned", None))))
     observed = Observed("pve", is_standalone=True, **options)
     plan = plan_rollback(before, old, observed, selection, context)
     files, directories = applied(before, plan.changes)

@@ -115,6 +115,29 @@ def test_a_revoked_token_stays_revoked_if_the_history_has_the_lost_file():
     assert files["user.cfg"] == last
 
 
+def test_no_command_is_offered_for_a_disabled_user_whom_the_history_has_restored():
+    last = LOGINS["user.cfg"].replace("ann@pve:1:0", "ann@pve:0:0")
+    history = {b"user.cfg": past("user.cfg", last)}
+    files, plan = restored(LOGINS | {"user.cfg": None}, LOGINS, files=history)
+    assert (files["user.cfg"], plan.failures, advised(plan)) == (last, [], [])
+
+
+@pytest.mark.parametrize("name", ["user.cfg", "user.cfg:root@pam"])
+def test_naming_is_not_advised_for_the_permission_of_a_replaced_guest(name):
+    backup = {VM: vm(), "user.cfg": f"{ROOT}acl:1:/vms/100:root@pam:PVEVMAdmin:\n"}
+    _, plan = restored({VM: another_vm(), "user.cfg": ROOT}, backup, name)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"meant_for_another"})
+    assert all("--dry-run" in command for command in advised(plan))
+
+
+def test_without_a_history_the_last_token_stays_revoked_although_its_file_is_lost():
+    files, plan = restored(LOGINS | {"user.cfg": None, "priv/token.cfg": ""}, LOGINS)
+    assert (files["user.cfg"], files["priv/token.cfg"]) == (LOGINS["user.cfg"], "")
+    assert advised(plan) == ["restore B 'user.cfg:ann@pve!ci'"]
+    for name in ("user.cfg:ann@pve!ci", "priv/token.cfg"):
+        assert LOGINS.items() <= restored(files, LOGINS, name)[0].items()
+
+
 def test_the_secret_of_the_last_token_does_not_return_from_the_history():
     history = {b"priv/token.cfg": past("priv/token.cfg", LOGINS["priv/token.cfg"])}
     _, plan = restored(WITHOUT_ANN, WITHOUT_ANN | {"priv/token.cfg": None}, files=history)

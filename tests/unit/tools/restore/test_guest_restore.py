@@ -103,7 +103,26 @@ def test_a_removed_guest_only_returns_by_name_while_its_storage_is_offline(backu
 
 def test_without_a_history_a_volume_of_an_offline_storage_only_returns_by_override():
     _, plan = restored({}, {VM: vm()}, "100", volumes=[], offline=["tank"])
-    assert (plan.changes, advised(plan)) == ([], ["restore --exact B 100"])
+    assert (plan.changes, advised(plan)) == ([], ["restore --exact --dry-run B 100"])
+    assert "Run the command again once it answers" in said_by(plan)
+
+
+def test_no_undo_is_forced_on_a_volume_whose_storage_is_offline():
+    facts = {"guests": {100: past(VM, vm(scsi1=SECOND))}, "volumes": [], "offline": ["tank"]}
+    _, plan = restored({VM: vm()}, {VM: vm(scsi1=SECOND)}, "100", **facts)
+    assert (plan.changes, advised(plan)) == ([], ["restore --exact --dry-run B 100"])
+
+
+def test_a_lost_guest_is_not_taken_for_deleted_because_its_storage_is_mistyped():
+    mistyped = {"storage.cfg": STORAGES.replace("pool tank", "pool tnak")}
+    facts = {"volumes": [], "planned": [DISK]}
+    files, plan = restored(mistyped, {VM: vm()}, **facts)
+    assert (files[VM], files["storage.cfg"], plan.failures) == (vm(), STORAGES, [])
+    _, plan = restored(mistyped, {VM: vm()}, "100", **facts)
+    assert (plan.changes, advised(plan)) == ([], ["restore B storage.cfg:tank"])
+    assert "deleted" not in said_by(plan)
+    _, plan = restored(mistyped, {VM: vm()}, "100", "storage.cfg", volumes=[], planned=[])
+    assert "volumes that were deleted" in said_by(plan)
 
 
 @pytest.mark.parametrize("volumes", [[DISK], None], ids=["working storage", "plain Debian"])
@@ -127,7 +146,7 @@ def test_a_truncated_guest_does_not_get_a_reused_volume_in_its_old_slot():
 def test_a_snapshot_that_is_cut_off_before_its_time_is_not_taken_for_another():
     whole = vm(sections=SNAPSHOT)
     _, plan = restored({VM: whole.removesuffix("snaptime: 1\n")}, {VM: whole}, volumes=[DISK])
-    assert advised(plan) == ["restore --exact B 100"]
+    assert advised(plan) == ["restore --exact --dry-run B 100"]
 
 
 def test_a_newer_guest_that_was_removed_with_its_volume_does_not_return():
@@ -351,10 +370,19 @@ def test_a_guest_of_a_renamed_host_is_not_called_restored():
     assert reasons(plan.failures) == {"not_a_member"}
 
 
-def test_the_undo_of_a_disk_line_is_forced_if_its_storage_is_offline():
-    facts = {"guests": {100: past(VM, vm())}, "volumes": [DISK], "offline": ["tank"]}
-    _, plan = restored({VM: vm(scsi0=None)}, {VM: vm()}, "100", **facts)
-    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+def test_a_lost_guest_returns_with_its_newer_disk_although_its_last_revision_has_a_typo():
+    def read(files):
+        found = {x: text.split(b"\n") for x, text in files.items()}
+        return {
+            path: [Complaint(n, "no integer") for n, line in enumerate(lines, 1) if b"2O" in line]
+            for path, lines in found.items()
+        }
+
+    last = vm(memory="2O48", scsi1=SECOND)
+    facts = {"guests": {100: past(VM, last)}, "volumes": [DISK, SECOND], "read": read}
+    files, plan = restored({}, {VM: vm()}, "100", **facts)
+    assert (files[VM], reasons(plan.failures)) == (last, {"still_damaged"})
+    assert advised(plan) == ["restore --only memory B 100"]
 
 
 def test_no_undo_is_advised_that_would_drop_a_disk():
