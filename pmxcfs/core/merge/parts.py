@@ -81,7 +81,6 @@ def is_covered_by(part: Part | None, other: Part | None) -> bool:
 
 
 _COMMENT: Final = re.compile(rb"^[ \t]*#.*", re.MULTILINE)
-_SETTING: Final = re.compile(rb"\s+[^\s#]")
 
 
 def _sections(path: bytes, content: bytes) -> Iterator[Part]:
@@ -115,25 +114,17 @@ def _combine_sections(path: bytes, base: Part, kept: Part, current: Part) -> Par
     taken = settings_to_take(path, *(_by_key(part.meaning[1:]) for part in (base, kept, current)))
     if taken is None:
         return None
-    new = _by_key(filter(_SETTING.match, kept.text.split(b"\n")))
-    lines = []
-    for line in current.text.split(b"\n"):
-        is_replaced = _SETTING.match(line) and _key_of(line) in taken
-        lines += new.pop(_key_of(line), []) if is_replaced else [line]
-    lines += (line for key in taken for line in new.get(key, []))
-    return next(_sections(path, b"\n".join(lines)))
+    section, source = (sections_of(part.text)[0] for part in (current, kept))
+    keys = (key.decode(errors="surrogateescape") for key in taken)
+    return _section(path, section.with_settings_of(source, keys))
 
 
 def _by_key(settings: Iterable[bytes]) -> dict[bytes, list[bytes]]:
     """Group a section's lines by their key; an array setting has several lines with one key."""
     lines: dict[bytes, list[bytes]] = {}
     for line in settings:
-        lines.setdefault(_key_of(line), []).append(line)
+        lines.setdefault(line.split()[0], []).append(line)
     return lines
-
-
-def _key_of(setting: bytes) -> bytes:
-    return setting.split()[0]
 
 
 def _comments(part: Part) -> set[bytes]:

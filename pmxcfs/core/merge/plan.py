@@ -20,7 +20,7 @@ from pmxcfs.core.merge.files import File, ThreeTrees, Versions
 from pmxcfs.core.merge.guests import is_locked, is_node_independent, is_one_guest
 from pmxcfs.core.merge.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.core.merge.parts import SECTIONS, Format, Part, is_covered_by
-from pmxcfs.core.merge.references import GUEST, held_by, names_and_claims
+from pmxcfs.core.merge.references import held_by, names_and_claims
 from pmxcfs.core.merge.results import Conflict, MergedFile, Reason, Removals, Skipped, Veto
 from pmxcfs.core.merge.settings import firewall_options_conflict
 from pmxcfs.core.merge.text import merged_text
@@ -28,6 +28,7 @@ from pmxcfs.core.merge.user_cfg import USERS
 from pmxcfs.core.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of
 from pmxcfs.core.pve.guests import is_same_guest
 from pmxcfs.core.pve.kept_on_rollback import united_ids
+from pmxcfs.core.pve.needs import GUEST
 from pmxcfs.core.tree.entry import split
 from pmxcfs.core.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
 

@@ -23,6 +23,7 @@ from typing import Final
 
 from pmxcfs.core.merge.files import File
 from pmxcfs.core.merge.text import changed_lines
+from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.pve.files import (
     PLACEMENT_OF_GUEST,
     RULES_OF_GUEST,
@@ -33,39 +34,26 @@ from pmxcfs.core.pve.files import (
 )
 from pmxcfs.core.pve.guest_config import DISK
 from pmxcfs.core.pve.guests import guest_of
-from pmxcfs.core.pve.references import guests_named
-from pmxcfs.core.pve.sections import by_name, sections_of
+from pmxcfs.core.pve.needs import GUEST, HA_RESOURCE, needs_of_entry
+from pmxcfs.core.pve.sections import by_name
 from pmxcfs.core.pve.users import records_in
 
 ObjectRef = tuple[str, bytes]
 """A configuration object, identified by its kind and name, such as ``("user", b"ann@pve")``."""
 
-GUEST: Final = "guest"
-_RESOURCE: Final = "HA resource"
 _FIREWALL: Final = "the firewall's"
 # No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
 # word in a value counts as a reference to any such object with that name. That may cause a needless
 # conflict, but only while that object is removed or in conflict itself.
 _WORD: Final = "the name"
-_KINDS_WITH_VMID: Final = (GUEST, _RESOURCE, RULES_OF_GUEST, PLACEMENT_OF_GUEST)
+_KINDS_WITH_VMID: Final = (GUEST, HA_RESOURCE, RULES_OF_GUEST, PLACEMENT_OF_GUEST)
 
 _PREFIXES: Final = {kind.defines: kind.prefix.encode() for kind in TABLE}
 """For each kind of object that sections define, what a reference puts before its name."""
 
 
-def _setting(key: bytes) -> bytes:
-    return rb"^[ \t]+(?:%b)[ \t]+(.*\S)" % key
-
-
-_NAMED_BY_SYNTAX: Final = {
-    Syntax.CRON: {
-        GUEST: rb"\bvzdump (.*)",
-        "pool": rb"--pool[ =]'?([\w./-]+)",
-        _WORD: rb"\bvzdump (.*)",
-    },
-    Syntax.USERS: {GUEST: rb"(?:/vms/|^pool:[^:\n]*:[^:\n]*:)([\d, ]+)"},
-}
-_NAMED_BY_SECTIONS: Final = {_WORD: _setting(rb"(?!content\b|comment\b)\S+")}
+_NAMED_BY_CRON: Final = dict.fromkeys((GUEST, _WORD), rb"\bvzdump (.*)")
+_NAMED_BY_SECTIONS: Final = {_WORD: rb"^[ \t]+(?!content\b|comment\b)\S+[ \t]+(.*\S)"}
 _NAMED_BY_GUESTS: Final = {
     _WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)",
     GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
@@ -83,20 +71,16 @@ _FIREWALL_NAMES: Final = re.compile(
 
 def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
     """Return the objects that these lines of a file refer to, such as users and storages."""
-    kind = kind_of(path)
-    names = set(_find_objects(_NAMED_BY_SYNTAX.get(kind.syntax, {}), text))
+    entries = entries_of(path, text).items()
+    if kind_of(path).syntax is Syntax.SECTIONS:  # also those after a missing empty line
+        entries = {name: each.text for name, each in by_name(text).items()}.items()
+    names = {(x.what, x.name) for entry in entries for x in needs_of_entry(path, *entry)}
+    if kind_of(path).syntax is Syntax.CRON:
+        names |= _find_objects(_NAMED_BY_CRON, text)
     if owner := owner_of(path):
         names.add(owner)
     if path.endswith((b".cfg", b".conf")):
         names |= _find_objects(_NAMED_BY_SECTIONS, text)
-    for key in kind.pools.split():
-        names |= _find_objects({"pool": _setting(key.encode())}, text)
-    for key in kind.ha_resources.split():
-        names |= _find_objects({_RESOURCE: _setting(key.encode())}, text)
-    if kind.syntax is Syntax.SECTIONS:
-        for section in sections_of(text):
-            names |= {(GUEST, b"%d" % vmid) for vmid in guests_named(path, section)}
-            names |= {("storage", x) for key in kind.storages.split() for x in section.items(key)}
     return frozenset(names)
 
 

@@ -9,8 +9,9 @@ from itertools import zip_longest
 from typing import Final
 
 from pmxcfs.core.merge.parts import Format, Part
-from pmxcfs.core.merge.references import GUEST, ObjectRef
+from pmxcfs.core.merge.references import ObjectRef
 from pmxcfs.core.merge.settings import settings_to_take
+from pmxcfs.core.pve.needs import GUEST
 from pmxcfs.core.pve.users import Record, label_of, records_of_line
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))

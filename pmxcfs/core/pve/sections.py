@@ -81,6 +81,13 @@ class Section(NamedTuple):
         lines = b"".join(b"\n\t%b %b" % (key.encode(), value) for value in values)
         return self._replace(text=body + lines + text[len(body) :])
 
+    def with_settings_of(self, source: "Section", keys: Iterable[str]) -> "Section":
+        """Return the section with another one's values for some keys, or without those keys."""
+        section = self
+        for key in keys:
+            section = section.with_values(key, source.values(key))
+        return section
+
 
 def changed_settings(one: Section, other: Section) -> list[str]:
     """Return the keys in which two sections differ. Proxmox VE writes some lists in any order."""

@@ -141,6 +141,12 @@ def logins_in(content: bytes) -> set[bytes]:
     return {name for name in names if is_enabled.get(name.partition(b"!")[0])}
 
 
+def extended_logins(before: bytes, after: bytes) -> set[bytes]:
+    """Return the users and tokens of both versions that expire later afterwards, or never."""
+    ends = expiries_in(before)
+    return {name for name, end in expiries_in(after).items() if end > ends.get(name, end)}
+
+
 def expiries_in(content: bytes) -> dict[bytes, float]:
     """Return the UNIX time at which each user and token expires; infinity for never."""
     times = {each.name: b"".join(each.fields[2:3]) for each in _of_kind(content, b"user")}

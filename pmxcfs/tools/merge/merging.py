@@ -7,7 +7,6 @@ vetoed, and the merge is repeated, so that whatever depends on that change is he
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.merge.files import ThreeTrees
 from pmxcfs.core.merge.plan import (
     directories_to_create,
@@ -18,11 +17,10 @@ from pmxcfs.core.merge.plan import (
 from pmxcfs.core.merge.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
-from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing, check_result
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot, members_of
 
 Objection = Callable[[bytes], str | None]
 """Returns why the guest at a path must stay there, for example because it is running."""
@@ -118,8 +116,7 @@ def _check(files: Sequence[MergedFile], trees: ThreeTrees, ask: Ask) -> list[Dec
     before = {file.path: file.content for file in trees.current.files.values()}
     origin = {file.path: file.content for file in trees.kept.files.values()}
     after = Snapshot(before).after(_file_changes(files)).files
-    members = {host.name for host in settings_of(before.get(COROSYNC_CONF, b"")).hosts}
-    context = replace(ask(before, after), members=members, origin=origin, is_newer=True)
+    context = replace(ask(before, after), members=members_of(before), origin=origin, is_newer=True)
     return check_result(before, after, context)
 
 

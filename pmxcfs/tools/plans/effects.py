@@ -6,7 +6,7 @@ from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guest_keys import changed_keys, changed_sections
 from pmxcfs.core.pve.kept_on_rollback import secrets_in
 from pmxcfs.core.pve.sections import by_name, changed_settings
-from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in, pools_in
+from pmxcfs.core.pve.users import extended_logins, grants_in, logins_in, pools_in
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
@@ -79,13 +79,9 @@ def _effects_on_secrets(path: bytes, before: bytes, after: bytes) -> Iterator[De
 def _effects_on_users(before: bytes, after: bytes) -> Iterator[Decision]:
     present = logins_in(before)
     wanted = logins_in(after)
-    ends_before = expiries_in(before)
-    ends_after = expiries_in(after)
-    staying = present & wanted & ends_before.keys() & ends_after.keys()
-    extended = {name for name in staying if ends_after[name] > ends_before[name]}
     for reason, names in (
         (Reason.LOGIN_RETURNS, wanted - present),
-        (Reason.LOGIN_EXTENDED, extended),
+        (Reason.LOGIN_EXTENDED, extended_logins(before, after) & present & wanted),
         (Reason.LOGIN_ENDS, present - wanted),
         (Reason.GRANT_RETURNS, grants_in(after) - grants_in(before)),
         (Reason.GRANT_ENDS, grants_in(before) - grants_in(after)),

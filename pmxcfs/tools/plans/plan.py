@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.pve.files import Role, kind_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
@@ -149,6 +150,11 @@ def is_restorable(path: bytes) -> bool:
 def places_of(files: Files) -> dict[int, bytes]:
     """Return the path of each guest."""
     return {guest.vmid: path for path in sorted(files) if (guest := parse_guest_path(path))}
+
+
+def members_of(files: Files) -> set[str]:
+    """Return the nodes in a tree's corosync.conf. A standalone host has none."""
+    return {host.name for host in settings_of(files.get(COROSYNC_CONF, b"")).hosts}
 
 
 def node_of(guest: bytes) -> str:

@@ -13,13 +13,12 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.run import Job
-from pmxcfs.tools.plans.plan import Files, Plan, Snapshot, places_of
+from pmxcfs.tools.plans.plan import Files, Plan, Snapshot, members_of, places_of
 from pmxcfs.tools.restore import guards, observing, saved_file
 from pmxcfs.tools.restore.arguments import selection_of
 from pmxcfs.tools.restore.plans.evidence import Observed, Past
 from pmxcfs.tools.restore.plans.installations import Source, check_same_cluster
 from pmxcfs.tools.restore.plans.rollback import plan_rollback
-from pmxcfs.tools.restore.plans.selection import members_of
 from pmxcfs.tools.restore.procedure import WhileRunning, Wording, carry_out, keep_restore_point
 from pmxcfs.tools.restore.restore_kinds import question
 from pmxcfs.tools.system.check_facts import CheckFacts

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import DATABASE_NAME
 from pmxcfs.core.pve import references
-from pmxcfs.core.pve.files import HA_RESOURCES, REPLICATION, Role, kind_of
+from pmxcfs.core.pve.files import HA_RESOURCES, Role, kind_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
@@ -91,12 +91,10 @@ def is_revertible(after: Files, changes: Sequence[Change], *, is_ha_armed: bool)
 
 
 def _replica_objections(present: Files, changes: Sequence[Change]) -> Iterator[str]:
-    replication = present.get(REPLICATION, b"")
-    conf = present.get(COROSYNC_CONF, b"")
     for change in changes:
         if change.source is None or change.path not in present:
             continue
-        if objection := replica_objection(change.path, change.source, replication, conf):
+        if objection := replica_objection(change.path, change.source, present):
             yield objection
 
 

@@ -22,13 +22,22 @@ from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
 from pmxcfs.tools.check.inventory import is_on_undefined_storage
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
 from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Files, Plan, Snapshot, parents_of, places_of
+from pmxcfs.tools.plans.plan import (
+    DIRECTORY,
+    Change,
+    Files,
+    Plan,
+    Snapshot,
+    members_of,
+    parents_of,
+    places_of,
+)
 from pmxcfs.tools.restore.plans.evidence import Observed
 from pmxcfs.tools.restore.plans.next_steps import next_steps
 from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.rollback_report import Report
-from pmxcfs.tools.restore.plans.selection import EVERYTHING, Scene, Selection, Unit, members_of
+from pmxcfs.tools.restore.plans.selection import EVERYTHING, Scene, Selection, Unit
 
 _ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 

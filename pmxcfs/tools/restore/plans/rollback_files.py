@@ -350,19 +350,15 @@ def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
     now = users.record_of(name, current) if current else None
     if old.kind == b"user" and current and now:
         is_enabled = users.logins_in(wanted) - users.logins_in(current)
-        is_extended = users.expiries_in(wanted)[name] > users.expiries_in(current)[name]
         has_other_keys = old.fields[7:] != now.fields[7:]
-        return bool(is_enabled) or is_extended or has_other_keys
+        return bool(is_enabled or users.extended_logins(current, wanted)) or has_other_keys
     if old.kind == b"role":
         return bool(now and {*old.fields[1].split(b",")} - {*now.fields[1].split(b",")})
     return old.kind in (b"user", b"token", b"member", b"acl", b"guest")  # a pool has permissions
 
 
 def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> bytes:
-    section = sections_of(current)[0]
-    for key in keys:
-        section = section.with_values(key, sections_of(source)[0].values(key))
-    return section.text
+    return sections_of(current)[0].with_settings_of(sections_of(source)[0], keys).text
 
 
 def _is_same_entry(path: bytes, one: bytes, other: bytes) -> bool:

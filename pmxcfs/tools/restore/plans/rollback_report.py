@@ -28,10 +28,10 @@ from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.comparison import Comparison
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason
-from pmxcfs.tools.plans.plan import Files, is_restorable, node_of, places_of
+from pmxcfs.tools.plans.plan import Files, is_restorable, members_of, node_of, places_of
 from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import DESTROYING_TASKS, Guests
-from pmxcfs.tools.restore.plans.selection import Scene, Unit, members_of
+from pmxcfs.tools.restore.plans.selection import Scene, Unit
 
 
 class Report:

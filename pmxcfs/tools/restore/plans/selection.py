@@ -5,10 +5,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.plans.decisions import Decision, Entry
-from pmxcfs.tools.plans.plan import Files, Snapshot, parents_of, places_of
+from pmxcfs.tools.plans.plan import Snapshot, members_of, parents_of, places_of
 from pmxcfs.tools.restore.plans.evidence import Observed
 
 
@@ -105,8 +104,3 @@ class Unit:
         if self.wanted is None or self.wanted == self.last:
             self.last = None
         self.wanted = None
-
-
-def members_of(files: Files) -> set[str]:
-    """Return the nodes in a tree's corosync.conf."""
-    return {host.name for host in settings_of(files.get(COROSYNC_CONF, b"")).hosts}

@@ -13,10 +13,10 @@ from typing import Final
 
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
-from pmxcfs.core.pve.files import LOGIN_SECRETS, REPLICATION, Role, Syntax, kind_of
+from pmxcfs.core.pve.files import LOGIN_SECRETS, Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
-from pmxcfs.core.pve.users import expiries_in, grants_in, logins_in
+from pmxcfs.core.pve.users import extended_logins, grants_in, logins_in
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
 from pmxcfs.tools.plans.decisions import Decision, Kind
@@ -40,8 +40,7 @@ def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
     if difference.goal.gap is not None:
         return refuse(path, UndoReason.STATE_UNKNOWN)
     if difference.source:
-        files = (facts.text_at(REPLICATION), facts.text_at(COROSYNC_CONF))
-        if replica_objection(difference.source, path, *files) is not None:
+        if replica_objection(difference.source, path, facts.present.files) is not None:
             return refuse(path, UndoReason.REPLICA_OUTDATED, path=as_fact(difference.source))
     elif guest and guest.now_at:
         reason = UndoReason.VMID_TAKEN if guest.is_reused else UndoReason.GUEST_LEFT
@@ -136,9 +135,7 @@ def _login_risks(
     """A revoked login only returns on request, and then with its password and second factors."""
     path, now = difference.path, difference.last_text
     logins = logins_in(old) - logins_in(now)
-    ends_now = expiries_in(now)
-    extended = {name for name, end in expiries_in(old).items() if end > ends_now.get(name, end)}
-    if revoked := logins | extended | (grants_in(old) - grants_in(now)):
+    if revoked := logins | extended_logins(now, old) | (grants_in(old) - grants_in(now)):
         yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
     returning = entries_of(path, old).keys() - entries_of(path, now).keys()  # even if disabled
     users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}

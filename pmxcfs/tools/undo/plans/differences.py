@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from pmxcfs.core.corosync_conf.editing import ConfError, raise_version
-from pmxcfs.core.corosync_conf.parser import settings_of, version_of
+from pmxcfs.core.corosync_conf.parser import version_of
 from pmxcfs.core.pve.files import STORAGES, Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import united_ids
@@ -81,9 +81,9 @@ class Facts:
         return DIRECTORY if not path or path in self.present.directories else ABSENT
 
     @cached_property
-    def members(self) -> frozenset[str]:
+    def members(self) -> set[str]:
         """The nodes in corosync.conf. A standalone host has none."""
-        return frozenset(host.name for host in settings_of(self.text_at(COROSYNC_CONF)).hosts)
+        return plan.members_of(self.present.files)
 
     @property
     def has_other_nodes(self) -> bool:
