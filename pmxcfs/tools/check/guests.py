@@ -44,7 +44,9 @@ class _Check:
         before, after = trees.before.guest(vmid), trees.after.guest(vmid)
         has_other_identity = is_same_guest(before, after) is False and not self._is_newer
         dropped = guest_of(before).assets - guest_of(after).assets
-        if (dropped or has_other_identity) and self._lives_on(vmid, before):
+        # A guest that keeps its VMID keeps its protection, even if another file is a copy of it.
+        leaves = has_other_identity or (dropped and _marks(before).isdisjoint(_marks(after)))
+        if leaves and self._lives_on(vmid, before):
             before, dropped, has_other_identity = b"", frozenset(), False
         if has_other_identity:
             yield Kind.WARNING, Finding.IDENTITY_CHANGES, ""

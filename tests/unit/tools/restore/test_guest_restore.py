@@ -385,6 +385,14 @@ def test_a_lost_guest_returns_with_its_newer_disk_although_its_last_revision_has
     assert advised(plan) == ["restore --only memory B 100"]
 
 
+def test_a_guest_keeps_its_disks_in_their_slots_although_another_file_is_a_copy_of_it():
+    copy, moved = VM.replace("100", "103"), vm(scsi3=SECOND)
+    history = {103: past(copy, another_vm(103))}
+    facts = {"guests": history, "volumes": [DISK, SECOND, "tank:vm-103-disk-0"]}
+    _, plan = restored({VM: moved, copy: moved}, {VM: vm(ide1=SECOND)}, **facts)
+    assert (plan.changes, advised(plan)[0]) == ([], f"undo --before 7 /etc/pve/{copy}")
+
+
 def test_no_undo_is_advised_that_would_drop_a_disk():
     facts = {"guests": {100: past(VM, vm(memory=5))}, "volumes": [DISK, SECOND]}
     _, plan = restored({VM: vm(memory=5, sata0=SECOND)}, {VM: vm()}, "100", **facts)
