@@ -158,7 +158,7 @@ def _user_units(line):
         case ["user" | "token", name, *_, ""]:
             if name != "root@pam":  # Proxmox adds it by itself
                 yield name, line
-        case ["pool" | "group" | "role" as kind, name, *_, ""]:
+        case ["pool" | "group" | "role" as kind, name, _, *_, ""]:
             yield f"{kind} {name}", line
         case _:
             yield line, line

@@ -103,3 +103,10 @@ def test_the_next_command_is_the_one_that_names_the_damage():
     expected = ["restore", "--yes", "--exact", "/root/100.tar.gz", "100"]
     assert replay.next_command(output, ["100"]) == expected
     assert replay.next_command(output, ["101"]) is None
+
+
+@pytest.mark.parametrize("line", ["pool:sales:a:100::", "group:ops:ann@pve::"])
+def test_a_line_that_is_cut_off_anywhere_can_be_judged(line):
+    for end in range(len(line)):
+        state = judge.State({"user.cfg": line[:end]}, {})
+        assert {vmid for vmid, _ in state.references} <= {"100"}
