@@ -37,6 +37,9 @@ _FORCEABLE: Final = {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding
 """The objections to an undo that drops nothing, and that no storage could ever settle."""
 
 _NO_VERSION_FITS: Final = {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.IDENTITY_CHANGES}
+_NO_KEYS_FIT: Final = {Finding.IDENTITY_CHANGES, Finding.STORAGE_SILENT, Reason.HIBERNATED}
+"""Without its storage's answer, ``--only`` could report success for a guest that lacks its disk."""
+
 _EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
 
 _STATE_KEYS: Final = ("lock", "parent", "running", "snap", "template", "unused", "vmstate")
@@ -204,8 +207,7 @@ class _GuestSteps:
 
     def _keys(self, vmid: int, reasons: AbstractSet[Enum]) -> set[str]:
         current = self._afterwards(vmid)
-        is_unsuitable = reasons & {Finding.IDENTITY_CHANGES, Reason.HIBERNATED}
-        if is_unsuitable or self._scene.selection.keys or not current.strip():
+        if reasons & _NO_KEYS_FIT or self._scene.selection.keys or not current.strip():
             return set()
         in_backup = self._guests.in_backup(vmid) or current
         if is_same_guest(current, in_backup) is False:

@@ -107,6 +107,13 @@ def test_without_a_history_a_volume_of_an_offline_storage_only_returns_by_overri
     assert "Run the command again once it answers" in said_by(plan)
 
 
+def test_no_keys_are_offered_for_a_truncated_guest_whose_storage_is_offline():
+    whole = vm(ide0="tank:vm-100-disk-1")
+    present = {VM: whole[: whole.index("scsi0")]}
+    _, plan = restored(present, {VM: whole}, "100", volumes=[], offline=["tank"])
+    assert advised(plan) == ["restore --exact --dry-run B 100"]
+
+
 def test_no_undo_is_forced_on_a_volume_whose_storage_is_offline():
     facts = {"guests": {100: past(VM, vm(scsi1=SECOND))}, "volumes": [], "offline": ["tank"]}
     _, plan = restored({VM: vm()}, {VM: vm(scsi1=SECOND)}, "100", **facts)
