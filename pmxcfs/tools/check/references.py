@@ -100,7 +100,7 @@ def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[
     old = needs_in(trees.before) if is_written else needs
     for need in sorted(needs):
         if trees.after.provides(need):
-            if need.what == GUEST and need not in old and trees.is_another_guest(int(need.name)):
+            if need.what == GUEST and need not in old and trees.is_later_guest(int(need.name)):
                 yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [_name_of(need)])
         elif entry.path == HA_RESOURCES and need.what == GUEST:
             # One such resource makes Proxmox's HA manager fail in every round, for all guests.
@@ -132,9 +132,7 @@ def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
             continue
         if vmid in trees.origin.places and vmid not in trees.after.places:
             yield Kind.WARNING.of(path, Finding.GUEST_IS_GONE)
-        elif trees.is_another_guest(vmid) and trees.after.files[path] != trees.before.files.get(
-            path
-        ):
+        elif trees.is_later_guest(vmid) and trees.after.files[path] != trees.before.files.get(path):
             yield Kind.WARNING.of(path, Finding.MEANT_FOR_ANOTHER, [f"guest {vmid}"])
 
 

@@ -75,7 +75,7 @@ class Report:
         entry = decision.subject
         if decision.reason is Reason.SENSITIVE and isinstance(entry, Entry) and entry.path == USERS:
             vmid = users.records_in(self._backup[USERS])[entry.name].guest
-            if vmid and vmid in self._places and self._comparison.is_another_guest(vmid):
+            if vmid and self._comparison.is_later_guest(vmid):
                 return decision._replace(reason=Finding.MEANT_FOR_ANOTHER)
         return decision
 

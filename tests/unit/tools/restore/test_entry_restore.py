@@ -130,6 +130,16 @@ def test_naming_is_not_advised_for_the_permission_of_a_replaced_guest(name):
     assert all("--dry-run" in command for command in advised(plan))
 
 
+@pytest.mark.parametrize("name", ["user.cfg", "user.cfg:acl:/vms/100", "firewall/100.fw"])
+def test_what_a_removed_guest_left_in_the_backup_does_not_pass_to_a_later_guest(name):
+    left = {
+        "user.cfg": f"{ROOT}acl:1:/vms/100:root@pam:PVEVMAdmin:\n",
+        "firewall/100.fw": "[RULES]",
+    }
+    _, plan = restored({VM: another_vm(), "user.cfg": ROOT}, left, name)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"meant_for_another"})
+
+
 def test_without_a_history_the_last_token_stays_revoked_although_its_file_is_lost():
     files, plan = restored(LOGINS | {"user.cfg": None, "priv/token.cfg": ""}, LOGINS)
     assert (files["user.cfg"], files["priv/token.cfg"]) == (LOGINS["user.cfg"], "")
