@@ -303,7 +303,7 @@ class Driver:
         now_s = monotonic()
         overdue_s = now_s - self.replica.monitor.own_message_s_max
         ahead = self.committer.commit_first
-        if ahead is not None and self.queued and self.replica.is_alone:
+        if ahead is not None and self.queued:
             self._disk_responded_s = max(self._disk_responded_s, now_s - ahead.silent_s)
         pacer = self.wiring.pacer
         # While the pace or the disk lets changes through, the others only wait for their turn.

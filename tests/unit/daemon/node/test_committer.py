@@ -11,12 +11,13 @@ from pmxcfs.core.errors import FullDiskError, OperationError
 from pmxcfs.core.ids import Member, NodeId, Pid
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir
 from pmxcfs.daemon.node import committer, confirmations
+from pmxcfs.daemon.node import driver as driver_module
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
 from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.storage import disk_health
 from pmxcfs.daemon.storage.disk_health import LATE_S
 from tests.support.fake_storage import Disk
-from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, OTHER, Outbox, clustered
+from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, NOW_S, OTHER, Outbox, clustered
 
 THIRD = Member(NodeId(3), Pid(303))
 
@@ -239,6 +240,25 @@ async def test_a_late_commit_is_noticed_without_any_event(monkeypatch, nursery, 
     pair.deliver()
     pair.commit(OTHER)
     assert results == [0]
+
+
+async def test_a_save_does_not_time_out_while_a_slow_disk_responds(pair, monkeypatch, nursery):
+    monkeypatch.setattr(driver_module, "monotonic", lambda: pair.now_s)
+    pair.join()
+    driver = pair.scene.driver
+    driver.committer.commit_first = committer.CommitFirst(
+        driver.replica, pair.scene.disk, driver.committer.confirmations, lambda: NOW_S
+    )
+    nursery.start_soon(driver.submit, Create(b"a"))
+    await wait_all_tasks_blocked()
+    pair.deliver()
+    pair.pass_time(2 * driver.replica.monitor.own_message_s_max)
+    driver.end_overdue()
+    await wait_all_tasks_blocked()
+    assert nursery.child_tasks
+    pair.commit(ME)
+    await wait_all_tasks_blocked()
+    assert not nursery.child_tasks
 
 
 def test_changes_fail_until_the_disk_works_again(scene):
