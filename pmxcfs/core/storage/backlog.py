@@ -143,13 +143,11 @@ class Backlog:
         """Run the transaction. This blocks. Save the ``kept`` trees first."""
         database.check()
         past.store(self.past_before)
-        if self._has_copy:  # or a power failure could make it a part of the record's open era
-            past.wait()
         changes = [change for stage in self._stages for change in stage.values()]
         database.commit(changes, successor.mark, self._optional)
         database.fingerprint = successor.fingerprint
         if self._has_copy:
-            database.sync()
+            past.sync_log()
         past.store(self.past_after)
 
     def _coalesce(self, changes: Sequence[Change]) -> None:

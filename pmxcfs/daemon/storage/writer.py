@@ -46,7 +46,7 @@ On a slower disk the daemon serves meanwhile, so that HA can renew its locks.
 """
 
 PAST_WAIT_S = 1.0
-"""How long a commit waits for a sync of ``config.db.past``, which follows a membership change."""
+"""How long a commit waits for the syncs of ``past_file.py``, which follow a membership change."""
 
 
 class Writer:

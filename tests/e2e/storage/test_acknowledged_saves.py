@@ -5,12 +5,15 @@ the old release 0.8.0, which can lose its own saves. SEED and ROUNDS choose the 
 """
 
 import os
+import subprocess
+from contextlib import contextmanager
 
 import pytest
 from pmxcfs_lab.plan import Options
-from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.provider import Capability, Service
 
 from tests.e2e.storage.outages import Outage, SimulatedDisk, Xfs, random_outage
+from tests.support.polling import until
 from tests.support.releases import program_of
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
@@ -25,6 +28,7 @@ DISKS = [
 FAILED_DISK = "series 1, hang 1, fail 1, reset-all"
 LOST_RUN_DIRECTORY = "series 1, lose-run 1, reset-all"
 FROZEN_MEMBER = "full 1, freeze 2, series 1, reset-all"
+SLOW_SYNC_S = 90
 
 
 def clusters(*names, in_ci=None):
@@ -39,12 +43,34 @@ def executable_of(letter):
     return os.environ["PMXCFS_REFERENCE"] if letter == "c" else program_of("0.8.0", "pmxcfs")
 
 
+def lab_of(make_lab, cluster, disk):
+    numbered = enumerate(cluster, 1)
+    binaries = {f"node{number}": executable_of(each) for number, each in numbered if each != "p"}
+    options = Options(disk=disk is SimulatedDisk)
+    return make_lab(len(cluster), binaries=binaries, local=len(cluster) == 1, options=options)
+
+
+@contextmanager
+def slow_syncs(lab, node):
+    """Delay only the daemon's syncs. On the lab's disk, writes to the same file would wait too."""
+    pid = lab.services(node)["pmxcfs"]["pid"]
+    delay = f"-e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={SLOW_SYNC_S}s"
+    command = f"echo $$; exec strace -f -o /dev/null {delay} -p {pid} 2>&1"
+    argv = lab.attach_argv(node, ["sh", "-c", command])
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as strace:
+        tracer = int(strace.stdout.readline())
+        try:
+            assert "attached" in strace.stdout.readline()
+            yield
+        finally:
+            lab.exec(node, "sh", "-c", f"kill {tracer}")
+            strace.communicate()
+
+
 def play(make_lab, cluster, disk, scripts, judged="pc"):
     """Return how many saves were acknowledged, and by script those that are lost."""
     letters = {f"node{number}": letter for number, letter in enumerate(cluster, 1)}
-    binaries = {node: executable_of(letter) for node, letter in letters.items() if letter != "p"}
-    options = Options(disk=disk is SimulatedDisk)
-    lab = make_lab(len(cluster), binaries=binaries, local=len(cluster) == 1, options=options)
+    lab = lab_of(make_lab, cluster, disk)
     disks = {node: disk(lab, node) for node in letters}
     save_count, losses = 0, {}
     for script in scripts:
@@ -102,6 +128,21 @@ def test_any_quorum_has_the_saves_of_a_node_with_a_stalled_disk(make_lab, late):
     save_count, losses = play(make_lab, "ppp", SimulatedDisk, [script])
     assert save_count > 1
     assert not losses
+
+
+@pytest.mark.parametrize("cluster", [*clusters("ppp", "ccc", in_ci="ppp")])
+def test_slow_syncs_do_not_keep_a_node_that_has_rejoined_from_committing(make_lab, cluster):
+    """A quorum without the writer would lack the saves, if this node lost its run directory."""
+    lab = lab_of(make_lab, cluster, disk=None)
+    lab.stop("node3", [Service.COROSYNC])
+    until(lambda: lab.exec("node1", "touch", "/etc/pve/missed").exit_status == 0)
+    query = "sqlite3", "/var/lib/pve-cluster/config.db", "SELECT 1 FROM tree WHERE name = 'saved'"
+    with slow_syncs(lab, "node3"):
+        lab.start("node3", [Service.COROSYNC])
+        until(lambda: lab.exec("node3", "test", "-e", "/etc/pve/missed").exit_status == 0)
+        lab.run("node1", "touch", "/etc/pve/saved")
+        until(lambda: lab.run("node3", *query), within_s=SLOW_SYNC_S / 3)
+    lab.down()
 
 
 def test_a_random_outage_of_three_nodes_loses_no_save(make_lab):

@@ -7,9 +7,10 @@ replaced after membership changes.
 It is written in place, which works on a full disk. The file has two slots, so that a power failure
 cannot destroy the last synced record. The valid slot with the higher sequence number is current.
 
-A record is written before the changes that follow it, which suffices for a crash and a reboot. For
-a power failure it must be synced first too. But a save must not fail because syncs are slow, so the
-daemon lets a slow sync end in the background, and only ``fsync`` waits for it.
+A record is written before the changes that follow it, and after a copied tree that it describes.
+That suffices for a crash and a reboot. For a power failure, each must be synced in that order too.
+But no commit may be late because syncs are slow, so the daemon lets slow syncs end in the
+background, and only ``fsync`` waits for them.
 
 Earlier releases only stored the first version that other nodes may lack, in ``config.db.unshared``.
 That file is read once, after an upgrade.
@@ -44,17 +45,18 @@ class PastFile:
     Errors are only logged, because the daemon can run without this file.
 
     Attributes:
-        wait_s: how long ``store`` waits for a sync; None for no limit.
+        wait_s: how long ``store`` and ``sync_log`` wait for a sync; None for no limit.
     """
 
     def __init__(self, database: Path) -> None:
         self._path = database.with_name(database.name + PAST_SUFFIX)
         self._unshared = database.with_name(database.name + UNSHARED_SUFFIX)
+        self._log = database.with_name(database.name + "-wal")
         self._record = b""
         self.wait_s: float | None = None
         self._number = self._synced_number = 0
         self._slot = 1  # that of the newest record
-        self._is_new = self._has_failed = False
+        self._is_new = self._has_failed = self._is_log_due = False
         self._lock = Lock()  # for the fields above, which a sync's thread uses too
         self._idle = Event()
         self._idle.set()
@@ -108,13 +110,23 @@ class PastFile:
                 self._give_up(error)
         self._begin_sync()
 
+    def sync_log(self) -> None:
+        """Sync the database's commits so far, ahead of the next record."""
+        with self._lock:
+            self._is_log_due = True
+        self._begin_sync()
+
     def wait(self) -> None:
         """Wait until all stored records would survive a power failure."""
         self._idle.wait()
 
+    @property
+    def _is_synced(self) -> bool:
+        return self._synced_number == self._number and not self._is_log_due
+
     def _begin_sync(self) -> None:
         with self._lock:
-            if self._synced_number == self._number or not self._idle.is_set():
+            if self._is_synced or not self._idle.is_set():
                 return
             self._idle.clear()
         try:
@@ -127,11 +139,16 @@ class PastFile:
         """Sync the file until no record has been written meanwhile."""
         while True:
             with self._lock:
-                number, is_new = self._number, self._is_new
-                if number == self._synced_number:
+                if self._is_synced:
                     self._idle.set()
                     return
-                self._is_new = False
+                number, is_new, is_log_due = self._number, self._is_new, self._is_log_due
+                self._is_new = self._is_log_due = False
+            if is_log_due:
+                with suppress(OSError):  # the database's own descriptors report the error too
+                    sync(self._log)
+            if number == self._synced_number:
+                continue
             try:
                 sync(self._path)
                 if is_new:

@@ -60,6 +60,24 @@ def test_a_slow_sync_delays_no_record_and_spares_the_synced_one(database, tmp_pa
     assert synced[-1] == b"third"
 
 
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_the_record_of_a_copied_tree_is_synced_after_that_tree(database, monkeypatch, is_slow):
+    file, may_end, synced = opened(database), threading.Event(), []
+    file.store(b"before")
+
+    def note_sync(path):
+        assert not is_slow or may_end.wait(30)
+        synced.append(path.name)
+
+    monkeypatch.setattr(past_file, "sync", note_sync)
+    file.wait_s = 0.01 if is_slow else None
+    file.sync_log()
+    file.store(b"after")
+    may_end.set()
+    file.wait()
+    assert synced == ["config.db-wal", "config.db.past"]
+
+
 def test_a_record_that_cannot_be_written_is_logged_once(tmp_path):
     file = opened(tmp_path / "missing" / "config.db")
     with capture_logs() as lines:
