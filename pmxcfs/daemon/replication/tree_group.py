@@ -269,6 +269,9 @@ class TreeApplication(Application):
             past.receive(sender.node_id, payload)
         elif kind == wire.MessageType.WAITING:
             self.startup_wait.receive(sender, is_waiting=payload != b"\0")
+            if sender != self.me and payload != b"\0" and not past.lineage.eras:
+                # Reply. Without a LINEAGE, nothing tells the newcomer that we know replacements.
+                self._has_announced_waiting = True
         elif kind == wire.MessageType.ECHO and chain.is_open:
             if sender != self.me:  # a member only sends ECHO while it is in sync
                 return past.note_caught_up(sender.node_id)
