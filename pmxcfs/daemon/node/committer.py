@@ -1,8 +1,8 @@
 """Decides when a change is acknowledged, and tells the replica what the disk does.
 
-**The rule.** A *save* is any change but those of locks and HA's status, which never wait. Every
-node commits a save as soon as it is delivered. It is acknowledged when this node's database has it,
-or those of other members with half of the votes. If neither happens in time, the call fails.
+**The rule.** A *save* is any change but those of locks and HA's status, which never wait. It is
+acknowledged when this node's database has committed it, or those of other members with half of the
+votes. If neither happens in time, the call fails.
 
 The others are only asked (``confirmations.py``) while this node's commit is late or failing.
 
@@ -380,11 +380,10 @@ class Committer:
             for wait in self._waits.values():
                 wait.request = None
         tree = self._replica.memdb.tree
-        if all(is_status(change, tree) for change in commit.changes):
+        if commit.ticket is None or all(is_status(change, tree) for change in commit.changes):
             return
         batch = self._storage.request_commit()
-        if commit.ticket is not None:
-            self._waits[commit.ticket] = _Wait(batch, self.confirmations.requested + 1)
+        self._waits[commit.ticket] = _Wait(batch, self.confirmations.requested + 1)
 
     def _try_to_hold(self, answer: Answer) -> bool:
         storage = self._storage

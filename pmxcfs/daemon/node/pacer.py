@@ -37,11 +37,13 @@ from pmxcfs.core.ids import Member
 from pmxcfs.core.storage.effects import Commit, Effect, Ticket
 from pmxcfs.daemon.replication.events import Answer
 from pmxcfs.daemon.replication.gate import CHANGES_MIN, ROW_BYTES, Pace
-from pmxcfs.daemon.storage.schedule import COMMIT_DELAY_S
 from pmxcfs.daemon.storage.writer import Writer
 
 WAIT_S_MAX = 1.0
 """The longest wait for a stalled or failing disk, and the longest rest after a shorter commit."""
+
+COLLECT_S = 0.05
+"""How long a round collects changes, unless one is held."""
 
 ROUND_S = 1.0
 """A round takes as many changes as the one before has released in this time."""
@@ -106,7 +108,7 @@ class Pacer:
         while True:
             await self._wait_for_answer()
             began_s = monotonic()
-            with trio.move_on_after(COMMIT_DELAY_S):
+            with trio.move_on_after(COLLECT_S):
                 await self._is_awaited.wait()
             tickets, self._answered, self._has_answered = self._answered, set(), trio.Event()
             self._pace.is_storing = True
@@ -118,7 +120,7 @@ class Pacer:
             self._pace.credit_bytes, self._credit_bytes = self._credit_bytes, 0
             self.released_s = monotonic()
             self._is_awaited = trio.Event()
-            rounds = ROUND_S / max(self.released_s - began_s, COMMIT_DELAY_S)
+            rounds = ROUND_S / max(self.released_s - began_s, COLLECT_S)
             self._pace.changes_max = max(CHANGES_MIN, int(len(tickets) * rounds))
             release(tickets)
 

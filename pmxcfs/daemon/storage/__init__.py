@@ -9,7 +9,7 @@ place         file                     has a change                 survives
 ============  =======================  ===========================  ==========================
 ``backlog``   none                     at once                      nothing
 ``spool``     in ``/run/pve-cluster``  before it is acknowledged    a crash of the daemon
-``database``  ``config.db-wal``        at once; locks and HA's      a reboot; after ``fsync``
+``database``  ``config.db-wal``        10 ms later; locks and HA's  a reboot; after ``fsync``
                                        status within 30 s           also a power failure
 ``database``  ``config.db``            8 to 60 s later              a copy without the WAL
 ============  =======================  ===========================  ==========================

@@ -5,8 +5,8 @@ Times are seconds of a monotonic clock, and None means that nothing is due.
 
 from typing import Final
 
-COMMIT_DELAY_S = 0.05
-"""How long changes are collected for one transaction, unless it is requested, as for each save."""
+COMMIT_DELAY_S = 0.01
+"""How long changes are collected for one transaction, unless an answer waits for it."""
 
 STATUS_DELAY_S = 30.0
 """How long locks and HA's status may wait. They change every few seconds, and would wear an SSD."""

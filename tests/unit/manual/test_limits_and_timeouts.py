@@ -112,6 +112,7 @@ TIMEOUTS = {
         "daemon.fuse.requests.GRACE_S + daemon.fuse.requests.CHECK_PERIOD_S",
     ],
     "locks and HA's files, for their commit": ["daemon.storage.schedule.STATUS_DELAY_S"],
+    "a save of another node, for its commit": ["daemon.storage.schedule.COMMIT_DELAY_S"],
     "a save, for this node's commit alone": ["daemon.storage.disk_health.LATE_S"],
     "a lock, for its renewal": ["core.tree.locks.LOCK_LIFETIME_S"],
     "`fsync`, for the disks": ["core.options.FSYNC_WAIT_S", "daemon.node.fsync.FREE_WAIT_S"],

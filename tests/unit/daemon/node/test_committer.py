@@ -177,9 +177,15 @@ def test_each_save_of_a_series_is_one_message_and_waits_for_its_commit(pair):
         results = pair.save(b"%d" % number)
         pair.pass_time(LATE_S / 2)
         assert results == []
-        assert pair.disks[OTHER].progress.behind_s, "the other member has begun no commit"
         pair.commit(ME)
         assert (results, pair.messages - before) == ([0], 1)
+
+
+def test_a_newcomer_learns_that_an_unchanged_member_knows_replacements(pair):
+    replica = pair.scene.driver.replica
+    replica.startup_wait.is_complete = False
+    pair.join()
+    assert replica.may_replace
 
 
 def test_a_full_disk_is_no_error_while_another_member_commits(pair):
