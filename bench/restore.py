@@ -92,7 +92,7 @@ def main() -> None:
     guests = sys.argv[1] if sys.argv[1:] else str(GUESTS)
     lab = open_lab(f"restore-{os.getpid()}", lambda text: None)
     try:
-        lab.up(make_plan(lab.name, 1), is_owned=True)
+        lab.up(make_plan(lab.name, 1, local=True), is_owned=True)
         on_node = [sys.executable, "-u", "-c", ON_NODE, guests]
         subprocess.run([LAB, "--lab", lab.name, "exec", "node1", "--", *on_node], check=True)
     finally:
