@@ -5,11 +5,9 @@ that. Otherwise a lost unit gets its last revision, and any other unit stays as 
 removed. Source: docs/backup.md, "What a restore changes".
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve import users
@@ -38,8 +36,6 @@ from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.rollback_report import Report
 from pmxcfs.tools.restore.plans.selection import EVERYTHING, Scene, Selection, Unit
-
-_ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 
 
 def plan_rollback(
@@ -132,8 +128,7 @@ def _is_for_earlier_guest(
     """Whether a revision was removed together with its guest, or its VMID was used again since."""
     if isinstance(unit.subject, Entry):
         named = guests_of(unit.path, unit.subject.name, unit.last or b"")
-        # A purge leaves an empty file, and only shortens the exclusions of a job for all guests.
-        is_purged = unit.path in scene.present.files and not _ALL_GUESTS.search(unit.last or b"")
+        is_purged = unit.path in scene.present.files and files.may_be_purged(unit.path)
     else:
         named = {*filter(None, [guest_owning(unit.path)])}
         is_purged = True

@@ -39,6 +39,7 @@ from pmxcfs.tools.restore.plans.evidence import Past
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene, Unit
 
+_ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 _CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
 
 _CREDENTIAL_OPTIONS: Final = frozenset({"http_proxy", "u2f", "webauthn"})
@@ -51,6 +52,7 @@ class OtherFiles:
     def __init__(self, scene: Scene, guests: Guests) -> None:
         self._scene = scene
         self._guests = guests
+        self._purgeable: dict[bytes, bool] = {}
         self._selection = scene.selection
         self._backup = scene.backup.files
 
@@ -106,6 +108,15 @@ class OtherFiles:
         is_reused = any(map(self._guests.is_replaced, vmids & self._scene.backup_places.keys()))
         if len(self._entries(path)) == 1 and (is_reused or not is_as_in_backup):
             yield _stays(unit.subject, Reason.MAY_BE_DELETED)
+
+    def may_be_purged(self, path: bytes) -> bool:
+        """Whether purging guests can have emptied a file: it only removes their own entries."""
+        if path not in self._purgeable:
+            self._purgeable[path] = all(
+                guests_of(path, name, text) and not _ALL_GUESTS.search(text)
+                for name, text in self._entries(path).items()
+            )
+        return self._purgeable[path]
 
     def name_for(self, subject: Entry | bytes) -> Entry | bytes:
         """Return what the operator names to get a unit. A missing secret returns with its login."""

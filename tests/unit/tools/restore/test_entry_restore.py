@@ -363,6 +363,14 @@ def test_an_emptied_file_keeps_its_entries_for_a_vmid_that_had_no_guest(is_in_ba
     assert (files["user.cfg"], plan.failures) == (last, [])
 
 
+def test_an_emptied_file_keeps_a_member_whose_guest_was_gone_before():
+    last = f"{ROOT}pool:p::100::\n"
+    history = {b"user.cfg": past("user.cfg", last)}
+    backup = {VM: vm(), "user.cfg": last}
+    files, plan = restored({"user.cfg": ""}, backup, "user.cfg", files=history)
+    assert (files["user.cfg"], plan.failures) == (last, [])
+
+
 @pytest.mark.parametrize("names", [(), ("jobs.cfg",)])
 def test_the_only_job_of_a_reused_vmid_returns_from_the_history_only_by_name(names):
     job = "vzdump: nightly\n\tschedule 4:00\n\tvmid 100\n"
