@@ -68,9 +68,9 @@ SCRIPTS = {
     "stalled disk, and other members": (2, "stalled 1, wait 3, save 1 acknowledged, reboot-all"),
     "full disk, and a frozen member": (2, outage(2, "full", "hang", is_series=False)),
     "a series, and a frozen member": (2, outage(2, "failed", "hang", is_series=True)),
-    "a series until all are reset": (
+    "a series until all are reset": (  # within the delay of the last commit
         3,
-        "flood 1, wait 1.02, reboot-all, end-flood, wait 12, expect-flood 1",
+        "flood 1, wait 1.007, reboot-all, end-flood, wait 12, expect-flood 1",
     ),
     "a quorum without the only working disk": (
         3,
