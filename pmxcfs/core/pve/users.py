@@ -124,11 +124,9 @@ def with_records(content: bytes, changes: Mapping[bytes, Record | None]) -> byte
     lines = [each for line in content.split(b"\n") for each in rewritten(line)]
     if lines[-1:] == [b""]:
         lines.pop()
-    for rank, kind in enumerate(LINE_ORDER):
+    for kind in LINE_ORDER:
         added = (x for x in new if x.kind == kind and (kind == b"acl" or x.name not in present))
-        earlier = LINE_ORDER[: rank + 1]
-        ends = (at for at, x in enumerate(lines, 1) if x.partition(b":")[0].strip() in earlier)
-        place = max(ends, default=0)
+        place = _place_for(kind, lines)
         lines[place:place] = [_line_with_items(x, items.get(x.name, [])) for x in added]
     return b"".join(line + b"\n" for line in lines)
 
@@ -179,6 +177,19 @@ def label_of(record: Record) -> bytes:
 
 
 _LINE_OF_ITEM: Final = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}
+
+
+def _place_for(kind: bytes, lines: list[bytes]) -> int:
+    """Return where a new line follows all that it can refer to, and precedes what refers to it."""
+    rank = LINE_ORDER.index(kind)
+    kinds = [line.partition(b":")[0].strip() for line in lines]
+    place = max((at for at, x in enumerate(kinds, 1) if x in LINE_ORDER[:rank]), default=0)
+    for at, each in enumerate(kinds[place:], place + 1):
+        if each in LINE_ORDER[rank + 1 :]:
+            break
+        if each == kind:
+            place = at
+    return place
 
 
 def _of_kind(content: bytes, *kinds: bytes) -> Iterator[Record]:
