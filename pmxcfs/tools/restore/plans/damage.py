@@ -24,11 +24,11 @@ class Piece(NamedTuple):
 
 def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
     """Split a file with entries. The texts of the pieces add up to its content."""
-    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
     old = entries_of(path, in_backup)
     missing = old.keys() - entries_of(path, content).keys()
     if kind_of(path).syntax is not Syntax.SECTIONS:
-        return [*_lines(path, content, in_backup, unreadable, missing)]
+        return [*_lines(path, content, in_backup, missing)]
+    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
     pieces = []
     for paragraph in re.split(rb"(?<=\n\n)", content):
         sections = sections_of(paragraph)
@@ -48,23 +48,11 @@ def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
 
 
 def _lines(
-    path: bytes,
-    content: bytes,
-    in_backup: bytes,
-    unreadable: AbstractSet[bytes],
-    missing: AbstractSet[bytes],
+    path: bytes, content: bytes, in_backup: bytes, missing: AbstractSet[bytes]
 ) -> Iterator[Piece]:
-    """A line stands for the backup's line with the same words. The last one may be cut off."""
-    old = {_words(line): line for line in in_backup.split(b"\n")} if unreadable else {}
-    for line in re.findall(rb".*\n|.+", content):
-        if line.removesuffix(b"\n") not in unreadable:
-            yield Piece(line)
-            continue
-        alike = [old.get(_words(line), b"")]
-        if content.endswith(line):
-            alike += (each for each in old.values() if each.startswith(line))
-        yield Piece(line, {name for each in alike for name in entries_of(path, each)} & missing)
-
-
-def _words(line: bytes) -> bytes:
-    return b" ".join(_WORD.findall(line))
+    """Only a last line that is cut off belongs to entries: those of the lines that it begins."""
+    complete, newline, last = content.rpartition(b"\n")
+    yield Piece(complete + newline)
+    is_cut = last and unreadable_in(path, last)
+    whole = [each for each in in_backup.split(b"\n") if is_cut and each.startswith(last)]
+    yield Piece(last, {name for each in whole for name in entries_of(path, each)} & missing)

@@ -400,10 +400,18 @@ def test_an_entry_that_is_cut_off_in_its_header_is_replaced(length):
     assert (files["storage.cfg"], plan.failures) == (STORAGES, [])
 
 
-def test_a_damaged_line_only_goes_when_its_entry_returns():
+def test_a_user_returns_before_its_remaining_token():
+    """Proxmox VE ignores a token that precedes its user."""
+    present = LOGINS | {"user.cfg": ANN.partition("\n")[2] + "user:root@pam:1:0::::::\n"}
+    assert ANN in restored(present, LOGINS, "user.cfg:ann@pve")[0]["user.cfg"]
+
+
+def test_an_unreadable_line_stays_however_much_it_resembles_an_entry():
     present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace("user:ann", "user;ann")}
-    assert restored(present, LOGINS, "user.cfg")[1].changes == []
-    assert restored(present, LOGINS, "user.cfg:ann@pve")[0].items() >= LOGINS.items()
+    files, plan = restored(present, LOGINS, "user.cfg", "user.cfg:ann@pve")
+    assert {"user:ann@pve:1:0:::::x:", "user;ann@pve:1:0:::::x:"} < {*files["user.cfg"].split()}
+    assert reasons(plan.failures) == {"still_damaged"}
+    assert advised(plan) == ["restore --exact --dry-run B user.cfg"]
 
 
 @pytest.mark.parametrize("backup", [{}, {"jobs.cfg": ""}])
