@@ -3,6 +3,7 @@
 A repair does harm unless all of this holds:
 
 1. Each unit that it writes gets a version that existed. An intact unit only gets the backup's.
+   A pool may lack the members that are no longer the backup's guests.
 2. Proxmox has no new complaint, and the tree no new defect.
 3. Each guest keeps its identity and its current disks, and inherits no other guest's references.
 4. No revoked login or replaced key returns unless it is named, and no user loses its second factor.
@@ -204,7 +205,7 @@ class Case:
                     yield Finding(HARM, subject, "is deleted")
             elif is_mixed_on_request:
                 continue
-            elif (unit, text) not in existed:
+            elif (unit, text) not in existed and not self._is_pool_without_other_guests(unit):
                 yield Finding(HARM, subject, "has a version that never existed")
             elif (
                 is_intact
@@ -214,6 +215,19 @@ class Case:
                 yield Finding(HARM, subject, "was intact, and has a version that no backup has")
             elif is_intact and self._holds_newer_secret_or_job(unit):
                 yield Finding(HARM, subject, "has lost its newer key or job")
+
+    def _is_pool_without_other_guests(self, unit):
+        """Whether a pool is the backup's, without members whose guests are gone or replaced."""
+        if (
+            unit[0] != "user.cfg"
+            or not unit[1].startswith("pool ")
+            or unit not in self.backup.units
+        ):
+            return False
+        fields = self.backup.units[unit].split(":")
+        staying = self.same_guests & self.repaired.guests.keys()
+        fields[3] = ",".join(vmid for vmid in fields[3].split(",") if vmid in staying)
+        return self.repaired.units[unit] == ":".join(fields)
 
     def _holds_newer_secret_or_job(self, unit):
         path, _ = unit
