@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.backups import open_backup
+from pmxcfs.tools.database.backup_reader import open_backup
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.database.snapshots import build
 from pmxcfs.tools.db.repair import perform_repair

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from pmxcfs.core.errors import StorageError
 from pmxcfs.tools.database import guests, snapshots, sql_dump
-from pmxcfs.tools.database.backups import open_backup
+from pmxcfs.tools.database.backup_reader import open_backup
 from pmxcfs.tools.db.repair import repaired_tree
 from tests.support.mutations import mutated, mutations
 

@@ -36,7 +36,7 @@ The table in ``pmxcfs.core.pve`` says which format a file has.
 
 Outside this package, ``replication/divergence/`` finds the version at which two trees diverged,
 ``tree/comparison.py`` checks it and rewinds a tree to it, ``storage/kept/`` stores trees and bases,
-``admin/kept_trees.py`` notifies the other nodes, ``tools/merge/merging.py`` checks the result and
+``admin/kept_trees.py`` notifies the other nodes, ``tools/merge/planning.py`` checks the result and
 makes the plan, and ``tools/merge/`` is the command.
 The rules are in docs/merge.md.
 """

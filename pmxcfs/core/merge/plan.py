@@ -7,7 +7,7 @@ arises in one of three passes:
 2. because a guest is in use: ``_protect_guest``;
 3. between changes that depend on each other: ``dependencies.mark_conflicts``.
 
-``pmxcfs.tools.merge.merging`` checks the result as a whole, and turns it into a plan.
+``pmxcfs.tools.merge.planning`` checks the result as a whole, and turns it into a plan.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -30,7 +30,7 @@ from pmxcfs.tools.backup.host_files import (
     Skipped,
     is_below,
 )
-from pmxcfs.tools.database.archives import MIB, Kind, Member
+from pmxcfs.tools.database.archive_reader import MIB, Kind, Member
 from pmxcfs.tools.database.candidates import may_be_taken_for_backup
 from pmxcfs.tools.database.catalog import (
     DATABASE,

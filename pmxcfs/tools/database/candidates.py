@@ -17,7 +17,7 @@ from pmxcfs.core.storage.wal import is_log
 from pmxcfs.core.terminal.output import notes, path_argument, printable
 from pmxcfs.core.tree.paths import is_within
 from pmxcfs.tools.database import guests, omissions, sql_dump
-from pmxcfs.tools.database.archives import (
+from pmxcfs.tools.database.archive_reader import (
     HOST_FILES,
     MIB,
     Kind,

@@ -17,7 +17,7 @@ from pmxcfs.core.tree.entry import Entry
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.archives import Kind, LimitError, Member
+from pmxcfs.tools.database.archive_reader import Kind, LimitError, Member
 from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, add, is_node_name

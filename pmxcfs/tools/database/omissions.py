@@ -17,7 +17,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.paths import is_within
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.archives import HOST_FILES, Kind, Member, join
+from pmxcfs.tools.database.archive_reader import HOST_FILES, Kind, Member, join
 from pmxcfs.tools.database.catalog import MANIFEST, VOLUMES, VOLUMES_BYTES_MAX
 from pmxcfs.tools.database.contents import entries_by_path
 from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in

@@ -17,7 +17,7 @@ import apsw
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage import schema
 from pmxcfs.core.terminal.output import plural, printable
-from pmxcfs.tools.database.archives import MIB, LimitError
+from pmxcfs.tools.database.archive_reader import MIB, LimitError
 from pmxcfs.tools.database.findings import ROWS_MAX
 
 Value: TypeAlias = int | float | bytes | None

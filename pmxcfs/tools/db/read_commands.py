@@ -23,7 +23,7 @@ from pmxcfs.core.terminal.output import (
 
 if TYPE_CHECKING:
     from pmxcfs.core.tree.tree import Tree
-    from pmxcfs.tools.database.backups import Backup
+    from pmxcfs.tools.database.backup_reader import Backup
     from pmxcfs.tools.database.findings import Examination
 
 EXIT_DIFFERENT = 1
@@ -232,7 +232,7 @@ def open_input(
     path: Path, *, prefers_files: bool = False, node: str | None = None
 ) -> AbstractContextManager["Backup"]:
     """Open the database or backup that an argument names."""
-    from pmxcfs.tools.database.backups import open_backup
+    from pmxcfs.tools.database.backup_reader import open_backup
     from pmxcfs.tools.database.guests import is_node_name
 
     if node is not None and not is_node_name(os.fsencode(node)):

@@ -105,7 +105,7 @@ def restore(
     Example:
       pmxcfs-db restore "${SNAPSHOT:?}" /var/lib/pve-cluster/config.db
     """
-    from pmxcfs.tools.database.archives import KEY
+    from pmxcfs.tools.database.archive_reader import KEY
     from pmxcfs.tools.database.snapshots import restore as restore_snapshot
     from pmxcfs.tools.db import report
     from pmxcfs.tools.db.left_out import mention_left_out
@@ -388,7 +388,7 @@ def _confirm_purge(items: "list[StateFile]", database: Path) -> "list[StateFile]
 
 def _in_place(database: Path) -> Path:
     """Return the database for a command that works in its directory, and so not on a backup."""
-    from pmxcfs.tools.database.backups import refuse_backup
+    from pmxcfs.tools.database.backup_reader import refuse_backup
 
     refuse_backup(database)
     return database / DATABASE_NAME if database.is_dir() else database

@@ -12,7 +12,7 @@ from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata, has_older_bas
 from pmxcfs.core.terminal.output import format_period, join_words, out, plural, printable
 from pmxcfs.tools.diff import difference, escaped, unified
 from pmxcfs.tools.merge.conflict_commands import quote_path
-from pmxcfs.tools.merge.merging import decision_of
+from pmxcfs.tools.merge.planning import decision_of
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity

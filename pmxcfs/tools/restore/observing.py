@@ -14,8 +14,8 @@ from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.tools.backup.host_backups import installation
 from pmxcfs.tools.database import catalog, guests
-from pmxcfs.tools.database.archives import HOST_FILES, KEY
-from pmxcfs.tools.database.backups import open_backup
+from pmxcfs.tools.database.archive_reader import HOST_FILES, KEY
+from pmxcfs.tools.database.backup_reader import open_backup
 from pmxcfs.tools.database.check import examine
 from pmxcfs.tools.plans.plan import (
     Files,

@@ -8,7 +8,7 @@ from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import ask_nothing
-from pmxcfs.tools.merge.merging import plan_merge
+from pmxcfs.tools.merge.planning import plan_merge
 from pmxcfs.tools.plans.decisions import Kind
 from pmxcfs.tools.plans.plan import DIRECTORY
 from tests.support.scenes.tree import do, put

@@ -17,7 +17,7 @@ UNIT = "systemd/pve-cluster.service"
 DELIVERY = "daemon.replication.monitor.OWN_MESSAGE_S_MAX"
 STOP = "daemon.node.storage_lifecycle"
 HOST_FILES = "tools.backup.host_files"
-ARCHIVES = "tools.database.archives"
+ARCHIVES = "tools.database.archive_reader"
 
 LIMITS = {
     "size of a file": ["core.tree.limits.FILE_SIZE_BYTES_MAX"],

@@ -6,7 +6,7 @@ from pmxcfs.core.merge.files import ThreeTrees
 from pmxcfs.core.pve.answers import Complaint, Volume
 from pmxcfs.tools.check import Context, Finding, check_result
 from pmxcfs.tools.check.inventory import Inventory
-from pmxcfs.tools.merge.merging import plan_merge
+from pmxcfs.tools.merge.planning import plan_merge
 from pmxcfs.tools.plans.decisions import Entry, Kind
 from pmxcfs.tools.plans.plan import Change, Snapshot
 from pmxcfs.tools.restore.plans.reverting import plan_revert

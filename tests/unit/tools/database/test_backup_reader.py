@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.tools.database import archives, sql_dump
+from pmxcfs.tools.database import archive_reader, sql_dump
 from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.restore.observing import read_source
 
@@ -379,7 +379,7 @@ def test_huge_input_is_refused_within_little_memory(shell, script, command, said
 
 @pytest.mark.parametrize("pack", ["tar czf b host", "zip -qry b.zip host; mv b.zip b"])
 def test_the_limit_on_members_grows_with_the_size_of_an_archive(run, shell, monkeypatch, pack):
-    monkeypatch.setattr(archives, "MEMBERS_BASE", 50)
+    monkeypatch.setattr(archive_reader, "MEMBERS_BASE", 50)
     shell(f"touch $(seq -f host/usr/%g 200); {pack}")
     refused = run("check", "b")
     assert refused.status == 2
@@ -391,7 +391,7 @@ def test_the_limit_on_members_grows_with_the_size_of_an_archive(run, shell, monk
 
 @pytest.mark.parametrize(
     ("module", "limit", "form"),
-    [(archives, "FILE_BYTES_MAX", "xz"), (sql_dump, "ROWS_MAX", "dump by Proxmox VE")],
+    [(archive_reader, "FILE_BYTES_MAX", "xz"), (sql_dump, "ROWS_MAX", "dump by Proxmox VE")],
 )
 def test_limits_apply_to_the_unpacked_content(run, shell, monkeypatch, module, limit, form):
     shell(FORMS[form])
