@@ -48,17 +48,26 @@ def entries_of(path: bytes, content: bytes) -> Mapping[bytes, bytes]:
 
 def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
     """Return the text that is in no entry, apart from comments."""
+    return [text for _, text in numbered_unreadable(path, content)]
+
+
+def numbered_unreadable(path: bytes, content: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield each such text, with the number of its first line that is no comment."""
     syntax = kind_of(path).syntax
-    lines = [*filter(is_significant, content.split(b"\n"))]
+    lines = (each for each in enumerate(content.split(b"\n"), 1) if is_significant(each[1]))
     if syntax is Syntax.SECTIONS:
-        entries = entries_of(path, content)
-        others = (x.text for x in sections_of(content) if entries.get(x.name) != x.text)
-        return [text for text in others if any(map(is_significant, text.split(b"\n")))]
-    if syntax is Syntax.USERS:
-        return [line for line in lines if users.records_of_line(line) is None]
-    if is_json(path, content):
-        return [] if _parsed_factors(content) else [content]
-    return [line for line in lines if not name_of_line(path, line)]
+        entries, start = entries_of(path, content), 1
+        for text, _, name, _ in sections_of(content):
+            numbers = [at for at, x in enumerate(text.split(b"\n"), start) if is_significant(x)]
+            if numbers and entries.get(name) != text:
+                yield numbers[0], text
+            start += text.count(b"\n")
+    elif syntax is Syntax.USERS:
+        yield from (each for each in lines if users.records_of_line(each[1]) is None)
+    elif not is_json(path, content):
+        yield from (each for each in lines if not name_of_line(path, each[1]))
+    elif not _parsed_factors(content):
+        yield 1, content
 
 
 def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:

@@ -65,6 +65,7 @@ class Kind(NamedTuple):
         storages: the fields that name a storage.
         pools: the fields that name a pool.
         ha_resources: the fields that name an HA resource.
+        needs: the fields that name another entry, and are called after its kind, as ``zone`` is.
         secrets: the fields that are a secret, or belong to one.
         mention: a pattern for references to ``NODE`` that only the owner can change.
         claims: what no two sections may have.
@@ -90,6 +91,7 @@ class Kind(NamedTuple):
     storages: str = ""
     pools: str = ""
     ha_resources: str = ""
+    needs: str = ""
     secrets: str = ""
     mention: str = ""
     claims: Claim | None = None
@@ -157,7 +159,8 @@ TABLE: Final = (
     Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file",
          secrets="token otel-headers"),
     Kind("priv/metricserver/*", "Status::InfluxDB", _SECRET, locks="file-status_cfg"),
-    Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", mention=r"hostname=NODE"),
+    Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", needs="target",
+         mention=r"hostname=NODE"),
     Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
     # Storage and jobs
     Kind("storage.cfg", "Storage::Plugin", _SETTING, _SECTIONS, "file", "storage",
@@ -239,7 +242,7 @@ TABLE: Final = (
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
          "dns+reversedns+dnszone"),
-    Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet",
+    Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet", needs="zone",
          claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)")),
     Kind("sdn/controllers.cfg", "Network::SDN::Controllers", _SETTING, _SECTIONS, f"{_SDN} file",
          "controller", mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
@@ -249,7 +252,7 @@ TABLE: Final = (
          secrets="key"),
     Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN,
          mention=r"^\w+_node:.*_NODE"),
-    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN),
+    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN, needs="vnet"),
     Kind("sdn/route-maps.cfg sdn/prefix-lists.cfg", "Cluster", _SETTING, _SECTIONS, _SDN),
     Kind("priv/wg-keys.cfg", "Cluster", _SECRET, locks=_SDN),
     Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN),

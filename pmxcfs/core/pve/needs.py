@@ -21,9 +21,14 @@ POOL: Final = "pool"
 STORAGE: Final = "storage"
 HA_RESOURCE: Final = "HA resource"
 
-DEFINED_IN: Final = {x.defines: x.paths.encode() for x in TABLE if x.defines} | {POOL: USERS}
+DEFINED_IN: Final = {
+    POOL: USERS,
+    "target": b"notifications.cfg",
+    **{x.defines: x.paths.encode() for x in TABLE if x.defines},
+}
 """The file whose entries define each kind of object."""
 
+_BUILT_IN: Final = frozenset({(STORAGE, b"local"), ("target", b"mail-to-root")})
 _CONTENT_OF_DISK: Final = {b"vm": (b"images", b"vm-vol"), b"ct": (b"rootdir", b"ct-vol")}
 _CONTENT_OF_STATE: Final = (b"images", b"vm-state")
 _MAPPINGS: Final = {
@@ -99,7 +104,7 @@ class Configuration:
             return need.entry in self.entries(USERS)
         section = self.sections(DEFINED_IN[need.what]).get(need.name)
         if section is None:
-            return (need.what, need.name) == (STORAGE, b"local")  # Proxmox VE adds it
+            return (need.what, need.name) in _BUILT_IN
         if need.what != STORAGE:
             return not need.node or need.node in section.items("map.node")
         content = {*section.items("content")}  # without this list, the plugin has a default
@@ -154,6 +159,8 @@ def _needs_of_section(path: bytes, section: Section) -> Iterator[Need]:
         for key in keys.split():
             names = section.items(key)
             yield from (Need(what, x) if "." in key else _need_of_job(what, x) for x in names)
+    for key in kind.needs.split():
+        yield from (Need(key, each) for each in section.items(key))
     for key in kind.ha_resources.split():
         yield from (Need(HA_RESOURCE, each.rpartition(b":")[2]) for each in section.items(key))
     for key in kind.nodes.split() if kind.guests else ():

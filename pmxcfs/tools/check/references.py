@@ -8,7 +8,7 @@ from typing import Final
 
 from pmxcfs.core.pve import references, storages, users
 from pmxcfs.core.pve.entries import guests_of
-from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, guest_owning
+from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, TABLE, guest_owning
 from pmxcfs.core.pve.needs import (
     DEFINED_IN,
     GUEST,
@@ -28,11 +28,14 @@ from pmxcfs.tools.plans.plan import node_of
 
 _HA_RULES: Final = b"ha/rules.cfg"
 _JOBS: Final = b"jobs.cfg"
-_REFERRING: Final = (HA_RESOURCES, _HA_RULES, _JOBS, b"replication.cfg", b"vzdump.cron", USERS)
+_REFERRING: Final = (
+    *(kind.paths.encode() for kind in TABLE if kind.guests or kind.needs),
+    b"vzdump.cron",
+    USERS,
+)
 
 _CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
-_FIREWALL_OBJECT: Final = re.compile(rb"(?m)^\[(?:group|ipset)\s+([\w-]+)\]")
-_FIREWALL_REFERENCE: Final = re.compile(rb"(?:\bgroup\s+|\+(?:dc/)?)([\w-]+)")
+_FIREWALL_SECTION: Final = re.compile(rb"(?m)^\[(\w+)\s*([\w-]*)\].*((?:\n(?!\[).*)*)")
 
 _Deprived = defaultdict[tuple[int | Entry, Finding], list[str]]
 """Who would lose each object that the plan changes or removes."""
@@ -137,17 +140,35 @@ def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
 
 
 def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
-    """Object if a firewall uses a security group or an IP set that would disappear."""
+    """Object if a firewall uses a security group, an IP set or an alias that would disappear."""
     texts = (tree.files.get(_CLUSTER_FIREWALL, b"") for tree in (trees.before, trees.after))
-    old, new = ({*_FIREWALL_OBJECT.findall(text.lower())} for text in texts)
+    old, new = ({*_firewall_objects(text)} for text in texts)
     dependants = [
         printable(path)
         for path, text in sorted(trees.after.files.items())
         if path.endswith(b".fw") and path not in trees.paths
-        if (old - new) & {*_FIREWALL_REFERENCE.findall(text.lower())}
+        if not (old - new).isdisjoint(_firewall_references(text))
     ]
     if dependants:
         yield Kind.WARNING.of(_CLUSTER_FIREWALL, Finding.STILL_NEEDED, dependants)
+
+
+def _firewall_objects(text: bytes) -> Iterator[bytes]:
+    """Yield the names of a firewall's groups and aliases, and of its IP sets with a ``+``."""
+    for kind, name, body in _FIREWALL_SECTION.findall(text.lower()):
+        if kind == b"aliases":
+            yield from re.findall(rb"(?m)^[ \t]*([\w-]+)", body)
+        elif name:
+            yield b"+" + name if kind == b"ipset" else name
+
+
+def _firewall_references(text: bytes) -> Iterator[bytes]:
+    for kind, _, body in _FIREWALL_SECTION.findall(re.sub(rb"#.*", b"", text.lower())):
+        if kind == b"ipset":
+            lists = re.findall(rb"[^\s!]+", body)
+        else:
+            lists = re.findall(rb"(?:\bgroup|-source|-dest)\s+(\S+)", body)
+        yield from b",".join(lists).replace(b"dc/", b"").split(b",")
 
 
 def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:

@@ -57,7 +57,7 @@ def as_backup(
             f"that it is a copy of: pmxcfs-ctl restore {path_argument(place)} WHAT"
         )
     if kind_of(path).syntax not in (Syntax.OPAQUE, Syntax.GUEST):
-        content = content.replace(b"\r\n", b"\n")
+        content = re.sub(rb"(?m)\r$", b"", content)
     return path, Snapshot({**present.files, path: content}, present.directories)
 
 

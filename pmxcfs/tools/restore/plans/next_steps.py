@@ -210,7 +210,9 @@ class _GuestSteps:
         if reasons & _NO_KEYS_FIT or self._scene.selection.keys or not current.strip():
             return set()
         in_backup = self._guests.in_backup(vmid) or current
-        if is_same_guest(current, in_backup) is False:
+        repeated = {x for x, lines in guest_of(current).blocks[0].settings.items() if lines[1:]}
+        has_lost_header = any(x != "description" and "." not in x for x in repeated)
+        if has_lost_header or is_same_guest(current, in_backup) is False:
             return set()
         keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
         # A file without any volume may be all that is left of another guest.

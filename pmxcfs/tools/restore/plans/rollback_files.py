@@ -285,6 +285,8 @@ class OtherFiles:
         elif kind.role is Role.SECRET:
             if current or kind.syntax is not Syntax.SECTIONS:
                 yield _stays(entry, Reason.SENSITIVE)
+        elif path == DEFINED_IN["realm"] or self._has_newer_secret(entry):
+            yield _stays(entry, Reason.SENSITIVE)
         elif current:
             now, then = (sections_of(each)[0] for each in (current, wanted))
             secrets = (key for key in changed_settings(now, then) if key in kind.secrets.split())
@@ -315,6 +317,27 @@ class OtherFiles:
 
     # What belongs to an entry in other files
 
+    def _has_newer_secret(self, entry: Entry) -> bool:
+        """Whether the secret of a storage or a target was replaced. It may be another server's."""
+        private = b"priv/" + entry.path
+        old = entries_of(private, self._backup.get(private, b"")).get(entry.name)
+        now = self._in_use(private).get(entry.name)
+        if old and now:
+            return not _is_same_entry(private, old, now)
+        paths = self._secret_files.get((kind_of(entry.path).defines, entry.name), ())
+        return any(
+            self._scene.present.files.get(x) not in (None, b"", self._backup[x]) for x in paths
+        )
+
+    @cached_property
+    def _secret_files(self) -> Mapping[tuple[str, bytes], list[bytes]]:
+        """The backup's private files of each storage and realm."""
+        found: dict[tuple[str, bytes], list[bytes]] = {}
+        for path in self._backup:
+            if path.startswith(b"priv/") and (owner := owner_of(path)):
+                found.setdefault(owner, []).append(path)
+        return found
+
     def _secrets_of_logins(self, returning: list[Entry]) -> Iterator[Unit]:
         """Yield the password, the second factors and the tokens' secrets of returning users."""
         logins = {each.name for each in returning if each.path == USERS}
@@ -338,17 +361,13 @@ class OtherFiles:
 
     def _keys_of(self, returning: list[Entry]) -> Iterator[Unit]:
         """Yield the missing secrets of returning storages, realms and notification targets."""
-        owners = {(kind_of(each.path).defines, each.name) for each in returning}
-        if not owners or self._selection.is_everything:
-            return
-        for public, name in returning:
+        for public, name in returning if not self._selection.is_everything else ():
             private = b"priv/" + public
             wanted = entries_of(private, self._backup.get(private, b"")).get(name)
             if wanted and name not in self._in_use(private):
                 yield Unit(Entry(private, name), private, wanted)
-        for path in self._backup:
-            if path.startswith(b"priv/") and self._scene.is_lost(path) and owner_of(path) in owners:
-                yield self._file_unit(path)
+            paths = self._secret_files.get((kind_of(public).defines, name), ())
+            yield from map(self._file_unit, filter(self._scene.is_lost, paths))
 
 
 def _stays(subject: Entry | bytes, reason: Reason, **facts: str) -> Decision:
@@ -364,8 +383,8 @@ def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
         has_other_keys = old.fields[7:] != now.fields[7:]
         return bool(is_enabled or users.extended_logins(current, wanted)) or has_other_keys
     if old.kind == b"role":
-        return bool(now and {*old.fields[1].split(b",")} - {*now.fields[1].split(b",")})
-    return old.kind in (b"user", b"token", b"member", b"acl", b"guest")  # a pool has permissions
+        return not (now and {*old.fields[1].split(b",")} <= {*now.fields[1].split(b",")})
+    return old.kind not in (b"group", b"pool")  # these grant nothing without members
 
 
 def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> bytes:

@@ -7,7 +7,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from pmxcfs.core.pve import references, users
-from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, meaning_of, unreadable_in
+from pmxcfs.core.pve.entries import (
+    entries_of,
+    guests_of,
+    has_entries,
+    meaning_of,
+    numbered_unreadable,
+    unreadable_in,
+)
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
     LOGIN_SECRETS,
@@ -185,21 +192,22 @@ class Report:
         """Yield the other entries that the command which damaged a restored one has changed."""
         scene = self._scene
         differing = {unit.subject for unit in units}
-        hit = {path: self._hit_by_last_change(path) for path in scene.observed.files}
+        hit = {x: self._hit_by_last_change(x, scene.present.files) for x in scene.observed.files}
         actions = {self._files.past(x).action for x in hit if hit[x] & differing}
         for path, entries in hit.items() if not scene.selection.is_exact else ():
             is_selected = path in self._files.paths or path in LOGIN_SECRETS  # they follow a login
             in_backup = entries_of(path, self._backup.get(path, b"")) if is_selected else {}
-            names = [printable(x.name) for x in entries - differing if x.name not in in_backup]
+            lost = (entries & self._hit_by_last_change(path, self._result)) - differing
+            names = [printable(x.name) for x in lost if x.name not in in_backup]
             is_suspect = path in scene.selection.named and path not in self._written
             if names and (is_suspect or self._files.past(path).action in actions):
                 yield Kind.IMPOSSIBLE.of(path, Reason.NEWER_PARTS_LOST, sorted(names))
 
-    def _hit_by_last_change(self, path: bytes) -> set[Entry]:
+    def _hit_by_last_change(self, path: bytes, files: Files) -> set[Entry]:
         """A lost file that is selected starts from its last revision, and so lacks nothing."""
         if self._scene.is_lost(path) and self._scene.selection.covers(path):
             return set()
-        present = entries_of(path, self._scene.present.files.get(path, b""))
+        present = entries_of(path, files.get(path, b""))
         return {
             Entry(path, name)
             for name, text in entries_of(path, self._files.past(path).previous).items()
@@ -221,9 +229,9 @@ class Report:
             lines = [b"", *text.split(b"\n")]
             known = {*self._in_backup(subjects[path]).split(b"\n")} - {b""}
             numbers = {x.line for x in verdicts.get(path, ()) if lines[x.line] not in known}
-            for part in unreadable_in(path, text) if has_entries(path) else ():
-                if part not in unreadable_in(path, self._backup.get(path, b"")):
-                    numbers.add(text.count(b"\n", 0, text.index(part)) + 1)
+            if has_entries(path):
+                old = unreadable_in(path, self._backup.get(path, b""))
+                numbers |= {at for at, part in numbered_unreadable(path, text) if part not in old}
             if numbers:
                 places = [f"line {each}" for each in sorted(numbers) if each]
                 yield Kind.IMPOSSIBLE.of(subjects[path], Reason.STILL_DAMAGED, places)

@@ -521,3 +521,99 @@ def test_a_storage_from_a_single_file_needs_its_password(password):
     saved = password | {"storage.cfg": PBS}
     _, plan = restored(password, saved, "storage.cfg", is_single_file=True)
     assert reasons(plan.failures) == (set() if password else {"secret_missing"})
+
+
+def test_a_deleted_role_only_returns_by_name():
+    """Its permissions are still there, and would work again."""
+    role, granted = "role:Ops:Sys.Modify:\n", "acl:1:/:root@pam:Ops:\n"
+    present, backup = {"user.cfg": ROOT + granted}, {"user.cfg": ROOT + role + granted}
+    _, plan = restored(present, backup, "user.cfg")
+    assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:role:Ops"])
+    assert restored(present, backup, "user.cfg:role:Ops")[0].items() >= backup.items()
+
+
+@pytest.mark.parametrize("now", ["", "ldap: corp\n\tserver1 a\n\ttfa type=oath\n\n"])
+def test_a_realm_only_goes_back_by_name(now):
+    present = {"domains.cfg": f"{now}pam: pam\n\tcomment a\n"}
+    backup = {"domains.cfg": "ldap: corp\n\tserver1 a\n\npam: pam\n\tcomment a\n"}
+    _, plan = restored(present, backup)
+    assert (plan.changes, advised(plan)) == ([], ["restore B domains.cfg:corp"])
+    assert restored(present, backup, "domains.cfg:corp")[0].items() >= backup.items()
+
+
+@pytest.mark.parametrize(
+    ("path", "name", "public", "private", "secret"),
+    [
+        (
+            "notifications.cfg",
+            "go",
+            "gotify: go\n\tserver {}\n",
+            "priv/notifications.cfg",
+            "gotify: go\n\ttoken {}\n",
+        ),
+        ("storage.cfg", "pbs", "pbs: pbs\n\tserver {}\n", "priv/storage/pbs.pw", "{}\n"),
+    ],
+)
+def test_an_old_server_only_gets_a_newer_secret_by_name(path, name, public, private, secret):
+    present, backup = ({path: public.format(x), private: secret.format(x)} for x in ("new", "old"))
+    _, plan = restored(present, backup, path)
+    assert (plan.changes, advised(plan)) == ([], [f"restore B {path}:{name}"])
+    files, _ = restored(present, backup, f"{path}:{name}")
+    assert (files[path], files[private]) == (backup[path], present[private])
+    same_secret = present | {private: backup[private]}
+    assert restored(same_secret, backup, path)[0][path] == backup[path]
+
+
+def test_a_matcher_does_not_return_without_its_target():
+    other = "matcher: builtin\n\ttarget mail-to-root\n"
+    backup = {"notifications.cfg": f"gotify: go\n\tserver a\n\nmatcher: m\n\ttarget go\n\n{other}"}
+    _, plan = restored({"notifications.cfg": other}, backup, "notifications.cfg:m")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"reference_broken"})
+    files, plan = restored({"notifications.cfg": other}, backup, "notifications.cfg")
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])
+
+
+def test_a_vnet_does_not_return_without_its_zone():
+    backup = {"sdn/zones.cfg": "simple: z\n\tipam pve\n", "sdn/vnets.cfg": "vnet: v\n\tzone z\n"}
+    _, plan = restored({}, backup, "sdn/vnets.cfg:v")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"reference_broken"})
+    assert restored({}, backup, "sdn")[0].items() >= backup.items()
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_needed"),
+    [
+        ("[RULES]\nIN DROP -source dc/db\n", True),
+        ("[RULES]\nOUT DROP -dest 10.0.0.9,DB\n", True),
+        ("[IPSET own]\n!db # why\n", True),
+        ("[RULES]\nIN DROP -source guest/db # db\n", False),
+    ],
+)
+def test_the_clusters_firewall_keeps_an_alias_that_a_guest_uses(rules, is_needed):
+    old = "[ALIASES]\n\nweb 10.0.0.1\n"
+    present = {VM: vm(), "firewall/100.fw": rules, "firewall/cluster.fw": f"{old}db 10.0.0.2\n"}
+    _, plan = restored(present, {"firewall/cluster.fw": old}, "firewall/cluster.fw")
+    assert reasons(plan.failures) == ({"still_needed"} if is_needed else set())
+
+
+@pytest.mark.parametrize(
+    ("present", "line"),
+    [("vzdump: j\n\tall 1\n\n\tmode stop\n", 5), ("#vzdump: j\n\tall 1\n\tmode stop\n", 2)],
+)
+def test_the_number_of_an_unreadable_line_is_that_in_the_result(present, line):
+    backup = {"jobs.cfg": "vzdump: j\n\tall 1\n\tmode stop\n"}
+    _, plan = restored({"jobs.cfg": present}, backup, "jobs.cfg")
+    assert f"jobs.cfg (line {line})" in said_by(plan)
+
+
+def test_a_newer_entry_that_is_readable_again_is_no_failure():
+    history = {b"storage.cfg": past("storage.cfg", TANK + USB)}
+    present = {"storage.cfg": TANK.replace("\n\n", "\n\tsparse 1\n") + USB}
+    files, plan = restored(present, {"storage.cfg": TANK}, "storage.cfg", files=history)
+    assert (files["storage.cfg"], plan.failures) == (TANK + USB, [])
+
+
+def test_no_keys_are_advised_for_a_guest_whose_snapshot_has_lost_its_header():
+    old = f"{vm()}parent: s\n\n[s]\n{vm()}memory: 1\n"
+    _, plan = restored({VM: old.replace("[s]\n", "")}, {VM: old}, "100", volumes={DISK})
+    assert advised(plan) == ["restore --exact --dry-run B 100"]
