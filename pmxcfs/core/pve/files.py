@@ -156,9 +156,10 @@ TABLE: Final = (
          suboptions=r"(migration)_unsecure"),
     Kind("nodes/*/config", "NodeConfig", _SETTING, Syntax.OPTIONS, "/run/lock/pvenode.lock",
          mention=r"^acme.*[ =;]NODE\.", suboptions=r"(acme)domain\d+"),
-    Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file",
+    Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file", "metric server",
          secrets="token otel-headers"),
-    Kind("priv/metricserver/*", "Status::InfluxDB", _SECRET, locks="file-status_cfg"),
+    Kind("priv/metricserver/*.pw", "Status::InfluxDB", _SECRET, locks="file-status_cfg",
+         owner="metric server"),
     Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", needs="target",
          mention=r"hostname=NODE"),
     Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
@@ -238,7 +239,7 @@ TABLE: Final = (
     Kind("sdn/firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vnet-*"),
     # SDN. Its changes wait until they are applied, together with whatever else is pending.
     Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
-         named_by="zone",
+         named_by="zone", needs="controller",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
          "dns+reversedns+dnszone"),

@@ -157,6 +157,35 @@ def grants_in(content: bytes) -> set[bytes]:
     return {label_of(each) for each in _of_kind(content, b"acl", b"member")}
 
 
+def grants_more(old: Record, now: Record | None) -> bool:
+    """Whether an old record may let anybody do more than the present one, or than its absence."""
+    if now and (now.kind, now.fields) == (old.kind, old.fields):
+        return False
+    if now and old.kind == b"user":
+        is_enabled = logins_in(old.text) - logins_in(now.text)
+        has_other_keys = old.fields[7:] != now.fields[7:]
+        return bool(is_enabled or extended_logins(now.text, old.text)) or has_other_keys
+    if now and old.kind == b"role":
+        return not {*old.fields[1].split(b",")} <= {*now.fields[1].split(b",")}
+    return old.kind not in (b"group", b"pool")  # these grant nothing without members
+
+
+def widened_by(old: bytes, now: bytes) -> set[bytes]:
+    """Return the labels of the records by which an old file may allow more than the present one.
+
+    A permission or a membership can also restrict what its holder gets from other ones.
+    """
+    present, records = records_in(now), records_in(old)
+    wider = [each for name, each in records.items() if grants_more(each, present.get(name))]
+    holders = {_holder(each) for each in _of_kind(old, b"acl", b"member")}
+    for each in _of_kind(now, b"acl", b"member"):
+        holder = _holder(each)
+        is_affected = holder in holders or b"group:" + holder.removeprefix(b"@") in records
+        if is_affected and each.name not in records:
+            wider.append(each)
+    return {each.name if each.kind in (b"user", b"token") else label_of(each) for each in wider}
+
+
 def pools_in(content: bytes) -> dict[int, bytes]:
     """Return the pool of each guest that has one."""
     return {vmid: x.fields[0] for x in _of_kind(content, b"guest") if (vmid := x.guest)}
@@ -190,6 +219,10 @@ def _place_for(kind: bytes, lines: list[bytes]) -> int:
         if each == kind:
             place = at
     return place
+
+
+def _holder(grant: Record) -> bytes:
+    return grant.fields[2 if grant.kind == b"acl" else 1]
 
 
 def _of_kind(content: bytes, *kinds: bytes) -> Iterator[Record]:

@@ -146,7 +146,7 @@ def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
     dependants = [
         printable(path)
         for path, text in sorted(trees.after.files.items())
-        if path.endswith(b".fw") and path not in trees.paths
+        if path.endswith(b".fw") and path != _CLUSTER_FIREWALL
         if not (old - new).isdisjoint(_firewall_references(text))
     ]
     if dependants:

@@ -126,6 +126,9 @@ class Reason(Enum):
     ANOTHER_GUEST = (
         "the VMID was reused, so nothing in the backup applies to the present guest: {subjects}"
     )
+    OTHER_TYPE = (
+        "{subject} is in the directory of the other type of guest. To move it back: {command}"
+    )
     DESTROYED = (
         "destroyed after the backup, including the disks: {subjects}. Restore such a guest from "
         "its vzdump backup"

@@ -35,7 +35,7 @@ class UndoReason(Enum):
     CHANGES_TYPE = "a file was replaced by a directory, or a directory by a file: {subjects}"
     CREDENTIALS_IN_USE = "credentials that are in use would change in {subjects}"
     LASTING_FILE = "this would replace or remove {what}: {subjects}"
-    ACCESS_RETURNS = "logins or permissions that were revoked would return: {subjects}"
+    ACCESS_RETURNS = "access that was revoked or restricted may return: {subjects}"
     LOGIN_INCOMPLETE = "a login would return without its secrets in {path}"
     RECONFIGURES_CLUSTER = (
         "restoring corosync.conf reconfigures the cluster, and increases config_version"

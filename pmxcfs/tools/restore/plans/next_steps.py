@@ -93,6 +93,8 @@ def next_steps(
             elif own <= _NEEDS_NAME:
                 name = files.name_for(subject)
                 steps.append(NextStep(name, sensitive_file=_path_of(name)))
+                if half := files.renewed_half(path):
+                    steps.append(NextStep(half, sensitive_file=path))
             elif own <= _OVERRIDABLE | _NEEDS_NAME and path in scene.backup.files:
                 is_cron = kind_of(path).syntax is Syntax.CRON
                 steps.append(NextStep(path if is_cron else subject, _EXACT_DRY_RUN))
@@ -136,9 +138,7 @@ class _GuestSteps:
         for vmid, own in reasons.items():
             if own & {Reason.NO_VERSION, Reason.LOCKED}:
                 continue
-            is_doubted = Finding.STORAGE_SILENT in own and not guests.is_named(vmid)
-            has_last_revision = guests.newest(vmid) != guests.current(vmid)
-            if own <= {*_NEEDS_NAME, Reason.NOTHING_TO_MIX} or (is_doubted and has_last_revision):
+            if own <= {*_NEEDS_NAME, Reason.NOTHING_TO_MIX}:
                 yield NextStep(vmid)
             elif vmid in undos:
                 yield undos[vmid]

@@ -174,7 +174,7 @@ class OtherFiles:
         kind = kind_of(path)
         is_named = path in self._selection.named
         is_state = kind.role is Role.STATE and kind.syntax is not Syntax.TEXT
-        if (is_named or not newest) and (half := self._renewed_half(path)):
+        if (is_named or not newest) and (half := self.renewed_half(path)):
             yield _stays(path, Reason.OTHER_HALF_RENEWED, half=printable(half))
         elif self._selection.keys and not newest:
             yield _stays(path, Reason.NOTHING_TO_MIX)
@@ -194,7 +194,7 @@ class OtherFiles:
             if keys:
                 yield Kind.IMPOSSIBLE.of(path, Reason.SENSITIVE, sorted(keys))
 
-    def _renewed_half(self, path: bytes) -> bytes | None:
+    def renewed_half(self, path: bytes) -> bytes | None:
         """Return a key's certificate, or a certificate's key, if it stays and no longer fits."""
         pair = pair_of(path)
         if pair is None or not kind_of(path).module or path.endswith(b".old"):
@@ -280,7 +280,8 @@ class OtherFiles:
             if self._entries(path).keys() - entries_of(path, self._backup[path]).keys():
                 yield _stays(path, Reason.MAY_BE_EDITED_JOB)
         elif kind.syntax is Syntax.USERS:
-            if _grants_access(entry.name, current, wanted):
+            record = users.record_of(entry.name, current) if current else None
+            if users.grants_more(users.record_of(entry.name, wanted), record):
                 yield _stays(entry, Reason.SENSITIVE)
         elif kind.role is Role.SECRET:
             if current or kind.syntax is not Syntax.SECTIONS:
@@ -372,19 +373,6 @@ class OtherFiles:
 
 def _stays(subject: Entry | bytes, reason: Reason, **facts: str) -> Decision:
     return Kind.IMPOSSIBLE.of(subject, reason, **facts)
-
-
-def _grants_access(name: bytes, current: bytes | None, wanted: bytes) -> bool:
-    """Whether the backup's version of an entry of user.cfg lets anybody do more than now."""
-    old = users.record_of(name, wanted)
-    now = users.record_of(name, current) if current else None
-    if old.kind == b"user" and current and now:
-        is_enabled = users.logins_in(wanted) - users.logins_in(current)
-        has_other_keys = old.fields[7:] != now.fields[7:]
-        return bool(is_enabled or users.extended_logins(current, wanted)) or has_other_keys
-    if old.kind == b"role":
-        return not (now and {*old.fields[1].split(b",")} <= {*now.fields[1].split(b",")})
-    return old.kind not in (b"group", b"pool")  # these grant nothing without members
 
 
 def _with_settings(current: bytes, source: bytes, keys: tuple[str, ...]) -> bytes:

@@ -19,6 +19,7 @@ from pmxcfs.core.pve.guests import (
     with_uid_of,
     without_backup_lock,
 )
+from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
 from pmxcfs.tools.plans.plan import node_of, on_node
@@ -54,6 +55,10 @@ class Guests:
         """Yield the selected guests that differ from the backup, or are lost."""
         for vmid in self.selected:
             unit = Unit(vmid, self.path_of(vmid), self._wanted(vmid), self._last_revision(vmid))
+            if way_back := self._way_back(vmid):
+                misfiled = Kind.IMPOSSIBLE.of(vmid, Reason.OTHER_TYPE, command=way_back)
+                yield Unit(vmid, unit.path, None, None, [misfiled])
+                continue
             if unit.version is None or self.current(vmid) in (unit.version, self.in_backup(vmid)):
                 continue
             if unit.wanted is not None:
@@ -168,6 +173,20 @@ class Guests:
             *sorted(each for each in volumes if inventory.has(node, each) is not False),
             *sorted(str(each) for each in lost if each.kind is AssetKind.SNAPSHOT),
         ]
+
+    def _way_back(self, vmid: int) -> str:
+        """Return the command for a guest that was moved into the directory of the other type."""
+        path, old_path = self._scene.places.get(vmid), self._scene.backup_places.get(vmid)
+        if not (path and old_path) or on_node(path, "") == on_node(old_path, ""):
+            return ""
+        old, now = self.in_backup(vmid) or b"", self.current(vmid)
+        if ("rootfs" in guest_of(old).lines) != ("rootfs" in guest_of(now).lines):
+            return ""
+        if old != now and not is_same_guest(old, now):
+            return ""
+        return (
+            f"mv /etc/pve/{printable(path)} /etc/pve/{printable(on_node(old_path, node_of(path)))}"
+        )
 
     def _is_destroyed(self, vmid: int) -> bool:
         if vmid in self._scene.places:

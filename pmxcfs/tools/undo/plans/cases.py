@@ -16,7 +16,7 @@ from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
 from pmxcfs.core.pve.files import LOGIN_SECRETS, Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
-from pmxcfs.core.pve.users import extended_logins, grants_in, logins_in
+from pmxcfs.core.pve.users import logins_in, widened_by
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
 from pmxcfs.tools.plans.decisions import Decision, Kind
@@ -135,7 +135,7 @@ def _login_risks(
     """A revoked login only returns on request, and then with its password and second factors."""
     path, now = difference.path, difference.last_text
     logins = logins_in(old) - logins_in(now)
-    if revoked := logins | extended_logins(now, old) | (grants_in(old) - grants_in(now)):
+    if revoked := logins | widened_by(old, now):
         yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
     returning = entries_of(path, old).keys() - entries_of(path, now).keys()  # even if disabled
     users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}

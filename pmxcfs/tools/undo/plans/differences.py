@@ -260,9 +260,9 @@ def _guest_past(
         is_reused = _is_reused(old, last_text, changes)
         came_from = None if former is None else former.path
         return GuestPast(guest.vmid, changes, is_reused, came_from=came_from)
-    has_other_type = not _is_same_type(goal.path, now_at)
-    is_reused = has_other_type or _is_reused(old, facts.text_at(now_at), changes)
     first = goal.undone[0]
+    has_other_type = not _is_same_type(goal.path, now_at) and first.revision.target != now_at
+    is_reused = has_other_type or _is_reused(old, facts.text_at(now_at), changes)
     # A migration locks the guest before it renames the file. move-node and mv only rename it.
     if first.revision.target != now_at or is_reused or lock_of(old):
         return GuestPast(guest.vmid, changes, is_reused, now_at)
@@ -277,7 +277,7 @@ def _guest_past(
 def _may_leave_disks(path: bytes, target: bytes, facts: Facts) -> bool:
     """Whether a guest's local disks may be on its present node. A renamed host has only one."""
     node = plan.node_of(path)
-    if not {node, plan.node_of(target)} <= facts.members:
+    if len({node, plan.node_of(target)} & facts.members) < 2:
         return False
     disks = local_disks(facts.text_at(path), by_name(facts.text_at(STORAGES)))
     inventory = facts.ask(facts.present.files, {}).inventory

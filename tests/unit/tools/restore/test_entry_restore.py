@@ -552,6 +552,7 @@ def test_a_realm_only_goes_back_by_name(now):
             "gotify: go\n\ttoken {}\n",
         ),
         ("storage.cfg", "pbs", "pbs: pbs\n\tserver {}\n", "priv/storage/pbs.pw", "{}\n"),
+        ("status.cfg", "i", "influxdb: i\n\tserver {}\n", "priv/metricserver/i.pw", "{}\n"),
     ],
 )
 def test_an_old_server_only_gets_a_newer_secret_by_name(path, name, public, private, secret):
@@ -617,3 +618,29 @@ def test_no_keys_are_advised_for_a_guest_whose_snapshot_has_lost_its_header():
     old = f"{vm()}parent: s\n\n[s]\n{vm()}memory: 1\n"
     _, plan = restored({VM: old.replace("[s]\n", "")}, {VM: old}, "100", volumes={DISK})
     assert advised(plan) == ["restore --exact --dry-run B 100"]
+
+
+def test_a_vm_among_the_containers_is_a_failure_that_names_the_way_back():
+    _, plan = restored({CT: vm()}, {VM: vm()}, "100")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"other_type"})
+    assert f"mv /etc/pve/{CT} /etc/pve/{VM}" in said_by(plan)
+
+
+def test_a_lost_firewall_keeps_the_group_that_a_newer_lost_one_uses():
+    old = {"firewall/cluster.fw": "[OPTIONS]\n"}
+    last = {"firewall/cluster.fw": "[group web]\n", "firewall/100.fw": "[RULES]\nGROUP web\n"}
+    history = {path.encode(): past(path, text) for path, text in last.items()}
+    files, _ = restored({VM: vm()}, {VM: vm(), **old}, "firewall", files=history)
+    assert files.items() >= last.items()
+
+
+def test_a_metric_server_returns_with_its_token():
+    backup = {"status.cfg": "influxdb: i\n\tserver a\n", "priv/metricserver/i.pw": "token\n"}
+    assert restored({}, backup, "status.cfg:i")[0].items() >= backup.items()
+
+
+def test_the_advice_for_a_renewed_certificate_names_its_key_too():
+    pair = ("nodes/pve/pveproxy-ssl.key", "nodes/pve/pveproxy-ssl.pem")
+    history = {pair[0].encode(): past(pair[0], "new")}
+    _, plan = restored({pair[1]: "new"}, dict.fromkeys(pair, "old"), "nodes/pve", files=history)
+    assert [sorted(each.split()[2:]) for each in advised(plan)] == [[*pair]]

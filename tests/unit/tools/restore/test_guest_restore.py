@@ -96,7 +96,8 @@ def test_a_guest_on_a_lun_or_an_offline_storage_does_not_get_its_outdated_disk(v
 def test_a_removed_guest_only_returns_by_name_while_its_storage_is_offline(backup):
     facts = {"guests": {100: past(VM, vm())}, "volumes": [], "offline": ["tank"]}
     files, plan = restored({}, backup, **facts)
-    assert (VM in files, advised(plan)) == (False, ["restore B 100"])
+    assert VM not in files
+    assert all("--dry-run" in each for each in advised(plan)), "its disk may have gone with it"
     files, plan = restored({}, backup, "100", later_guests=[VM.encode()], **facts)
     assert (files[VM], plan.failures) == (vm(), [])
 

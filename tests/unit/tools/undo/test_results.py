@@ -309,3 +309,45 @@ def test_only_a_cluster_is_sent_to_the_history_of_another_node(node, is_cluster)
         node.save(b"corosync.conf", f"nodelist {{\n{hosts}}}\n".encode())
     for arguments in ("--since yesterday", "missing.cfg"):
         assert ("nother node" in refused(node, arguments)) == is_cluster
+
+
+BOB = b"user:bob@pve:1:0::::::\n"
+AUDITS = b"acl:1:/:bob@pve:PVEAuditor:\n"
+BANNED = b"acl:1:/vms:@ban:NoAccess:\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "tightened"),
+    [
+        (AUDITS, AUDITS + b"acl:1:/vms:bob@pve:NoAccess:\n"),
+        (b"group:ban:::\n" + AUDITS + BANNED, b"group:ban:bob@pve::\n" + AUDITS + BANNED),
+        (b"role:Ops:Sys.Audit,Sys.Modify:\n", b"role:Ops:Sys.Audit:\n"),
+        (b"token:bob@pve!ci:0:0::\n", b"token:bob@pve!ci:0:1::\n"),
+    ],
+    ids=["NoAccess", "group with NoAccess", "narrower role", "separate privileges"],
+)
+def test_a_restriction_is_only_undone_if_the_file_is_named(node, old, tightened):
+    node.save(b"user.cfg", BOB + old)
+    node.pause()
+    node.save(b"user.cfg", BOB + tightened)
+    assert "revoked" in refused(node, "/etc/pve")
+    assert (node.run("undo --yes /etc/pve/user.cfg")[0], node.files()[b"user.cfg"]) == (
+        0,
+        BOB + old,
+    )
+
+
+def test_a_users_only_permission_is_undone_without_the_files_name(node):
+    node.save(b"user.cfg", BOB)
+    node.pause()
+    node.save(b"user.cfg", BOB + AUDITS)
+    assert (node.run("undo --yes /etc/pve")[0], node.files()[b"user.cfg"]) == (0, BOB)
+
+
+def test_a_vm_that_was_moved_among_the_containers_moves_back(node):
+    node.save(VM, guest())
+    node.make_directories(b"nodes/a/lxc")
+    before = node.files()
+    node.pause()
+    node.do(Rename(VM, b"nodes/a/lxc/100.conf"))
+    assert (node.run("undo --yes /etc/pve")[0], node.files()) == (0, before)
