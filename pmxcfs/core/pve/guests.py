@@ -143,6 +143,12 @@ class Guest:
         return [block.name for block in self.blocks if block.is_snapshot]
 
     @property
+    def parent(self) -> str:
+        """The snapshot from which its disks derive; nothing if the file has no such snapshot."""
+        name = self.lines["parent"].value if "parent" in self.lines else ""
+        return name if name in self.snapshots else ""
+
+    @property
     def attached(self) -> set[str]:
         """The volume IDs of the disks that are attached."""
         return {volume for volume, disk in self.disks.items() if disk.is_attached}

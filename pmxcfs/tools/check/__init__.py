@@ -6,7 +6,7 @@ for "before". It objects if the plan causes one of these:
 - ``guests``: a volume, snapshot, saved state, pending change or lock is dropped or moves to another
   slot, unless the storage shows that the volume does not exist. Or one of them returns, and the
   storage does not confirm it. Or an enlarged disk gets its old size. Or a guest gets another
-  identity, or shares an identity or a volume.
+  parent snapshot or another identity, or shares an identity or a volume.
 - ``references``: a reference stops resolving, or would apply to another guest than it was made for.
   Two storages use one pool or path, or HA rules conflict.
 - ``verdicts``: Proxmox's own parser rejects the result.

@@ -38,6 +38,9 @@ class Finding(Enum):
         "earlier: {subjects}. Correct storage.cfg first"
     )
     VOLUME_RESIZED = "disks that were enlarged would get their old size: {subjects}"
+    ROLLED_BACK = (
+        "the disks stay rolled back to another snapshot than the file's parent: {subjects}"
+    )
     VOLUME_OF_ANOTHER = "volumes would return that belong to another guest now: {subjects}"
     PENDING_CHANGES = "pending changes would be dropped or return: {subjects}"
     LOCK_CHANGES = "the lock of a task would be dropped or return: {subjects}"

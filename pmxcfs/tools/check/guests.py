@@ -58,6 +58,9 @@ class _Check:
             yield from self._returning(vmid, asset, before)
         if not self._is_newer:
             yield from self._resized(vmid, before)
+            old, new = guest_of(before).parent, guest_of(after).parent
+            if old and new and old != new and not dropped:
+                yield Kind.WARNING, Finding.ROLLED_BACK, old
         # Then a disk that was added since may be missing from both versions.
         if guest_of(after).volumes - guest_of(before).volumes and not self._is_newer:
             yield from self._unnamed_volumes(vmid)

@@ -131,7 +131,10 @@ def _has_changed(plan: Plan, mount: Mount) -> bool:
 
 
 def _is_as_agreed(new: Plan, agreed: Plan) -> bool:
-    return new.changes == agreed.changes and _caveats(new) <= _caveats(agreed)
+    """Proxmox VE creates some of its directories as soon as it is asked anything."""
+    planned = {*new.changes}
+    needed = [each for each in agreed.changes if each.after is not DIRECTORY or each in planned]
+    return new.changes == needed and _caveats(new) <= _caveats(agreed)
 
 
 def _caveats(plan: Plan) -> set[Decision]:

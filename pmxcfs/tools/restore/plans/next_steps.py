@@ -16,6 +16,7 @@ from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import Line, volume_name
 from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
 from pmxcfs.core.pve.guests import AssetKind, guest_of, is_same_guest
+from pmxcfs.core.pve.needs import Configuration, needs_of_guest
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
 from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage, storage_of
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
@@ -42,8 +43,8 @@ _NO_KEYS_FIT: Final = {Finding.IDENTITY_CHANGES, Finding.STORAGE_SILENT, Reason.
 
 _EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
 
-_STATE_KEYS: Final = ("lock", "parent", "running", "snap", "template", "unused", "vmstate")
-"""The beginnings of the keys with which Proxmox VE keeps track of tasks and snapshots."""
+_STATE_KEYS: Final = ("lock", "parent", "protect", "running", "snap", "templ", "unused", "vmstate")
+"""The beginnings of the keys that protect a guest, or keep track of its tasks and snapshots."""
 
 _IDENTITY_KEYS: Final = ("meta", "smbios1", "vmgenid")
 _KEYS_TIED_TO_DRIVES: Final = ("bios", "boot", "bootdisk")
@@ -117,6 +118,7 @@ class _GuestSteps:
         self._guests = guests
         self._context = replace(context, read=None)
         self._result = scene.present.after(plan.changes).files
+        self._tree = Configuration(self._result)
         self._past_storages = scene.observed.files.get(STORAGES, Past())
         self._storages: set[bytes] | None = None
         if not scene.is_lost(STORAGES) and all(x.path != STORAGES for x in plan.changes):
@@ -178,10 +180,13 @@ class _GuestSteps:
         for each in check_result(self._result, after, self._context) if vmids else ():
             if each.kind is Kind.WARNING:
                 objections[each.subject].append(each)
+        passing = [x for x in vmids if all(self._drops_nothing(x, each) for each in objections[x])]
+        if len(passing) < len(vmids):  # the others may only pass together with the refused ones
+            yield from self._undos(passing)
+            return
         for vmid in vmids:
-            if all(self._drops_nothing(vmid, each) for each in objections[vmid]):
-                options = ("--force",) if objections[vmid] else ()
-                yield vmid, _undo(guests.path_of(vmid), guests.past(vmid), *options)
+            options = ("--force",) if objections[vmid] else ()
+            yield vmid, _undo(guests.path_of(vmid), guests.past(vmid), *options)
 
     def _drops_nothing(self, vmid: int, objection: Decision) -> bool:
         """A snapshot that is cut off counts as another one with the same name."""
@@ -215,6 +220,10 @@ class _GuestSteps:
         if has_lost_header or is_same_guest(current, in_backup) is False:
             return set()
         keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
+        if Finding.REFERENCE_BROKEN in reasons:
+            path = self._guests.path_of(vmid)
+            needs = {x: needs_of_guest(path, with_keys_of(b"", in_backup, [x])) for x in keys}
+            keys = {key for key in keys if all(map(self._tree.provides, needs[key]))}
         # A file without any volume may be all that is left of another guest.
         return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()
 

@@ -69,6 +69,7 @@ class Report:
             *self._entries_that_are_lost(units),
             *self._unreadable_files(),
             *self._guests_without_any_version(),
+            *self._guests_that_have_left_the_nodes(),
             *self._broken_references(),
             *self._entries_without_secret(),
             *self._effects_on_ha(),
@@ -273,6 +274,13 @@ class Report:
                     existed = storage in old_storages and inventory.at_backup.has(node, name)
                     if volume.vmid and existed is False and ":backup/" not in name:
                         yield volume.vmid
+
+    def _guests_that_have_left_the_nodes(self) -> Iterator[Decision]:
+        scene = self._scene
+        for vmid in scene.places.keys() & scene.backup_places.keys() & {*self._selected}:
+            node = node_of(scene.places[vmid])
+            if node not in scene.nodes and node_of(scene.backup_places[vmid]) in scene.nodes:
+                yield Kind.IMPOSSIBLE.of(vmid, Finding.NOT_A_MEMBER, node=node)
 
     def _broken_references(self) -> Iterator[Decision]:
         """Yield the guests that still lack a storage, and the HA resources that lack a guest."""

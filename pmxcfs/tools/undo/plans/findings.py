@@ -42,8 +42,8 @@ def find_harm(
     )
     findings = check_result(present, after, context)
     certain = set(findings)
-    # A script that renumbers a guest first copies it, so for a moment both files exist.
-    if any(each.guest and each.present is ABSENT for each in written):
+    # Whoever renumbers a guest or moves a disk first copies it, so for a moment both have it.
+    if any(x.guest and guest_of(x.content or b"").marks - guest_of(x.text).marks for x in written):
         copies = {*places_of(origin).values()} - differences.keys()
         without_copies = {path: text for path, text in origin.items() if path not in copies}
         doubts = check_result(present, after, replace(context, origin=without_copies))

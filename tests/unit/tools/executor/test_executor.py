@@ -14,7 +14,7 @@ from pmxcfs.tools.executor import run
 from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.locks import Locks
 from pmxcfs.tools.plans.decisions import Kind, Reason
-from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.mount import Mount
 from tests.unit.tools.reports import status
 
@@ -216,6 +216,13 @@ def test_nothing_is_written_if_the_plan_is_outdated(mount):
         execute(mount, USERS, plan_again=lambda: Plan([USERS, RULES]))
     assert mount.read(USERS.path) is None
     assert list(mount.locks.iterdir()) == []
+
+
+def test_a_directory_that_proxmox_has_created_meanwhile_does_not_outdate_the_plan(mount):
+    directory = Change(b"virtual-guest", None, DIRECTORY)
+    mount.write(directory)
+    execute(mount, USERS, directory, plan_again=lambda: Plan([USERS]))
+    assert mount.read(USERS.path) == b"new"
 
 
 def test_a_held_lock_only_fails_its_own_file_if_the_command_goes_on(mount):

@@ -644,3 +644,36 @@ def test_the_advice_for_a_renewed_certificate_names_its_key_too():
     history = {pair[0].encode(): past(pair[0], "new")}
     _, plan = restored({pair[1]: "new"}, dict.fromkeys(pair, "old"), "nodes/pve", files=history)
     assert [sorted(each.split()[2:]) for each in advised(plan)] == [[*pair]]
+
+
+def test_no_undo_is_advised_for_one_half_of_a_moved_disk():
+    other, line = VM.replace("100", "101"), "scsi1: tank:vm-100-disk-1\n"
+    backup = {VM: vm() + line, other: "smbios1: uuid=other\n"}
+    history = {100: past(VM, backup[VM]), 101: past(other, backup[other])}
+    present = {VM: vm(), other: backup[other] + line}
+    volumes = [DISK, "tank:vm-100-disk-1"]
+    _, plan = restored(present, backup, "100", "101", guests=history, volumes=volumes)
+    assert plan.failures
+    assert not [each for each in advised(plan) if each.startswith("undo")]
+
+
+def test_the_advised_keys_are_those_that_pass_the_check_and_remove_no_protection():
+    backup = {
+        VM: vm() + "hookscript: gone:snippets/h.sh\n",
+        "storage.cfg": "dir: gone\n\tpath /g\n",
+    }
+    present = {VM: vm().replace("512", "5x") + "protection: 1\n"}
+    _, plan = restored(present, backup, "100", volumes=[DISK])
+    assert advised(plan) == ["restore --only memory B 100"]
+
+
+def test_a_guest_that_was_rolled_back_keeps_its_parent():
+    snapshots = "\n[a]\nsnaptime: 1\n\n[b]\nparent: a\nsnaptime: 2\n"
+    present, backup = ({VM: f"{vm()}parent: {name}\n{snapshots}"} for name in "ab")
+    _, plan = restored(present, backup, "100")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"rolled_back"})
+
+
+def test_a_guest_that_was_moved_to_an_unknown_node_is_a_failure():
+    _, plan = restored({VM.replace("pve", "typo"): vm()}, {VM: vm()}, "100")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"not_a_member"})

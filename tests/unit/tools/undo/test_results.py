@@ -351,3 +351,12 @@ def test_a_vm_that_was_moved_among_the_containers_moves_back(node):
     node.pause()
     node.do(Rename(VM, b"nodes/a/lxc/100.conf"))
     assert (node.run("undo --yes /etc/pve")[0], node.files()) == (0, before)
+
+
+def test_a_disk_that_was_copied_to_another_guest_and_then_removed_only_returns_by_force(node):
+    line = b"scsi1: tank:vm-101-disk-0\n"
+    node.save(VM, guest(more=line))
+    node.save(RENUMBERED, guest(102, more=line))
+    node.pause()
+    node.save(VM, guest())
+    assert "would share tank:vm-101-disk-0 with guest 1100" in refused(node, VM.decode())
