@@ -125,7 +125,7 @@ groups:
         expr: pmxcfs_disk_behind_seconds > 20
         labels: {severity: critical}
         annotations:
-          summary: "the disk of {{ $labels.instance }} is not storing changes, so they exist only in memory"
+          summary: "the disk of {{ $labels.instance }} is not storing changes"
       # Free some space.
       - alert: PmxcfsDiskNearlyFull
         expr: pmxcfs_database_free_bytes < 64 * 1024 * 1024

@@ -133,7 +133,7 @@ tests:
         alertname: PmxcfsDiskBehind
         exp_alerts:
           - exp_labels: {instance: a1, severity: critical}
-            exp_annotations: {summary: "the disk of a1 is not storing changes, so they exist only in memory"}
+            exp_annotations: {summary: "the disk of a1 is not storing changes"}
       - {eval_time: 2m, alertname: PmxcfsDiskBehind, exp_alerts: []}
   - name: the tree fills, a lock is forgotten, callers wait, metrics are lost
     interval: 15s

@@ -1,4 +1,4 @@
-"""The change feed: reports every change to /etc/pve, once it is on disk.
+"""The change feed: reports every change to /etc/pve, once it is applied.
 
 The receivers are watching clients and the history. Each has a bounded queue, and never delays the
 daemon: changes that do not fit are counted as missed.

@@ -9,8 +9,8 @@ Each event or request is processed at once, without yielding to the event loop.
 ``Wiring`` says where the effects go. For storage and its errors, see
 ``pmxcfs.daemon.node.committer``.
 
-A change is applied, spooled and acknowledged in one step. So while ``/run`` has space, no program
-sees a change that a crash would lose.
+A change is applied and spooled in one step. So while ``/run`` has space, no program sees a change
+that a crash would lose. The answer to a save then waits for a commit.
 """
 
 from collections import deque
@@ -109,8 +109,8 @@ class Wiring:
             ``feed``. A standalone node has none: it applies its changes at once.
         on_change: called when any state may have changed, before any caller is answered.
         cache: the kernel's cache, which is invalidated after each change.
-        on_commit: called after changes to /etc/pve were stored. It receives the replica's commands
-            (``Effect`` objects), which include those changes.
+        on_commit: called after changes to /etc/pve were applied. It receives the replica's
+            commands (``Effect`` objects), which include those changes.
         on_wait: called when a submitted change has to wait, for work that can use that time.
         publisher: writes each new corosync.conf to the host.
         fsync_group: the process group in which nodes confirm that changes are on their disks.
@@ -194,7 +194,7 @@ class Driver:
 
     @property
     def queued(self) -> int:
-        """The number of local changes that are not acknowledged before they are on disk."""
+        """The number of local changes that wait for a commit."""
         ahead = self.committer.commit_first
         return len(self.committer.held) + (0 if ahead is None else len(ahead.waiting))
 
@@ -446,7 +446,7 @@ class Driver:
     def _perform(self, effects: Sequence[Effect]) -> None:
         """Execute the state machine's commands: send messages, answer callers, invalidate caches.
 
-        Any file changes in ``effects`` must already be committed.
+        Any file changes in ``effects`` must already be queued for the database.
         """
         wiring = self.wiring
         group, cache = wiring.group, wiring.cache

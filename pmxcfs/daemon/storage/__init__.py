@@ -1,16 +1,16 @@
 """Stores the tree, without ever making the event loop wait for a disk.
 
-**The rule.** Whatever a person has saved is in ``config.db`` and its write-ahead log (WAL) within
-moments. The spool only holds what the disk has not taken yet, and is replayed only onto exactly the
-rows that it continues.
+**The rule.** A save is acknowledged once a database has committed it (``node/committer.py``). The
+spool only holds what the disk has not taken yet, and is replayed only onto exactly the rows that it
+continues.
 
 ============  =======================  ===========================  ==========================
 place         file                     has a change                 survives
 ============  =======================  ===========================  ==========================
 ``backlog``   none                     at once                      nothing
-``spool``     in ``/run/pve-cluster``  before it is acknowledged    a crash of the daemon
-``database``  ``config.db-wal``        10 ms later; locks and HA's  a reboot; after ``fsync``
-                                       status within 30 s           also a power failure
+``spool``     in ``/run/pve-cluster``  when it is applied           a crash of the daemon
+``database``  ``config.db-wal``        own saves at once, others'   a reboot; after ``fsync``
+                                       in 10 ms, locks in 30 s      also a power failure
 ``database``  ``config.db``            8 to 60 s later              a copy without the WAL
 ============  =======================  ===========================  ==========================
 

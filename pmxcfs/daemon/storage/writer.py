@@ -1,4 +1,4 @@
-"""The write path: passes the pending changes from the event loop to the disk (write-behind).
+"""The write path: passes the pending changes from the event loop to the disk.
 
 ``commit`` never waits for the disk. One loop commits what is pending, when ``schedule.py`` says so.
 A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge

@@ -156,18 +156,18 @@ def _with_replacement(facts: Facts, advice: Advice) -> Advice:
 def falling_behind(facts: Facts) -> Iterator[Advice]:
     """Report what is only in memory, and when the node will refuse changes."""
     database = facts.status["database"]
-    if database["state"] == "writable" and is_lagging(database):
+    if database["state"] in ("writable", "waiting") and is_lagging(database):
         error = database.get("behind_because")
         timeout = format_duration(database.get("timeout_s", DISK_TIMEOUT_S))
         limit = "after a minute" if error else f"once the disk has not responded for {timeout}"
         yield Advice(
             "disk-behind",
-            f"the disk is {format_duration(database['behind_s'])} behind: this node's newer "
-            "changes exist only in memory",
+            f"the disk is {format_duration(database['behind_s'])} behind: this node's database "
+            "lacks the latest changes",
             (
                 error or "the disk is stalled or very slow, or its file system is frozen",
-                f"this node will refuse writes {limit}, and HA will then fence it. Repair the "
-                "disk, or migrate the guests",
+                "saves only work while enough other nodes confirm them. This node will refuse all "
+                f"writes {limit}, and HA then fences it. Repair the disk, or migrate the guests",
                 "do not restart pmxcfs until then: it cannot start without the disk",
             ),
             _space_checks(facts) if error else DISK_CHECKS,

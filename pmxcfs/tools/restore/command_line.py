@@ -117,7 +117,7 @@ def restore(
     keeps its name and its network configuration. If its name differs from the one in the backup,
     the guests are moved to the new name. In a cluster, add --rejoin or --last-node.
 
-    The plan is shown for confirmation, and everything that is replaced is saved as a restore point.
+    The plan is shown for confirmation, and all that is replaced is kept beside the database.
     If the command is interrupted, run it again. Without WHAT, it refuses to run while HA is armed.
 
     \b

@@ -62,6 +62,22 @@ def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
     assert shell(lab, "node1", "cat /etc/pve/minority") == "merged\n"
 
 
+def test_a_stalled_node_is_only_writable_while_the_others_can_confirm_its_saves(lab):
+    def is_writable():
+        report = json.loads(lab.exec("node1", "pmxcfs-ctl", "status", "--json").stdout)
+        return report["status"]["writable"]
+
+    Active(lab).inject(DiskStall("node1"))
+    shell(lab, "node1", "echo text >/etc/pve/file")
+    wait_for_findings(lab, "node1", "disk-behind")
+    assert is_writable()
+    lab.stop("node3", ["pmxcfs"])
+    wait_for_findings(lab, "node1", "disk-silent", "disk-behind")
+    assert not is_writable()
+    lab.start("node3", ["pmxcfs"])
+    Active(lab).heal_all()
+
+
 @pytest.mark.pmxcfs(nodes=2)  # alone, a save would wait for the stalled disk
 def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     Active(lab).inject(DiskStall("node1"))

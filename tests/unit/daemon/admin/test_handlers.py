@@ -148,6 +148,12 @@ async def test_non_root_user_sees_only_the_number_of_locks(node):
     assert "secret" not in json.dumps(reply)
 
 
+async def test_a_node_whose_next_save_would_fail_is_not_writable(node):
+    node.disk.progress.note_failure(TemporaryStorageError("disk is full"))
+    state = (await node.ask("status"))["status"]
+    assert (state["writable"], state["database"]["state"]) == (False, "waiting")
+
+
 async def test_waiting_refusing_and_failed_database_states_include_a_reason(node):
     node.disk.is_stalled, full = True, TemporaryStorageError("disk is full")
     node.disk.progress.note_failure(full)
