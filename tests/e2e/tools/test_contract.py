@@ -52,6 +52,8 @@ COMMANDS = {
     "restore-named": Command(
         "restore old.db 100 storage.cfg",
         f"{WRITE}; sync /etc/pve; [ -e old.db ] || pmxcfs-db snapshot {DATABASE} old.db; {REMOVE}",
+        # A newer entry that the next round overwrites would be reported as lost.
+        meddle=rf"printf 'nfs: nas\n\tnodes meddled\n' >{STORAGES}",
     ),
     "move-node": Command(
         "move-node --dead old node1",
