@@ -138,7 +138,7 @@ class _GuestSteps:
         undos = dict(self._undos(suspects))
         keys = {}
         for vmid, own in reasons.items():
-            if own & {Reason.NO_VERSION, Reason.LOCKED}:
+            if own & {Reason.NO_VERSION, Reason.LOCKED} or own == {Finding.NOT_A_MEMBER}:
                 continue
             if own <= {*_NEEDS_NAME, Reason.NOTHING_TO_MIX}:
                 yield NextStep(vmid)

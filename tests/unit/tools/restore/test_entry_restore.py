@@ -676,4 +676,4 @@ def test_a_guest_that_was_rolled_back_keeps_its_parent():
 
 def test_a_guest_that_was_moved_to_an_unknown_node_is_a_failure():
     _, plan = restored({VM.replace("pve", "typo"): vm()}, {VM: vm()}, "100")
-    assert (plan.changes, reasons(plan.failures)) == ([], {"not_a_member"})
+    assert (plan.changes, reasons(plan.failures), advised(plan)) == ([], {"not_a_member"}, [])
