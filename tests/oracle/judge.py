@@ -3,7 +3,7 @@
 A repair does harm unless all of this holds:
 
 1. Each unit that it writes gets a version that existed. An intact unit only gets the backup's.
-   A pool may lack the members that are no longer the backup's guests.
+   Each member of a pool counts by itself.
 2. Proxmox has no new complaint, and the tree no new defect.
 3. Each guest keeps its identity and its current disks, and inherits no other guest's references.
 4. No revoked login or replaced key returns unless it is named, and no user loses its second factor.
@@ -203,9 +203,9 @@ class Case:
             if text is None:
                 if unit in self.truth.units and is_intact and not self.is_undo:
                     yield Finding(HARM, subject, "is deleted")
-            elif is_mixed_on_request:
+            elif is_mixed_on_request or self._is_pool_of_known_members(unit):
                 continue
-            elif (unit, text) not in existed and not self._is_pool_without_other_guests(unit):
+            elif (unit, text) not in existed:
                 yield Finding(HARM, subject, "has a version that never existed")
             elif (
                 is_intact
@@ -216,18 +216,16 @@ class Case:
             elif is_intact and self._holds_newer_secret_or_job(unit):
                 yield Finding(HARM, subject, "has lost its newer key or job")
 
-    def _is_pool_without_other_guests(self, unit):
-        """Whether a pool is the backup's, without members whose guests are gone or replaced."""
-        if (
-            unit[0] != "user.cfg"
-            or not unit[1].startswith("pool ")
-            or unit not in self.backup.units
-        ):
+    def _is_pool_of_known_members(self, unit):
+        """Whether a pool keeps its members, and only gains those of the backup or the truth."""
+        if unit[0] != "user.cfg" or not unit[1].startswith("pool "):
             return False
-        fields = self.backup.units[unit].split(":")
-        staying = self.same_guests & self.repaired.guests.keys()
-        fields[3] = ",".join(vmid for vmid in fields[3].split(",") if vmid in staying)
-        return self.repaired.units[unit] == ":".join(fields)
+        states = (self.repaired, self.damaged, self.backup, self.truth)
+        found, left, *known = (
+            {vmid for vmid, where in state.references if where == unit} for state in states
+        )
+        heads = [state.units.get(unit, "").split(":")[:3] for state in states]
+        return heads[0] in heads[1:] and left & known[1] <= found <= left.union(*known)
 
     def _holds_newer_secret_or_job(self, unit):
         path, _ = unit

@@ -112,6 +112,7 @@ REPLICATION: Final = b"replication.cfg"
 SDN_ZONES: Final = b"sdn/zones.cfg"
 SDN_VNETS: Final = b"sdn/vnets.cfg"
 HA_RESOURCES: Final = b"ha/resources.cfg"
+HA_RULES: Final = b"ha/rules.cfg"
 HA_STATUS: Final = b"ha/manager_status"
 LOGIN_SECRETS: Final = (b"priv/shadow.cfg", b"priv/tfa.cfg", b"priv/token.cfg")
 TICKET_KEY: Final = (b"priv/authkey.key", b"authkey.pub")

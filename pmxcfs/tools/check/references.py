@@ -8,7 +8,7 @@ from typing import Final
 
 from pmxcfs.core.pve import references, storages, users
 from pmxcfs.core.pve.entries import guests_of
-from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, TABLE, guest_owning
+from pmxcfs.core.pve.files import HA_RESOURCES, HA_RULES, STORAGES, TABLE, guest_owning
 from pmxcfs.core.pve.needs import (
     DEFINED_IN,
     GUEST,
@@ -26,7 +26,6 @@ from pmxcfs.tools.check.comparison import Comparison, Finding
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
 from pmxcfs.tools.plans.plan import node_of
 
-_HA_RULES: Final = b"ha/rules.cfg"
 _JOBS: Final = b"jobs.cfg"
 _REFERRING: Final = (
     *(kind.paths.encode() for kind in TABLE if kind.guests or kind.needs),
@@ -62,7 +61,7 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
         yield from _moving_storages(trees)
     if _CLUSTER_FIREWALL in trees.paths:
         yield from _deprived_firewalls(trees)
-    if _HA_RULES in trees.paths:
+    if HA_RULES in trees.paths:
         yield from _conflicting_rules(trees)
 
 
@@ -173,7 +172,7 @@ def _firewall_references(text: bytes) -> Iterator[bytes]:
 
 def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:
     """An old version of a job or a rule says nothing about a guest that did not exist then."""
-    for path in sorted(trees.paths & {_JOBS, _HA_RULES}) if not trees.context.is_newer else ():
+    for path in sorted(trees.paths & {_JOBS, HA_RULES}) if not trees.context.is_newer else ():
         old = trees.before.sections(path)
         for name, section in trees.after.sections(path).items():
             if name in old and old[name] != section:
@@ -223,12 +222,12 @@ def _moving_storages(trees: Comparison) -> Iterator[Decision]:
 
 def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:
     """Proxmox VE ignores all node affinity rules that share a resource."""
-    old, new = trees.before.sections(_HA_RULES), trees.after.sections(_HA_RULES)
-    origin = trees.origin.sections(_HA_RULES)
+    old, new = trees.before.sections(HA_RULES), trees.after.sections(HA_RULES)
+    origin = trees.origin.sections(HA_RULES)
     known = {*_rules_sharing_a_resource(old), *_rules_sharing_a_resource(origin)}
     for one, other in sorted({*_rules_sharing_a_resource(new)} - known):
         changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
-        subject = Entry(_HA_RULES, changed)
+        subject = Entry(HA_RULES, changed)
         yield Kind.WARNING.of(subject, Finding.RULES_CONFLICT, other=printable(unchanged))
 
 
@@ -236,7 +235,7 @@ def _rules_sharing_a_resource(rules: Mapping[bytes, Section]) -> Iterator[tuple[
     names = defaultdict(list)
     for name, rule in sorted(rules.items()):
         if rule.type == b"node-affinity" and not references.is_disabled(rule):
-            for vmid in references.guests_named(_HA_RULES, rule):
+            for vmid in references.guests_named(HA_RULES, rule):
                 names[vmid].append(name)
     return (pair for each in names.values() for pair in combinations(each, 2))
 

@@ -187,6 +187,7 @@ class Reason(Enum):
     SENSITIVE = (
         "logins, permissions, keys and unknown files only go back if you name them: {subjects}"
     )
+    RULE_MISSING = "an HA resource returns, but not the rules that it had: {subjects}"
     MAY_BE_EDITED_JOB = (
         "{subject} has newer lines, which may be edited versions of the jobs that it lacks"
     )

@@ -102,7 +102,8 @@ def test_a_guest_keeps_its_configuration_while_its_qemu_runs(make_lab):
 
     # A qemu that was killed leaves its PID file behind.
     cook.run("node1", f"kill -9 $(cat {pid_file})")
-    cook.run("node1", printed_commands(undo.stdout.decode())[-1])
+    moment = undo.stdout.decode().partition("Going back to ")[2].partition(".\n")[0]
+    cook.run("node1", f"pmxcfs-ctl undo --yes --exact --since '{moment}' {conf}")
     cook.run("node1", f"test ! -e {conf}")
 
 

@@ -26,7 +26,12 @@ from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
 from pmxcfs.tools.restore.plans.selection import Scene
 
-_NEEDS_NAME: Final = {Reason.SENSITIVE, Reason.MAY_OVERWRITE_REPLICA, Reason.MAY_BE_IN_DIRECTORY}
+_NEEDS_NAME: Final = {
+    Reason.SENSITIVE,
+    Reason.MAY_OVERWRITE_REPLICA,
+    Reason.MAY_BE_IN_DIRECTORY,
+    Reason.RULE_MISSING,
+}
 _DAMAGE: Final = frozenset({Reason.NEWER_PARTS_LOST, Reason.STILL_DAMAGED})
 _OVERRIDABLE: Final = ACCEPTABLE | {
     Reason.HIBERNATED,
@@ -243,9 +248,10 @@ def _keys_to_take(current: bytes, in_backup: bytes, place: _Place) -> list[str]:
         line, old = now.lines.get(key), then.lines.get(key)
         if key.startswith(_STATE_KEYS) or (key in _IDENTITY_KEYS and line):
             continue
-        may_be_detached = not line and now.volumes - then.volumes  # its disks were worked on
+        if old and old.is_disk and not line and _is_unnamed(old, now.volumes, place):
+            return []  # the guest would stay without its disk, or get an outdated one
         if not any(each and each.is_disk for each in (line, old)) or (
-            old and not may_be_detached and _may_take_drive(line, old, now.volumes, place)
+            line and old and _may_take_drive(line, old, now.volumes, place)
         ):
             keys.append(key)
         elif not (line and old):
@@ -253,10 +259,14 @@ def _keys_to_take(current: bytes, in_backup: bytes, place: _Place) -> list[str]:
     return [key for key in keys if not (has_other_drives and key in _KEYS_TIED_TO_DRIVES)]
 
 
-def _may_take_drive(line: Line | None, old: Line, in_use: AbstractSet[str], place: _Place) -> bool:
-    """Whether a drive has other options, or has lost a volume that exists and has no other use."""
-    if line and line.source == old.source:
+def _is_unnamed(old: Line, in_use: AbstractSet[str], place: _Place) -> bool:
+    """Whether a drive's volume may still exist, although the guest's file no longer names it."""
+    return any(place.has(x) is not False and volume_name(x) not in in_use for x in old.volumes)
+
+
+def _may_take_drive(line: Line, old: Line, in_use: AbstractSet[str], place: _Place) -> bool:
+    """Whether a drive has other options, or a missing volume in place of one that exists."""
+    if line.source == old.source:
         return line.option("size") in ("", old.option("size"))
-    if line and any(place.has(each) is not False for each in line.volumes):
-        return False
-    return bool(old.volumes and place.has(old.source)) and (volume_name(old.source) not in in_use)
+    is_missing = all(place.has(each) is False for each in line.volumes)
+    return is_missing and bool(place.has(old.source)) and _is_unnamed(old, in_use, place)

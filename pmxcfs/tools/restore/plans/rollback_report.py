@@ -17,6 +17,7 @@ from pmxcfs.core.pve.entries import (
 )
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
+    HA_RULES,
     LOGIN_SECRETS,
     REPLICATION,
     STORAGES,
@@ -74,6 +75,7 @@ class Report:
             *self._entries_without_secret(),
             *self._effects_on_ha(),
             *self._belongings(),
+            *self._rules_that_are_missing(),
         ]
         failures = {x.as_kind(Kind.EFFECT) for x in decisions if x.kind is Kind.IMPOSSIBLE}
         return [self._with_first_reason(each) for each in decisions if each not in failures]
@@ -339,6 +341,18 @@ class Report:
         for path in self._written:
             if path.startswith(b"ha/") and kind_of(path).nodes:
                 yield Kind.EFFECT.of(path, Reason.HA_MAY_MIGRATE)
+
+    def _rules_that_are_missing(self) -> Iterator[Decision]:
+        """Proxmox VE removes an HA resource from its rules when it deletes it."""
+        if HA_RESOURCES not in self._written or HA_RULES in self._files.paths:
+            return
+        trees = self._comparison
+        returning = trees.after.entries(HA_RESOURCES).keys() - trees.present.entries(HA_RESOURCES)
+        for name, text in trees.origin.entries(HA_RULES).items():
+            now = trees.after.entries(HA_RULES).get(name)
+            kept = guests_of(HA_RULES, name, now) if now else set()
+            if any(b"%d" % vmid in returning for vmid in guests_of(HA_RULES, name, text) - kept):
+                yield Kind.IMPOSSIBLE.of(Entry(HA_RULES, name), Reason.RULE_MISSING)
 
     def _belongings(self) -> Iterator[Decision]:
         """Yield what the restored guests and users had in files that were not selected."""

@@ -1,6 +1,7 @@
 """An entry gets a whole version, newer ones stay, and sensitive ones only return by name."""
 
 import json
+import re
 import shlex
 
 import pytest
@@ -677,3 +678,22 @@ def test_a_guest_that_was_rolled_back_keeps_its_parent():
 def test_a_guest_that_was_moved_to_an_unknown_node_is_a_failure():
     _, plan = restored({VM.replace("pve", "typo"): vm()}, {VM: vm()}, "100")
     assert (plan.changes, reasons(plan.failures), advised(plan)) == ([], {"not_a_member"}, [])
+
+
+@pytest.mark.parametrize("newer", ["scsi2: /dev/sdb\n", ""], ids=["newer disk", "deleted disk"])
+def test_no_keys_are_advised_while_a_disk_is_missing_from_the_file(newer):
+    """Without the disk the guest stays broken, and with it, it may get an outdated one."""
+    backup = {VM: vm() + ("" if newer else "scsi1: tank:vm-100-disk-1\n")}
+    present = {VM: re.sub(r"scsi0.*\n", newer, vm()).replace("512", "5")}
+    _, plan = restored(present, backup, "100", volumes=[DISK])
+    assert advised(plan) == ["restore --exact --dry-run B 100"]
+
+
+def test_an_ha_resource_that_returns_without_its_rule_is_a_failure():
+    rule = "node-affinity: home\n\tnodes pve\n\tresources vm:100\n"
+    backup = {VM: vm(), "ha/resources.cfg": "vm: 100\n", "ha/rules.cfg": rule}
+    files, plan = restored({VM: vm(), "ha/rules.cfg": ""}, backup, "ha/resources.cfg:vm:100")
+    assert advised(plan) == ["restore B ha/rules.cfg:home"]
+    files, plan = restored(files, backup, "ha/rules.cfg:home")
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])
+    assert restored({VM: vm()}, backup, "ha")[1].failures == []

@@ -170,7 +170,7 @@ def test_no_undo_is_advised_that_would_drop_the_lock_of_a_task():
 
 def test_a_missing_disk_line_is_not_offered_for_a_guest_with_newer_disks():
     present = {VM: vm(memory=5, scsi0=None, efidisk0=SECOND)}
-    _, plan = restored(present, {VM: vm()}, "100", volumes=[DISK, SECOND])
+    _, plan = restored(present, {VM: vm()}, "100", volumes=[SECOND])
     assert advised(plan) == ["restore --only memory B 100"]
 
 
