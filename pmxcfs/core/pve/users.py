@@ -205,18 +205,19 @@ def label_of(record: Record) -> bytes:
     return b"%b %b" % (record.kind, record.fields[0])
 
 
+_NAMING_USERS: Final = (b"token", b"group")
 _LINE_OF_ITEM: Final = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}
 
 
 def _place_for(kind: bytes, lines: list[bytes]) -> int:
     """Return where a new line follows all that it can refer to, and precedes what refers to it."""
     rank = LINE_ORDER.index(kind)
-    kinds = [line.partition(b":")[0].strip() for line in lines]
-    place = max((at for at, x in enumerate(kinds, 1) if x in LINE_ORDER[:rank]), default=0)
-    for at, each in enumerate(kinds[place:], place + 1):
+    place, may_advance = 0, True
+    for at, line in enumerate(lines, 1):
+        each = line.partition(b":")[0].strip()
         if each in LINE_ORDER[rank + 1 :]:
-            break
-        if each == kind:
+            may_advance = False
+        elif each in LINE_ORDER and (may_advance or (each == b"user" and kind in _NAMING_USERS)):
             place = at
     return place
 

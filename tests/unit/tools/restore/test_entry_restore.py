@@ -407,6 +407,13 @@ def test_a_user_returns_before_its_remaining_token():
     assert ANN in restored(present, LOGINS, "user.cfg:ann@pve")[0]["user.cfg"]
 
 
+def test_a_role_returns_before_its_permission_although_a_user_was_appended():
+    role, granted = "role:Ops:Sys.Modify:\n", "acl:1:/:root@pam:Ops:\n"
+    present, backup = {"user.cfg": ROOT + granted + ANN}, {"user.cfg": ROOT + role + granted}
+    files, _ = restored(present, backup, "user.cfg:role:Ops")
+    assert files["user.cfg"] == ROOT + role + granted + ANN
+
+
 def test_an_unreadable_line_stays_however_much_it_resembles_an_entry():
     present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace("user:ann", "user;ann")}
     files, plan = restored(present, LOGINS, "user.cfg", "user.cfg:ann@pve")
