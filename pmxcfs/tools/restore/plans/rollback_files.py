@@ -286,7 +286,7 @@ class OtherFiles:
         elif kind.role is Role.SECRET:
             if current or kind.syntax is not Syntax.SECTIONS:
                 yield _stays(entry, Reason.SENSITIVE)
-        elif path == DEFINED_IN["realm"] or self._has_newer_secret(entry):
+        elif path == DEFINED_IN["realm"] or (current and self._has_newer_secret(entry)):
             yield _stays(entry, Reason.SENSITIVE)
         elif current:
             now, then = (sections_of(each)[0] for each in (current, wanted))
