@@ -159,6 +159,7 @@ sub zfs {
 sub zfs_list {
     my $path = $_[-1];
     return map { "$path\@$_" } volume($path)->{snapshots}->@* if grep { $_ eq 'snapshot' } @_;
+    return volume($path) && $path if grep { $_ eq 'name' } @_;    # does it exist?
     return map {
         my $volume = volumes($path)->{$_};
         my $origin = $volume->{origin} ? "$path/$volume->{origin}\@__base__" : '-';
@@ -178,7 +179,7 @@ sub zfs_property {
 # Ceph
 
 sub rbd {
-    my $given = options(\@_, (map { "$_=s" } qw(p c m n auth_supported keyring format snap size image-format)), 'l');
+    my $given = options(\@_, (map { "$_=s" } qw(p c m n auth_supported auth_client_required keyring format snap size image-format)), 'l');
     my ($pool, $verb) = ($given->{p}, shift);
     $verb .= ' ' . shift if $verb eq 'snap';
     my ($path, $other) = map { "$pool/" . s{.*/}{}r } @_;

@@ -95,7 +95,8 @@ sub replace_hypervisor {
         return $real->($command, @options);
     });
     replace('PVE::Tools::run_fork', sub { $_[1]->() });
-    replace('PVE::QemuServer::do_snapshots_type', sub { 'storage' });
+    my $snapshots = $INC{'PVE/QemuServer/Snapshot.pm'} ? 'PVE::QemuServer::Snapshot' : 'PVE::QemuServer';    # moved in qemu-server 9.2
+    replace("${snapshots}::do_snapshots_type", sub { 'storage' });
     replace('PVE::Storage::volume_snapshot_delete', sub { $_[0]->(@_[1 .. 3]) });
     skip(qw(
         PVE::Systemd::enter_systemd_scope PVE::Systemd::wait_for_unit_removed
