@@ -27,6 +27,8 @@ LOCATION: Final = {
 }
 """The keys that identify the pool or the directory, for each of Proxmox's own storage types."""
 
+_VOLUME_TYPES: Final = {b"images": (b"vm-vol", b"vm-state"), b"rootdir": (b"ct-vol",)}
+
 
 def location_of(storage: Section) -> tuple[bytes, ...]:
     """Return a storage's type and the values that identify its pool; nothing if unknown."""
@@ -46,12 +48,16 @@ def overlap(one: Section | None, other: Section | None) -> bool:
         return False
     return (
         location_of(one) == location_of(other)
-        and _intersect(one, other, "nodes")
-        and _intersect(one, other, "content")
+        and _intersect({*one.items("nodes")}, {*other.items("nodes")})
+        and _intersect(content_of(one), content_of(other))
     )
 
 
-def _intersect(one: Section, other: Section, key: str) -> bool:
+def content_of(storage: Section) -> set[bytes]:
+    """Return what a storage may hold, with ``images`` and ``rootdir`` as their volume types."""
+    return {x for listed in storage.items("content") for x in _VOLUME_TYPES.get(listed, (listed,))}
+
+
+def _intersect(first: set[bytes], second: set[bytes]) -> bool:
     """Whether two lists have an item in common. A missing list may mean any item."""
-    first, second = ({*each.items(key)} for each in (one, other))
     return not first or not second or bool(first & second)

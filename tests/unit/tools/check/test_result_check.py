@@ -231,6 +231,25 @@ def test_storages_neither_share_a_pool_nor_leave_their_volumes():
     assert found(elsewhere, {}, having(offline=[b"thin"])) == []
 
 
+@pytest.mark.parametrize(
+    ("one", "other", "is_duplicate"),
+    [
+        (b"images", b"vm-vol", True),
+        (b"ct-vol", b"rootdir", True),
+        (b"vm-state", b"vm-vol", False),
+        (b"images", b"ct-vol", False),
+    ],
+)
+def test_a_content_type_includes_its_volume_types(one, other, is_duplicate):
+    def storage(name, content):
+        return STORAGE.replace(b"thin\n", name + b"\n").replace(b"images,rootdir", content)
+
+    alone = {b"storage.cfg": storage(b"b", other) + STORAGE.replace(b"pve", b"ssd")}
+    both = {b"storage.cfg": storage(b"a", one) + alone[b"storage.cfg"]}
+    findings = [finding for _, finding in found(alone, both, origin=TREE)]
+    assert findings == [Finding.DUPLICATE_STORAGE] * is_duplicate
+
+
 def test_only_a_new_complaint_of_proxmox_is_an_objection_to_its_unit():
     def read(files):
         return {
