@@ -13,7 +13,7 @@ Source: docs/formats.md, "Modes" and "Fsync group".
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
-from errno import EBUSY, EIO, EPERM
+from errno import EBUSY, EIO
 from hashlib import blake2b
 from struct import Struct
 from typing import Final
@@ -418,8 +418,8 @@ class Core:
                 sender, subtype, payload, time_s, now_s, ticket
             )
         except ProtocolError:
-            if is_own:
-                self.effects += self.callers.settle(count, -EPERM, self.repeated)
+            if is_own:  # other members may have applied it
+                self.effects += self.callers.settle(count, -EIO, self.repeated)
             raise
         self.chain.note(sender, count)
         if effects:

@@ -236,7 +236,7 @@ class Application:
             ticket: the local caller who waits for this message, if there is one.
 
         Raises:
-            ProtocolError: the message is refused; a local caller gets -EPERM.
+            ProtocolError: the message is refused; a local caller gets -EIO.
         """
         raise NotImplementedError
 
