@@ -49,6 +49,8 @@ OBSERVED_PATHS = (
     b"corosync.conf.new",
     b"cluster-id",
     b"storage.cfg",
+    b"multipath.cfg",
+    b"multipath-overrides.conf",
     b"user.cfg",
     b"domains.cfg",
     b"notifications.cfg",
@@ -90,8 +92,6 @@ OBSERVED_PATHS = (
     b"mapping/directory.cfg",
     b"mapping/pci.cfg",
     b"mapping/usb.cfg",
-    b"multipath.cfg",
-    b"multipath-overrides.conf",
 )
 """The files that have a change counter, in the order in which ``.version`` lists them."""
 

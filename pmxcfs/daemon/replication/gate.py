@@ -327,7 +327,8 @@ class Gate:
         cluster_id = self._application.cluster_id
         entry = tree.find(CLUSTER_ID)
         is_directory = entry is not None and entry.is_directory
-        if isinstance(operation, Delete) and (is_directory or cluster_id.is_removable):
+        is_removal = isinstance(operation, (Delete, Rename)) and operation.path == CLUSTER_ID
+        if is_removal and (is_directory or cluster_id.is_removable):
             return False
         return cluster_id.random_bytes is not None or cluster_id_of(tree) is not None
 

@@ -42,7 +42,8 @@ def test_forced_local_mode_makes_no_id_for_a_cluster(new_daemon):
     assert not (daemon.mountpoint / "cluster-id").exists()
 
 
-def test_a_separated_node_gets_its_own_id_after_a_removal_in_forced_local_mode(new_daemon):
+@pytest.mark.parametrize("remove", [os.unlink, lambda file: file.rename(f"{file}.old")])
+def test_a_separated_node_gets_its_own_id_after_a_removal_in_forced_local_mode(new_daemon, remove):
     daemon = new_daemon()
     daemon.start("-l", "--cluster-id")
     file = daemon.mountpoint / "cluster-id"
@@ -53,7 +54,7 @@ def test_a_separated_node_gets_its_own_id_after_a_removal_in_forced_local_mode(n
     with pytest.raises(PermissionError):
         file.write_text("x")
     (daemon.mountpoint / "corosync.conf").unlink()
-    file.unlink()
+    remove(file)
     assert daemon.stop() == 0
     daemon.start("--cluster-id")
     assert file.read_text() not in (old, "")
