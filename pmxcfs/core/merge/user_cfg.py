@@ -12,7 +12,7 @@ from pmxcfs.core.merge.parts import Format, Part
 from pmxcfs.core.merge.references import ObjectRef
 from pmxcfs.core.merge.settings import settings_to_take
 from pmxcfs.core.pve.needs import GUEST
-from pmxcfs.core.pve.users import Record, label_of, records_of_line
+from pmxcfs.core.pve.users import LINE_OF_ITEM, Record, label_of, records_of_line
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))
 """The order of line types in ``user.cfg``. Proxmox VE ignores references to later lines."""
@@ -47,7 +47,7 @@ def _split(_path: bytes, content: bytes) -> Iterator[Part]:
 
 def _part(record: Record) -> Part:
     meaning = (record.kind, *record.fields)
-    kind = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}.get(record.kind)
+    kind = LINE_OF_ITEM.get(record.kind)
     is_definition = kind is None and record.kind != b"acl"
     defines = (record.kind.decode(), record.fields[0]) if is_definition else None
     text = b":".join([kind or record.kind, *record.fields])
@@ -69,6 +69,8 @@ def _names(meaning: tuple[bytes, ...]) -> list[ObjectRef]:
             return [("pool", pool), (GUEST, guest)]
         case (b"storage", pool, storage):
             return [("pool", pool), ("storage", storage)]
+        case (b"network", pool, network):  # vnet/ZONE/VNET, with an optional VLAN
+            return [("pool", pool), *(("vnet", x) for x in network.split(b"/")[2:3])]
         case (b"acl", _, path, holder, role):
             kind = "group" if holder.startswith(b"@") else "token" if b"!" in holder else "user"
             objects = [(x, path[len(top) :]) for top, x in _OBJECTS.items() if path.startswith(top)]
@@ -95,6 +97,7 @@ def _join(parts: Iterable[Part]) -> bytes:
             fields.insert(1, listed(b"member", fields[0]))
         elif kind == b"pool":
             fields += [listed(b"guest", fields[0]), listed(b"storage", fields[0])]
+            fields += filter(None, [listed(b"network", fields[0])])
         elif kind == b"acl":
             roles = listed(kind, *fields[:3])
             fields[2:] = [listed(b"holders", *fields[:2], roles), roles]

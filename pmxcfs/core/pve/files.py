@@ -65,7 +65,8 @@ class Kind(NamedTuple):
         storages: the fields that name a storage.
         pools: the fields that name a pool.
         ha_resources: the fields that name an HA resource.
-        needs: the fields that name another entry, and are called after its kind, as ``zone`` is.
+        needs: the fields that name another entry, as ``KIND:FIELD``, or as ``zone`` if both have
+            that name.
         secrets: the fields that are a secret, or belong to one.
         mention: a pattern for references to ``NODE`` that only the owner can change.
         claims: what no two sections may have.
@@ -126,6 +127,8 @@ RULES_OF_GUEST: Final = "the HA rules of guest"
 PLACEMENT_OF_GUEST: Final = "the location or replication of guest"
 
 _SDN: Final = "domain-sdn"
+_ROOT_CA: Final = "domain-pve-root-ca"
+_CEPH_KEYS: Final = "cephx-key-migration"
 _SETTING: Final = Role.SETTING
 _SECRET: Final = Role.SECRET
 _IDENTITY: Final = Role.IDENTITY
@@ -175,8 +178,9 @@ TABLE: Final = (
     Kind("priv/storage/*.master.pem priv/storage/*.pw priv/storage/*.enc", "Storage::PBSPlugin",
          _SECRET, locks="file-storage_cfg", owner="storage"),
     Kind("priv/ceph/*.keyring priv/ceph/*.secret priv/ceph/*.conf", "CephConfig", _SECRET,
-         locks="file-storage_cfg", owner="storage"),
-    Kind("priv/*.keyring ceph/*.keyring", "Ceph::Tools", _SECRET),
+         locks=f"file-storage_cfg {_CEPH_KEYS}", owner="storage"),
+    Kind("priv/*.keyring ceph/*.keyring", "Ceph::Tools", _SECRET, locks=_CEPH_KEYS),
+    Kind("priv/cephx-key-migration.json", "Ceph::KeyMigration", _STATE, locks=_CEPH_KEYS),
     Kind("priv/zfs/*", "Storage::ZFSPlugin", _SECRET),
     Kind("ceph.conf", "CephConfig", _STATE, Syntax.TEXT, "file",
          mention=r"^\s*(\[(mon|mds|mgr)\.|host\s*=\s*)NODE"),
@@ -222,10 +226,11 @@ TABLE: Final = (
     Kind("priv/tfa.cfg", "AccessControl", _SECRET, Syntax.FACTORS, "file"),
     # Keys and certificates
     Kind("authkey.pub authkey.pub.old priv/authkey.key", "AccessControl", _SECRET, locks="authkey"),
-    Kind("pve-root-ca.pem priv/pve-root-ca.key pve-www.key", "Cluster::Setup", _SECRET),
-    Kind("priv/pve-root-ca.srl", "Cluster::Setup", _STATE),
-    Kind("nodes/*/pve-ssl.* nodes/*/pveproxy-ssl.*", "CertHelpers", _SECRET,
-         locks="/run/lock/pve-certs.lock"),
+    Kind("pve-root-ca.pem priv/pve-root-ca.key", "Cluster::Setup", _SECRET, locks=_ROOT_CA),
+    Kind("priv/pve-root-ca.srl", "Cluster::Setup", _STATE, locks=_ROOT_CA),
+    Kind("pve-www.key", "Cluster::Setup", _SECRET),
+    Kind("nodes/*/pve-ssl.*", "CertHelpers", _SECRET, locks=f"{_ROOT_CA} /run/lock/pve-certs.lock"),
+    Kind("nodes/*/pveproxy-ssl.*", "CertHelpers", _SECRET, locks="/run/lock/pve-certs.lock"),
     Kind("nodes/*/ssh_known_hosts", "SSHInfo", _SECRET),
     Kind("priv/authorized_keys", "Cluster::Setup", _SECRET, Syntax.AUTHORIZED_KEYS),
     Kind("priv/known_hosts", "Cluster::Setup", _SECRET, Syntax.KNOWN_HOSTS),
@@ -240,7 +245,7 @@ TABLE: Final = (
     Kind("sdn/firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vnet-*"),
     # SDN. Its changes wait until they are applied, together with whatever else is pending.
     Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
-         named_by="zone", needs="controller",
+         named_by="zone", needs="controller controller:secondary-controllers",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
          "dns+reversedns+dnszone"),

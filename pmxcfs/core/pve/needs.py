@@ -159,8 +159,9 @@ def _needs_of_section(path: bytes, section: Section) -> Iterator[Need]:
         for key in keys.split():
             names = section.items(key)
             yield from (Need(what, x) if "." in key else _need_of_job(what, x) for x in names)
-    for key in kind.needs.split():
-        yield from (Need(key, each) for each in section.items(key))
+    for field in kind.needs.split():
+        what, _, key = field.partition(":")
+        yield from (Need(what, each) for each in section.items(key or what))
     for key in kind.ha_resources.split():
         yield from (Need(HA_RESOURCE, each.rpartition(b":")[2]) for each in section.items(key))
     for key in kind.nodes.split() if kind.guests else ():

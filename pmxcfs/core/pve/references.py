@@ -11,7 +11,9 @@ from pmxcfs.core.pve.guests import Disk, guest_of
 from pmxcfs.core.pve.sections import Section, by_name, joined, sections_of, split_list
 
 # Source: PVE::Storage::Plugin. Any other type comes from a third party's plugin.
-_SHARED_TYPES: Final = b"iscsi iscsidirect nfs cifs glusterfs rbd cephfs zfs drbd pbs".split()
+_SHARED_TYPES: Final = (
+    b"iscsi iscsidirect nvmeof nfs cifs glusterfs rbd cephfs zfs drbd pbs".split()
+)
 _LOCAL_TYPES: Final = b"dir btrfs lvm lvmthin zfspool esxi".split()
 
 _TRUE: Final = frozenset({b"", b"1", b"on", b"yes", b"true"})

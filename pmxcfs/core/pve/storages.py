@@ -20,6 +20,7 @@ LOCATION: Final = {
     b"lvm": "vgname",
     b"lvmthin": "vgname thinpool",
     b"nfs": "server export",
+    b"nvmeof": "subsysnqn",
     b"pbs": "server datastore namespace",
     b"rbd": "monhost pool namespace",
     b"zfs": "portal target pool",

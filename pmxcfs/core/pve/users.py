@@ -17,13 +17,21 @@ from pmxcfs.core.pve.sections import is_significant, split_list
 LINE_ORDER: Final = (b"user", b"token", b"group", b"pool", b"role", b"acl")
 """Proxmox VE ignores a reference to a later line."""
 
+LINE_OF_ITEM: Final = {
+    b"member": b"group",
+    b"guest": b"pool",
+    b"storage": b"pool",
+    b"network": b"pool",
+}
+"""The type of line that lists each kind of item."""
+
 
 class Record(NamedTuple):
     """One statement of user.cfg.
 
     Attributes:
-        kind: the type of its line, or for an item of a list: ``member`` (of a group), ``guest`` or
-            ``storage`` (of a pool).
+        kind: the type of its line, or for an item of a list: ``member`` (of a group), or
+            ``guest``, ``storage`` or ``network`` (of a pool).
         fields: for an item, the group or pool and the item. For a permission, the propagation flag,
             the path, the holder and the role. Otherwise the line's fields that are no such lists.
         text: a line that states only this.
@@ -43,7 +51,7 @@ class Record(NamedTuple):
                 return b"group:%b:%b" % self.fields
             case b"guest":  # a guest has only one pool
                 return b"pool-of:" + self.fields[1]
-            case b"storage":
+            case b"storage" | b"network":  # only the latter has a slash
                 return b"pool:%b:%b" % self.fields
             case b"acl":
                 return b":".join([b"acl", *self.fields[1:]])
@@ -77,11 +85,12 @@ def records_of_line(line: bytes) -> list[Record] | None:
         case (b"group", name, users, comment, b""):
             group = Record(kind, (name, comment), _line(kind, name, b"", comment))
             return [group, *_items(b"member", name, users, b"group:%b:%b::")]
-        case (b"pool", name, comment, guests, storages):
+        case (b"pool", name, comment, guests, storages, *networks) if not networks[1:]:
             return [
                 Record(kind, (name, comment), _line(kind, name, comment, b"", b"")),
                 *_items(b"guest", name, guests, b"pool:%b::%b::"),
                 *_items(b"storage", name, storages, b"pool:%b:::%b:"),
+                *_items(b"network", name, b"".join(networks), b"pool:%b::::%b:"),
             ]
         case (b"acl", propagates, path, holders, roles):
             path = re.sub(rb"/+", b"/", path).rstrip(b"/") or b"/"
@@ -108,8 +117,8 @@ def with_records(content: bytes, changes: Mapping[bytes, Record | None]) -> byte
     new = [each for each in changes.values() if each is not None]
     items = defaultdict(list)
     for each in new:
-        if each.kind in _LINE_OF_ITEM:
-            items[b"%b:%b" % (_LINE_OF_ITEM[each.kind], each.fields[0])].append(each)
+        if each.kind in LINE_OF_ITEM:
+            items[b"%b:%b" % (LINE_OF_ITEM[each.kind], each.fields[0])].append(each)
 
     def rewritten(line: bytes) -> list[bytes]:
         records = records_of_line(line) or []
@@ -198,15 +207,14 @@ def label_of(record: Record) -> bytes:
             return b"%b in group %b" % (user, group)
         case (b"guest", _, guest):
             return b"the pool of guest " + guest
-        case (b"storage", pool, storage):
-            return b"storage %b in pool %b" % (storage, pool)
+        case (b"storage" | b"network", pool, item):
+            return b"%b %b in pool %b" % (record.kind, item, pool)
         case (b"acl", _, path, holder, role):
             return b"role %b of %b on %b" % (role, holder, path)
     return b"%b %b" % (record.kind, record.fields[0])
 
 
 _NAMING_USERS: Final = (b"token", b"group")
-_LINE_OF_ITEM: Final = {b"member": b"group", b"guest": b"pool", b"storage": b"pool"}
 
 
 def _place_for(kind: bytes, lines: list[bytes]) -> int:
@@ -245,7 +253,8 @@ def _line_with_items(head: Record, items: list[Record]) -> bytes:
     if head.kind == b"group":
         return _line(b"group", head.fields[0], listed(b"member"), head.fields[1])
     if head.kind == b"pool":
-        return _line(b"pool", *head.fields, listed(b"guest"), listed(b"storage"))
+        networks = filter(None, [listed(b"network")])  # older versions lack this field
+        return _line(b"pool", *head.fields, listed(b"guest"), listed(b"storage"), *networks)
     return head.text
 
 

@@ -3,7 +3,6 @@
 import errno
 import fcntl
 import os
-import re
 import time
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
@@ -24,14 +23,6 @@ from pmxcfs.tools.system.mount import Mount
 POLL_S = 0.1
 QUIET_S = 3.0
 
-ANY_DOMAIN = "domain-*"
-"""Stands for a lock whose name we do not know, so that it can only be awaited, and not taken.
-
-Since pve-cluster 9.1.8, certificates are issued under a cluster lock. Its Cluster.pm leaves only
-``authkey`` and the locks of ``cfs_lock_domain`` for that.
-"""
-_CERTIFICATE = re.compile(rb"(^|/)pve-(root-ca|ssl)\.\w+$")
-
 
 def locks_for(change: Change) -> set[str]:
     """Return the locks to hold during a change."""
@@ -40,8 +31,6 @@ def locks_for(change: Change) -> set[str]:
     names = {*locks_of(change.path), *locks_of(change.source or b"")}
     if adopts_uid:
         names.add(GUEST_IDENTITY_LOCK)
-    if _CERTIFICATE.search(change.path):
-        names |= {"authkey", ANY_DOMAIN}
     return names
 
 
@@ -119,8 +108,6 @@ class Locks:
     def _try(self, name: str) -> bool:
         if name in self._held:
             return True
-        if name == ANY_DOMAIN:
-            return self._are_domains_free()
         if not self._held:
             self._since_s = time.monotonic()
         place = self._place(name)
@@ -142,19 +129,8 @@ class Locks:
             self._held[name] = stack.pop_all()
         return True
 
-    def _are_domains_free(self) -> bool:
-        others = {*self._mount.call(_matching, self._place(ANY_DOMAIN))} - self._held.keys()
-        for name in others:
-            with suppress(OSError):
-                self._mount.call(os.utime, self._place(name), (0, 0))  # removes an expired lock
-        return not others
-
     def _place(self, name: str) -> Path:
         return self._mount.root / "priv/lock" / name  # an absolute name replaces the rest
-
-
-def _matching(pattern: Path) -> list[str]:
-    return [lock.name for lock in pattern.parent.glob(pattern.name)]
 
 
 def _create(lock: Path) -> int:

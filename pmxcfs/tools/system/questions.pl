@@ -151,8 +151,8 @@ sub reader_of {
     } elsif ($path =~ m!^nodes/[^/]+/config$!) {
         return sub { PVE::NodeConfig::parse_node_config($planned{$path}, $file) };
     } elsif ($path eq 'notifications.cfg') {
-        return if !Proxmox::RS::Notify->can('parse_config');
-        return sub { Proxmox::RS::Notify->parse_config($planned{$path}, '') };
+        my ($class) = grep { $_->can('parse_config') } qw(PVE::RS::Notify Proxmox::RS::Notify) or return;
+        return sub { $class->parse_config($planned{$path}, '') };
     }
     my (undef, $registered) = eval { PVE::Cluster::cfs_file_version($path) } or return;
     return sub { $registered->{parser}->($file, $planned{$path}) };

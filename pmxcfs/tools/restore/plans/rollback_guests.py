@@ -150,6 +150,8 @@ class Guests:
         """Whether the files prove that a guest is another one. People edit MACs, and even UUIDs."""
         texts = (self.in_backup(vmid) or b"", self.newest(vmid))
         old, new = (guest_of(each).identity for each in texts)
+        if old.uid and new.uid:  # a clone has the creation time of its template
+            return old.uid != new.uid
         is_one_creation = old.creation_time and old.creation_time == new.creation_time
         has_only_macs = not all(x.uid or x.uuid or x.creation_time for x in (old, new))
         return is_same_guest(*texts) is False and not (is_one_creation or has_only_macs)

@@ -263,6 +263,14 @@ def test_user_cfg_is_written_in_the_order_that_proxmox_needs_with_its_comments()
     ]
 
 
+def test_the_vnets_of_a_pool_are_merged_like_its_storages():
+    before, there, here = (
+        f"pool:p:::{lists}:\n" for lists in (":vnet/z/a", "local:vnet/z/a", ":vnet/z/a,vnet/z/b")
+    )
+    merged_text = merged_file("user.cfg", before, there, here)[0][0]
+    assert merged_text.split() == ["pool:p:::local:vnet/z/a,vnet/z/b:"]
+
+
 def test_a_guest_moved_to_two_nodes_stays_where_the_cluster_has_it():
     old = f"{GUESTS}/101.conf"
     there, here = (f"nodes/{node}/qemu-server/101.conf" for node in ("two", "three"))

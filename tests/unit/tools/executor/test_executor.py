@@ -54,9 +54,16 @@ def test_the_lock_of_ha_is_only_held_for_its_own_file(mount):
     assert mount.held == [identity, {*identity, "domain-ha"}, identity]
 
 
-@pytest.mark.parametrize("lock", ["domain-of-a-later-release", "authkey"])
-@pytest.mark.parametrize("path", [b"priv/pve-root-ca.key", b"nodes/a/pve-ssl.pem"])
-def test_no_certificate_is_written_while_proxmox_may_be_issuing_one(mount, path, lock):
+@pytest.mark.parametrize(
+    ("path", "lock"),
+    [
+        (b"priv/pve-root-ca.key", "domain-pve-root-ca"),
+        (b"priv/pve-root-ca.srl", "domain-pve-root-ca"),
+        (b"nodes/a/pve-ssl.pem", "domain-pve-root-ca"),
+        (b"priv/ceph.client.admin.keyring", "cephx-key-migration"),
+    ],
+)
+def test_no_key_is_written_while_proxmox_renews_it(mount, path, lock):
     (mount.locks / lock).mkdir()
     with pytest.raises(CommandError, match="another program holds the lock"):
         execute(mount, Change(path, None, b"old"))

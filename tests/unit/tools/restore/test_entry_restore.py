@@ -704,3 +704,27 @@ def test_an_ha_resource_that_returns_without_its_rule_is_a_failure():
     files, plan = restored(files, backup, "ha/rules.cfg:home")
     assert (files.items() >= backup.items(), plan.failures) == (True, [])
     assert restored({VM: vm()}, backup, "ha")[1].failures == []
+
+
+def test_a_pool_with_a_newer_vnet_keeps_it_and_gets_back_its_storage():
+    old, now = (f"{ROOT}pool:p::100:{lists}:\n" for lists in ("tank", ":vnet/z/v"))
+    present, backup = ({VM: vm(), "user.cfg": text} for text in (now, old))
+    files, plan = restored(present, backup, "user.cfg:pool:p:tank")
+    assert (files["user.cfg"], plan.failures) == (f"{ROOT}pool:p::100:tank:vnet/z/v:\n", [])
+
+
+def test_a_vnet_only_returns_to_its_pool_by_name():
+    old, now = (f"{ROOT}pool:p:::tank:{vnets}:\n" for vnets in ("vnet/z/v", ""))
+    files, plan = restored({"user.cfg": now}, {"user.cfg": old})
+    assert (files["user.cfg"], advised(plan)) == (now, ["restore B user.cfg:pool:p:vnet/z/v"])
+    files, plan = restored({"user.cfg": now}, {"user.cfg": old}, "user.cfg:pool:p:vnet/z/v")
+    assert (files["user.cfg"], plan.failures) == (old, [])
+
+
+@pytest.mark.parametrize("key", ["controller", "secondary-controllers"])
+def test_a_zone_does_not_return_without_its_controller(key):
+    backup = {"sdn/zones.cfg": f"evpn: z\n\t{key} c\n", "sdn/controllers.cfg": "evpn: c\n"}
+    present = dict.fromkeys(backup, "")
+    _, plan = restored(present, backup, "sdn/zones.cfg")
+    assert (plan.changes, bool(plan.failures)) == ([], True)
+    assert restored(present, backup, *backup)[1].failures == []

@@ -344,6 +344,12 @@ def test_exact_replaces_an_edited_uuid_but_no_later_guest():
         assert reasons(plan.failures) == {"identity_changes"}
 
 
+def test_exact_replaces_no_later_clone_of_the_same_template():
+    old, now = (vm(meta=f"creation-qemu=9.2.0,ctime=1700000000,uid={x * 20}") for x in "ab")
+    _, plan = restored({VM: now}, {VM: old}, "100", is_exact=True)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"identity_changes"})
+
+
 def test_a_newer_guest_that_proxmox_cannot_read_is_a_failure():
     def read(files):
         return {x: [Complaint(1, "unable to parse")] * (b"cores=" in y) for x, y in files.items()}
