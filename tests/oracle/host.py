@@ -197,11 +197,11 @@ def new_installation(c_daemon, nodes, keeps_history):
 
 
 def read_tree():
-    """Return the content of each file in /etc/pve, except for corosync.conf and virtual files."""
+    """Return the content of each file in /etc/pve, except for those that the daemon provides."""
     tree = {}
     for folder, _, names in os.walk(MOUNT):
         for name in names:
-            if not name.startswith(".") and name != "corosync.conf":
+            if not name.startswith(".") and name not in ("corosync.conf", "cluster-id"):
                 path = Path(folder, name)
                 if not path.is_symlink():
                     tree[str(path.relative_to(MOUNT))] = path.read_bytes().decode(errors="replace")
