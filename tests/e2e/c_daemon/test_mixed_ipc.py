@@ -68,7 +68,8 @@ EDGES = [
     *((PROPERTY, vmid(100) + prop + b"\0") for prop in (b"quote", b"empty", b"blank", b"snapshot")),
     *((PROPERTY, vmid(100) + prop) for prop in (b"namX", b"n", b"end\0x", b"Name\0")),
     *((PROPERTY, vmid(number) + b"name\0") for number in (1, 99, 101, 102, 103, 2**32 - 1)),
-    *((PROPERTY, vmid(number)) for number in (1, 100, 103)),
+    # For a missing guest, such a short request gets ENOENT from 9.1.6, and EINVAL from 9.1.7.
+    *((PROPERTY, vmid(number)) for number in (1, 100)),
     (PROPERTIES, vmid(100) + b"\3name\0lock\0end\0"),
     (PROPERTIES, vmid(100) + b"\2end\0name\0"),
     (PROPERTIES, vmid(100) + b"\2name\0name\0"),
