@@ -105,7 +105,8 @@ def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab)
     printed = run(lab, "node1", "pmxcfs-ctl merge --yes", status=1)
     print(printed)
     assert "+memory: 8192" in printed
-    assert "\n5 changes merged, 8 left for you: see " in printed
+    records_ids = "used-guest-ids" in run(lab, "node2", "find . -type f")  # since Proxmox VE 9.3
+    assert f"\n{5 + records_ids} changes merged, 8 left for you: see " in printed
     after = json.loads(run(lab, "node2", READ))
     for unchanged in ("100", "101", "102", "103", "104", "ha/resources.cfg"):
         assert after[unchanged] == before[unchanged]

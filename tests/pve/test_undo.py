@@ -75,7 +75,9 @@ def shell(tmp_path_factory):
 
 
 def files_of(shell):
-    names = shell.run("find . -type f ! -name '.*' ! -name crm_commands -printf '%P\\n'")[1]
+    """Return the files, except for HA's commands and the used VMIDs, which never go back."""
+    others = "! -name '.*' ! -name crm_commands ! -name used-guest-ids"
+    names = shell.run(f"find . -type f {others} -printf '%P\\n'")[1]
     return {name: shell.run(f"cat {name}")[1] for name in sorted(names.split())}
 
 
