@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -127,4 +128,6 @@ def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab)
     assert after["user.cfg"]["acl_root"]["children"]["vms"]["children"].keys() == {"110"}
     merged = run(lab, "node2", "cat user.cfg")
     rewritten = run(lab, "node2", "pveum group add x; pveum group delete x; cat user.cfg")
+    # Proxmox VE 9.3 ends each pool with its list of VNets, even if that is empty.
+    rewritten = re.sub(r"(?m)^(pool(:[^:\n]*){4}:):$", r"\1", rewritten)
     assert sorted(merged.split()) == sorted(rewritten.split())
