@@ -18,7 +18,7 @@ log = get_logger("main")
 DPKG_DIR = Path("/var/lib/dpkg")
 CLUSTER_MODULE = Path("/usr/share/perl5/PVE/Cluster.pm")
 
-SUPPORTED = (((8, 0, 0), (8, 1, 3)), ((9, 0, 7), (9, 1, 6)))
+SUPPORTED = (((8, 0, 0), (8, 1, 3)), ((9, 0, 7), (9, 1, 17)))
 """The oldest and the newest supported version of each major release."""
 
 NEWER_RELEASE = "apt-cache policy pmxcfs"

@@ -9,7 +9,7 @@ from tests.support.proxmox_version import install_pve_cluster
 
 @pytest.mark.parametrize(
     ("version", "warnings"),
-    [("8.0.10", 0), ("8.1.3", 0), ("9.1.6+b1", 0), ("8.1.4", 1), ("9.1.10", 1), ("10.0.0", 1)],
+    [("8.0.10", 0), ("8.1.3", 0), ("9.1.17+b1", 0), ("8.1.4", 1), ("9.1.18", 1), ("10.0.0", 1)],
 )
 def test_only_an_untested_version_is_logged(monkeypatch, tmp_path, version, warnings):
     install_pve_cluster(monkeypatch, tmp_path, version)
