@@ -66,7 +66,7 @@ class Kind(NamedTuple):
         pools: the fields that name a pool.
         ha_resources: the fields that name an HA resource.
         needs: the fields that name another entry, as ``KIND:FIELD``, or as ``zone`` if both have
-            that name.
+            that name. An underscore in ``KIND`` stands for a space.
         secrets: the fields that are a secret, or belong to one.
         mention: a pattern for references to ``NODE`` that only the owner can change.
         claims: what no two sections may have.
@@ -112,6 +112,8 @@ STORAGES: Final = b"storage.cfg"
 REPLICATION: Final = b"replication.cfg"
 SDN_ZONES: Final = b"sdn/zones.cfg"
 SDN_VNETS: Final = b"sdn/vnets.cfg"
+SDN_FABRICS: Final = b"sdn/fabrics.cfg"
+WIREGUARD_KEYS: Final = b"priv/wg-keys.cfg"
 HA_RESOURCES: Final = b"ha/resources.cfg"
 HA_RULES: Final = b"ha/rules.cfg"
 HA_STATUS: Final = b"ha/manager_status"
@@ -245,23 +247,30 @@ TABLE: Final = (
     Kind("sdn/firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vnet-*"),
     # SDN. Its changes wait until they are applied, together with whatever else is pending.
     Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
-         named_by="zone", needs="controller controller:secondary-controllers",
+         named_by="zone", needs="controller controller:secondary-controllers fabric IPAM:ipam "
+         "DNS_server:dns DNS_server:reversedns",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
          "dns+reversedns+dnszone"),
     Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet", needs="zone",
          claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)")),
     Kind("sdn/controllers.cfg", "Network::SDN::Controllers", _SETTING, _SECTIONS, f"{_SDN} file",
-         "controller", mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
+         "controller", needs="fabric route_map:route-map-in route_map:route-map-out",
+         mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
     Kind("sdn/ipams.cfg", "Network::SDN::Ipams", _SETTING, _SECTIONS, _SDN, "IPAM",
          secrets="token"),
     Kind("sdn/dns.cfg", "Network::SDN::Dns", _SETTING, _SECTIONS, _SDN, "DNS server",
          secrets="key"),
-    Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN,
+    Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN, "fabric",
+         needs="zone prefix_list:route_filter route_map:route_map_in route_map:route_map_out "
+         "route_map:redistribute.route-map",
          mention=r"^\w+_node:.*_NODE"),
     Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN, needs="vnet"),
-    Kind("sdn/route-maps.cfg sdn/prefix-lists.cfg", "Cluster", _SETTING, _SECTIONS, _SDN),
-    Kind("priv/wg-keys.cfg", "Cluster", _SECRET, locks=_SDN),
+    Kind("sdn/route-maps.cfg", "Network::SDN::RouteMaps", _SETTING, _SECTIONS, _SDN, "route map",
+         needs="route_map:call"),
+    Kind("sdn/prefix-lists.cfg", "Network::SDN::PrefixLists", _SETTING, _SECTIONS, _SDN,
+         "prefix list"),
+    Kind("priv/wg-keys.cfg", "Network::SDN::WireGuard", _SECRET, locks=_SDN),
     Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN),
     Kind("sdn/.lock", "Network::SDN", _RUNTIME, locks=_SDN),
     Kind("sdn/pve-ipam-state.json priv/ipam.db", "Network::SDN::Ipams::PVEPlugin", _STATE,

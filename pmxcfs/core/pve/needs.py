@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from pmxcfs.core.pve import references
 from pmxcfs.core.pve.entries import entries_of, guests_of
-from pmxcfs.core.pve.files import HA_RESOURCES, STORAGES, TABLE, Syntax, kind_of
+from pmxcfs.core.pve.files import HA_RESOURCES, SDN_FABRICS, STORAGES, TABLE, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.sections import Section, sections_of, seen_by_proxmox
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -20,6 +20,7 @@ NODE: Final = "node"
 POOL: Final = "pool"
 STORAGE: Final = "storage"
 HA_RESOURCE: Final = "HA resource"
+ROUTE_MAP: Final = "route map"
 
 DEFINED_IN: Final = {
     POOL: USERS,
@@ -28,7 +29,7 @@ DEFINED_IN: Final = {
 }
 """The file whose entries define each kind of object."""
 
-_BUILT_IN: Final = frozenset({(STORAGE, b"local"), ("target", b"mail-to-root")})
+_BUILT_IN: Final = frozenset({(STORAGE, b"local"), ("target", b"mail-to-root"), ("IPAM", b"pve")})
 _CONTENT_OF_DISK: Final = {b"vm": (b"images", b"vm-vol"), b"ct": (b"rootdir", b"ct-vol")}
 _CONTENT_OF_STATE: Final = (b"images", b"vm-state")
 _MAPPINGS: Final = {
@@ -51,11 +52,6 @@ class Need(NamedTuple):
     name: bytes
     node: bytes = b""
     types: tuple[bytes, ...] = ()
-
-    @property
-    def entry(self) -> bytes:
-        """The name of the entry that defines the object."""
-        return b"pool:" + self.name if self.what == POOL else self.name
 
 
 class Configuration:
@@ -88,6 +84,13 @@ class Configuration:
             self._sections[path] = seen_by_proxmox(self.files.get(path, b""))
         return self._sections[path]
 
+    def entry_for(self, need: Need) -> bytes:
+        """Return the name of the entry that defines an object. A route map has several."""
+        if need.what == ROUTE_MAP:
+            names = self.sections(DEFINED_IN[ROUTE_MAP])
+            return next((x for x in names if x.rpartition(b"_")[0] == need.name), b"")
+        return b"pool:" + need.name if need.what == POOL else need.name
+
     def provides(self, need: Need) -> bool:
         """Whether a reference resolves."""
         if need not in self._answers:
@@ -101,8 +104,8 @@ class Configuration:
             own_type = references.resource_type(self.places.get(int(need.name), b""))
             return own_type in (need.types or _CONTENT_OF_DISK)
         if need.what == POOL:
-            return need.entry in self.entries(USERS)
-        section = self.sections(DEFINED_IN[need.what]).get(need.name)
+            return self.entry_for(need) in self.entries(USERS)
+        section = self.sections(DEFINED_IN[need.what]).get(self.entry_for(need))
         if section is None:
             return (need.what, need.name) in _BUILT_IN
         if need.what != STORAGE:
@@ -161,13 +164,19 @@ def _needs_of_section(path: bytes, section: Section) -> Iterator[Need]:
             yield from (Need(what, x) if "." in key else _need_of_job(what, x) for x in names)
     for field in kind.needs.split():
         what, _, key = field.partition(":")
-        yield from (Need(what, each) for each in section.items(key or what))
+        yield from (Need(what.replace("_", " "), each) for each in section.items(key or what))
     for key in kind.ha_resources.split():
         yield from (Need(HA_RESOURCE, each.rpartition(b":")[2]) for each in section.items(key))
     for key in kind.nodes.split() if kind.guests else ():
         yield from (Need(NODE, each.partition(b":")[0]) for each in section.items(key))
     if path == HA_RESOURCES:
         yield from (Need("HA group", each) for each in section.items("group"))
+    elif path == SDN_FABRICS and section.type.endswith(b"_node"):  # it is named FABRIC_NODE
+        yield Need("fabric", section.name.partition(b"_")[0])
+    elif path == DEFINED_IN[ROUTE_MAP]:
+        for condition in section.properties("match"):
+            if condition.get(b"key", b"").endswith(b"-prefix-list"):
+                yield Need("prefix list", condition.get(b"value", b""))
 
 
 def _need_of_job(what: str, name: bytes) -> Need:

@@ -41,6 +41,10 @@ class Section(NamedTuple):
         prefix = member.encode() + b"=" if member else b""
         return [each.removeprefix(prefix) for each in items if each.startswith(prefix)]
 
+    def properties(self, key: str) -> list[dict[bytes, bytes]]:
+        """Return the members of each property string in an array, such as ``name=a,port=1``."""
+        return [dict(re.findall(rb"([^,=]+)=([^,]*)", value)) for value in self.values(key)]
+
     @property
     def has_valid_header(self) -> bool:
         """Whether its first line has only a type and a name. A mapping has a name and settings."""

@@ -6,9 +6,17 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from typing import Final
 
-from pmxcfs.core.pve import references, storages, users
+from pmxcfs.core.pve import references, storages, users, wireguard
 from pmxcfs.core.pve.entries import guests_of
-from pmxcfs.core.pve.files import HA_RESOURCES, HA_RULES, STORAGES, TABLE, guest_owning
+from pmxcfs.core.pve.files import (
+    HA_RESOURCES,
+    HA_RULES,
+    SDN_FABRICS,
+    STORAGES,
+    TABLE,
+    WIREGUARD_KEYS,
+    guest_owning,
+)
 from pmxcfs.core.pve.needs import (
     DEFINED_IN,
     GUEST,
@@ -63,6 +71,8 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
         yield from _deprived_firewalls(trees)
     if HA_RULES in trees.paths:
         yield from _conflicting_rules(trees)
+    if not trees.paths.isdisjoint((SDN_FABRICS, WIREGUARD_KEYS)):
+        yield from _interfaces_without_key(trees)
 
 
 def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Decision]:
@@ -80,7 +90,7 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
         if is_old and trees.before.provides(need):
             reason = Finding.STORAGE_TAKEN if need.what == STORAGE else Finding.STILL_NEEDED
             name = str(vmid) if need.what == STORAGE else f"guest {vmid}"
-            deprived[_definition_of(need), reason].append(name)
+            deprived[_definition_of(trees, need), reason].append(name)
         elif need.what == "vnet" or not is_written:  # it may be a bridge of the host
             continue
         elif arrives and need.what == STORAGE:
@@ -116,7 +126,7 @@ def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[
             yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [_name_of(need)])
         elif entry.path != USERS:
             dependant = f"{printable(entry.name)} in {printable(entry.path)}"
-            deprived[_definition_of(need), Finding.STILL_NEEDED].append(dependant)
+            deprived[_definition_of(trees, need), Finding.STILL_NEEDED].append(dependant)
 
 
 def _dangled_before(trees: Comparison, entry: Entry, need: Need, old: set[Need]) -> bool:
@@ -168,6 +178,23 @@ def _firewall_references(text: bytes) -> Iterator[bytes]:
         else:
             lists = re.findall(rb"(?:\bgroup|-source|-dest)\s+(\S+)", body)
         yield from b",".join(lists).replace(b"dc/", b"").split(b",")
+
+
+def _interfaces_without_key(trees: Comparison) -> Iterator[Decision]:
+    """Proxmox VE deletes an interface's key with it, and makes a new one if the name returns."""
+    old, new = (wireguard.private_keys(tree.files) for tree in (trees.before, trees.after))
+    origin = {} if trees.context.is_single_file else wireguard.private_keys(trees.origin.files)
+    pairs = {(x.public_key, key) for keys in (old, origin) for x, key in keys.items() if key}
+    for interface, key in new.items():
+        if old.get(interface) == key or wireguard.may_be_pair(interface.public_key, key, pairs):
+            continue
+        if interface in old:
+            dependant = f"{printable(interface.entry)} in {printable(SDN_FABRICS)}"
+            yield Kind.WARNING.of(WIREGUARD_KEYS, Finding.STILL_NEEDED, [dependant])
+        else:
+            needed = f"the key of {printable(interface.name)} in {printable(WIREGUARD_KEYS)}"
+            entry = Entry(SDN_FABRICS, interface.entry)
+            yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [needed])
 
 
 def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:
@@ -244,8 +271,10 @@ def _is_unchanged(old: Mapping[bytes, Section], new: Mapping[bytes, Section], na
     return name in old and old[name].meaning == new[name].meaning
 
 
-def _definition_of(need: Need) -> int | Entry:
-    return int(need.name) if need.what == GUEST else Entry(DEFINED_IN[need.what], need.entry)
+def _definition_of(trees: Comparison, need: Need) -> int | Entry:
+    if need.what == GUEST:
+        return int(need.name)
+    return Entry(DEFINED_IN[need.what], trees.before.entry_for(need))
 
 
 def _name_of(need: Need) -> str:

@@ -589,6 +589,84 @@ def test_a_vnet_does_not_return_without_its_zone():
     assert restored({}, backup, "sdn")[0].items() >= backup.items()
 
 
+ROUTE_MAP = {"sdn/route-maps.cfg": "route-map-entry: my_map_10\n\taction permit\n"}
+PREFIX_LIST = {"sdn/prefix-lists.cfg": "prefix-list: lan\n\tentries action=deny,seq=5\n"}
+FABRIC = {"sdn/fabrics.cfg": "ospf_fabric: core\n\tarea 0\n"}
+DNS = {"sdn/dns.cfg": "powerdns: names\n\turl http://a.example\n"}
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "needed"),
+    [
+        ("controllers", "bgp: x\n\troute-map-in my_map\n", ROUTE_MAP),
+        ("controllers", "evpn: x\n\troute-map-out my_map\n", ROUTE_MAP),
+        ("controllers", "evpn: x\n\tfabric core\n", FABRIC),
+        ("fabrics", "bgp_fabric: x\n\troute_map_in my_map\n", ROUTE_MAP),
+        ("fabrics", "bgp_fabric: x\n\troute_map_out my_map\n", ROUTE_MAP),
+        ("fabrics", "ospf_fabric: x\n\tredistribute source=bgp,route-map=my_map\n", ROUTE_MAP),
+        ("fabrics", "ospf_fabric: x\n\troute_filter lan\n", PREFIX_LIST),
+        ("fabrics", "ospf_node: core_pve\n\tip 10.0.0.1\n", FABRIC),
+        ("route-maps", "route-map-entry: x_1\n\tcall my_map\n", ROUTE_MAP),
+        (
+            "route-maps",
+            "route-map-entry: x_1\n\tmatch key=vni,value=7\n"
+            "\tmatch value=lan,key=ip6-next-hop-prefix-list\n",
+            PREFIX_LIST,
+        ),
+        ("zones", "vxlan: x\n\tfabric core\n", FABRIC),
+        ("zones", "simple: x\n\tipam box\n", {"sdn/ipams.cfg": "netbox: box\n\turl a\n"}),
+        ("zones", "simple: x\n\tdns names\n", DNS),
+        ("zones", "simple: x\n\treversedns names\n", DNS),
+    ],
+)
+def test_an_sdn_entry_only_returns_with_what_it_refers_to(file, text, needed):
+    path = f"sdn/{file}.cfg"
+    backup = needed | {path: f"{needed[path]}\n{text}" if path in needed else text}
+    entry = f"{path}:{text.split()[1]}"
+    _, plan = restored({}, backup, entry)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"reference_broken"})
+    for present, name in ((needed, entry), ({}, "sdn")):
+        files, plan = restored(present, backup, name)
+        assert (files.items() >= backup.items(), plan.failures) == (True, [])
+
+
+def wireguard(pair):
+    return {
+        "sdn/fabrics.cfg": "wireguard_fabric: vpn\n\nwireguard_node: vpn_pve\n\trole internal\n"
+        f"\tinterfaces name=wg0,listen_port=51820,public_key=public{pair}=\n",
+        "priv/wg-keys.cfg": f"node: pve\n\tprivate_keys name=wg0,key=private{pair}=\n",
+    }
+
+
+@pytest.mark.parametrize(
+    "present",
+    [
+        {"sdn/fabrics.cfg": "wireguard_fabric: vpn\n", "priv/wg-keys.cfg": "node: other\n"},
+        wireguard("New"),
+    ],
+    ids=["removed", "recreated"],
+)
+def test_a_wireguard_node_only_returns_with_its_private_key(present):
+    backup = wireguard("Old")
+    _, plan = restored(present, backup, "sdn/fabrics.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"reference_broken"})
+    assert "priv/wg-keys.cfg" in said_by(plan)
+    files, plan = restored(present, backup, *backup)
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])
+
+
+def test_a_wireguard_key_that_is_in_use_is_not_replaced():
+    _, plan = restored(wireguard("New"), wireguard("Old"), "priv/wg-keys.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"still_needed"})
+
+
+def test_a_wireguard_node_that_keeps_its_key_gets_its_old_settings():
+    backup = wireguard("Old")
+    present = backup | {"sdn/fabrics.cfg": backup["sdn/fabrics.cfg"].replace("51820", "1")}
+    files, plan = restored(present, backup)
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])
+
+
 @pytest.mark.parametrize(
     ("rules", "is_needed"),
     [
