@@ -6,10 +6,20 @@ from enum import Enum, auto
 from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
-from pmxcfs.core.pve.guest_config import BLANK, Block, Line, blocks_of, text_of, volume_name
+from pmxcfs.core.pve.guest_config import (
+    BLANK,
+    Block,
+    Line,
+    blocks_of,
+    line_of,
+    text_of,
+    volume_name,
+)
 
 _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
 _UID: Final = re.compile(r"[a-z2-7]{20}")
+_REGISTRATION: Final = ("rtime=", "uid=")
+"""The members of ``meta`` that Proxmox VE adds when it gives a guest its ``uid``."""
 
 
 class AssetKind(Enum):
@@ -214,10 +224,22 @@ def uid_of(text: bytes) -> bytes:
 
 def with_uid_of(now: bytes, old: bytes) -> bytes:
     """Return an old configuration with the ``uid`` that the guest has been given since."""
-    if not uid_of(now) or uid_of(old) or is_same_guest(now, old) is False:
+    if not uid_of(now) or uid_of(old) or not old.strip() or _may_be_another_guest(now, old):
         return old
     main, *others = guest_of(old).blocks
-    return text_of([main.with_setting("meta", [guest_of(now).lines["meta"]]), *others])
+    meta = guest_of(now).lines["meta"]
+    members = [x for x in main.value("meta").split(",") if x and not x.startswith(_REGISTRATION)]
+    members += (x for x in meta.value.split(",") if x.startswith(_REGISTRATION))
+    line = line_of(f"meta: {','.join(members)}\n".encode())
+    return text_of([main.with_setting("meta", [line]), *others])
+
+
+def _may_be_another_guest(one: bytes, other: bytes) -> bool:
+    """Without a mark to compare, files that name entirely different volumes may be two guests."""
+    if (is_same := is_same_guest(one, other)) is not None:
+        return not is_same
+    first, second = guest_of(one).volumes, guest_of(other).volumes
+    return bool(first and second) and first.isdisjoint(second)
 
 
 def lock_of(text: bytes) -> str | None:

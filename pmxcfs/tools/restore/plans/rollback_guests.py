@@ -205,9 +205,7 @@ class Guests:
             return None
         if selection.keys:
             return with_keys_of(self.newest(vmid), in_backup, selection.keys)
-        if selection.is_exact:
-            in_backup = with_uid_of(self.newest(vmid), in_backup)
-        return without_backup_lock(in_backup)
+        return without_backup_lock(with_uid_of(self.newest(vmid), in_backup))
 
     def _last_revision(self, vmid: int) -> bytes | None:
         if self.current(vmid).strip() or self._is_destroyed(vmid):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pmxcfs.core.corosync_conf.editing import ConfError, raise_version
 from pmxcfs.core.corosync_conf.parser import version_of
 from pmxcfs.core.pve.files import STORAGES, Role, Syntax, kind_of
-from pmxcfs.core.pve.guests import is_same_guest, lock_of
+from pmxcfs.core.pve.guests import is_same_guest, lock_of, with_uid_of
 from pmxcfs.core.pve.kept_on_rollback import united_ids
 from pmxcfs.core.pve.references import local_disks
 from pmxcfs.core.pve.sections import by_name
@@ -147,6 +147,14 @@ class Difference:
         return self.guest.now_at if self.guest and self.guest.can_move_back else None
 
     @property
+    def has_only_gained_uid(self) -> bool:
+        """Whether a guest differs from its old version only in the ``uid``, which it keeps."""
+        is_unmoved = self.guest is not None and not self.guest.came_from
+        return (
+            is_unmoved and self.goal.gap is None and bool(self.text) and self.content == self.text
+        )
+
+    @property
     def changes_type(self) -> bool:
         """Whether a directory would replace a file, or a file a directory."""
         states = (self.goal.state, self.present)
@@ -182,6 +190,8 @@ def find_differences(facts: Facts, request: Request) -> dict[bytes, Difference]:
         if facts.state_at(goal.path) == goal.state:
             continue
         difference = _describe(goal, facts, request.target)
+        if difference.has_only_gained_uid:
+            continue
         if not difference.only_advances or goal.path in request.named:
             differences[goal.path] = difference
     # Moving a guest back also removes it from its present path.
@@ -200,15 +210,19 @@ def _describe(own_goal: TargetState, facts: Facts, target: Target) -> Difference
         goal = TargetState(path, former.state, _guest_changes(former, facts.timeline), former.gap)
     last_text = text if text.strip() else _last_content(goal, facts.timeline)
     last_state = own_goal.undone[-1].after
+    guest = _guest_past(goal, former, last_text, facts)
+    content = _content_to_write(goal, text, last_text, facts.timeline)
+    if content and guest and not guest.is_reused and not guest.now_at:
+        content = with_uid_of(last_text, content)
     return Difference(
         goal=goal,
         present=present,
         text=text,
         last_text=last_text,
-        content=_content_to_write(goal, text, last_text, facts.timeline),
+        content=content,
         is_recorded=last_state in (present, UNKNOWN),
         only_advances=_only_advances(goal, present, text, facts.timeline),
-        guest=_guest_past(goal, former, last_text, facts),
+        guest=guest,
     )
 
 

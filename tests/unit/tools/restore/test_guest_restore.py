@@ -344,6 +344,20 @@ def test_exact_replaces_an_edited_uuid_but_no_later_guest():
         assert reasons(plan.failures) == {"identity_changes"}
 
 
+@pytest.mark.parametrize("typo", ["", "x"])
+def test_a_guest_keeps_the_uid_that_it_got_after_the_backup(typo):
+    meta = f"creation-qemu=9.2.0,ctime=1700000000,rtime=5,uid={'a' * 20}"
+    files, plan = restored({VM: vm(memory=1, meta=typo + meta)}, {VM: vm()}, "100")
+    assert (files[VM], plan.failures) == (vm(meta=meta), [])
+
+
+def test_a_container_without_an_identity_does_not_get_the_uid_of_another():
+    other = f"meta: uid={'a' * 20}\n" + ROOT.replace("100", "101")
+    present = {CT: other, CT.replace("100", "101"): other}
+    files, plan = restored(present, {CT: ROOT}, "100", volumes=["tank:subvol-100-disk-0"])
+    assert (files[CT], plan.failures) == (ROOT, [])
+
+
 def test_exact_replaces_no_later_clone_of_the_same_template():
     old, now = (vm(meta=f"creation-qemu=9.2.0,ctime=1700000000,uid={x * 20}") for x in "ab")
     _, plan = restored({VM: now}, {VM: old}, "100", is_exact=True)
