@@ -12,7 +12,8 @@ was found, and its lock is assumed.
 - A *secret* is only replaced if you name it, because something outside has it too. A missing file
   returns.
 - An *identity* stays. No command writes `cluster-id` through the mount.
-- *State* only moves forward, so it stays unless it is missing.
+- *State* only moves forward, so it stays unless it is missing. The journal of Ceph's key rotation
+  is deleted on purpose afterwards, so it only returns if you name it.
 - *Runtime* files belong to a running service, and are not taken from a backup.
 
 **A file without a row is never edited.** It is replaced as a whole, and `restore` only does that if

@@ -75,6 +75,8 @@ class Kind(NamedTuple):
             a storage's path: once that has changed, the other side's edit is for another storage.
         suboptions: a pattern for options that Proxmox VE reads or checks together with another
             option, whose name it captures.
+        is_journal: whether the file records an operation, and is deleted on purpose after it. An
+            old copy would make the next operation resume the finished one.
     """
 
     paths: str
@@ -98,6 +100,7 @@ class Kind(NamedTuple):
     claims: Claim | None = None
     independent: str = ""
     suboptions: str = ""
+    is_journal: bool = False
 
     @property
     def description(self) -> str:
@@ -182,7 +185,8 @@ TABLE: Final = (
     Kind("priv/ceph/*.keyring priv/ceph/*.secret priv/ceph/*.conf", "CephConfig", _SECRET,
          locks=f"file-storage_cfg {_CEPH_KEYS}", owner="storage"),
     Kind("priv/*.keyring ceph/*.keyring", "Ceph::Tools", _SECRET, locks=_CEPH_KEYS),
-    Kind("priv/cephx-key-migration.json", "Ceph::KeyMigration", _STATE, locks=_CEPH_KEYS),
+    Kind("priv/cephx-key-migration.json", "Ceph::KeyMigration", _STATE, locks=_CEPH_KEYS,
+         is_journal=True),
     Kind("priv/zfs/*", "Storage::ZFSPlugin", _SECRET),
     Kind("ceph.conf", "CephConfig", _STATE, Syntax.TEXT, "file",
          mention=r"^\s*(\[(mon|mds|mgr)\.|host\s*=\s*)NODE"),

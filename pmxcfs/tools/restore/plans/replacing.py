@@ -19,6 +19,10 @@ def adapt_backup(present: Snapshot, backup: Snapshot, *, is_same_installation: b
     """Plan the changes to a backup: it loses HA's state, and gets what stays of the present."""
     stale = (path for path in backup.files if kind_of(path).role is Role.RUNTIME)
     plan = Plan([Change(path, backup.files[path], None) for path in stale])
+    for path in sorted(backup.files.keys() - present.files.keys()) if is_same_installation else ():
+        if kind_of(path).is_journal:
+            plan.changes.append(Change(path, backup.files[path], None))
+            plan.decisions.append(_note_what_stays(path))
     for path in places_of(backup.files).values():
         if (unlocked := without_backup_lock(backup.files[path])) != backup.files[path]:
             plan.changes.append(Change(path, backup.files[path], unlocked))

@@ -154,6 +154,9 @@ class OtherFiles:
         wanted = self._backup.get(path)
         if wanted is not None and self._selection.keys:
             wanted = with_keys_of(newest, wanted, self._selection.keys)
+        is_finished = kind_of(path).is_journal and path not in self._scene.present.files
+        if is_finished and path not in self._selection.named:
+            return Unit(path, path, None, None, [_stays(path, Reason.SENSITIVE)] if wanted else [])
         # Newer keys and unknown files are removed on purpose, such as a certificate or a draft.
         may_return = wanted is not None or self._is_setting_or_needed(path)
         is_lost = self._scene.is_lost(path) and may_return

@@ -123,6 +123,8 @@ def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
     has_own_rule = path == COROSYNC_CONF or kind_of(path).syntax in (Syntax.ID_RANGES, Syntax.GUEST)
     if stays_anyway or has_own_rule:
         return False
+    if kind_of(path).is_journal and difference.present is ABSENT:
+        return True
     old = difference.content or b""
     if kind_of(path).role is Role.SECRET and has_entries(path) and difference.text.strip():
         return entries_of(path, old) != entries_of(path, difference.text)

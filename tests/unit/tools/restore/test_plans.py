@@ -254,3 +254,10 @@ def test_a_job_is_not_turned_around_while_its_lost_guest_runs_on_an_unknown_node
     backup = snapshot({"replication.cfg": job("c", "b"), "nodes/b/lxc/100.conf": "memory: 1\n"})
     plan = plan_rollback(present, backup, Observed("a", running={100}))
     assert b"replication.cfg" not in {each.path for each in plan.changes}
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_a_host_that_has_removed_the_journal_of_a_key_rotation_does_not_get_it_back(is_same):
+    backup = snapshot({"priv/cephx-key-migration.json": "started"})
+    plan = adapt_backup(snapshot({}), backup, is_same_installation=is_same)
+    assert bool(applied(backup, plan.changes)[0]) != is_same

@@ -369,3 +369,22 @@ def test_what_lasts_is_not_undone_with_its_directory(node, path, may_be_named):
     assert (node.run(since)[0], node.files()[path]) == (may_be_named, b"100-101\n")
     status, _ = node.run(f"{since} {path.decode()}")
     assert (status, node.files()[path]) == ((0, b"100\n") if may_be_named else (1, b"100-101\n"))
+
+
+def test_the_removed_journal_of_a_key_rotation_only_returns_by_name(node):
+    journal = b"priv/cephx-key-migration.json"
+    node.save(journal, b"started")
+    moment = node.pause()
+    node.do(Delete(journal))
+    override(node, refused(node, moment))
+    assert node.files()[journal] == b"started"
+
+
+@pytest.mark.parametrize("memory", [b"1", b"2"])
+def test_a_guest_keeps_the_uid_that_it_got_later(node, memory):
+    meta = b"meta: rtime=5,uid=%b\n" % (b"a" * 20)
+    node.save(HERE, b"memory: 1\n" + OLD)
+    moment = node.pause()
+    node.save(HERE, b"memory: %b\n" % memory + meta + OLD)
+    status, said = node.run(f"undo --yes --since @{moment / 1000}")
+    assert (status, node.files()[HERE]) == (0, b"memory: 1\n" + meta + OLD), said
