@@ -20,7 +20,7 @@ from pmxcfs.core.pve.needs import Configuration, needs_of_guest
 from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
 from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage, storage_of
 from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
-from pmxcfs.tools.plans.plan import NextStep, Plan, node_of
+from pmxcfs.tools.plans.plan import Change, NextStep, Plan, node_of
 from pmxcfs.tools.restore.plans.evidence import Past
 from pmxcfs.tools.restore.plans.rollback_files import OtherFiles
 from pmxcfs.tools.restore.plans.rollback_guests import Guests
@@ -85,6 +85,8 @@ def next_steps(
     of_guests = {vmid: own for vmid, own in reasons.items() if isinstance(vmid, int)}
     if of_guests:
         steps += _GuestSteps(scene, guests, context, plan).steps(of_guests)
+    unfinished = {_path_of(each) for each in reasons if isinstance(each, bytes | Entry)}
+    repaired = {x.path for x in plan.changes if _is_repaired(x, files.past(x.path))} - unfinished
     for subject, own in reasons.items():
         if isinstance(subject, bytes | Entry):
             path = _path_of(subject)
@@ -92,7 +94,11 @@ def next_steps(
             if past.previous and not _DAMAGE.isdisjoint(reasons.get(path, ())):
                 # A user's secrets are in other files, which the same command has changed.
                 for other, its_past in scene.observed.files.items():
-                    if its_past.previous and its_past.action == past.action:
+                    if (
+                        its_past.previous
+                        and its_past.action == past.action
+                        and other not in repaired
+                    ):
                         steps.append(_undo(other, its_past))
             elif Reason.MAY_BE_DELETED in own:  # restore only accepts a name that the backup has
                 steps.append(NextStep(path) if path in scene.backup.files else _undo(path, past))
@@ -105,6 +111,16 @@ def next_steps(
                 is_cron = kind_of(path).syntax is Syntax.CRON
                 steps.append(NextStep(path if is_cron else subject, _EXACT_DRY_RUN))
     return steps
+
+
+def _is_repaired(change: Change, past: Past) -> bool:
+    """Whether a write replaces all entries that the file's last change has altered or removed."""
+    previous, present, result = (
+        entries_of(change.path, text if isinstance(text, bytes) else b"")
+        for text in (past.previous, change.before, change.after)
+    )
+    altered = (name for name, text in previous.items() if present.get(name) != text)
+    return all(result.get(name) != present.get(name) for name in altered)
 
 
 def _undo(path: bytes, past: Past, *options: str) -> NextStep:

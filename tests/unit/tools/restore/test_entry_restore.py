@@ -352,7 +352,31 @@ def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_und
     }
     files, plan = restored(present, backup, "ha/resources.cfg:vm:100", files=history)
     assert files["ha/resources.cfg"] == "vm: 100\n"
-    assert advised(plan) == ["undo --before 7 /etc/pve/ha/resources.cfg /etc/pve/ha/rules.cfg"]
+    assert advised(plan) == ["undo --before 7 /etc/pve/ha/rules.cfg"]
+
+
+def test_the_advised_undo_leaves_out_a_file_that_the_restore_has_repaired():
+    job = "vzdump: job\n\tmode {}\n"
+    history = {
+        b"storage.cfg": past("storage.cfg", f"{STORAGES}\n{USB}", action=1),
+        b"jobs.cfg": past("jobs.cfg", job.format("stpo"), action=1),
+        b"datacenter.cfg": past("datacenter.cfg", "keyboard: xx\n", action=1),
+    }
+    backup = {"jobs.cfg": job.format("stop"), "datacenter.cfg": "keyboard: de\n"}
+    present = {"storage.cfg": TANK, "jobs.cfg": job.format("x"), "datacenter.cfg": "x\n"}
+    files, plan = restored(present, backup, files=history)
+    assert files.items() >= backup.items()
+    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
+
+
+@pytest.mark.parametrize("last", ["", "started", "finished"])
+def test_the_removed_journal_of_a_key_rotation_only_returns_by_name(last):
+    journal = "priv/cephx-key-migration.json"
+    history = {journal.encode(): past(journal, last)}
+    files, plan = restored({}, {journal: "started"}, files=history)
+    assert (journal in files, reasons(plan.failures)) == (False, {"sensitive"})
+    assert restored({}, {journal: "started"}, journal, files=history)[0][journal] == "started"
+    assert restored({}, {}, files=history)[1].changes == []
 
 
 @pytest.mark.parametrize("is_in_backup", [True, False])
