@@ -6,8 +6,8 @@ There are four rules. The first three do not need a file's exact path, so they c
 2. In any text, a value is secret if its name says so, or if it has the form of a credential.
 3. In a guest's file, and in those that describe other servers, only the values of known keys are
    public. A plugin or a later Proxmox VE may store a secret under any name.
-4. People write passwords into free text, in any form. So notes, comments and a guest's command
-   lines are secret, and so is the text of a file in /etc/pve whose format we do not know.
+4. People write passwords into free text, in any form. So notes, comments and command lines
+   are secret, and so is the text of a file in /etc/pve whose format we do not know.
 
 Source: the schemas of Proxmox VE 9.
 """
@@ -133,7 +133,10 @@ _FREE_TEXT: Final = tuple(
     re.compile(pattern)
     for pattern in (
         rb"(?:#|^\s*+;)\s*+(\S.*)",
-        rb'(?:^\s*+|")(?:comment|description|args|entrypoint)"?[\s:=]++(\S.*)',
+        rb'(?:^\s*+|")(?:comment|description|notes-template|args|entrypoint)"?[\s:=]++(\S.*)',
+        rb"""\s--?(?:comment|notes-template)[ =]++((?:'[^']*+'?|"[^"]*+"?|\\.|\S)++)""",
+        # The commands that a container or a network interface runs
+        rb"^\s*+(?:lxc\.hook\.[\w-]++|lxc\.\w++\.cmd|(?:pre-|post-)?(?:up|down))[\s:=]++(\S.*)",
         # The comments in user.cfg
         rb"^\W*+user:(?:[^:]*+:){6}([^:]+)",
         rb"^\W*+token:(?:[^:]*+:){3}([^:]+)",
