@@ -298,3 +298,13 @@ def test_a_revert_does_not_restore_a_volume_that_was_freed_since():
     changes = [Change(VM, origin[VM], GUEST)]
     plan = plan_revert(Snapshot(TREE), changes, origin=origin, ask=lambda *_: Context(having(DISK)))
     assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.ASSET_DELETED])
+
+
+def test_two_nvmeof_storages_do_not_use_one_subsystem():
+    def storages(*subsystems):
+        added = (b"\nnvmeof: n%d\n\tsubsysnqn %b\n" % each for each in enumerate(subsystems))
+        return {b"storage.cfg": TREE[b"storage.cfg"] + b"".join(added)}
+
+    duplicate = (Entry(b"storage.cfg", b"n1"), Finding.DUPLICATE_STORAGE)
+    assert found(storages(b"a"), storages(b"a", b"a"), origin={}) == [duplicate]
+    assert found(storages(b"a"), storages(b"a", b"b"), origin={}) == []

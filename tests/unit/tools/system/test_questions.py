@@ -110,3 +110,11 @@ def test_without_proxmox_nothing_is_known(tmp_path, monkeypatch):
     assert parsers.ask_parsers({b"a.cfg": b"bad: 1"}, ["pve"]) == {}
     assert lister("full")("pve", b"full") is None
     assert volumes.VolumeLister("pve", b"full").record(["pve"]) is None
+
+
+@pytest.mark.parametrize("package", ["PVE::RS::Notify", "Proxmox::RS::Notify"])
+def test_the_parser_of_notifications_is_found_under_either_name(proxmox, package):
+    parser = f"sub {package}::parse_config {{ PVE::Cluster::parse(@_) }}"
+    (proxmox / "PVE/API2.pm").write_text(f"require Mock;\n{parser}\n1;\n")
+    verdicts = parsers.ask_parsers({b"notifications.cfg": b"good: 1\nbad: 2\n"}, ["pve"])
+    assert verdicts == {b"notifications.cfg": [Complaint(2, "cannot parse bad: ...")]}
