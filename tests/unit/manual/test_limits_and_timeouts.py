@@ -38,6 +38,7 @@ LIMITS = {
         "daemon.fuse.inodes.ORPHANS_MAX",
         "daemon.fuse.inodes.ORPHANS_BYTES_MAX",
     ],
+    "removed directories that the kernel still knows": ["daemon.fuse.inodes.REMOVED_MAX"],
     "open versions of status files, and listings of open directories": [
         "daemon.fuse.kernel_inodes.SNAPSHOTS_BYTES_MAX"
     ],
@@ -61,6 +62,7 @@ LIMITS = {
         "daemon.ipc.chunks.KEPT_BYTES_MAX",
     ],
     "connections to the control socket": ["daemon.admin.control.CLIENTS_MAX"],
+    "changes that wait for one client of `watch`": ["daemon.history.feed.QUEUE_MAX"],
     "kept trees": ["core.storage.kept.trees.KEPT_MAX"],
     "merge bases for a node that leaves and returns repeatedly": [
         "core.storage.kept.merge_bases.PER_NODE_MAX"
