@@ -65,6 +65,7 @@ ACTIONLINT = Need(
     lambda: any(map(shutil.which, ("actionlint", "micromamba"))),
 )
 MICROMAMBA = Need("micromamba, to fetch other Pythons", lambda: bool(shutil.which("micromamba")))
+SSHD = Need("sshd, from the package openssh-server", lambda: bool(shutil.which("sshd")))
 C_DAEMON = outside("PMXCFS_REFERENCE", "pmxcfs", ".")
 PERL = outside("PVE_PERL_LIB", "perl", "auto/PVE/IPCC/IPCC.so")
 PERL_DEPENDENCIES = Need(
@@ -201,7 +202,7 @@ SUITES = {
     ),
     "test-pve": Suite(
         "make test-pve",
-        (*WITH_C, *WITH_PERL, IMAGE, COLLECTION, HA_IMAGE),
+        (*WITH_C, *WITH_PERL, IMAGE, COLLECTION, HA_IMAGE, SSHD),
         shorter=BEYOND_CI,
         is_resumable=True,
     ),
