@@ -35,6 +35,7 @@ class Checkout:
         self.folder, self.outside = folder / "checkout", folder / "outside"
         files = {"bin/make": SUITE, "bin/micromamba": "", ".ci/run": SUITE, ".gitignore": "build"}
         files["bin/perl"] = '#!/bin/sh\n[ "$TARGET" != perl ]\n'
+        files["bin/sshd"] = ""
         files |= {
             name: (REPOSITORY / name).read_text()
             for name in ("Makefile", "ci/release_check.py", "ci/suites.py")
