@@ -15,7 +15,7 @@ Source: docs/undo.md, "What an undo changes".
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from pmxcfs.core.pve.entries import Changes, entries_of, meaning_of, with_entries
+from pmxcfs.core.pve.entries import Changes, entries_of, meaning_of, unreadable_in, with_entries
 from pmxcfs.core.pve.files import kind_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Finding
@@ -189,7 +189,15 @@ def _other_versions(difference: Difference, subject: Subject, held: Changes) -> 
         return []
     texts = (difference.last_text, difference.text)
     versions = [*dict.fromkeys(entries_of(subject.path, x).get(subject.name) for x in texts)]
+    if _may_be_garbled(subject, difference):  # leaving it out would delete its present text
+        versions = [each for each in versions if each is not None]
     return versions[versions.index(held[subject.name]) + 1 :] if subject.name in held else versions
+
+
+def _may_be_garbled(entry: Entry, difference: Difference) -> bool:
+    """Whether unreadable text that the undo would drop contains a part of an entry's name."""
+    present, afterwards = (set(unreadable_in(entry.path, x)) for x in difference.change.texts)
+    return any(part in text for part in entry.name.split(b":") for text in present - afterwards)
 
 
 def _meanings(path: bytes, content: bytes) -> dict[bytes, Hashable]:

@@ -388,3 +388,26 @@ def test_a_guest_keeps_the_uid_that_it_got_later(node, memory):
     node.save(HERE, b"memory: %b\n" % memory + meta + OLD)
     status, said = node.run(f"undo --yes --since @{moment / 1000}")
     assert (status, node.files()[HERE]) == (0, b"memory: 1\n" + meta + OLD), said
+
+
+@pytest.mark.parametrize("header", [b"dir local", b"\xef\xbb\xbfdir: local"])
+def test_an_entry_that_cannot_return_keeps_its_unreadable_text(node, header):
+    storages = b"dir: local\n\tpath /srv\n\tcontent iso\n\ndir: other\n\tpath /other\n"
+    node.save(HERE, OLD)
+    node.save(b"storage.cfg", storages)
+    moment = node.pause()
+    node.save(b"storage.cfg", storages.replace(b"dir: local", header).replace(b"/other", b"/b"))
+    said = refused(node, moment, "/etc/pve/storage.cfg")
+    assert "no longer be available to guest 100" in said
+    override(node, said)
+    assert node.files()[b"storage.cfg"] == storages
+
+
+def test_other_entries_return_over_unreadable_text_although_one_cannot(node):
+    other = b"dir: other\n\tpath /other\n"
+    node.save(HERE, OLD)
+    node.save(b"storage.cfg", b"dir: local\n\tpath /srv\n\tcontent iso\n\n" + other)
+    node.pause()
+    node.save(b"storage.cfg", b"output of some command\n")
+    assert node.run("undo --yes /etc/pve/storage.cfg")[0] == 1
+    assert node.files()[b"storage.cfg"] == other
