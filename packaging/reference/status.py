@@ -44,7 +44,8 @@ def page() -> Blocks:
     yield terms((f"`{key}`", FINDING_KEYS[key]) for key in Advice("", "").as_json())
     yield (
         "If the daemon does not respond, the output has a finding as `error`, with a code such "
-        "as `not-running`, `hangs`, `no-socket` or `not-allowed`."
+        "as `not-running`, `hangs`, `no-socket` or `not-allowed`. It then lacks `writable` and "
+        "`concerns`, and can lack the other lists too."
     )
     yield "## Status"
     yield (
