@@ -118,6 +118,8 @@ sub volumes_elsewhere {
     my $ssh = PVE::SSHInfo::ssh_info_to_command(PVE::SSHInfo::get_ssh_info($node));
     my $command = join(' ', map { PVE::Tools::shellquote($_) } 'perl', '-e', $source, '--', 'volumes');
     my $text = '';
+    # The other node counts from its own start, and must answer before this one gives up.
+    $request->{timeout_s} = List::Util::max(1, $deadline - time);
     PVE::Tools::run_command(
         [@$ssh, '--', $command],
         input => $json->encode($request),
