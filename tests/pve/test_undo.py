@@ -28,7 +28,9 @@ mkdir -p /run/lock/pve-manager /run/lock/qemu-server /run/lock/lxc /var/log/pve/
 mkdir -p priv/lock ha firewall nodes/node1/qemu-server nodes/node1/lxc nodes/node1/priv
 qm create 100 --memory 64 --name web
 printf 'arch: amd64\\nhostname: db\\nmemory: 64\\nostype: debian\\nrootfs: /run/b\\n' >{CT}
-pct set 101 --memory 128  # the first write gives it a uid, which no undo removes
+# The first write gives it a uid, which no undo removes. `pct set` would need LXC.
+perl -MPVE::CLI::pct -e 'PVE::Cluster::cfs_update(); PVE::LXC::Config->set_lock(101, "backup")'
+pct unlock 101
 pveum user add ann@pve --password 'a long secret'
 pveum acl modify /vms/100 --users ann@pve --roles PVEVMUser
 pvesm add dir backups --path /run/a --content backup
