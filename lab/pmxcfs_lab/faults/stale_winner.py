@@ -19,7 +19,7 @@ from pmxcfs_lab.faults.fault import NodeFault
 from pmxcfs_lab.faults.split_brain import force_quorum, restore_quorum
 from pmxcfs_lab.node.paths import DATABASE
 from pmxcfs_lab.plan import Plan
-from pmxcfs_lab.provider import Service, on_all
+from pmxcfs_lab.provider import EXEC_WITHIN_S, Service, on_all
 
 SequenceName = Literal[
     "forced_quorum",
@@ -143,7 +143,7 @@ class _FailureSequences:
 
     def hung_peers(self) -> None:
         on_all(self.others, partial(self.lab.signal, services=DAEMON, signal="SIGSTOP"))
-        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
+        self._raise_tree_version()
         self.lab.stop(self.stale)
         on_all(self.others, partial(self.lab.kill, services=DAEMON))
         self._start_the_others()
@@ -170,6 +170,10 @@ class _FailureSequences:
         PowerOff(tuple(self.others)).inject(self.lab)
         self._start_the_others()
 
+    def _raise_tree_version(self) -> None:
+        # Each write waits for its commit, which takes tens of milliseconds on a simulated disk.
+        self.lab.run(self.stale, "sh", "-c", MANY_WRITES, timeout_s=5 * EXEC_WITHIN_S)
+
     def _write_without_fsync(self) -> None:
         """Write 500 times to /etc/pve on the node `self.stale`, without fsync.
 
@@ -179,7 +183,7 @@ class _FailureSequences:
         # Flush earlier changes, or the power failure that the caller simulates next could also
         # erase the corosync.conf of a newly created cluster.
         on_all(self.others, lambda name: self.lab.run(name, "sync", "/etc/pve/corosync.conf"))
-        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
+        self._raise_tree_version()
 
     def _miss_changes_then_stop_all(self) -> None:
         self.lab.stop(self.stale)
@@ -199,4 +203,4 @@ class _FailureSequences:
 
     def _overtake_tree_version(self, nodes: Sequence[str]) -> None:
         self.lab.wait(nodes, busy=True)
-        self.lab.run(self.stale, "sh", "-c", MANY_WRITES)
+        self._raise_tree_version()
