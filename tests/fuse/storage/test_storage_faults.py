@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import json
 import os
 import shutil
@@ -255,15 +256,21 @@ def fill(disk):
 
 
 def use_up_the_log(daemon):
-    """Add files until the daemon refuses all changes. No call may wait for the full disk."""
-    for number in range(200):
+    """Add files until the daemon refuses all changes. No call may wait for the full disk.
+
+    The limit is a time, since any number of refused calls can overtake the line in the log.
+    """
+    numbers = itertools.count()
+
+    def add_a_file_and_read_the_log():
         began_s = time.monotonic()
         with contextlib.suppress(OSError):
-            (daemon.mountpoint / f"large{number}").write_bytes(bytes(900_000))
-        assert time.monotonic() - began_s < SOON_S
-        if any("refusing changes until it works again" in line for line in daemon.log):
-            return
-    pytest.fail("\n".join(["the daemon has not begun to refuse changes:", *daemon.log[-20:]]))
+            (daemon.mountpoint / f"large{next(numbers)}").write_bytes(bytes(900_000))
+        if time.monotonic() - began_s >= SOON_S:
+            pytest.fail("a call has waited for the full disk")
+        return any("refusing changes until it works again" in line for line in daemon.log)
+
+    until(add_a_file_and_read_the_log, "the daemon refuses changes", within_s=60, every_s=0.001)
 
 
 def test_small_changes_succeed_while_the_disk_is_full(small_disk, daemon_on_small_disk):
