@@ -101,6 +101,11 @@ def overwrite(cook, lab):
     cook.run("node2", f"echo changed >{draft} && mv {draft} /etc/pve/storage.cfg")
 
 
+def drop_storage(cook, lab):
+    """Replace the only storage with another. A rollback would leave unreadable text in place."""
+    cook.run("node2", "echo 'dir: other' >/etc/pve/storage.cfg")
+
+
 def nothing(cook, lab):
     """Do nothing, for a recipe that needs no preparation."""
 
@@ -110,7 +115,7 @@ ACCIDENTS = {
     "Restore a removed directory": lambda cook, _: cook.run("node1", "rm -r /etc/pve/nodes/node3"),
     "Revert a change of a file": overwrite,
     "One file from an older state": overwrite,
-    "Roll the whole cluster back": overwrite,
+    "Roll the whole cluster back": drop_storage,
     "Move its guests": die,
     "Read its disk": nothing,
 }
