@@ -125,7 +125,7 @@ def test_fsync_and_renewals_succeed_while_most_disks_are_stalled(lab):
         for node in ("node1", "node3"):
             Active(lab).inject(DiskStall(node))
         save(lab, "node2", "synced", fsync=True)
-        assert "their disks are late" in lab.logs("node2")["pmxcfs"].read_text()
+        lab.wait_for_log("node2", "their disks are late")
         assert_renewed(clients, lab.plan.names, PROMISED_S)
 
 

@@ -112,8 +112,7 @@ def test_stale_member_blocks_callers_only_until_timeout(lab, nodes, mixture, tmp
         assert GHOST in members, "corosync has forgotten the ghost by itself"
         write(nodes["node2"], "goes", "on")
         assert nodes["node3"].run("cat /etc/pve/goes").stdout == "on"
-        for name in ("node2", "node3"):
-            assert "ignoring stale members" in lab.logs(name)["pmxcfs"].read_text()
+        lab.wait_for_log("2,3", "ignoring stale members")
 
     lab.start("node1")
     lab.wait(within_s=2 * SETTLES_WITHIN_S)

@@ -163,7 +163,7 @@ def test_hung_daemon_does_not_block_reads_and_writes_fail_with_errno(lab, nodes)
         assert took_s < STALL_S_MAX + SLACK_S
         assert look(nodes["node1"]) == "start-sync"
         assert ask(nodes["node1"], "next")[0] == "EBUSY"
-        assert "waits_for=['node3 (id 3, pid" in log_of(lab, "node1")
+        lab.wait_for_log("node1", "waits_for=['node3 (id 3, pid")
 
         lab.start("node2", [Service.PMXCFS])
         eventually(lambda: look(nodes["node2"]), within_s=20)
@@ -241,7 +241,7 @@ def test_hung_corosync_times_out_writers_and_does_not_block_shutdown(lab, nodes)
 
         eventually(victim_is_gone, within_s=SLACK_S)  # its request may be queued behind the others
         assert time.monotonic() - started_s < CROWD_S_MAX + 3 * SLACK_S
-        assert "waits_for=['corosync']" in log_of(lab, "node1")
+        lab.wait_for_log("node1", "waits_for=['corosync']")
         look(nodes["node1"])
 
         began_s = time.monotonic()

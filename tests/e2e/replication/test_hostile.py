@@ -3,6 +3,8 @@
 The C daemon may leave a group permanently. After its restart, all nodes are equal.
 """
 
+import re
+
 import pytest
 from pmxcfs_lab.provider import Service
 
@@ -26,7 +28,7 @@ def pids(lab, mixture):
 
 
 def attack(lab, mixture, *arguments):
-    """Send malformed messages, wait until the cluster recovers, and return our daemons' logs."""
+    """Send malformed messages, wait until the cluster recovers, and check our daemons' logs."""
     logs = {name: lab.logs(name)["pmxcfs"] for name in mixture.ours}
     sizes = {name: path.stat().st_size for name, path in logs.items()}
     before = pids(lab, mixture)
@@ -41,7 +43,6 @@ def attack(lab, mixture, *arguments):
     said = {name: path.read_bytes()[sizes[name] :].decode() for name, path in logs.items()}
     assert not any("Traceback" in text for text in said.values())
     assert all(text.count("\n") < LOGGED_MAX for text in said.values())
-    return said
 
 
 def resident_bytes(lab, pid, node):
@@ -55,14 +56,14 @@ def test_garbage_in_tree_group_makes_members_leave_log_the_reason_and_rejoin(
     lab, nodes, mixture, seed
 ):
     write(nodes["node1"], "before", "the attack")
-    said = attack(lab, mixture, "pve_dcdb_v1", seed, "1", "2000")
+    attack(lab, mixture, "pve_dcdb_v1", seed, "1", "2000")
     write(nodes["node2"], "after", f"the attack {seed}")
     for node in nodes.values():
         wait_for_text(node, "before", "the attack")
         wait_for_text(node, "after", f"the attack {seed}")
     lab.trees_are_equal()
     if not mixture.theirs:
-        assert all("leaving the group" in text and "reason=" in text for text in said.values())
+        lab.wait_for_log(mixture.ours, re.compile("leaving the group.*reason="))
 
 
 def test_garbage_in_status_group_is_ignored_with_bounded_logging(lab, nodes, mixture):
@@ -73,7 +74,7 @@ def test_garbage_in_status_group_is_ignored_with_bounded_logging(lab, nodes, mix
 
 def test_flood_of_published_values_uses_bounded_memory_on_peers(lab, nodes, mixture):
     before = {name: resident_bytes(lab, pid, name) for name, pid in pids(lab, mixture).items()}
-    said = attack(lab, mixture, "pve_kvstore_v1", "4", "1", str(FLOOD), "FLOOD")
+    attack(lab, mixture, "pve_kvstore_v1", "4", "1", str(FLOOD), "FLOOD")
     for name, pid in pids(lab, mixture).items():
         assert resident_bytes(lab, pid, name) - before[name] < GROWTH_BYTES_MAX
-        assert "exceeds the limit for status values" in said[name]
+        lab.wait_for_log(name, "exceeds the limit for status values")

@@ -139,9 +139,8 @@ def test_fsync_times_out_with_eio_when_two_of_three_daemons_hang(lab, nodes):
         word, took_s = save(nodes["node1"], "without-majority")
         assert word == "EIO"
         assert FSYNC_WAIT_S - 1 < took_s < FSYNC_WAIT_S + SLACK_S
-        text = lab.logs("node1")["pmxcfs"].read_text()
-        assert "fsync timed out waiting" in text
-        assert "waits_for=['node2 (id 2)', 'node3 (id 3)']" in text
+        line = lab.wait_for_log("node1", "fsync timed out waiting")
+        assert "waits_for=['node2 (id 2)', 'node3 (id 3)']" in line
     lab.wait()
     assert save(nodes["node1"], "with-majority")[0] == "done"
     lab.trees_are_equal()
@@ -166,7 +165,7 @@ def test_fsync_fails_on_an_isolated_node(lab, nodes):
     assert promise(nodes["node3"]) == "nothing"
     assert word == "EIO"
     assert took_s < FSYNC_WAIT_S + SLACK_S
-    assert "waits_for=['quorum']" in lab.logs("node3")["pmxcfs"].read_text()
+    lab.wait_for_log("node3", "waits_for=['quorum']")
     lab.heal()
     lab.wait()
     assert save(nodes["node3"], "healed")[0] == "done"
@@ -195,6 +194,7 @@ def test_garbage_in_fsync_group_is_ignored_with_bounded_logging(lab, nodes):
     assert done.stdout == b"done\n", done.stderr.decode()
     for name, node in nodes.items():
         assert save(node, f"after-nonsense-{name}")[0] == "done"
+        lab.wait_for_log(name, "of the fsync group")
         said = lab.logs(name)["pmxcfs"].read_bytes()[before[name] :].decode()
         assert said.count("of the fsync group") in (1, 2), said
         assert "leaving the group" not in said
@@ -216,7 +216,7 @@ def test_fsync_falls_back_to_local_disk_after_long_absence_of_peers(lab, nodes):
     wait_for_promise(nodes["node1"], "this node")
     word, took_s = save(nodes["node1"], "alone-again")
     assert (word, took_s < SLACK_S) == ("done", True)
-    assert "fsync only waits for this node's disk" in lab.logs("node1")["pmxcfs"].read_text()
+    lab.wait_for_log("node1", "fsync only waits for this node's disk")
     for name in ("node2", "node3"):
         lab.start(name, [Service.PMXCFS])
     lab.wait()
@@ -239,7 +239,7 @@ def test_vim_saves_although_the_disk_of_the_only_other_node_is_sick(make_lab, fa
     edit = node1.run("vim -u NONE -i NONE -Nes -c s/old/new/ -c wq -c cq /etc/pve/file")
     assert (edit.rc, lab.run("node2", "cat", "/etc/pve/file")) == (0, b"new\n")
     assert promise(node1) == "this node"
-    assert "their disks are late" in lab.logs("node1")["pmxcfs"].read_text()
+    lab.wait_for_log("node1", "their disks are late")
     assert "\npmxcfs_fsync_late_disks_total 1" in node1.run("pmxcfs-ctl metrics").stdout
     Active(lab).heal_all()
     wait_for_promise(node1, "majority")

@@ -10,6 +10,7 @@ from pmxcfs.daemon.ipc.protocol import RequestId
 from pmxcfs.tools.system.client import ask
 from tests.fuse.service import Service
 from tests.support.daemon_tools import connect, proxy_of
+from tests.support.polling import until
 
 MAPPING = re.compile(
     r"^\w+-\w+ (?P<mode>\S+) \S+ \S+ \d+ *(?P<name>[^\n]*)\nSize: +(?P<size>\d+)"
@@ -62,7 +63,7 @@ def test_without_the_capability_the_daemon_says_so_and_outgrows_its_limit(new_da
         "-l", through=["prlimit", "--memlock=65536", "setpriv", "--bounding-set=-ipc_lock"]
     )
     grow(daemon)
-    assert any("give it CAP_IPC_LOCK" in line for line in daemon.log)
+    until(lambda: any("give it CAP_IPC_LOCK" in line for line in daemon.log))
     assert daemon.complaints == []
 
 

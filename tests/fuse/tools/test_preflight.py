@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.daemon import WITHIN_S, Daemon
 from tests.support.daemon_tools import connect
+from tests.support.polling import until
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def test_an_unknown_ipc_request_is_logged_and_explained(running):
     status, concerns = codes_from("explain", "--run-dir", running.run_dir, keys=["concerns"])
     assert status == 1
     assert "unknown-request" in concerns
-    assert any("unknown IPC request" in line and "id=14" in line for line in running.log)
+    until(lambda: any("unknown IPC request" in line and "id=14" in line for line in running.log))
 
 
 def test_explain_warns_before_the_metrics_outgrow_the_buffer_of_proxmox(running):
