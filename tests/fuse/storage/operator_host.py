@@ -52,6 +52,8 @@ STOP_TIMEOUT_S = 10 * PATIENCE
 """When the unit kills a stopping daemon, unless that asks for more time."""
 
 NAMES = ("a", "b", "c", "d")
+GENERATED = (".", "cluster-id")
+"""How the names of the files begin that a daemon generates."""
 
 _REPAIRS = {
     "update": "UPDATE tree SET data = '{value}' WHERE name = '{name}'",
@@ -116,7 +118,7 @@ def read_with_sqlite(database, *, with_wal=True):
 
 def files_in(directory):
     """Return the content of the files at the top of a tree, without the generated ones."""
-    paths = (path for path in directory.iterdir() if not path.name.startswith("."))
+    paths = (path for path in directory.iterdir() if not path.name.startswith(GENERATED))
     return {path.name: path.read_bytes() for path in paths if path.is_file()}
 
 
