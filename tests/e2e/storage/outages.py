@@ -84,7 +84,7 @@ class Xfs:
     def __init__(self, lab, node):
         self._lab, self._node = lab, node
         self._mount = f"mount -o loop {STATE}.xfs {STATE}"
-        lab.stop(node, DAEMON)
+        lab.kill(node, DAEMON)  # the C daemon sometimes hangs in an orderly stop
         self._run(f"truncate -s 320M {STATE}.xfs; mkfs.xfs -q {STATE}.xfs")
         self._run(f"cp -a {STATE} {STATE}.old; {self._mount}; cp -a {STATE}.old/. {STATE}")
         lab.start(node, DAEMON)
