@@ -77,6 +77,15 @@ def test_a_broken_list_of_suites_fails_the_run(start, tmp_path, stage):
     assert start(*stage, target="setup", action="echo 'broken (' >ci/suites.py").wait() != 0
 
 
+def test_the_scripts_only_name_tests_that_exist():
+    """Most of them only run in the release check."""
+    scripts = "".join(path.read_text() for path in REPOSITORY.glob("ci/**/*.sh"))
+    words = re.findall(r"\btests/[\w/{},.]*[\w}]", scripts)
+    paths = subprocess.check_output(["bash", "-c", f"echo {' '.join(words)}"], text=True).split()
+    assert paths
+    assert [path for path in paths if not (REPOSITORY / path).exists()] == []
+
+
 def test_the_workflow_keeps_labs_off_the_overlay_of_its_container():
     assert " -v /var/lib/pmxcfs-lab " in WORKFLOW
 
