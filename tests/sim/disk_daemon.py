@@ -14,7 +14,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pmxcfs.core.errors import TemporaryStorageError
-from pmxcfs.core.storage import backlog, logs, spool
+from pmxcfs.core.storage import logs, spool
 from pmxcfs.core.storage.effects import (
     Commit,
     KeepTree,
@@ -52,6 +52,11 @@ STOP_S = 10.0
 """How long a stop may take to commit the last changes, while syncs take up to 15 s."""
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
+
+
+def is_recorded(path):
+    """The last two names stand for locks and HA's status, both in a run and in its recovery."""
+    return path.lstrip(b"/") not in NAMES[-2:]
 
 
 def state_of(tree):
@@ -119,7 +124,6 @@ class Daemon:
                 (spool.Spool, "close", self._recording(spool.Spool.close)),
                 (storage_lifecycle, "in_thread", self._copy_spool),
                 (storage_lifecycle, "now_s", lambda: self._time_s),
-                (backlog, "is_recorded", lambda path: path not in (b"/e", b"/f")),  # these wait
             ):
                 stack.enter_context(patch.object(module, name, value))
             simulate_threads(

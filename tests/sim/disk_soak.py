@@ -21,13 +21,22 @@ from unittest.mock import patch
 from zlib import crc32
 
 from pmxcfs.core.errors import FullDiskError, StorageError
-from pmxcfs.core.storage import checkpoints, connection, logs, schema, spool, wal
+from pmxcfs.core.storage import (
+    backlog,
+    checkpoints,
+    connection,
+    crash_recovery,
+    logs,
+    schema,
+    spool,
+    wal,
+)
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.storage import schedule, writer
 from pmxcfs.tools.database.snapshots import take_snapshot
-from tests.sim.disk_daemon import Daemon, Past, state_of
+from tests.sim.disk_daemon import Daemon, Past, is_recorded, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder
 from tests.support.crashed_state import IN_MEMORY, options_for, started
@@ -388,6 +397,8 @@ def run(seed):
         patch.object(writer, "in_thread", _without_thread),
         patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
         patch.object(schema, "ThreadPoolExecutor", lambda _: _InlineExecutor()),
+        patch.object(backlog, "is_recorded", is_recorded),
+        patch.object(crash_recovery, "is_recorded", is_recorded),
         patch.object(schedule, "LOG_BYTES_MAX", 16 * SMALL_BYTES),
         patch.object(checkpoints, "KEPT_BYTES", 4 * SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),

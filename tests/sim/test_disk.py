@@ -21,6 +21,11 @@ def test_a_backup_is_not_damaged_after_an_interrupted_stop_and_a_second_crash():
 
 
 @pytest.mark.tier("ci")
+def test_a_kill_after_a_save_does_not_report_the_locks_that_were_committed_with_it():
+    assert runner.main(["disk", "--seed", "771730", "--world", "69", "--starts", "1"]) == 0
+
+
+@pytest.mark.tier("ci")
 def test_a_seed_repeats_a_run(capfd):
     for _ in range(2):
         assert runner.main(["disk", "--seed", "7003", "--starts", "50"]) == 0
