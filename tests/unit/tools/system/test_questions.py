@@ -1,6 +1,7 @@
 """The questions to Proxmox VE, answered by a mock. tests/pve has its real Perl modules."""
 
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,8 @@ def test_a_hanging_storage_is_unknown_and_does_not_hide_the_others(proxmox, monk
     assert "full:vm-100-disk-0" in listing("pve", b"full")
     assert time.monotonic() - began_s < 30
     status = Path("/proc", (proxmox / "hanging.pid").read_text(), "status")
-    until(lambda: not status.exists() or "zombie" in status.read_text())
+    with suppress(FileNotFoundError, ProcessLookupError):  # it is gone
+        until(lambda: "zombie" in status.read_text())
 
 
 def test_another_node_is_only_asked_for_what_this_one_cannot_list(proxmox):
