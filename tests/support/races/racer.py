@@ -70,6 +70,9 @@ class Calls:
             offset += struct.unpack_from("H", entries, offset + 16)[0]
         return sorted(name for name in names if "." not in name)
 
+    def pid(self):
+        return os.getpid()
+
     def catch_up(self):
         """Make a change, after which this node has all changes that any node has acknowledged."""
         os.utime(".")

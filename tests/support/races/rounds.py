@@ -124,16 +124,22 @@ def ask(one, kind):
 
 def race(command, second_command=None, *, rounds=ROUNDS):
     """Play rounds with racers that these commands start on one or two nodes; return the last."""
+    pids = set()
     with ExitStack() as processes:
 
-        def start(words):
+        def start(node, words):
+            """Start a racer with a new pid. Equal pids on two nodes would share NAME.tmp.PID."""
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-            process = processes.enter_context(subprocess.Popen(words, text=True, **pipes))
-            processes.callback(process.kill)
-            return process
+            while True:
+                process = processes.enter_context(subprocess.Popen(words, text=True, **pipes))
+                processes.callback(process.kill)
+                pid = ask((node, process), "pid")
+                if pid not in pids:
+                    pids.add(pid)
+                    return node, process
 
-        racers = [(1, start(command)) for _ in range(RACERS)]
-        racers += [(2, start(second_command)) for _ in range(RACERS // 2) if second_command]
+        racers = [start(1, command) for _ in range(RACERS)]
+        racers += [start(2, second_command) for _ in range(RACERS // 2) if second_command]
         for number in range(rounds):
             played = Round(racers, random.Random(f"{SEED} {number}"))
             played.play()
