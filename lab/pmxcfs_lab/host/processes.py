@@ -8,10 +8,11 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -54,8 +55,31 @@ def on_all(names: Sequence[str], work: Callable[[str], Result]) -> dict[str, Res
     """Call a function for several nodes at the same time; return the results by node."""
     if len(names) == 1:  # without a thread, Ctrl-C ends a wait at once
         return {name: work(name) for name in names}
-    with ThreadPoolExecutor(max_workers=max(1, len(names))) as pool:
+    with _deferred_interrupt(), ThreadPoolExecutor(max_workers=max(1, len(names))) as pool:
         return dict(zip(names, pool.map(work, names), strict=True))
+
+
+@contextmanager
+def _deferred_interrupt() -> Iterator[None]:
+    """Raise the first Ctrl-C after the block. Inside `threading` it can become a RuntimeError."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    is_interrupted = False
+
+    def note(*_: object) -> None:
+        nonlocal is_interrupted
+        is_interrupted = True
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a second one does not wait
+
+    signal.signal(signal.SIGINT, note)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        if is_interrupted:
+            raise KeyboardInterrupt
 
 
 def spawn(

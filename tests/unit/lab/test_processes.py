@@ -1,6 +1,8 @@
 """Recorded processes are found again, and never confused with unrelated ones."""
 
 import os
+import signal
+import threading
 from pathlib import Path
 
 import pytest
@@ -41,3 +43,22 @@ def test_the_child_is_killed_with_its_parent(record):
     child = eventually(has_started, within_s=5).strip()
     assert processes.kill_and_wait(record)
     assert not Path(f"/proc/{child}/exe").exists()
+
+
+def test_ctrl_c_is_not_raised_inside_the_thread_pool(monkeypatch):
+    """The standard library's locks would then turn it into a RuntimeError."""
+    release = threading.Condition._release_save
+
+    def release_and_interrupt(condition):
+        monkeypatch.undo()
+        release(condition)
+        signal.raise_signal(signal.SIGINT)
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    monkeypatch.setattr(threading.Condition, "_release_save", release_and_interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            processes.on_all(["node1", "node2"], str)
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGINT, previous)
