@@ -5,7 +5,7 @@ This module provides the version, and the revision of the source that was built.
 
 from importlib import import_module
 
-RELEASE = "0.8.0"
+RELEASE = "0.9.0"
 """The release number, from which packaging/version.sh derives the version of each commit."""
 
 UNKNOWN = "unknown"
