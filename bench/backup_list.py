@@ -14,8 +14,8 @@ from pmxcfs.core.tree.operations import Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.backup import host_backups
-from pmxcfs.tools.database.guests import add
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.guests import add
+from pmxcfs.tools.offline.snapshots import build
 
 DAYS = 365
 GUESTS = 100

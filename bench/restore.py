@@ -26,7 +26,7 @@ ROLLBACK = "pmxcfs-ctl restore --rollback /run/before.db"
 PLAN_MERGE = '''
 from pathlib import Path
 from pmxcfs.core.merge.files import ThreeTrees
-from pmxcfs.tools.database.check import load_undamaged_tree as load
+from pmxcfs.tools.offline.check import load_undamaged_tree as load
 from pmxcfs.tools.merge.planning import plan_merge
 base, kept, current = (load(Path('/run', x + '.db')) for x in ('before', 'after', 'before'))
 assert plan_merge(ThreeTrees([base], kept, current))[0].changes

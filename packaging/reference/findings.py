@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
-from pmxcfs.tools.database.findings import ProblemKind
+from pmxcfs.tools.offline.findings import ProblemKind
 from reference.markdown import Blocks, prose, table, terms
 from reference.source import fields
 

@@ -11,10 +11,10 @@ import pytest
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.tree.index import index_of
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.findings import ProblemKind, Severity
 from pmxcfs.tools.db.repair import perform_repair, repaired_tree
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.findings import ProblemKind, Severity
 from tests.support.command_line import CommandLine
 from tests.support.damage import (
     DAMAGES,

@@ -6,10 +6,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.page_recovery import DatabaseImage, carve
 from pmxcfs.tools.db.repair import perform_repair
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.page_recovery import DatabaseImage, carve
 from tests.support.damage import (
     FILES,
     PAGE,

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.backup_reader import open_backup
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.snapshots import build
 from pmxcfs.tools.db.repair import perform_repair
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.backup_reader import open_backup
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.snapshots import build
 from tests.support.damage import DAMAGES, make_sound
 
 pytestmark = pytest.mark.needs("root", "fuse", "reference")

@@ -12,9 +12,9 @@ from pmxcfs.core.storage.legacy_logs import boot_id
 from pmxcfs.core.storage.logs import left_out_logs
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.node.storage_lifecycle import open_storage
-from pmxcfs.tools.database.import_extract import extract
-from pmxcfs.tools.database.snapshots import settle, take_snapshot
 from pmxcfs.tools.merge.merger import Merger
+from pmxcfs.tools.offline.import_extract import extract
+from pmxcfs.tools.offline.snapshots import settle, take_snapshot
 from tests.support.crashed_state import options_for, started
 from tests.support.recorded.recordings import tree_in, unpack
 

@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.tools.database import guests, snapshots, sql_dump
-from pmxcfs.tools.database.backup_reader import open_backup
 from pmxcfs.tools.db.repair import repaired_tree
+from pmxcfs.tools.offline import guests, snapshots, sql_dump
+from pmxcfs.tools.offline.backup_reader import open_backup
 from tests.support.mutations import mutated, mutations
 
 pytestmark = pytest.mark.tier("ci")

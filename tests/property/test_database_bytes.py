@@ -15,10 +15,10 @@ from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.tree.entry import ROOT_INODE, Change
 from pmxcfs.core.tree.state import Memdb
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.findings import ProblemKind, Severity
 from pmxcfs.tools.db.repair import repaired_tree
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.findings import ProblemKind, Severity
 from tests.support.damage import make_sound
 
 pytestmark = pytest.mark.tier("ci")

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pmxcfs.core.storage.database import Database
-from pmxcfs.tools.database import snapshots
+from pmxcfs.tools.offline import snapshots
 from tests.support.command_line import CommandLine
 from tests.support.guest_inputs import assert_accounted_for, convert
 

@@ -35,7 +35,7 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.storage import schedule, writer
-from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tools.offline.snapshots import take_snapshot
 from tests.sim.disk_daemon import Daemon, Past, is_recorded, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder

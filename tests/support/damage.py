@@ -14,7 +14,7 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.schema import CREATE_TABLE
 from pmxcfs.core.tree.operations import Create, Mkdir, Write
 from pmxcfs.core.tree.state import Memdb
-from pmxcfs.tools.database.findings import ProblemKind, Severity
+from pmxcfs.tools.offline.findings import ProblemKind, Severity
 
 NOW_S = 1_700_000_000
 PAGE = 4096

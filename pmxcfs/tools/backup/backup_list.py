@@ -12,9 +12,9 @@ from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import host_name
 from pmxcfs.core.terminal.output import format_time, join_words, notes, plural, printable
 from pmxcfs.tools.backup import backup_lookup
-from pmxcfs.tools.database.catalog import Archive
-from pmxcfs.tools.database.contents import Changes, Contents, changes_between
 from pmxcfs.tools.executor.dialogue import Dialogue
+from pmxcfs.tools.offline.catalog import Archive
+from pmxcfs.tools.offline.contents import Changes, Contents, changes_between
 
 _NAMES_SHOWN_MAX: Final = 5
 

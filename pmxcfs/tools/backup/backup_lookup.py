@@ -13,9 +13,9 @@ from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.options import COROSYNC_CONF, DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import join_words, path_argument
 from pmxcfs.tools.backup.host_backups import DIRECTORY, Loss, Settings, installation, losses_since
-from pmxcfs.tools.database.catalog import Archive, archives_in
-from pmxcfs.tools.database.contents import read_contents
-from pmxcfs.tools.database.snapshots import private_copy
+from pmxcfs.tools.offline.catalog import Archive, archives_in
+from pmxcfs.tools.offline.contents import read_contents
+from pmxcfs.tools.offline.snapshots import private_copy
 from pmxcfs.tools.paths import find_typed
 from pmxcfs.tools.system.last_backup import LastBackup
 

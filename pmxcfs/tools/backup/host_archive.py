@@ -30,9 +30,9 @@ from pmxcfs.tools.backup.host_files import (
     Skipped,
     is_below,
 )
-from pmxcfs.tools.database.archive_reader import MIB, Kind, Member
-from pmxcfs.tools.database.candidates import may_be_taken_for_backup
-from pmxcfs.tools.database.catalog import (
+from pmxcfs.tools.offline.archive_reader import MIB, Kind, Member
+from pmxcfs.tools.offline.candidates import may_be_taken_for_backup
+from pmxcfs.tools.offline.catalog import (
     DATABASE,
     MANIFEST,
     MANIFEST_BYTES_MAX,
@@ -42,7 +42,7 @@ from pmxcfs.tools.database.catalog import (
     manifest_of,
     members_of,
 )
-from pmxcfs.tools.database.import_extract import prepare_directory
+from pmxcfs.tools.offline.import_extract import prepare_directory
 
 _OWN_MEMBERS: Final = (MANIFEST, DATABASE, VOLUMES)
 _SKIPPED_RECORDED_BYTES_MAX: Final = MANIFEST_BYTES_MAX // 2

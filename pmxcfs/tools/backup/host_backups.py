@@ -25,7 +25,7 @@ from pmxcfs.core.terminal.output import notes, path_argument
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.backup import host_archive, host_files
 from pmxcfs.tools.backup.host_files import FileType, HostFile, HostFiles, Selection, Skipped
-from pmxcfs.tools.database.catalog import (
+from pmxcfs.tools.offline.catalog import (
     DATABASE,
     MANIFEST,
     VOLUMES,
@@ -33,9 +33,9 @@ from pmxcfs.tools.database.catalog import (
     Archive,
     archives_in,
 )
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.contents import Contents, lost_guests, read_contents
-from pmxcfs.tools.database.snapshots import private_copy, publish, take_snapshot
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.contents import Contents, lost_guests, read_contents
+from pmxcfs.tools.offline.snapshots import private_copy, publish, take_snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.last_backup import LastBackup
 from pmxcfs.tools.system.volumes import VolumeLister

@@ -24,7 +24,7 @@ from typing import Final
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.tools.database.archive_reader import MIB, PATH_BYTES_MAX
+from pmxcfs.tools.offline.archive_reader import MIB, PATH_BYTES_MAX
 
 FILE_BYTES_MAX: Final = 16 * MIB
 TOTAL_BYTES_MAX: Final = 64 * MIB

@@ -29,10 +29,10 @@ from pmxcfs.core.storage.kept.merge_bases import read_metadata
 from pmxcfs.core.storage.logs import POINTER_NAME, left_out_logs, read_logs
 from pmxcfs.core.terminal.output import plural, printable
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.db.left_out import LogContent
 from pmxcfs.tools.db.repair import LOST_AND_FOUND_SUFFIX
 from pmxcfs.tools.db.report import DifferenceKind, compare
+from pmxcfs.tools.offline.check import load_undamaged_tree
 from pmxcfs.tools.system.state_names import (
     BEFORE_JOIN_PREFIX,
     BEFORE_RESTORE_PREFIX,

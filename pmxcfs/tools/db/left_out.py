@@ -18,8 +18,8 @@ from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write, decode_operation
 from pmxcfs.core.tree.state import AppliedMessage, content_after_write
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.check import load_undamaged_tree
-from pmxcfs.tools.database.page_recovery import MAGIC, DatabaseImage, carve
+from pmxcfs.tools.offline.check import load_undamaged_tree
+from pmxcfs.tools.offline.page_recovery import MAGIC, DatabaseImage, carve
 
 _NAME = re.compile(r"(.+)-(redo|wal|spool)\b.*")
 _DEPTH_MAX = 100

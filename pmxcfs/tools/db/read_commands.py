@@ -23,8 +23,8 @@ from pmxcfs.core.terminal.output import (
 
 if TYPE_CHECKING:
     from pmxcfs.core.tree.tree import Tree
-    from pmxcfs.tools.database.backup_reader import Backup
-    from pmxcfs.tools.database.findings import Examination
+    from pmxcfs.tools.offline.backup_reader import Backup
+    from pmxcfs.tools.offline.findings import Examination
 
 EXIT_DIFFERENT = 1
 
@@ -146,8 +146,8 @@ def extract(
       pmxcfs-db extract backup.tar.gz . 201
       pmxcfs-db extract --host-files backup.tar.gz /root/old-host /etc/network
     """
-    from pmxcfs.tools.database.import_extract import extract as extract_entries
     from pmxcfs.tools.db.left_out import tree_of_log
+    from pmxcfs.tools.offline.import_extract import extract as extract_entries
 
     if host_files:
         from pmxcfs.tools.db import host_file_commands
@@ -232,8 +232,8 @@ def open_input(
     path: Path, *, prefers_files: bool = False, node: str | None = None
 ) -> AbstractContextManager["Backup"]:
     """Open the database or backup that an argument names."""
-    from pmxcfs.tools.database.backup_reader import open_backup
-    from pmxcfs.tools.database.guests import is_node_name
+    from pmxcfs.tools.offline.backup_reader import open_backup
+    from pmxcfs.tools.offline.guests import is_node_name
 
     if node is not None and not is_node_name(os.fsencode(node)):
         raise typer.BadParameter("use the host's name without its domain", param_hint="--node")
@@ -262,7 +262,7 @@ def examine_readable(database: Path) -> "Examination":
 
 def _find(typed: str, trees: list["Tree"], where: str) -> list[bytes]:
     """Return the paths that an argument means in these trees; raise StorageError if none has it."""
-    from pmxcfs.tools.database.contents import entries_by_path
+    from pmxcfs.tools.offline.contents import entries_by_path
     from pmxcfs.tools.paths import find_typed
 
     if not typed:

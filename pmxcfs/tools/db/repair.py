@@ -17,9 +17,9 @@ from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.entry import Entry, Inode
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.findings import Examination, RejectedEntry, entry_label
-from pmxcfs.tools.database.import_extract import DIRECTORY_MODE, write_file
-from pmxcfs.tools.database.snapshots import build, refuse_existing
+from pmxcfs.tools.offline.findings import Examination, RejectedEntry, entry_label
+from pmxcfs.tools.offline.import_extract import DIRECTORY_MODE, write_file
+from pmxcfs.tools.offline.snapshots import build, refuse_existing
 
 REPORT_NAME = "report.json"
 LOST_AND_FOUND_SUFFIX = ".lost+found"

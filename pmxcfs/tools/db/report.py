@@ -14,9 +14,9 @@ from pmxcfs.core.tree.index import tree_checksum
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools import diff
-from pmxcfs.tools.database import guests
-from pmxcfs.tools.database.contents import entries_by_path
-from pmxcfs.tools.database.findings import Examination, RejectedEntry, Severity
+from pmxcfs.tools.offline import guests
+from pmxcfs.tools.offline.contents import entries_by_path
+from pmxcfs.tools.offline.findings import Examination, RejectedEntry, Severity
 
 FIELDS = ("inode", "version", "writer", "mtime")
 """The metadata fields of a file or directory that ``pmxcfs-db diff`` compares."""

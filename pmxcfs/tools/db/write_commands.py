@@ -33,8 +33,8 @@ from pmxcfs.tools.db.read_commands import (
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 
 if TYPE_CHECKING:
-    from pmxcfs.tools.database.findings import Examination
     from pmxcfs.tools.db.files import StateFile
+    from pmxcfs.tools.offline.findings import Examination
 
 NodeOption = Annotated[
     str | None,
@@ -68,7 +68,7 @@ def snapshot(
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before-upgrade.db
       pmxcfs-db snapshot /var/lib/pve-cluster/config.db /mnt/backup/
     """
-    from pmxcfs.tools.database.snapshots import take_snapshot
+    from pmxcfs.tools.offline.snapshots import take_snapshot
 
     if target.endswith("/") and not Path(target).is_dir():
         raise StorageError(
@@ -105,10 +105,10 @@ def restore(
     Example:
       pmxcfs-db restore "${SNAPSHOT:?}" /var/lib/pve-cluster/config.db
     """
-    from pmxcfs.tools.database.archive_reader import KEY
-    from pmxcfs.tools.database.snapshots import restore as restore_snapshot
     from pmxcfs.tools.db import report
     from pmxcfs.tools.db.left_out import mention_left_out
+    from pmxcfs.tools.offline.archive_reader import KEY
+    from pmxcfs.tools.offline.snapshots import restore as restore_snapshot
 
     with open_input(source) as backup:
         source, examination = backup.name, backup.examine()
@@ -158,8 +158,8 @@ def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config
     Example:
       pmxcfs-db settle /var/lib/pve-cluster/config.db
     """
-    from pmxcfs.tools.database.snapshots import is_sqlite_file
-    from pmxcfs.tools.database.snapshots import settle as settle_database
+    from pmxcfs.tools.offline.snapshots import is_sqlite_file
+    from pmxcfs.tools.offline.snapshots import settle as settle_database
 
     database = _in_place(database)
     if count := settle_database(database):
@@ -204,9 +204,9 @@ def repair(
       pmxcfs-db repair --dry-run config.db new.db
       pmxcfs-db repair config.db new.db && pmxcfs-db restore new.db config.db
     """
-    from pmxcfs.tools.database.snapshots import refuse_existing
     from pmxcfs.tools.db import report
     from pmxcfs.tools.db.repair import lost_and_found_of, perform_repair
+    from pmxcfs.tools.offline.snapshots import refuse_existing
 
     refuse_existing(target)
     with open_input(database, node=node) as backup:
@@ -261,9 +261,9 @@ def import_directory(
       pmxcfs-db import /root/pve-backup config.db
       pmxcfs-db extract old.db tree && vi tree/corosync.conf && pmxcfs-db import tree new.db
     """
-    from pmxcfs.tools.database.candidates import Form
-    from pmxcfs.tools.database.snapshots import build, refuse_existing
     from pmxcfs.tools.db import report
+    from pmxcfs.tools.offline.candidates import Form
+    from pmxcfs.tools.offline.snapshots import build, refuse_existing
 
     refuse_existing(database)
     with open_input(directory, prefers_files=True, node=node) as backup:
@@ -388,7 +388,7 @@ def _confirm_purge(items: "list[StateFile]", database: Path) -> "list[StateFile]
 
 def _in_place(database: Path) -> Path:
     """Return the database for a command that works in its directory, and so not on a backup."""
-    from pmxcfs.tools.database.backup_reader import refuse_backup
+    from pmxcfs.tools.offline.backup_reader import refuse_backup
 
     refuse_backup(database)
     return database / DATABASE_NAME if database.is_dir() else database
@@ -396,7 +396,7 @@ def _in_place(database: Path) -> Path:
 
 def _reveal(examination: "Examination", node: str | None) -> None:
     """Move the files that the mount would hide to their node; fail if that is unknown."""
-    from pmxcfs.tools.database import guests
+    from pmxcfs.tools.offline import guests
 
     if not guests.reveal(examination, os.fsencode(node) if node else None):
         raise guests.unknown_node_error(examination)
@@ -404,8 +404,8 @@ def _reveal(examination: "Examination", node: str | None) -> None:
 
 def _check_written(database: Path) -> None:
     """Check a database that was just written; if it has problems, print them and exit."""
-    from pmxcfs.tools.database.check import examine
     from pmxcfs.tools.db import report
+    from pmxcfs.tools.offline.check import examine
 
     if not (examination := examine(database, is_complete=True)).is_sound:
         report.show_findings(database, examination)

@@ -130,7 +130,7 @@ def _backups(state_dir: Path) -> list[tuple[Path, int]] | None:
 
 
 def _damage(database: Path) -> list[Advice]:
-    from pmxcfs.tools.database.check import damage_advice
+    from pmxcfs.tools.offline.check import damage_advice
 
     return [x for x in damage_advice(database, has_cluster=False) if x.code == "database-damaged"]
 

@@ -137,8 +137,8 @@ def _left_by_join(state_dir: Path, owners: Mapping[int, str], since_s: int) -> I
         name = _BEFORE_JOIN.fullmatch(copy.name)
         if name is None or (time_s := int(name[1] or name[2])) < since_s:
             continue
-        from pmxcfs.tools.database.backup_reader import open_backup
-        from pmxcfs.tools.database.guests import guests_of
+        from pmxcfs.tools.offline.backup_reader import open_backup
+        from pmxcfs.tools.offline.guests import guests_of
 
         with suppress(StorageError), open_backup(copy) as backup:
             guests = guests_of(backup.examine().tree)

@@ -254,7 +254,7 @@ def _last_exit(facts: Silence) -> str:
 
 def startup_problems(options: Options) -> Iterator[Advice]:
     """Run the daemon's own startup checks in its order, and yield every problem."""
-    from pmxcfs.tools.database.check import damage_advice  # late, as it loads the storage
+    from pmxcfs.tools.offline.check import damage_advice  # late, as it loads the storage
 
     if os.geteuid() != 0:
         sentence = "only root can check what prevents pmxcfs from starting"

@@ -23,12 +23,12 @@ from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Ask
-from pmxcfs.tools.database.check import load_undamaged_tree
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
 from pmxcfs.tools.merge.planning import plan_merge
+from pmxcfs.tools.offline.check import load_undamaged_tree
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount

@@ -13,10 +13,10 @@ from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.tools.backup.host_backups import installation
-from pmxcfs.tools.database import catalog, guests
-from pmxcfs.tools.database.archive_reader import HOST_FILES, KEY
-from pmxcfs.tools.database.backup_reader import open_backup
-from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.offline import catalog, guests
+from pmxcfs.tools.offline.archive_reader import HOST_FILES, KEY
+from pmxcfs.tools.offline.backup_reader import open_backup
+from pmxcfs.tools.offline.check import examine
 from pmxcfs.tools.plans.plan import (
     Files,
     Snapshot,

@@ -19,7 +19,7 @@ from pmxcfs.core.tree.operations import Delete
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database import guests, snapshots
+from pmxcfs.tools.offline import guests, snapshots
 from pmxcfs.tools.paths import VIRTUAL_FILES
 from pmxcfs.tools.plans.plan import (
     DIRECTORY,

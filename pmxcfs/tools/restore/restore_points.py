@@ -16,7 +16,7 @@ from typing import Final
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host.files import sync, unused_dated_path, write_atomically
 from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
-from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tools.offline.snapshots import take_snapshot
 from pmxcfs.tools.plans.plan import DIRECTORY, Change, Content
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.c_daemon import process

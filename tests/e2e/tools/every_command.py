@@ -28,7 +28,7 @@ from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools import ctl, db
-from pmxcfs.tools.database.check import load_undamaged_tree
+from pmxcfs.tools.offline.check import load_undamaged_tree
 from tests.support.planted_secrets import IN_TREE, ON_HOST, planted
 
 PROGRAMS = {"pmxcfs-ctl": ctl, "pmxcfs-db": db}

@@ -10,8 +10,8 @@ from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.core.tree.state import Memdb
-from pmxcfs.tools.database.check import load_undamaged_tree
-from pmxcfs.tools.database.guests import add
+from pmxcfs.tools.offline.check import load_undamaged_tree
+from pmxcfs.tools.offline.guests import add
 
 DATABASE, OTHERS = Path("/var/lib/pve-cluster/config.db"), frozenset({NodeId(2)})
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tools.offline.snapshots import take_snapshot
 from pmxcfs.tools.system.client import ask
 from tests.fuse.calls import put, refusal
 from tests.support.daemon import Daemon

@@ -9,7 +9,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.backup import host_backups as backup
 from pmxcfs.tools.backup.host_backups import Settings, back_up
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.snapshots import build
 
 
 @contextmanager

@@ -17,7 +17,7 @@ UNIT = "systemd/pve-cluster.service"
 DELIVERY = "daemon.replication.monitor.OWN_MESSAGE_S_MAX"
 STOP = "daemon.node.storage_lifecycle"
 HOST_FILES = "tools.backup.host_files"
-ARCHIVES = "tools.database.archive_reader"
+ARCHIVES = "tools.offline.archive_reader"
 
 LIMITS = {
     "size of a file": ["core.tree.limits.FILE_SIZE_BYTES_MAX"],
@@ -76,7 +76,7 @@ LIMITS = {
     "all host files in a backup": [f"{HOST_FILES}.TOTAL_BYTES_MAX", f"{HOST_FILES}.PATHS_MAX"],
     "a database, log, dump or pipe that the tools read": [
         f"{ARCHIVES}.FILE_BYTES_MAX",
-        "tools.database.findings.ROWS_MAX",
+        "tools.offline.findings.ROWS_MAX",
     ],
     "nested layers of compression or archiving": [f"{ARCHIVES}.LAYERS_MAX"],
     "members of an archive": [f"{ARCHIVES}.MEMBERS_BASE", f"{ARCHIVES}.INPUT_BYTES_PER_MEMBER"],

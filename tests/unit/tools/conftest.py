@@ -6,8 +6,8 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.tree.operations import Create, Mkdir, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.snapshots import build
 from tests.support.command_line import CommandLine
 
 NOW_S = 1_700_000_000

@@ -63,7 +63,7 @@ with a three-way merge (``pmxcfs-ctl merge``).
 - ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
 - ``node/identity_check.py``: saves and then resets a tree that belongs to another cluster
 - ``tools/merge/``: the ``pmxcfs-ctl merge`` subcommand
-- ``admin/``, ``tools/diagnosis/``, ``tools/database/``: report kept trees to the operator
+- ``admin/``, ``tools/diagnosis/``, ``tools/offline/``: report kept trees to the operator
 
 A node that has only fallen behind keeps its tree unnecessarily in these cases:
 

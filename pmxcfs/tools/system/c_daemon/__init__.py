@@ -8,5 +8,5 @@ Three things would do harm:
 
 - Any access to the mount can block for ever, so a ``worker.Worker`` makes it.
 - A blocked write also blocks all lookups in its directory, so no probe writes.
-- SQLite deletes the daemon's write-ahead log, so ``database.snapshots`` copies the bytes.
+- SQLite deletes the daemon's write-ahead log, so ``offline.snapshots`` copies the bytes.
 """

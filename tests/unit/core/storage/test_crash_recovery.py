@@ -13,9 +13,9 @@ from pmxcfs.core.storage.connection import PAGE_BYTES
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.core.tree.state import Memdb
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.snapshots import take_snapshot
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.snapshots import take_snapshot
 from tests.support.crashed_state import crash_after, options_for, put, started
 from tests.support.log_capture import capture_logs
 

@@ -17,8 +17,8 @@ from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.storage.wal import mark_in
 from pmxcfs.core.tree.comparison import Fork, Undo
 from pmxcfs.core.tree.operations import Create, Mkdir, SetMtime, Write
-from pmxcfs.tools.database.snapshots import restore, settle, take_snapshot
 from pmxcfs.tools.db.left_out import tree_of_log
+from pmxcfs.tools.offline.snapshots import restore, settle, take_snapshot
 from tests.support.crashed_state import crash_after, options_for, started
 from tests.support.scenes.tree import a_memdb, do
 

@@ -18,7 +18,7 @@ from pmxcfs.daemon.node.committer import CHANGE_BYTES_MAX
 from pmxcfs.daemon.node.storage_lifecycle import open_storage
 from pmxcfs.daemon.storage import disk_health as progress
 from pmxcfs.daemon.storage import writer
-from pmxcfs.tools.database.check import examine
+from pmxcfs.tools.offline.check import examine
 from tests.support.crashed_state import apply, options_for, put, started
 from tests.support.simulated_threads import simulate_threads
 

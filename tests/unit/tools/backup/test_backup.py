@@ -8,7 +8,7 @@ import pytest
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.tools.backup import host_backups as backup
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.snapshots import build
 
 
 @pytest.fixture

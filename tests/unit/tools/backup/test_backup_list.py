@@ -18,7 +18,7 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools import ctl
 from pmxcfs.tools.backup import backup_lookup, host_backups
 from pmxcfs.tools.backup.backup_lookup import latest, newest_with, present_losses
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.snapshots import build
 from pmxcfs.tools.system import units
 from tests.support.command_line import CommandLine
 from tests.support.scenes.merge import move, remove, write

@@ -17,8 +17,8 @@ from pmxcfs.core.options import host_name
 from pmxcfs.core.pve.answers import Volume
 from pmxcfs.tools.backup import backup_lookup, host_backups, host_files
 from pmxcfs.tools.backup.host_backups import Settings
-from pmxcfs.tools.database.backup_reader import open_backup
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.backup_reader import open_backup
+from pmxcfs.tools.offline.snapshots import build
 
 REPOSITORY = Path(__file__).parents[4]
 FILES = {

@@ -12,7 +12,7 @@ import time
 import pytest
 
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.snapshots import build
 
 COMMANDS = (
     "check",
@@ -99,7 +99,7 @@ def test_broken_pipe_prints_no_traceback(database):
 def test_an_interrupted_command_leaves_no_copy_behind(database, tmp_path, number):
     program = (
         "import os, signal, sys\n"
-        "import pmxcfs.tools.database.check as checking, pmxcfs.tools.db as db\n"
+        "import pmxcfs.tools.offline.check as checking, pmxcfs.tools.db as db\n"
         "print(flush=True)\n"
         # Background jobs of a shell ignore SIGINT, and these tests may run as one.
         "signal.signal(signal.SIGINT, signal.default_int_handler)\n"

@@ -15,7 +15,7 @@ from pmxcfs.core.storage.kept.merge_bases import mark_merged, read_metadata
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import left_out_logs
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.tools.database.snapshots import build, restore, take_snapshot
+from pmxcfs.tools.offline.snapshots import build, restore, take_snapshot
 from tests.support.crashed_state import crash_after
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.tree.entry import Entry, EntryType, Inode
-from pmxcfs.tools.database.findings import Examination, RejectedEntry, Row
-from pmxcfs.tools.database.row_checks import check_rows
 from pmxcfs.tools.db.repair import save
+from pmxcfs.tools.offline.findings import Examination, RejectedEntry, Row
+from pmxcfs.tools.offline.row_checks import check_rows
 
 
 def file(inode, parent, name, data):

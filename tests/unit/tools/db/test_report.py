@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from pmxcfs.tools.database.snapshots import build
 from pmxcfs.tools.db.report import DifferenceKind, compare, text_difference
 from pmxcfs.tools.diff import print_diff
+from pmxcfs.tools.offline.snapshots import build
 
 
 def test_equal_trees_have_no_difference(tree):

@@ -17,8 +17,8 @@ from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools.ctl import app
-from pmxcfs.tools.database.import_extract import extract
 from pmxcfs.tools.merge import command_line as command
+from pmxcfs.tools.offline.import_extract import extract
 from tests.support.modes import open_to_others, umask
 from tests.support.scenes.merge import base, copied, move, remove, write
 

@@ -16,8 +16,8 @@ from pmxcfs.core.storage.database import write_database
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.ctl import app
-from pmxcfs.tools.database.guests import add
-from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.offline.guests import add
+from pmxcfs.tools.offline.import_extract import extract
 from tests.support.accident_model import corosync_conf
 from tests.unit.tools.reports import member, status
 
@@ -308,7 +308,7 @@ def test_a_disk_error_after_the_stop_says_that_the_service_is_down(run, monkeypa
     def fail(*_):
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("pmxcfs.tools.database.snapshots.restore", fail)
+    monkeypatch.setattr("pmxcfs.tools.offline.snapshots.restore", fail)
     output, error, _ = run(LAST, Host(restarts=True))
     assert "pve-cluster is stopped: remove the cause" in error
     assert "is restored" not in output
@@ -316,7 +316,7 @@ def test_a_disk_error_after_the_stop_says_that_the_service_is_down(run, monkeypa
 
 def test_a_node_that_connects_while_the_database_is_built_is_noticed(run, monkeypatch):
     host, members = Host(), [member(1), member(2)]
-    build = "pmxcfs.tools.database.snapshots.build"
+    build = "pmxcfs.tools.offline.snapshots.build"
     monkeypatch.setattr(build, lambda *_: host.status.update(members=members))
     assert "not the last node" in run(LAST, host)[1]
 

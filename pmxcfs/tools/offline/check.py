@@ -20,9 +20,9 @@ from pmxcfs.core.storage.migration import has_foreign_log
 from pmxcfs.core.terminal.output import plural
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
-from pmxcfs.tools.database.guests import check_links
-from pmxcfs.tools.database.page_recovery import (
+from pmxcfs.tools.offline.findings import ROWS_MAX, Examination, ProblemKind, Row, Severity
+from pmxcfs.tools.offline.guests import check_links
+from pmxcfs.tools.offline.page_recovery import (
     AT_ENCODING,
     MAGIC,
     UTF8,
@@ -30,8 +30,8 @@ from pmxcfs.tools.database.page_recovery import (
     Value,
     carve,
 )
-from pmxcfs.tools.database.row_checks import check_rows
-from pmxcfs.tools.database.snapshots import private_connection, private_copy
+from pmxcfs.tools.offline.row_checks import check_rows
+from pmxcfs.tools.offline.snapshots import private_connection, private_copy
 
 PAGE_FAULTS_MAX = 100
 PROBLEMS_SHOWN_MAX = 3

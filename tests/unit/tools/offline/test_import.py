@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from pmxcfs.tools.database import import_extract
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.offline import import_extract
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.import_extract import extract
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from pmxcfs.core.storage.database import Database
 from pmxcfs.core.tree.index import index_of
 from pmxcfs.core.tree.operations import Create
 from pmxcfs.core.tree.state import Memdb
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.snapshots import build, restore, take_snapshot
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.snapshots import build, restore, take_snapshot
 
 LOCK_NAME = ".pmxcfs.lockfile"
 

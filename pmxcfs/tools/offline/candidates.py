@@ -16,8 +16,8 @@ from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.wal import is_log
 from pmxcfs.core.terminal.output import notes, path_argument, printable
 from pmxcfs.core.tree.paths import is_within
-from pmxcfs.tools.database import guests, omissions, sql_dump
-from pmxcfs.tools.database.archive_reader import (
+from pmxcfs.tools.offline import guests, omissions, sql_dump
+from pmxcfs.tools.offline.archive_reader import (
     HOST_FILES,
     MIB,
     Kind,
@@ -28,9 +28,9 @@ from pmxcfs.tools.database.archive_reader import (
     is_packed,
     join,
 )
-from pmxcfs.tools.database.links import SymbolicLinks
-from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
-from pmxcfs.tools.database.snapshots import LOGS_AND_INDEX
+from pmxcfs.tools.offline.links import SymbolicLinks
+from pmxcfs.tools.offline.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
+from pmxcfs.tools.offline.snapshots import LOGS_AND_INDEX
 
 FORMS = "a config.db, an SQL dump or the files of /etc/pve"
 UNKNOWN_FORM = (

@@ -11,9 +11,9 @@ from pmxcfs.core.errors import FullDiskError, StorageError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.logs import REDO_SUFFIX
 from pmxcfs.core.tree.operations import Create
-from pmxcfs.tools.database import snapshots
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.snapshots import copy_database, private_copy, restore, take_snapshot
+from pmxcfs.tools.offline import snapshots
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.snapshots import copy_database, private_copy, restore, take_snapshot
 from tests.support.crashed_state import crash_after
 
 ROOT = Path(__file__).parents[4]

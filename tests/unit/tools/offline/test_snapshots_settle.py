@@ -6,7 +6,7 @@ from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.logs import spool_of
 from pmxcfs.core.tree.operations import Create, Delete
-from pmxcfs.tools.database.snapshots import settle
+from pmxcfs.tools.offline.snapshots import settle
 from tests.support.crashed_state import crash_after, options_for
 
 

@@ -16,7 +16,7 @@ from typing import TypeAlias
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.schema import signed
 from pmxcfs.core.storage.wal import WriteAheadLog, is_page_size, read_log
-from pmxcfs.tools.database.findings import ROWS_MAX
+from pmxcfs.tools.offline.findings import ROWS_MAX
 
 MAGIC = b"SQLite format 3\0"
 PAGE_SIZES = (4096, 1024, 512, 2048, 8192, 16384, 32768, 65536)

@@ -17,8 +17,8 @@ import apsw
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage import schema
 from pmxcfs.core.terminal.output import plural, printable
-from pmxcfs.tools.database.archive_reader import MIB, LimitError
-from pmxcfs.tools.database.findings import ROWS_MAX
+from pmxcfs.tools.offline.archive_reader import MIB, LimitError
+from pmxcfs.tools.offline.findings import ROWS_MAX
 
 Value: TypeAlias = int | float | bytes | None
 

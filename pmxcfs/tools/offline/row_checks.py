@@ -14,7 +14,7 @@ from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.core.tree.guests import is_guest_directory, parse_guest_path
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.findings import (
+from pmxcfs.tools.offline.findings import (
     ColumnValue,
     Examination,
     ProblemKind,

@@ -17,7 +17,7 @@ from pmxcfs.core.tree.guests import DIRECTORY_OF_KIND, NODES_DIRECTORY, GuestLis
 from pmxcfs.core.tree.operations import Create, Mkdir, Operation, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.findings import Examination, ProblemKind, RejectedEntry, Severity
+from pmxcfs.tools.offline.findings import Examination, ProblemKind, RejectedEntry, Severity
 from pmxcfs.tools.paths import through_own_links
 
 VIRTUAL_LINKS = (b"local", b"lxc", b"openvz", b"qemu-server")

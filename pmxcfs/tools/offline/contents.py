@@ -14,9 +14,9 @@ from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, split
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_recorded, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.archive_reader import PATH_BYTES_MAX
-from pmxcfs.tools.database.findings import ROWS_MAX
-from pmxcfs.tools.database.snapshots import private_connection
+from pmxcfs.tools.offline.archive_reader import PATH_BYTES_MAX
+from pmxcfs.tools.offline.findings import ROWS_MAX
+from pmxcfs.tools.offline.snapshots import private_connection
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.tools.database.import_extract import extract, write_file
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.import_extract import extract, write_file
+from pmxcfs.tools.offline.snapshots import build
 
 NOW_S = 1_700_000_000
 

@@ -12,8 +12,8 @@ import pytest
 
 from pmxcfs.core.options import host_name
 from pmxcfs.core.tree.entry import Entry, EntryType
-from pmxcfs.tools.database.catalog import DATABASE, MANIFEST, NESTED
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.catalog import DATABASE, MANIFEST, NESTED
+from pmxcfs.tools.offline.snapshots import build
 
 pytestmark = pytest.mark.tier("ci")
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.tools.database.snapshots import publish, temporary_file_for
+from pmxcfs.tools.offline.snapshots import publish, temporary_file_for
 
 
 def no_links(source, target):

@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
-from pmxcfs.tools.database.archive_reader import MIB, Member, Walk
-from pmxcfs.tools.database.contents import Contents, read_contents
+from pmxcfs.tools.offline.archive_reader import MIB, Member, Walk
+from pmxcfs.tools.offline.contents import Contents, read_contents
 from pmxcfs.tools.system.last_backup import LastBackup
 
 MANIFEST: Final = "pmxcfs-backup.json"

@@ -17,10 +17,10 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.paths import is_within
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.archive_reader import HOST_FILES, Kind, Member, join
-from pmxcfs.tools.database.catalog import MANIFEST, VOLUMES, VOLUMES_BYTES_MAX
-from pmxcfs.tools.database.contents import entries_by_path
-from pmxcfs.tools.database.guests import VIRTUAL_LINKS, vmid_in
+from pmxcfs.tools.offline.archive_reader import HOST_FILES, Kind, Member, join
+from pmxcfs.tools.offline.catalog import MANIFEST, VOLUMES, VOLUMES_BYTES_MAX
+from pmxcfs.tools.offline.contents import entries_by_path
+from pmxcfs.tools.offline.guests import VIRTUAL_LINKS, vmid_in
 
 Guests = Mapping[int, tuple[str, int]]
 """The node of each guest, and the checksum of its configuration."""

@@ -6,10 +6,10 @@ import pytest
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.terminal.output import printable
-from pmxcfs.tools.database import check
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.findings import Examination, ProblemKind, Row, Severity
-from pmxcfs.tools.database.row_checks import check_rows
+from pmxcfs.tools.offline import check
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.findings import Examination, ProblemKind, Row, Severity
+from pmxcfs.tools.offline.row_checks import check_rows
 
 ROOT = Row(0, 0, 9, 1, 1, 8, b"__version__", None)
 

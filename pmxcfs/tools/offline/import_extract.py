@@ -17,10 +17,10 @@ from pmxcfs.core.tree.entry import Entry
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.archive_reader import Kind, LimitError, Member
-from pmxcfs.tools.database.contents import entries_by_path
-from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
-from pmxcfs.tools.database.guests import VIRTUAL_LINKS, add, is_node_name
+from pmxcfs.tools.offline.archive_reader import Kind, LimitError, Member
+from pmxcfs.tools.offline.contents import entries_by_path
+from pmxcfs.tools.offline.findings import Examination, ProblemKind, Severity
+from pmxcfs.tools.offline.guests import VIRTUAL_LINKS, add, is_node_name
 from pmxcfs.tools.paths import VIRTUAL_FILES
 
 REPOSITORIES = (b".git", b".hg", b".svn", b".bzr")

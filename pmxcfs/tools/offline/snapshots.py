@@ -44,7 +44,7 @@ from pmxcfs.core.storage.logs import REDO_SUFFIX
 from pmxcfs.core.storage.migration import recover
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.database.page_recovery import MAGIC
+from pmxcfs.tools.offline.page_recovery import MAGIC
 from pmxcfs.tools.system.c_daemon.process import deleted_log
 
 LOGS = ("-wal", "-journal")

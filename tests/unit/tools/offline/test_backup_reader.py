@@ -11,8 +11,8 @@ import apsw
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.tools.database import archive_reader, sql_dump
-from pmxcfs.tools.database.import_extract import extract
+from pmxcfs.tools.offline import archive_reader, sql_dump
+from pmxcfs.tools.offline.import_extract import extract
 from pmxcfs.tools.restore.observing import read_source
 
 pytestmark = pytest.mark.tier("ci")

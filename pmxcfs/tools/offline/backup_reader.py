@@ -20,8 +20,8 @@ from pmxcfs.core.pve.answers import RecordedVolumes
 from pmxcfs.core.storage.wal import is_log, mark_in
 from pmxcfs.core.terminal.output import notes, path_argument, plural, printable
 from pmxcfs.core.tree.paths import is_within
-from pmxcfs.tools.database import guests, omissions, sql_dump
-from pmxcfs.tools.database.archive_reader import (
+from pmxcfs.tools.offline import guests, omissions, sql_dump
+from pmxcfs.tools.offline.archive_reader import (
     Kind,
     LimitError,
     Stream,
@@ -30,7 +30,7 @@ from pmxcfs.tools.database.archive_reader import (
     join,
     refuse_oversized,
 )
-from pmxcfs.tools.database.candidates import (
+from pmxcfs.tools.offline.candidates import (
     FORMS,
     HEAD_BYTES,
     IN_STATE_DIRECTORY,
@@ -43,12 +43,12 @@ from pmxcfs.tools.database.candidates import (
     walk_to,
     walk_to_files,
 )
-from pmxcfs.tools.database.catalog import DATABASE
-from pmxcfs.tools.database.check import examine
-from pmxcfs.tools.database.findings import Examination, ProblemKind, Severity
-from pmxcfs.tools.database.import_extract import FileCopy
-from pmxcfs.tools.database.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
-from pmxcfs.tools.database.snapshots import build
+from pmxcfs.tools.offline.catalog import DATABASE
+from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.offline.findings import Examination, ProblemKind, Severity
+from pmxcfs.tools.offline.import_extract import FileCopy
+from pmxcfs.tools.offline.page_recovery import MAGIC, SAMPLE_BYTES, has_rows
+from pmxcfs.tools.offline.snapshots import build
 
 _EMPTY_TREE = (
     "the backup contains no files, because /etc/pve was empty when it was made. To find an earlier "

@@ -6,7 +6,7 @@ is resolved by names alone. This host's file system is never asked, so a link ca
 
 from collections.abc import Iterator
 
-from pmxcfs.tools.database.archive_reader import Kind, Member
+from pmxcfs.tools.offline.archive_reader import Kind, Member
 
 _HOPS_MAX = 8
 _DEPTH_MAX = 32

@@ -1,1 +1,0 @@
-"""Reads, checks, copies and repairs config.db files and backups, without the daemon."""
