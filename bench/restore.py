@@ -25,7 +25,7 @@ GUESTS = ROOT / "nodes/node1/qemu-server"
 ROLLBACK = "pmxcfs-ctl restore --rollback /run/before.db"
 PLAN_MERGE = '''
 from pathlib import Path
-from pmxcfs.core.merge.files import ThreeTrees
+from pmxcfs.core.three_way.files import ThreeTrees
 from pmxcfs.tools.offline.check import load_undamaged_tree as load
 from pmxcfs.tools.merge.planning import plan_merge
 base, kept, current = (load(Path('/run', x + '.db')) for x in ('before', 'after', 'before'))

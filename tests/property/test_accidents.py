@@ -5,13 +5,13 @@ import pytest
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.paths import find_named
-from pmxcfs.tools.restore.plans.evidence import Observed, Past
-from pmxcfs.tools.restore.plans.installations import Source, ThisHost, check_same_cluster
-from pmxcfs.tools.restore.plans.moving import plan_move
-from pmxcfs.tools.restore.plans.restoring import plan_restore
-from pmxcfs.tools.restore.plans.reverting import plan_revert
-from pmxcfs.tools.restore.plans.rollback import plan_rollback
-from pmxcfs.tools.restore.plans.selection import EVERYTHING, Selection
+from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
+from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, check_same_cluster
+from pmxcfs.tools.restore.proposals.moving import plan_move
+from pmxcfs.tools.restore.proposals.revert import plan_revert
+from pmxcfs.tools.restore.proposals.selection import EVERYTHING, Selection
+from pmxcfs.tools.restore.proposals.whole_host import plan_restore
 from tests.support.accident_model import World
 from tests.support.scenes.plans import applied, said_by, snapshot
 
@@ -35,7 +35,7 @@ def sides(world):
 
 def observed(world, node, *, has_history):
     guests = world.guests.values()
-    pasts = {x.vmid: Past(x.path.encode(), x.text.encode()) for x in guests}
+    pasts = {x.vmid: LastChange(x.path.encode(), x.text.encode()) for x in guests}
     return Observed(
         node,
         world.conf.encode(),

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from pmxcfs.core.merge.files import File
-from pmxcfs.core.merge.results import Removals
+from pmxcfs.core.three_way.files import File
+from pmxcfs.core.three_way.results import Removals
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree

@@ -32,6 +32,6 @@ def test_examples_do_not_depend_on_the_run_or_on_imported_modules(tmp_path):
     script = tmp_path / "draw.py"
     script.write_text(DRAW)
     first = examples(script)
-    script.write_text(f"import pmxcfs.core.merge.plan\n{DRAW}")
+    script.write_text(f"import pmxcfs.core.three_way.plan\n{DRAW}")
     assert examples(script) == first
     assert len(set(first.splitlines())) > 50

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from pmxcfs.core.pve.sections import seen_by_proxmox
-from pmxcfs.tools.restore.plans.evidence import Observed
-from pmxcfs.tools.restore.plans.moving import plan_move
-from pmxcfs.tools.restore.plans.rollback import plan_rollback
+from pmxcfs.tools.restore.proposals.evidence import Observed
+from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
+from pmxcfs.tools.restore.proposals.moving import plan_move
 from tests.support.accident_model import World
 from tests.support.scenes.plans import applied, snapshot
 

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from pmxcfs.core.merge.results import Reason
+from pmxcfs.core.three_way.results import Reason
 from pmxcfs.tools.system.check_facts import CheckFacts
 from tests.support.scenes.merge import GUESTS, changes, merged, reasons, write
 

@@ -12,10 +12,10 @@ from functools import partial
 import pytest
 
 from pmxcfs.core.ids import NodeId
-from pmxcfs.core.merge.results import Removals
 from pmxcfs.core.storage.effects import KeepTree, StoreCommonTree
 from pmxcfs.core.storage.kept.merge_bases import PER_NODE_MAX, bases_of, branch_of
 from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.three_way.results import Removals
 from pmxcfs.core.tree.paths import is_merged
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.replication.divergence.detector import Past

@@ -34,8 +34,8 @@ from pmxcfs.tools.check.comparison import (
 from pmxcfs.tools.check.guests import check_guests
 from pmxcfs.tools.check.references import check_references
 from pmxcfs.tools.check.verdicts import check_verdicts
-from pmxcfs.tools.plans.decisions import Decision
-from pmxcfs.tools.plans.plan import Files
+from pmxcfs.tools.planner.decisions import Decision
+from pmxcfs.tools.planner.plan import Files
 
 __all__ = [
     "ACCEPTABLE",

@@ -11,12 +11,12 @@ from pmxcfs.core.pve.guests import is_same_guest
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
-from pmxcfs.tools.plans.plan import Files
+from pmxcfs.tools.planner.plan import Files
 
 
 @unique
 class Finding(Enum):
-    """The reasons of the result check. ``plans.decisions`` explains their templates."""
+    """The reasons of the result check. ``planner.decisions`` explains their templates."""
 
     # Objections
     ASSET_LOST = (

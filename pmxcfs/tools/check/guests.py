@@ -9,8 +9,8 @@ from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest, size_bytes
 from pmxcfs.tools.check.comparison import Comparison, Finding
 from pmxcfs.tools.check.inventory import is_on_undefined_storage, storage_of
-from pmxcfs.tools.plans.decisions import Decision, Kind
-from pmxcfs.tools.plans.plan import node_of
+from pmxcfs.tools.planner.decisions import Decision, Kind
+from pmxcfs.tools.planner.plan import node_of
 
 _Findings = Iterator[tuple[Kind, Finding, str]]
 """Each finding with the asset that it is about."""

@@ -31,8 +31,8 @@ from pmxcfs.core.pve.needs import (
 from pmxcfs.core.pve.sections import Section
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.comparison import Comparison, Finding
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
-from pmxcfs.tools.plans.plan import node_of
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
+from pmxcfs.tools.planner.plan import node_of
 
 _JOBS: Final = b"jobs.cfg"
 _REFERRING: Final = (
@@ -44,7 +44,7 @@ _REFERRING: Final = (
 _CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
 _FIREWALL_SECTION: Final = re.compile(rb"(?m)^\[(\w+)\s*([\w-]*)\].*((?:\n(?!\[).*)*)")
 
-_Deprived = defaultdict[tuple[int | Entry, Finding], list[str]]
+_Deprived = defaultdict[tuple[int | EntryName, Finding], list[str]]
 """Who would lose each object that the plan changes or removes."""
 
 
@@ -59,7 +59,7 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
     for path in _REFERRING:
         if path in trees.paths or (path != USERS and (changes_definitions or loses_guests)):
             for name in trees.after.entries(path):
-                yield from _of_entry(trees, Entry(path, name), deprived)
+                yield from _of_entry(trees, EntryName(path, name), deprived)
     for (subject, reason), dependants in deprived.items():
         yield Kind.WARNING.of(subject, reason, dict.fromkeys(dependants))
     yield from _files_of_other_guests(trees)
@@ -102,7 +102,7 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
             yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [_name_of(need)])
 
 
-def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[Decision]:
+def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Iterator[Decision]:
     def needs_in(tree: Configuration) -> set[Need]:
         text = tree.entries(entry.path).get(entry.name)
         return needs_of_entry(*entry, text) if text else set()
@@ -129,7 +129,7 @@ def _of_entry(trees: Comparison, entry: Entry, deprived: _Deprived) -> Iterator[
             deprived[_definition_of(trees, need), Finding.STILL_NEEDED].append(dependant)
 
 
-def _dangled_before(trees: Comparison, entry: Entry, need: Need, old: set[Need]) -> bool:
+def _dangled_before(trees: Comparison, entry: EntryName, need: Need, old: set[Need]) -> bool:
     """People grant permissions for future VMIDs, and keep jobs for guests that are long gone."""
     if need in old and not trees.before.provides(need):
         return True
@@ -193,7 +193,7 @@ def _interfaces_without_key(trees: Comparison) -> Iterator[Decision]:
             yield Kind.WARNING.of(WIREGUARD_KEYS, Finding.STILL_NEEDED, [dependant])
         else:
             needed = f"the key of {printable(interface.name)} in {printable(WIREGUARD_KEYS)}"
-            entry = Entry(SDN_FABRICS, interface.entry)
+            entry = EntryName(SDN_FABRICS, interface.entry)
             yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [needed])
 
 
@@ -207,7 +207,7 @@ def _dropped_later_guests(trees: Comparison) -> Iterator[Decision]:
                 dropped -= _selected(trees.after, path, section)
                 if later := sorted(filter(trees.is_later_guest, dropped)):
                     reason = Finding.NEWER_GUEST_DROPPED
-                    yield Kind.WARNING.of(Entry(path, name), reason, map(str, later))
+                    yield Kind.WARNING.of(EntryName(path, name), reason, map(str, later))
 
 
 def _selected(tree: Configuration, path: bytes, section: Section) -> set[int]:
@@ -229,7 +229,7 @@ def _duplicate_storages(trees: Comparison) -> Iterator[Decision]:
         is_intended = any(storages.overlap(x.get(one), x.get(other)) for x in (old, origin))
         if storages.overlap(new[one], new[other]) and not is_intended:
             changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
-            subject = Entry(STORAGES, changed)
+            subject = EntryName(STORAGES, changed)
             yield Kind.WARNING.of(subject, Finding.DUPLICATE_STORAGE, other=printable(unchanged))
 
 
@@ -242,9 +242,9 @@ def _moving_storages(trees: Comparison) -> Iterator[Decision]:
         listings = [inventory.listing(node, name) for node in nodes]
         is_lost = name not in trees.present.sections(STORAGES)  # then its last version was right
         if any(listings) or is_lost:
-            yield Kind.WARNING.of(Entry(STORAGES, name), Finding.STORAGE_MOVES)
+            yield Kind.WARNING.of(EntryName(STORAGES, name), Finding.STORAGE_MOVES)
         elif all(each is None for each in listings):
-            yield Kind.UNCHECKED.of(Entry(STORAGES, name), Finding.STORAGE_NOT_ASKED)
+            yield Kind.UNCHECKED.of(EntryName(STORAGES, name), Finding.STORAGE_NOT_ASKED)
 
 
 def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:
@@ -254,7 +254,7 @@ def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:
     known = {*_rules_sharing_a_resource(old), *_rules_sharing_a_resource(origin)}
     for one, other in sorted({*_rules_sharing_a_resource(new)} - known):
         changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
-        subject = Entry(HA_RULES, changed)
+        subject = EntryName(HA_RULES, changed)
         yield Kind.WARNING.of(subject, Finding.RULES_CONFLICT, other=printable(unchanged))
 
 
@@ -271,10 +271,10 @@ def _is_unchanged(old: Mapping[bytes, Section], new: Mapping[bytes, Section], na
     return name in old and old[name].meaning == new[name].meaning
 
 
-def _definition_of(trees: Comparison, need: Need) -> int | Entry:
+def _definition_of(trees: Comparison, need: Need) -> int | EntryName:
     if need.what == GUEST:
         return int(need.name)
-    return Entry(DEFINED_IN[need.what], trees.before.entry_for(need))
+    return EntryName(DEFINED_IN[need.what], trees.before.entry_for(need))
 
 
 def _name_of(need: Need) -> str:

@@ -8,7 +8,7 @@ from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.pve.sections import sections_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.comparison import Comparison, Finding
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
 
 _PARSED = (Syntax.GUEST, Syntax.SECTIONS, Syntax.USERS)
 
@@ -65,6 +65,6 @@ def _subjects(trees: Comparison, path: bytes, names: list[bytes]) -> list[Subjec
     old, new = trees.present.entries(path), trees.after.entries(path)
 
     def changed(names: Sequence[bytes]) -> list[Subject]:
-        return [Entry(path, name) for name in names if old.get(name) != new.get(name)]
+        return [EntryName(path, name) for name in names if old.get(name) != new.get(name)]
 
     return changed(names) or changed([*{**old, **new}]) or [path]

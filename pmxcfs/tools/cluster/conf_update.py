@@ -25,8 +25,8 @@ from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.executor.locks import Locks
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.explain.corosync_probes import query_corosync
-from pmxcfs.tools.plans.conf_impact import ClusterView, quorum_shortfall
-from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.planner.conf_impact import ClusterView, quorum_shortfall
+from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import refuses_writes
 from pmxcfs.tools.system.host import CONF, TREE_CONF
@@ -109,7 +109,7 @@ def publish(
     after it. Raise OutdatedPlanError unless the file still has the content ``before``.
     """
     mount = Mount(MOUNTPOINT)
-    plan = Plan([Change(COROSYNC_CONF, mount.read(COROSYNC_CONF), encode(text))])
+    plan = Plan([FileChange(COROSYNC_CONF, mount.read(COROSYNC_CONF), encode(text))])
 
     def plan_again() -> Plan:
         if tree_text() != before:
@@ -281,7 +281,7 @@ def _revert(text: str) -> None:
     if not host.is_writable():
         running.reload()
         host.wait_until_writable(within_s=LOAD_TIMEOUT_S + failover_s(text))
-    Mount(MOUNTPOINT).write(Change(COROSYNC_CONF, encode(tree_text()), encode(text)))
+    Mount(MOUNTPOINT).write(FileChange(COROSYNC_CONF, encode(tree_text()), encode(text)))
     wait_until_loaded(text)
 
 

@@ -27,7 +27,7 @@ from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.system import host, ping_check
 from pmxcfs.tools.system.host import CONF, COROSYNC, KEY, PMXCFS, TREE_CONF
 from pmxcfs.tools.system.mount import Mount
@@ -320,7 +320,7 @@ def _copy_guests_to_cluster() -> None:
                 f"is kept in {path}"
             )
             continue
-        change = Change(bytes(target.relative_to(MOUNTPOINT)), None, content)
+        change = FileChange(bytes(target.relative_to(MOUNTPOINT)), None, content)
         execute(Plan([change]), Job(CLUSTER_NAME), Mount(MOUNTPOINT))
         path.unlink()
     if SAVED_GUESTS_DIR.exists() and not list(SAVED_GUESTS_DIR.glob("*/*.conf")):

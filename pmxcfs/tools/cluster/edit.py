@@ -39,7 +39,7 @@ from pmxcfs.tools.cluster.dry_run import dry_run
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
 from pmxcfs.tools.explain.corosync_probes import query_corosync
-from pmxcfs.tools.plans import conf_impact as impact
+from pmxcfs.tools.planner import conf_impact as impact
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.client import refuses_writes
 from pmxcfs.tools.system.host import CONF, TREE_CONF

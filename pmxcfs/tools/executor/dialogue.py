@@ -11,8 +11,8 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.terminal.output import command_with, notes, out, printable
 
 if TYPE_CHECKING:  # pmxcfs-db only needs the prompt, and starts faster without the table
-    from pmxcfs.tools.plans.decisions import Decision
-    from pmxcfs.tools.plans.plan import Change, Plan
+    from pmxcfs.tools.planner.decisions import Decision
+    from pmxcfs.tools.planner.plan import FileChange, Plan
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class Dialogue:
         """Print a line, which may have names from untrusted files."""
         (notes if self.as_json else out).print(printable(os.fsencode(text)))
 
-    def show(self, plan: "Plan", steps: Sequence["Decision | Change"] = ()) -> None:
+    def show(self, plan: "Plan", steps: Sequence["Decision | FileChange"] = ()) -> None:
         """Print the decisions, and then the steps, unless the command lists them by itself."""
         from pmxcfs.tools.wording import text as wording
 

@@ -15,7 +15,7 @@ from pmxcfs.core.pve.files import GUEST_IDENTITY_LOCK, HA_LOCK, locks_of
 from pmxcfs.core.pve.guests import uid_of
 from pmxcfs.core.terminal.output import notes
 from pmxcfs.core.tree.guests import parse_guest_path
-from pmxcfs.tools.plans.plan import Change
+from pmxcfs.tools.planner.plan import FileChange
 from pmxcfs.tools.system import worker
 from pmxcfs.tools.system.client import UnreachableError, refuses_writes, status_of
 from pmxcfs.tools.system.mount import Mount
@@ -24,7 +24,7 @@ POLL_S = 0.1
 QUIET_S = 3.0
 
 
-def locks_for(change: Change) -> set[str]:
+def locks_for(change: FileChange) -> set[str]:
     """Return the locks to hold during a change."""
     before, after = change.texts
     adopts_uid = parse_guest_path(change.path) and uid_of(after) not in (b"", uid_of(before))

@@ -13,8 +13,8 @@ from pmxcfs.core.pve.files import HA_LOCK, Role, kind_of, locks_of
 from pmxcfs.core.terminal.output import notes, printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.executor.locks import Locks, is_brief, locks_for
-from pmxcfs.tools.plans.decisions import Decision, Kind
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.planner.decisions import Decision, Kind
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.wording import text as wording
 
@@ -51,12 +51,12 @@ class Job:
     name: str
     plan_again: Callable[[], Plan] | None = None
     remaining: Callable[[], Plan] | None = None
-    goes_on: Callable[[Change, Collection[Change]], bool] | None = None
+    goes_on: Callable[[FileChange, Collection[FileChange]], bool] | None = None
     settle: Callable[[], bool] = lambda: True
     lock_wait_s: float | None = None
 
 
-def execute(plan: Plan, job: Job, mount: Mount) -> dict[Change, str]:
+def execute(plan: Plan, job: Job, mount: Mount) -> dict[FileChange, str]:
     """Plan again, lock, write, fsync and verify. Raise CommandError if any of that fails.
 
     A job that ``goes_on`` instead gets the changes that have failed, each with the reason.
@@ -141,8 +141,8 @@ def _caveats(plan: Plan) -> set[Decision]:
     return {*plan.of_kind(Kind.UNCHECKED), *plan.of_kind(Kind.WARNING)}
 
 
-def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[Change, str]:
-    failures: dict[Change, str] = {}
+def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[FileChange, str]:
+    failures: dict[FileChange, str] = {}
     for count, change in enumerate(plan.changes, 1):
         if failures and not (job.goes_on and job.goes_on(change, failures)):
             failures[change] = "it may depend on an earlier change, which has failed"
@@ -159,7 +159,7 @@ def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[Change,
     return failures
 
 
-def _write(change: Change, mount: Mount) -> None:
+def _write(change: FileChange, mount: Mount) -> None:
     is_in_the_way = change.source and mount.read(change.path) is not None
     if not is_in_the_way and mount.read(change.source or change.path) == change.before:
         mount.write(change)
@@ -178,12 +178,12 @@ def _sync(mount: Mount) -> None:
         raise OSError(f"the files were written, but fsync failed ({_reason(error)})") from error
 
 
-def _is_made(change: Change, mount: Mount) -> bool:
+def _is_made(change: FileChange, mount: Mount) -> bool:
     has_left = not change.source or mount.read(change.source) in (None, DIRECTORY)
     return has_left and mount.read(change.path) == change.after
 
 
-def _has_lasted(change: Change, mount: Mount) -> bool:
+def _has_lasted(change: FileChange, mount: Mount) -> bool:
     """Read a change back. A running service may rewrite its own state at once."""
     return kind_of(change.path).role is Role.RUNTIME or _is_made(change, mount)
 

@@ -12,7 +12,7 @@ from pmxcfs.core.host import procfs
 from pmxcfs.core.host.files import is_read_only
 from pmxcfs.core.options import COROSYNC_CONF
 from pmxcfs.tools.explain.facts import START_S_MAX, CorosyncState, Facts
-from pmxcfs.tools.plans.conf_impact import awaits_restart
+from pmxcfs.tools.planner.conf_impact import awaits_restart
 from pmxcfs.tools.system.units import failed_start, missing_file, ordering_cycle, unit_properties
 
 

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pmxcfs.core.merge.files import Versions
-from pmxcfs.core.merge.guests import is_locked, is_one_guest
-from pmxcfs.core.merge.results import Conflict, Reason
 from pmxcfs.core.pve.files import pair_of
 from pmxcfs.core.terminal.output import shell_quote
+from pmxcfs.core.three_way.files import Versions
+from pmxcfs.core.three_way.guests import is_locked, is_one_guest
+from pmxcfs.core.three_way.results import Conflict, Reason
 from pmxcfs.tools.merge.records import SIDES
 
 _REPLACE: Final = "To take this node's version of a file, and discard the cluster's changes to it:"

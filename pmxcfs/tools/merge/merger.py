@@ -11,13 +11,13 @@ from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.history.author_lookup import MERGE_NAME
 from pmxcfs.core.host.files import write_atomically
-from pmxcfs.core.merge.files import ThreeTrees, Versions
-from pmxcfs.core.merge.results import Conflict, Reason, Removals
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.core.storage.kept.merge_bases import bases_of, branch_of, mark_merged, read_metadata
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import has_unsaved_tree
 from pmxcfs.core.terminal.output import notes, out, plural, printable
+from pmxcfs.core.three_way.files import ThreeTrees, Versions
+from pmxcfs.core.three_way.results import Conflict, Reason, Removals
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.core.tree.state import Memdb
@@ -29,7 +29,7 @@ from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
 from pmxcfs.tools.merge.planning import plan_merge
 from pmxcfs.tools.offline.check import load_undamaged_tree
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
@@ -342,7 +342,7 @@ def _count_changes(plan: Plan) -> int:
     return sum(change.before is not DIRECTORY for change in plan.changes)
 
 
-def _goes_on(change: Change, failed: Collection[Change]) -> bool:
+def _goes_on(change: FileChange, failed: Collection[FileChange]) -> bool:
     """After a guest has failed, only other guests are merged."""
     return bool(parse_guest_path(change.path)) or not any(parse_guest_path(x.path) for x in failed)
 

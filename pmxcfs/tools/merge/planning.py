@@ -1,26 +1,26 @@
 """Plans ``pmxcfs-ctl merge``: checks the result of the three-way merge, and states its decisions.
 
-``pmxcfs.core.merge`` merges each file. A change that causes a finding of the result check is
+``pmxcfs.core.three_way`` merges each file. A change that causes a finding of the result check is
 vetoed, and the merge is repeated, so that whatever depends on that change is held back too.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from pmxcfs.core.merge.files import ThreeTrees
-from pmxcfs.core.merge.plan import (
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.three_way.files import ThreeTrees
+from pmxcfs.core.three_way.plan import (
     directories_to_create,
     directories_to_remove,
     merge_files,
     skipped_files,
 )
-from pmxcfs.core.merge.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
-from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.three_way.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tools.check import Ask, ask_nothing, check_result
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Subject
-from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot, members_of
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
+from pmxcfs.tools.planner.effects import effects_of
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, Snapshot, members_of
 
 Objection = Callable[[bytes], str | None]
 """Returns why the guest at a path must stay there, for example because it is running."""
@@ -54,7 +54,7 @@ def plan_merge(
     decisions += (x.as_kind(Kind.NOTE) for veto, x in vetoes.items() if not veto.needs_removals)
     directories = directories_to_create(trees, removals)
     if trees.has_base:
-        changes += (Change(path, None, DIRECTORY) for path in directories)
+        changes += (FileChange(path, None, DIRECTORY) for path in directories)
         changes += _emptied_directories(trees, files, changes, removals)
     else:
         decisions += (Kind.IMPOSSIBLE.of(x, MergeNote.DIRECTORY_WITHOUT_BASE) for x in directories)
@@ -66,7 +66,7 @@ def decision_of(conflict: Conflict) -> Decision:
     versions = conflict.versions
     subject: Subject = versions.path
     if conflict.label:
-        subject = Entry(versions.path, conflict.label)
+        subject = EntryName(versions.path, conflict.label)
     elif conflict.reason is Reason.NUMBER and versions.kept is not None:
         subject = versions.kept.key
     if conflict.objection is not None:
@@ -95,7 +95,7 @@ def _merge_safely(
         paths = _paths_by_key(files)
         for finding in harm:
             subject = finding.subject
-            path, entry = subject if isinstance(subject, Entry) else (paths[subject], None)
+            path, entry = subject if isinstance(subject, EntryName) else (paths[subject], None)
             veto = Veto(path, entry, needs_removals=removals is Removals.LEAVE)
             # The entry may be part of a file that can only be merged as a whole.
             vetoes[veto._replace(entry=None) if veto in earlier else veto] = finding
@@ -120,7 +120,7 @@ def _check(files: Sequence[MergedFile], trees: ThreeTrees, ask: Ask) -> list[Dec
     return check_result(before, after, context)
 
 
-def _file_changes(files: Sequence[MergedFile]) -> list[Change]:
+def _file_changes(files: Sequence[MergedFile]) -> list[FileChange]:
     """Return the changes of files. Guests come first, because other files refer to them."""
     guests = []
     others = []
@@ -132,7 +132,7 @@ def _file_changes(files: Sequence[MergedFile]) -> list[Change]:
             continue
         source = before.path if before and before.path != file.path else None
         old, new = (x.content if x else None for x in (before, after))
-        change = Change(file.path, old, new, source)
+        change = FileChange(file.path, old, new, source)
         if file.guest:
             guests.append(change)
         else:
@@ -149,14 +149,17 @@ def _notes_on_parts(file: MergedFile) -> Iterator[Decision]:
 
 
 def _emptied_directories(
-    trees: ThreeTrees, files: Sequence[MergedFile], changes: Sequence[Change], removals: Removals
-) -> list[Change]:
+    trees: ThreeTrees,
+    files: Sequence[MergedFile],
+    changes: Sequence[FileChange],
+    removals: Removals,
+) -> list[FileChange]:
     paths = {*trees.current.directories, *(file.path for file in trees.current.files.values())}
     paths -= {each.source or each.path for each in changes}
     paths |= {each.path for each in changes if each.after is not None}
     emptied = []
     for path in directories_to_remove(trees, files, removals):
         if path != LOCK_DIRECTORY and not any(each.startswith(path + b"/") for each in paths):
-            emptied.append(Change(path, DIRECTORY, None))
+            emptied.append(FileChange(path, DIRECTORY, None))
             paths.remove(path)
     return emptied

@@ -8,10 +8,10 @@ from typing import Final
 
 from pmxcfs.core.history.author_lookup import MERGE_NAME
 from pmxcfs.core.host.files import make_private_directories
-from pmxcfs.core.merge.results import Conflict
+from pmxcfs.core.three_way.results import Conflict
 from pmxcfs.core.tree.paths import MERGED_TREES
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.plans.plan import Change, Plan
+from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.system.mount import Mount
 
 RECORDED_TREES_MAX: Final = 100
@@ -78,7 +78,7 @@ def record_merged(
     before = mount.read(MERGED_TREES)
     known = {**merged_trees(mountpoint), checksum: [*filter(None, [branch]), *map(str, numbers)]}
     lines = [" ".join([each, *proposed]) + "\n" for each, proposed in known.items()]
-    change = Change(MERGED_TREES, before, "".join(lines[-RECORDED_TREES_MAX:]).encode())
+    change = FileChange(MERGED_TREES, before, "".join(lines[-RECORDED_TREES_MAX:]).encode())
     execute(Plan([change]), Job(MERGE_NAME), mount)
 
 

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pmxcfs.core.merge.results import Conflict, MergeNote
-from pmxcfs.core.merge.text import LINES_MAX, changed_lines, section_headings
 from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.core.terminal.output import format_period, join_words, out, plural, printable
+from pmxcfs.core.three_way.results import Conflict, MergeNote
+from pmxcfs.core.three_way.text import LINES_MAX, changed_lines, section_headings
 from pmxcfs.tools.diff import difference, escaped, unified
 from pmxcfs.tools.merge.conflict_commands import quote_path
 from pmxcfs.tools.merge.planning import decision_of
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tools.wording import text as wording
 
@@ -148,7 +148,7 @@ def _avoided_harm(plan: Plan) -> list[str]:
     return [line for _, line in wording.lines_of(findings)]
 
 
-def _change_lines(change: Change, parts: Sequence[str]) -> Iterator[str]:
+def _change_lines(change: FileChange, parts: Sequence[str]) -> Iterator[str]:
     """Yield a summary of a change, followed by its complete diff."""
     yield _summary(change, parts)
     for line in difference(change.path, *change.texts, section_diff, source=change.source):
@@ -170,7 +170,7 @@ def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
             yield b"@@ line " + start[1] + (b", in " + heading if heading else b"")
 
 
-def _summary(change: Change, parts: Sequence[str]) -> str:
+def _summary(change: FileChange, parts: Sequence[str]) -> str:
     name = printable(change.path)
     if change.after is DIRECTORY:
         return f"{name}/: new directory"
@@ -210,7 +210,7 @@ def _conflict_lines(conflicts: Sequence[Conflict], shown_max: int | None) -> Ite
 
 def _name(decision: Decision) -> str:
     subject = decision.subject
-    if isinstance(subject, Entry):
+    if isinstance(subject, EntryName):
         return f"{printable(subject.path)}, {printable(subject.name)}"
     return wording.name_of(subject)
 

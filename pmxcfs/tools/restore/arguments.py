@@ -17,9 +17,9 @@ from pmxcfs.core.terminal.output import format_time, path_argument, printable
 from pmxcfs.tools.backup import backup_lookup
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.paths import find_typed
-from pmxcfs.tools.plans.decisions import Entry
-from pmxcfs.tools.restore.plans.installations import Source
-from pmxcfs.tools.restore.plans.selection import EVERYTHING, Selection
+from pmxcfs.tools.planner.decisions import EntryName
+from pmxcfs.tools.restore.proposals.installations import Source
+from pmxcfs.tools.restore.proposals.selection import EVERYTHING, Selection
 from pmxcfs.tools.wording.text import listed
 
 LATEST = Path("latest")
@@ -83,7 +83,7 @@ def keys_of(text: str | None) -> list[str]:
     return [] if text is None else keys
 
 
-def _require_keys(scopes: set[bytes], entries: frozenset[Entry]) -> None:
+def _require_keys(scopes: set[bytes], entries: frozenset[EntryName]) -> None:
     others = [x for x in scopes if kind_of(x).syntax not in (Syntax.GUEST, Syntax.OPTIONS)]
     others += (x.path for x in entries if kind_of(x.path).syntax is not Syntax.SECTIONS)
     if others:
@@ -93,7 +93,7 @@ def _require_keys(scopes: set[bytes], entries: frozenset[Entry]) -> None:
         )
 
 
-def _entries_named(name: str, source: Source) -> list[Entry]:
+def _entries_named(name: str, source: Source) -> list[EntryName]:
     """Resolve FILE:ENTRY. ``group:G`` includes its members, and ``acl:/vms/100`` all roles."""
     typed, has_entry, wanted = name.partition(":")
     files = source.snapshot.files
@@ -116,7 +116,7 @@ def _entries_named(name: str, source: Source) -> list[Entry]:
             f"the backup's {printable(path)} has no entry {shlex.quote(wanted)}. "
             + (f"It has {known or 'none'}" if is_named else "Name the whole file")
         )
-    return [Entry(path, each) for each in found]
+    return [EntryName(path, each) for each in found]
 
 
 def _where_else(name: str, source: Source) -> str:

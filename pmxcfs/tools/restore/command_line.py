@@ -131,7 +131,7 @@ def restore(
       pmxcfs-ctl restore pmxcfs-pve1-20260105T020000Z.tar.gz
       pmxcfs-ctl restore --last-node /mnt/dead-disk
     """
-    from pmxcfs.tools.restore import guards, restore_kinds, rolling_back
+    from pmxcfs.tools.restore import file_restore, guards, host_restore
     from pmxcfs.tools.restore.arguments import LATEST, backup_named, keys_of
     from pmxcfs.tools.restore.observing import read_source
     from pmxcfs.tools.restore.saved_file import read_saved_file
@@ -154,7 +154,7 @@ def restore(
         raise typer.BadParameter("--address and --reinstalled are only for a host that runs alone")
     with running(Dialogue(as_json, assume_yes, is_dry_run)) as dialogue:
         if reverts:
-            restore_kinds.revert(path, dialogue)
+            host_restore.revert(path, dialogue)
             return
         keys = keys_of(only)
         may_be_file = not any((rejoins, is_last_node, rolls_back, address, reinstalled))
@@ -165,7 +165,7 @@ def restore(
             )
         if saved:
             dialogue.result["backup"] = str(path)
-            rolling_back.roll_back_to_file(
+            file_restore.roll_back_to_file(
                 path, saved, names or (), dialogue, is_exact=is_exact, keys=keys
             )
             return
@@ -174,13 +174,13 @@ def restore(
         if not names:
             guards.refuse_active_ha(host.status(), keeps_its_state=rolls_back)
         if names or rolls_back:
-            rolling_back.roll_back(
+            file_restore.roll_back(
                 read_source(path, node), names or (), dialogue, is_exact=is_exact, keys=keys
             )
         elif rejoins:
-            restore_kinds.rejoin(read_source(path, node), dialogue)
+            host_restore.rejoin(read_source(path, node), dialogue)
         else:
-            restore_kinds.restore_alone(
+            host_restore.restore_alone(
                 read_source(path, node),
                 dialogue,
                 node=node,

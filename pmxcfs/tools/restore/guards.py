@@ -4,8 +4,8 @@ A guard raises CommandError if the command is unsafe. One that may lack its fact
 for each thing that it has not checked. No observation proves that a host is off: that remains the
 operator's word.
 
-``restore_kinds`` and ``move_node`` list the guards of each command. Whose backup it is needs no
-look at the host, and is decided in ``plans.installations``.
+``host_restore`` and ``move_node`` list the guards of each command. Whose backup it is needs no
+look at the host, and is decided in ``proposals.installations``.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -25,15 +25,15 @@ from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.explain.cluster_view import addresses_of
 from pmxcfs.tools.explain.no_answer import c_host_problems
-from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
-from pmxcfs.tools.plans.plan import (
-    Change,
+from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
+from pmxcfs.tools.planner.plan import (
+    FileChange,
     Plan,
     Snapshot,
     is_restorable,
     places_of,
 )
-from pmxcfs.tools.restore.plans.installations import (
+from pmxcfs.tools.restore.proposals.installations import (
     Source,
     ThisHost,
     conf_of,
@@ -210,7 +210,7 @@ def check_idle(status: NodeReport, plan: Plan, read: Callable[[bytes], bytes]) -
     return [Kind.UNCHECKED.of(vmid, Reason.MAY_RUN_ELSEWHERE) for vmid in doubtful]
 
 
-def _needs_idle_guest(change: Change) -> bool:
+def _needs_idle_guest(change: FileChange) -> bool:
     if change.source or change.after is None:
         return True
     before, after = change.texts

@@ -22,8 +22,8 @@ from pmxcfs.tools.executor.invocation import (
     running,
 )
 from pmxcfs.tools.executor.run import Job
-from pmxcfs.tools.plans.decisions import Kind, Reason
-from pmxcfs.tools.plans.plan import Plan
+from pmxcfs.tools.planner.decisions import Kind, Reason
+from pmxcfs.tools.planner.plan import Plan
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
@@ -94,14 +94,14 @@ def _move(
     old: str, new: str, run_dir: Path, dialogue: Dialogue, *, is_rename: bool, takes_all: bool
 ) -> None:
     from pmxcfs.tools.restore import guards
-    from pmxcfs.tools.restore.plans.moving import plan_move
-    from pmxcfs.tools.restore.plans.reverting import is_revertible
     from pmxcfs.tools.restore.procedure import (
         WhileRunning,
         Wording,
         carry_out,
         keep_restore_point,
     )
+    from pmxcfs.tools.restore.proposals.moving import plan_move
+    from pmxcfs.tools.restore.proposals.revert import is_revertible
     from pmxcfs.tools.system.check_facts import CheckFacts
 
     status = status_of(run_dir)

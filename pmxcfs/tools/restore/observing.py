@@ -17,23 +17,23 @@ from pmxcfs.tools.offline import catalog, guests
 from pmxcfs.tools.offline.archive_reader import HOST_FILES, KEY
 from pmxcfs.tools.offline.backup_reader import open_backup
 from pmxcfs.tools.offline.check import examine
-from pmxcfs.tools.plans.plan import (
+from pmxcfs.tools.planner.plan import (
     Files,
     Snapshot,
     places_of,
 )
-from pmxcfs.tools.restore.plans.evidence import Observed, pasts_in
-from pmxcfs.tools.restore.plans.installations import (
+from pmxcfs.tools.restore.database_swap import DATABASE
+from pmxcfs.tools.restore.proposals.evidence import Observed, pasts_in
+from pmxcfs.tools.restore.proposals.installations import (
     Source,
     ThisHost,
     snapshot_of,
 )
-from pmxcfs.tools.restore.replacement import DATABASE
 from pmxcfs.tools.system import host, task_log
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
-from pmxcfs.tools.undo.plans.timeline import Timeline
+from pmxcfs.tools.undo.proposals.timeline import Timeline
 from pmxcfs.tools.undo.revisions import open_history
 
 

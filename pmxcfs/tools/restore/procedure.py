@@ -12,9 +12,9 @@ from pmxcfs.core.options import DATABASE_NAME, STATE_DIR
 from pmxcfs.core.terminal.output import plural
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.plans.plan import Plan
+from pmxcfs.tools.planner.plan import Plan
 from pmxcfs.tools.restore import restore_points
-from pmxcfs.tools.restore.replacement import replace_host
+from pmxcfs.tools.restore.database_swap import replace_host
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.wording.text import lines_of, stayed, summary_of_stayed
 

@@ -17,7 +17,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host.files import sync, unused_dated_path, write_atomically
 from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.tools.offline.snapshots import take_snapshot
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Content
+from pmxcfs.tools.planner.plan import DIRECTORY, Content, FileChange
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.client import UnreachableError, ask
@@ -33,7 +33,7 @@ def is_needed(run_dir: Path) -> bool:
     return False
 
 
-def keep(changes: Sequence[Change] | None, database: Path) -> Path:
+def keep(changes: Sequence[FileChange] | None, database: Path) -> Path:
     """Write a restore point for these changes, or for the replacement of the whole database."""
     if process.has_lost(database):
         raise CommandError(f"{database} was removed or replaced: see pmxcfs-ctl explain")
@@ -61,7 +61,7 @@ def copy_corosync_files(place: Path) -> None:
         write_atomically(place / path.name, path.read_bytes())
 
 
-def changes_in(place: Path) -> list[Change] | None:
+def changes_in(place: Path) -> list[FileChange] | None:
     """Return the changes that a restore point reverts; None if it is for a whole host."""
     with suppress(FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError):
         record = json.loads((place / RECORD).read_bytes())
@@ -78,12 +78,14 @@ def changes_in(place: Path) -> list[Change] | None:
     )
 
 
-def _row(change: Change) -> list[str | bool | None]:
+def _row(change: FileChange) -> list[str | bool | None]:
     return [_encoded(each) for each in (change.path, change.before, change.after, change.source)]
 
 
-def _change(path: str, before: object, after: object, source: str | None) -> Change:
-    return Change(_path(path), _decoded(before), _decoded(after), _path(source) if source else None)
+def _change(path: str, before: object, after: object, source: str | None) -> FileChange:
+    return FileChange(
+        _path(path), _decoded(before), _decoded(after), _path(source) if source else None
+    )
 
 
 def _encoded(content: Content) -> str | bool | None:

@@ -13,7 +13,7 @@ from pmxcfs.core.pve.files import TABLE, Syntax, kind_of
 from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.paths import find_typed
-from pmxcfs.tools.plans.plan import Snapshot, is_restorable, places_of
+from pmxcfs.tools.planner.plan import Snapshot, is_restorable, places_of
 from pmxcfs.tools.system.mount import Mount
 
 BYTES_MAX: Final = 1 << 20

@@ -9,7 +9,7 @@ from pmxcfs.core.pve.entries import Changes, entries_of, with_entries
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
-from pmxcfs.tools.plans.plan import Files
+from pmxcfs.tools.planner.plan import Files
 from pmxcfs.tools.system.parsers import ask_parsers
 from pmxcfs.tools.system.perl import has_proxmox_modules
 from pmxcfs.tools.system.volumes import VolumeLister

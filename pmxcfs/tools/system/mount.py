@@ -13,7 +13,7 @@ from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import DEBUG_FILE
 from pmxcfs.tools.paths import VIRTUAL_FILES
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Content, Snapshot
+from pmxcfs.tools.planner.plan import DIRECTORY, Content, FileChange, Snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.worker import Worker
 
@@ -56,7 +56,7 @@ class Mount:
         """Read all files."""
         return self.call(read_all, self.root)
 
-    def write(self, change: Change) -> None:
+    def write(self, change: FileChange) -> None:
         """Make a change. A file is replaced atomically."""
         self.call(_write, self.root, change)
 
@@ -108,7 +108,7 @@ def read_all(root: Path) -> Snapshot:
     return Snapshot(files, frozenset(directories))
 
 
-def _write(root: Path, change: Change) -> None:
+def _write(root: Path, change: FileChange) -> None:
     place, origin = (root / os.fsdecode(x) for x in (change.path, change.source or change.path))
     before = change.before
     after = change.after

@@ -4,7 +4,7 @@
 
     history.db -> db_reader -> timeline -> last_action -> plan -> report, the executor
 
-The decisions are made in ``pmxcfs.tools.undo.plans``:
+The decisions are made in ``pmxcfs.tools.undo.proposals``:
 
 - ``timeline`` finds the state of each path at a given time, and groups revisions into actions (the
   changes of one command).

@@ -19,19 +19,19 @@ from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.core.tree.paths import is_recorded
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, execute
-from pmxcfs.tools.plans.decisions import Kind
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan, Snapshot
-from pmxcfs.tools.plans.undo_reasons import Ambiguity, UndoReason
+from pmxcfs.tools.planner.decisions import Kind
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, Snapshot
+from pmxcfs.tools.planner.undo_reasons import Ambiguity, UndoReason
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
 from pmxcfs.tools.undo.commands import Commands
 from pmxcfs.tools.undo.plan_report import PlanReport
-from pmxcfs.tools.undo.plans.differences import Facts, Request, find_differences
-from pmxcfs.tools.undo.plans.last_action import actions_on, start_of_last_action
-from pmxcfs.tools.undo.plans.plan import plan_undo, refusals_in
-from pmxcfs.tools.undo.plans.timeline import (
+from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
+from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
+from pmxcfs.tools.undo.proposals.timeline import (
     ABSENT,
     BeforeRevision,
     SinceTime,
@@ -194,7 +194,7 @@ def _read_files(mount: Mount) -> Snapshot:
     return Snapshot(files, directories)
 
 
-def _goes_on(change: Change, _failed: Collection[Change]) -> bool:
+def _goes_on(change: FileChange, _failed: Collection[FileChange]) -> bool:
     """After a failure no file is removed: it may be the only copy of one that was not restored."""
     return change.after is not None or not isinstance(change.before, bytes)
 

@@ -11,11 +11,11 @@ from typer import echo
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.core.terminal.output import shell_quote
-from pmxcfs.tools.plans.undo_reasons import UndoReason
-from pmxcfs.tools.undo.plans.cases import related_path
-from pmxcfs.tools.undo.plans.differences import Facts, Request
-from pmxcfs.tools.undo.plans.plan import override_for, plan_undo, refusals_in
-from pmxcfs.tools.undo.plans.timeline import BeforeRevision, SinceTime, ToRevision
+from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.undo.proposals.cases import related_path
+from pmxcfs.tools.undo.proposals.differences import Facts, Request
+from pmxcfs.tools.undo.proposals.plan import override_for, plan_undo, refusals_in
+from pmxcfs.tools.undo.proposals.timeline import BeforeRevision, SinceTime, ToRevision
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 
 SHOWN_MAX: Final = 20

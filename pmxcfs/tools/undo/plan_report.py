@@ -15,16 +15,16 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file
 from pmxcfs.tools.check import ACCEPTABLE, Finding
 from pmxcfs.tools.diff import print_diff
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind
-from pmxcfs.tools.plans.effects import effects_of
-from pmxcfs.tools.plans.plan import Change, Plan, node_of
-from pmxcfs.tools.plans.undo_reasons import Remedy, UndoReason
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
+from pmxcfs.tools.planner.effects import effects_of
+from pmxcfs.tools.planner.plan import FileChange, Plan, node_of
+from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
-from pmxcfs.tools.undo.plans.cases import related_path
-from pmxcfs.tools.undo.plans.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.undo.plans.findings import DUPLICATES
-from pmxcfs.tools.undo.plans.plan import override_for, path_of, plan_undo, refusals_in
-from pmxcfs.tools.undo.plans.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
+from pmxcfs.tools.undo.proposals.cases import related_path
+from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
+from pmxcfs.tools.undo.proposals.findings import DUPLICATES
+from pmxcfs.tools.undo.proposals.plan import override_for, path_of, plan_undo, refusals_in
+from pmxcfs.tools.undo.proposals.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
 from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
 from pmxcfs.tools.wording import text as wording
 
@@ -69,7 +69,7 @@ class PlanReport:
 
     # Changes
 
-    def _show_change(self, change: Change) -> None:
+    def _show_change(self, change: FileChange) -> None:
         difference = self._differences[change.path]
         if change.after is None:
             verb, undone = "remove", "created"
@@ -178,7 +178,7 @@ class PlanReport:
             case Finding.DUPLICATE_IDENTITY | Finding.DUPLICATE_VOLUME:
                 show = self._commands.show_before(difference.goal.undone[0].revision, path)
                 _offer(Remedy.PRINT_INSTEAD, show)
-            case Finding.HA_WITHOUT_GUEST if isinstance(refusal.subject, Entry):
+            case Finding.HA_WITHOUT_GUEST if isinstance(refusal.subject, EntryName):
                 _advise(Remedy.RESTORE_GUESTS_FIRST)
             case Finding.HA_WITHOUT_GUEST:
                 _advise(Remedy.REMOVE_RESOURCE)

@@ -8,9 +8,9 @@ from typer import echo
 from pmxcfs.core.terminal.output import format_time, printable
 from pmxcfs.core.tree.paths import is_temporary_file
 from pmxcfs.tools.undo.commands import SHOWN_MAX, Commands, offer
-from pmxcfs.tools.undo.plans.differences import Facts, Request
-from pmxcfs.tools.undo.plans.last_action import Action, actions_on, earlier_removals, last_step
-from pmxcfs.tools.undo.plans.timeline import ABSENT, BeforeRevision, SinceTime
+from pmxcfs.tools.undo.proposals.differences import Facts, Request
+from pmxcfs.tools.undo.proposals.last_action import Action, actions_on, earlier_removals, last_step
+from pmxcfs.tools.undo.proposals.timeline import ABSENT, BeforeRevision, SinceTime
 from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
 from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 

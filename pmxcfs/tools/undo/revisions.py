@@ -40,8 +40,8 @@ from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.paths import expand, find_typed, fixed_part, tree_path
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.client import UnreachableError, ask
-from pmxcfs.tools.undo.plans.last_action import actions_on, last_step
-from pmxcfs.tools.undo.plans.timeline import (
+from pmxcfs.tools.undo.proposals.last_action import actions_on, last_step
+from pmxcfs.tools.undo.proposals.timeline import (
     ABSENT,
     DIRECTORY,
     EMPTY,

@@ -13,8 +13,8 @@ from typing import Final
 
 from pmxcfs.core.terminal.output import guest_counts, join_words, plural, printable
 from pmxcfs.tools.diff import difference, shown_names, unified
-from pmxcfs.tools.plans.decisions import Decision, Entry, Kind, Reason, Subject
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, NextStep, Plan
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason, Subject
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, NextStep, Plan
 
 ITEMS_MAX: Final = 20
 """A line lists at most this many items. JSON has all of them."""
@@ -74,7 +74,7 @@ def as_json(decision: Decision) -> dict[str, object]:
             subject = {"guest": vmid}
         case bytes(path):
             subject = {"path": printable(path)}
-        case Entry(path, name):
+        case EntryName(path, name):
             subject = {"path": printable(path), "entry": printable(name)}
         case str(name):
             subject = {"name": name}
@@ -145,9 +145,9 @@ def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
     return [f"pmxcfs-ctl {line}" for line in lines]
 
 
-def _argument(subject: int | bytes | Entry) -> str:
+def _argument(subject: int | bytes | EntryName) -> str:
     """Return a unit as the operator would type it."""
-    if isinstance(subject, Entry):
+    if isinstance(subject, EntryName):
         return printable(b":".join(subject))
     return str(subject) if isinstance(subject, int) else printable(subject)
 
@@ -159,7 +159,7 @@ def name_of(subject: Subject) -> str:
             return f"guest {vmid}"
         case bytes(path):
             return printable(path)
-        case Entry(path, name):
+        case EntryName(path, name):
             return f"{printable(name)} in {printable(path)}"
         case _:
             return subject or ""
@@ -171,7 +171,7 @@ def names_of(subjects: Iterable[Subject]) -> str:
     vmids = [each for each in distinct if isinstance(each, int)]
     entries: defaultdict[bytes, list[str]] = defaultdict(list)
     for each in distinct:
-        if isinstance(each, Entry):
+        if isinstance(each, EntryName):
             entries[each.path].append(printable(each.name))
     names = [f"{listed(names)} in {printable(path)}" for path, names in entries.items()]
     names += (name_of(each) for each in distinct if isinstance(each, bytes | str))
@@ -197,7 +197,7 @@ def listed(items: Sequence[str], limit: int = ITEMS_MAX) -> str:
     return join_words(items) if items else ""
 
 
-def step_of(step: Decision | Change) -> str:
+def step_of(step: Decision | FileChange) -> str:
     """Return the line for one step."""
     if isinstance(step, Decision):
         return sentence_of(step)
@@ -212,12 +212,14 @@ def step_of(step: Decision | Change) -> str:
     return f"{'remove' if step.after is None else 'write'} {name}"
 
 
-def short_steps(steps: Iterable[Decision | Change]) -> Iterator[str]:
+def short_steps(steps: Iterable[Decision | FileChange]) -> Iterator[str]:
     """Yield the lines for steps. Many similar changes in one directory share a line."""
-    groups: defaultdict[object, list[Decision | Change]] = defaultdict(list)
+    groups: defaultdict[object, list[Decision | FileChange]] = defaultdict(list)
     for step in steps:
-        is_file = isinstance(step, Change) and isinstance(step.after, bytes)
-        groups[_directories_of(step) if isinstance(step, Change) and is_file else step].append(step)
+        is_file = isinstance(step, FileChange) and isinstance(step.after, bytes)
+        groups[_directories_of(step) if isinstance(step, FileChange) and is_file else step].append(
+            step
+        )
     for group in groups.values():
         first = group[0]
         if len(group) <= STEPS_MAX or isinstance(first, Decision):
@@ -228,7 +230,7 @@ def short_steps(steps: Iterable[Decision | Change]) -> Iterator[str]:
         yield f"move {files} from {source} to {target}" if source else f"write {files} in {target}"
 
 
-def difference_of(change: Change) -> list[bytes]:
+def difference_of(change: FileChange) -> list[bytes]:
     """Return the lines of a change's diff."""
     name = printable(change.path)
     layout = unified((f"{name} (now)", f"{name} (afterwards)"))
@@ -243,7 +245,7 @@ def _edited_lines(before: bytes, after: bytes) -> Iterator[bytes]:
 def _arguments_for(plan: Plan, reasons: Collection[Reason]) -> list[str]:
     """Return the subjects of some decisions as the operator would type them."""
     subjects = (each.subject for each in plan.decisions if each.reason in reasons)
-    whole = dict.fromkeys(each.path if isinstance(each, Entry) else each for each in subjects)
+    whole = dict.fromkeys(each.path if isinstance(each, EntryName) else each for each in subjects)
     return [str(each) if isinstance(each, int) else name_of(each) for each in whole]
 
 
@@ -284,7 +286,7 @@ def _kept_part(decision: Decision, names: str) -> str:
     return KEPT_PARTS.get(decision.reason, "{}").format(names)
 
 
-def _directories_of(change: Change) -> tuple[str, str]:
+def _directories_of(change: FileChange) -> tuple[str, str]:
     """Return the directories from which and into which a change puts a file."""
     source, target = (path.rpartition(b"/")[0] for path in (change.source or b"", change.path))
     return printable(source), printable(target) or "/etc/pve"

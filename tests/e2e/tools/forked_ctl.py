@@ -16,7 +16,7 @@ def serve(listener):
     import runpy
     from importlib import import_module
 
-    for name in ("ctl", "restore.rolling_back", "merge.merger"):
+    for name in ("ctl", "restore.file_restore", "merge.merger"):
         import_module(f"pmxcfs.tools.{name}")
     gc.freeze()
     listener.bind(ADDRESS)

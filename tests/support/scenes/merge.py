@@ -2,15 +2,15 @@
 
 from typing import NamedTuple
 
-from pmxcfs.core.merge.files import ThreeTrees
-from pmxcfs.core.merge.results import Removals
+from pmxcfs.core.three_way.files import ThreeTrees
+from pmxcfs.core.three_way.results import Removals
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import ask_nothing
 from pmxcfs.tools.merge.planning import plan_merge
-from pmxcfs.tools.plans.decisions import Kind
-from pmxcfs.tools.plans.plan import DIRECTORY
+from pmxcfs.tools.planner.decisions import Kind
+from pmxcfs.tools.planner.plan import DIRECTORY
 from tests.support.scenes.tree import do, put
 
 GUESTS = "nodes/one/qemu-server"

@@ -1,6 +1,6 @@
 """Applies the executor's plans to files in memory."""
 
-from pmxcfs.tools.plans.plan import DIRECTORY, Snapshot
+from pmxcfs.tools.planner.plan import DIRECTORY, Snapshot
 from pmxcfs.tools.wording import text as wording
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.core.pve.secrets import is_private_file
 from pmxcfs.tools.diff import difference, unified
-from pmxcfs.tools.plans.decisions import Decision, Kind, Reason
+from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.wording import text as wording
 from tests.support.planted_secrets import IN_TREE, MARKER, ON_HOST, ordinary, planted
 

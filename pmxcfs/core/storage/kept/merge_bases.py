@@ -33,10 +33,10 @@ from pmxcfs.core.errors import ProtocolError, StorageError
 from pmxcfs.core.host.files import write_atomically
 from pmxcfs.core.ids import NodeId, value
 from pmxcfs.core.log import get_logger
-from pmxcfs.core.merge.plan import is_equivalent
 from pmxcfs.core.storage.database import read_database, write_database
 from pmxcfs.core.storage.effects import Loss, StoreCommonTree
 from pmxcfs.core.storage.kept.encoding import decode_undos, encode_undos
+from pmxcfs.core.three_way.plan import is_equivalent
 from pmxcfs.core.tree.comparison import Fork, Undo, rewound
 from pmxcfs.core.tree.entry import ROOT_INODE, Entry
 from pmxcfs.core.tree.index import tree_checksum

@@ -13,7 +13,7 @@ from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.history import recorder
 from pmxcfs.daemon.history.coalescing import AppliedCommit
-from pmxcfs.tools.plans.undo_reasons import Ambiguity
+from pmxcfs.tools.planner.undo_reasons import Ambiguity
 from tests.support.scenes.history import ANN, BOB, MIB, printed_commands
 
 UNKNOWN = "its state at the requested time is unknown"

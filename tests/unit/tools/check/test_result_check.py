@@ -2,14 +2,14 @@
 
 import pytest
 
-from pmxcfs.core.merge.files import ThreeTrees
 from pmxcfs.core.pve.answers import Complaint, Volume
+from pmxcfs.core.three_way.files import ThreeTrees
 from pmxcfs.tools.check import Context, Finding, check_result
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.merge.planning import plan_merge
-from pmxcfs.tools.plans.decisions import Entry, Kind
-from pmxcfs.tools.plans.plan import Change, Snapshot
-from pmxcfs.tools.restore.plans.reverting import plan_revert
+from pmxcfs.tools.planner.decisions import EntryName, Kind
+from pmxcfs.tools.planner.plan import FileChange, Snapshot
+from pmxcfs.tools.restore.proposals.revert import plan_revert
 from tests.support.scenes import merge
 
 VM = b"nodes/n1/qemu-server/100.conf"
@@ -154,7 +154,7 @@ def test_a_renumbered_guest_does_not_return_twice():
 def test_a_storage_stays_available_to_a_container(content):
     container = {CT: b"rootfs: thin:vm-200-disk-0\n", VM: None}
     old = container | {b"storage.cfg": STORAGE.replace(b"images,rootdir", content)}
-    assert found(container, old) == [(Entry(b"storage.cfg", b"thin"), Finding.STORAGE_TAKEN)]
+    assert found(container, old) == [(EntryName(b"storage.cfg", b"thin"), Finding.STORAGE_TAKEN)]
     assert (
         found(container, container | {b"storage.cfg": STORAGE.replace(b"rootdir", b"ct-vol")}) == []
     )
@@ -171,7 +171,7 @@ def test_a_reference_of_a_guest_is_checked_in_both_directions(line, path, entry)
     using = {VM: GUEST + line}
     assert found({}, using) == [(100, Finding.REFERENCE_BROKEN)]
     assert found({}, using | {path: entry}) == []
-    assert found(using | {path: entry}, using) == [(Entry(path, b"gpu"), Finding.STILL_NEEDED)]
+    assert found(using | {path: entry}, using) == [(EntryName(path, b"gpu"), Finding.STILL_NEEDED)]
     assert found({VM: None}, using, kind=Kind.EFFECT) == [(100, Finding.CANNOT_START)]
 
 
@@ -179,7 +179,7 @@ def test_a_reference_of_a_guest_is_checked_in_both_directions(line, path, entry)
 def test_a_job_does_not_get_a_reference_that_does_not_resolve(setting):
     job = b"vzdump: j\n\tenabled 1\n"
     assert found({b"jobs.cfg": job}, {b"jobs.cfg": job + b"\t" + setting}, origin=TREE) == [
-        (Entry(b"jobs.cfg", b"j"), Finding.REFERENCE_BROKEN)
+        (EntryName(b"jobs.cfg", b"j"), Finding.REFERENCE_BROKEN)
     ]
 
 
@@ -191,9 +191,9 @@ def test_references_do_not_pass_to_a_later_guest_with_the_same_vmid():
     }
     assert found({}, old) == []
     assert {x for x, _ in found({}, old, origin=old | {VM: b"smbios1: uuid=0\n"})} == {
-        Entry(b"user.cfg", b"pool-of:100"),
-        Entry(b"user.cfg", b"acl:/vms/100:ann@pve:PVEVMUser"),
-        Entry(b"jobs.cfg", b"j"),
+        EntryName(b"user.cfg", b"pool-of:100"),
+        EntryName(b"user.cfg", b"acl:/vms/100:ann@pve:PVEVMUser"),
+        EntryName(b"jobs.cfg", b"j"),
         b"firewall/100.fw",
     }
 
@@ -201,12 +201,14 @@ def test_references_do_not_pass_to_a_later_guest_with_the_same_vmid():
 def test_a_job_keeps_a_later_guest():
     old, new = ({b"jobs.cfg": b"vzdump: j\n\t" + x, CT: b"a: 1\n"} for x in (b"vmid 100", b"all 1"))
     assert found(new, old) == []
-    assert found(new, old, origin=TREE) == [(Entry(b"jobs.cfg", b"j"), Finding.NEWER_GUEST_DROPPED)]
+    assert found(new, old, origin=TREE) == [
+        (EntryName(b"jobs.cfg", b"j"), Finding.NEWER_GUEST_DROPPED)
+    ]
 
 
 def test_an_ha_resource_needs_its_guest():
     managed = {b"ha/resources.cfg": b"ct: 200\n\tstate started\n"}
-    entry = Entry(b"ha/resources.cfg", b"200")
+    entry = EntryName(b"ha/resources.cfg", b"200")
     assert found({}, managed, last=managed) == [(entry, Finding.HA_WITHOUT_GUEST)]
     assert found(managed | {CT: b"a: 1\n"}, managed) == [(200, Finding.HA_WITHOUT_GUEST)]
 
@@ -217,17 +219,17 @@ def test_a_resource_does_not_get_two_node_affinity_rules():
         return {b"ha/resources.cfg": b"vm: 100\n", b"ha/rules.cfg": text}
 
     assert found(rules(b"a"), rules(b"a", b"b"), origin=TREE | rules(b"b")) == [
-        (Entry(b"ha/rules.cfg", b"b"), Finding.RULES_CONFLICT)
+        (EntryName(b"ha/rules.cfg", b"b"), Finding.RULES_CONFLICT)
     ]
 
 
 def test_storages_neither_share_a_pool_nor_leave_their_volumes():
     twice = {b"storage.cfg": STORAGE.replace(b": thin", b": old") + STORAGE}
     assert found({}, twice, origin=TREE) == [
-        (Entry(b"storage.cfg", b"old"), Finding.DUPLICATE_STORAGE)
+        (EntryName(b"storage.cfg", b"old"), Finding.DUPLICATE_STORAGE)
     ]
     elsewhere = {b"storage.cfg": STORAGE.replace(b"pve", b"ssd")}
-    assert found(elsewhere, {}) == [(Entry(b"storage.cfg", b"thin"), Finding.STORAGE_MOVES)]
+    assert found(elsewhere, {}) == [(EntryName(b"storage.cfg", b"thin"), Finding.STORAGE_MOVES)]
     assert found(elsewhere, {}, having(offline=[b"thin"])) == []
 
 
@@ -260,7 +262,7 @@ def test_only_a_new_complaint_of_proxmox_is_an_objection_to_its_unit():
     bad = {VM: GUEST + b"?\n", b"storage.cfg": STORAGE + b"dir: d\n\tpath ?"}
     assert found({}, bad, read=read) == [
         (100, Finding.REJECTED),
-        (Entry(b"storage.cfg", b"d"), Finding.REJECTED),
+        (EntryName(b"storage.cfg", b"d"), Finding.REJECTED),
     ]
     assert found(bad, bad | {VM: b"cores: 2\n" + bad[VM]}, read=read) == []
     unchecked = found({}, bad, kind=Kind.UNCHECKED, read=lambda _: {})
@@ -286,7 +288,7 @@ def test_a_merge_takes_a_change_of_disks_unless_the_storage_contradicts_it(is_ad
 def test_a_revert_does_not_remove_a_storage_that_a_later_guest_needs():
     origin = {b"storage.cfg": b"dir: local\n\tpath /a\n\n", VM: GUEST}
     restored = origin | {b"storage.cfg": origin[b"storage.cfg"] + STORAGE}
-    changes = [Change(b"storage.cfg", origin[b"storage.cfg"], restored[b"storage.cfg"])]
+    changes = [FileChange(b"storage.cfg", origin[b"storage.cfg"], restored[b"storage.cfg"])]
     assert plan_revert(Snapshot(restored), changes, origin=origin).changes
     later = Snapshot(restored | {CT: b"rootfs: thin:vm-200-disk-0\n"})
     plan = plan_revert(later, changes, origin=origin)
@@ -295,7 +297,7 @@ def test_a_revert_does_not_remove_a_storage_that_a_later_guest_needs():
 
 def test_a_revert_does_not_restore_a_volume_that_was_freed_since():
     origin = TREE | {VM: GUEST + f"sata1: {SECOND}\n".encode()}
-    changes = [Change(VM, origin[VM], GUEST)]
+    changes = [FileChange(VM, origin[VM], GUEST)]
     plan = plan_revert(Snapshot(TREE), changes, origin=origin, ask=lambda *_: Context(having(DISK)))
     assert (plan.changes, [each.reason for each in plan.failures]) == ([], [Finding.ASSET_DELETED])
 
@@ -305,6 +307,6 @@ def test_two_nvmeof_storages_do_not_use_one_subsystem():
         added = (b"\nnvmeof: n%d\n\tsubsysnqn %b\n" % each for each in enumerate(subsystems))
         return {b"storage.cfg": TREE[b"storage.cfg"] + b"".join(added)}
 
-    duplicate = (Entry(b"storage.cfg", b"n1"), Finding.DUPLICATE_STORAGE)
+    duplicate = (EntryName(b"storage.cfg", b"n1"), Finding.DUPLICATE_STORAGE)
     assert found(storages(b"a"), storages(b"a", b"a"), origin={}) == [duplicate]
     assert found(storages(b"a"), storages(b"a", b"b"), origin={}) == []

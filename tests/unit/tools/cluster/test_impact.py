@@ -4,7 +4,7 @@ import pytest
 
 from pmxcfs.core.corosync_conf import editing
 from pmxcfs.core.corosync_conf.editing import parse
-from pmxcfs.tools.plans.conf_impact import (
+from pmxcfs.tools.planner.conf_impact import (
     ClusterView,
     awaits_restart,
     changes_to_confirm,

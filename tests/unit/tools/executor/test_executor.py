@@ -13,14 +13,14 @@ from pmxcfs.core.history.author_lookup import RESTORE_NAME
 from pmxcfs.tools.executor import run
 from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.locks import Locks
-from pmxcfs.tools.plans.decisions import Kind, Reason
-from pmxcfs.tools.plans.plan import DIRECTORY, Change, Plan
+from pmxcfs.tools.planner.decisions import Kind, Reason
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
 from pmxcfs.tools.system.mount import Mount
 from tests.unit.tools.reports import status
 
-GUEST = Change(b"nodes/a/lxc/100.conf", None, b"meta: uid=" + b"a" * 20)
-MOVE = Change(b"nodes/b/lxc/100.conf", GUEST.after, GUEST.after, GUEST.path)
-RULES, USERS = (Change(path, None, b"new") for path in (b"ha/rules.cfg", b"user.cfg"))
+GUEST = FileChange(b"nodes/a/lxc/100.conf", None, b"meta: uid=" + b"a" * 20)
+MOVE = FileChange(b"nodes/b/lxc/100.conf", GUEST.after, GUEST.after, GUEST.path)
+RULES, USERS = (FileChange(path, None, b"new") for path in (b"ha/rules.cfg", b"user.cfg"))
 
 
 class WatchedMount(Mount):
@@ -66,11 +66,11 @@ def test_the_lock_of_ha_is_only_held_for_its_own_file(mount):
 def test_no_key_is_written_while_proxmox_renews_it(mount, path, lock):
     (mount.locks / lock).mkdir()
     with pytest.raises(CommandError, match="another program holds the lock"):
-        execute(mount, Change(path, None, b"old"))
+        execute(mount, FileChange(path, None, b"old"))
     assert mount.read(path) is None
     execute(mount, USERS)
     (mount.locks / lock).rmdir()
-    execute(mount, Change(path, None, b"old"), RULES)
+    execute(mount, FileChange(path, None, b"old"), RULES)
     assert mount.read(path) == b"old"
 
 
@@ -135,7 +135,7 @@ def test_a_lock_that_has_passed_to_another_program_stays(mount):
 
 def test_a_failure_ends_a_command_unless_it_goes_on(mount):
     mount.write(GUEST)
-    mount.write(Change(MOVE.path, None, b"in the way"))
+    mount.write(FileChange(MOVE.path, None, b"in the way"))
     with pytest.raises(CommandError, match="has changed since the plan"):
         execute(mount, MOVE, USERS)
     assert mount.read(USERS.path) is None
@@ -226,7 +226,7 @@ def test_nothing_is_written_if_the_plan_is_outdated(mount):
 
 
 def test_a_directory_that_proxmox_has_created_meanwhile_does_not_outdate_the_plan(mount):
-    directory = Change(b"virtual-guest", None, DIRECTORY)
+    directory = FileChange(b"virtual-guest", None, DIRECTORY)
     mount.write(directory)
     execute(mount, USERS, directory, plan_again=lambda: Plan([USERS]))
     assert mount.read(USERS.path) == b"new"

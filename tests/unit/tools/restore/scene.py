@@ -7,9 +7,9 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.restore.arguments import selection_of
-from pmxcfs.tools.restore.plans.evidence import Observed, Past
-from pmxcfs.tools.restore.plans.installations import Source
-from pmxcfs.tools.restore.plans.rollback import plan_rollback
+from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
+from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
+from pmxcfs.tools.restore.proposals.installations import Source
 from pmxcfs.tools.wording.text import next_commands
 from tests.support.scenes.plans import applied, snapshot
 
@@ -46,7 +46,7 @@ def another_vm(vmid=100, **settings):
 
 def past(path, previous, **facts):
     """Return a history in which revision 7 has replaced a file's previous content."""
-    return Past(path.encode(), previous.encode(), **{"changed": 7} | facts)
+    return LastChange(path.encode(), previous.encode(), **{"changed": 7} | facts)
 
 
 def lister(volumes, offline=()):

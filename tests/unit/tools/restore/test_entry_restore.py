@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from pmxcfs.core.errors import CommandError
-from pmxcfs.tools.restore.plans.evidence import Past
+from pmxcfs.tools.restore.proposals.evidence import LastChange
 from tests.support.scenes.plans import reasons, said_by
 from tests.unit.tools.restore.scene import (
     CT,
@@ -401,7 +401,7 @@ def test_the_only_job_of_a_reused_vmid_returns_from_the_history_only_by_name(nam
     job = "vzdump: nightly\n\tschedule 4:00\n\tvmid 100\n"
     history = {b"jobs.cfg": past("jobs.cfg", job)}
     present, backup = {VM: another_vm(), "jobs.cfg": ""}, {VM: vm(), "jobs.cfg": job}
-    guests = {100: Past(VM.encode(), created=3)}
+    guests = {100: LastChange(VM.encode(), created=3)}
     files, _ = restored(present, backup, *names, files=history, guests=guests)
     assert files["jobs.cfg"] == (job if names else "")
 

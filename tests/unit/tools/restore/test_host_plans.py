@@ -10,9 +10,9 @@ from pmxcfs.core.pve.answers import Complaint
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.inventory import Inventory
-from pmxcfs.tools.plans.decisions import Kind, Reason
-from pmxcfs.tools.restore.plans.installations import Source, ThisHost, check_same_cluster
-from pmxcfs.tools.restore.plans.restoring import plan_host_revert, plan_rejoin, plan_restore
+from pmxcfs.tools.planner.decisions import Kind, Reason
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, check_same_cluster
+from pmxcfs.tools.restore.proposals.whole_host import plan_host_revert, plan_rejoin, plan_restore
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot
 from tests.unit.tools.restore.scene import DISK, STORAGES, lister, vm

@@ -4,10 +4,10 @@ import subprocess
 
 import pytest
 
-from pmxcfs.tools.plans.plan import Change
-from pmxcfs.tools.restore.plans.evidence import Observed
-from pmxcfs.tools.restore.plans.rollback import plan_rollback
-from pmxcfs.tools.restore.plans.selection import Selection
+from pmxcfs.tools.planner.plan import FileChange
+from pmxcfs.tools.restore.proposals.evidence import Observed
+from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
+from pmxcfs.tools.restore.proposals.selection import Selection
 from pmxcfs.tools.wording.text import difference_of, next_commands
 from tests.support.accident_model import corosync_conf
 from tests.support.scenes.plans import applied, said_by, snapshot
@@ -156,5 +156,5 @@ def test_a_lost_key_returns_if_its_certificate_was_only_renewed(tmp_path, signer
     ],
 )
 def test_a_difference_shows_no_secret(path, text):
-    shown = b"\n".join(difference_of(Change(path.encode(), None, text.encode()))).decode()
+    shown = b"\n".join(difference_of(FileChange(path.encode(), None, text.encode()))).decode()
     assert (path in shown, "hush" in shown) == (True, False)

@@ -4,10 +4,10 @@ import pytest
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.tools.restore import guards
-from pmxcfs.tools.restore.plans.evidence import Observed
-from pmxcfs.tools.restore.plans.moving import plan_move
-from pmxcfs.tools.restore.plans.replacing import adapt_backup, keep_storage_keys
-from pmxcfs.tools.restore.plans.rollback import plan_rollback
+from pmxcfs.tools.restore.proposals.evidence import Observed
+from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
+from pmxcfs.tools.restore.proposals.moving import plan_move
+from pmxcfs.tools.restore.proposals.whole_tree import adapt_backup, keep_storage_keys
 from tests.support.accident_model import corosync_conf
 from tests.support.node_files import FILES
 from tests.support.scenes.plans import applied, reasons, said_by, snapshot

@@ -7,11 +7,11 @@ import pytest
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.executor.dialogue import Dialogue
-from pmxcfs.tools.plans.plan import Change, Plan, Replacement
+from pmxcfs.tools.planner.plan import FileChange, Plan, Replacement
 from pmxcfs.tools.restore import procedure
 from pmxcfs.tools.restore.procedure import WhileStopped, Wording, carry_out, keep_restore_point
 
-USERS = Change(b"user.cfg", None, b"new")
+USERS = FileChange(b"user.cfg", None, b"new")
 
 
 @pytest.fixture

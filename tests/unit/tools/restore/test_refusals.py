@@ -70,7 +70,7 @@ def write_tree(files, database):
 def run(tmp_path, monkeypatch):
     """Return a function that gives a command's output, its error, and whether it changed files."""
     mount, database, conf = tmp_path / "pve", tmp_path / "config.db", tmp_path / "corosync.conf"
-    import_module("pmxcfs.tools.restore.rolling_back")
+    import_module("pmxcfs.tools.restore.file_restore")
 
     def contents():
         return {path: path.read_bytes() for path in mount.rglob("*") if path.is_file()}

@@ -3,11 +3,11 @@
 import pytest
 
 from pmxcfs.core.errors import CommandError
-from pmxcfs.tools.plans.plan import Change, Snapshot
+from pmxcfs.tools.planner.plan import FileChange, Snapshot
 from pmxcfs.tools.restore import restore_points
 from pmxcfs.tools.restore.guards import require_spare_vote
-from pmxcfs.tools.restore.plans.moving import plan_move
-from pmxcfs.tools.restore.plans.reverting import plan_revert
+from pmxcfs.tools.restore.proposals.moving import plan_move
+from pmxcfs.tools.restore.proposals.revert import plan_revert
 from pmxcfs.tools.system.mount import Mount
 from tests.support.accident_model import corosync_conf
 from tests.support.node_files import FILES
@@ -20,8 +20,8 @@ OLD, NEW, OTHER = (b"nodes/%b/lxc/100.conf" % name for name in (b"old", b"new", 
 def test_a_move_is_reverted_after_any_of_its_steps(tmp_path, database, is_rename):
     mount = Mount(tmp_path / "pve")
     for path, text in FILES.items():
-        mount.write(Change(path.encode(), None, text.encode()))
-    mount.write(Change(b"nodes/old/\xff", None, b"\0\xfe"))
+        mount.write(FileChange(path.encode(), None, text.encode()))
+    mount.write(FileChange(b"nodes/old/\xff", None, b"\0\xfe"))
     (mount.root / "nodes/old/priv").mkdir()
     before = mount.snapshot()
     changes = plan_move(before, "old", "new", is_rename=is_rename).changes
@@ -36,7 +36,7 @@ def test_a_move_is_reverted_after_any_of_its_steps(tmp_path, database, is_rename
         assert mount.snapshot().directories >= before.directories
 
 
-@pytest.mark.parametrize("change", [Change(NEW, b"a", b"a", OLD), Change(NEW, None, b"a")])
+@pytest.mark.parametrize("change", [FileChange(NEW, b"a", b"a", OLD), FileChange(NEW, None, b"a")])
 @pytest.mark.parametrize("files", [{NEW: b"edited"}, {OTHER: b"a"}])
 def test_nothing_is_reverted_if_a_guest_has_changed_or_migrated_since(change, files):
     with pytest.raises(CommandError, match="changed again"):
@@ -51,11 +51,11 @@ def test_a_replicated_guest_does_not_go_back_to_another_host(target, nodes):
         b"corosync.conf": corosync_conf(nodes).encode(),
     }
     with pytest.raises(CommandError, match="migrate it"):
-        plan_revert(Snapshot(files), [Change(NEW, b"a", b"a", OLD)])
+        plan_revert(Snapshot(files), [FileChange(NEW, b"a", b"a", OLD)])
 
 
 def test_a_restored_corosync_conf_stays():
-    change = Change(b"corosync.conf", None, b"a")
+    change = FileChange(b"corosync.conf", None, b"a")
     assert plan_revert(Snapshot({change.path: b"a"}), [change]).changes == []
 
 

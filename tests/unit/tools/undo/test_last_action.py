@@ -6,7 +6,7 @@ import pytest
 
 from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.tools.plans.undo_reasons import Ambiguity
+from pmxcfs.tools.planner.undo_reasons import Ambiguity
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
 GUEST = b"nodes/a/qemu-server/100.conf"

@@ -1,0 +1,433 @@
+"""Computes the three-way merge of each file, and finds the conflicts.
+
+``kept`` is always the side that lost the synchronisation, and ``current`` the cluster. A conflict
+arises in one of three passes:
+
+1. within a file: ``_plan_part`` for a section or an entry, ``_plan_whole_file`` for all else;
+2. because a guest is in use: ``_protect_guest``;
+3. between changes that depend on each other: ``dependencies.mark_conflicts``.
+
+``pmxcfs.tools.merge.planning`` checks the result as a whole, and turns it into a plan.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import zip_longest
+from typing import Final
+
+from pmxcfs.core.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of
+from pmxcfs.core.pve.guests import is_same_guest
+from pmxcfs.core.pve.kept_on_rollback import united_ids
+from pmxcfs.core.pve.needs import GUEST
+from pmxcfs.core.three_way.dependencies import NO_PART, Difference, mark_conflicts
+from pmxcfs.core.three_way.files import File, ThreeTrees, Versions
+from pmxcfs.core.three_way.guests import is_locked, is_node_independent, is_one_guest
+from pmxcfs.core.three_way.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
+from pmxcfs.core.three_way.parts import SECTIONS, Format, Part, is_covered_by
+from pmxcfs.core.three_way.references import held_by, names_and_claims
+from pmxcfs.core.three_way.results import Conflict, MergedFile, Reason, Removals, Skipped, Veto
+from pmxcfs.core.three_way.settings import firewall_options_conflict
+from pmxcfs.core.three_way.text import merged_text
+from pmxcfs.core.three_way.user_cfg import USERS
+from pmxcfs.core.tree.entry import split
+from pmxcfs.core.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
+
+_FORMATS: Final = {
+    Syntax.SECTIONS: SECTIONS,
+    Syntax.USERS: USERS,
+    Syntax.OPTIONS: OPTIONS,
+    Syntax.PASSWORDS: SECRETS,
+    Syntax.TOKENS: SECRETS,
+    Syntax.AUTHORIZED_KEYS: AUTHORIZED_KEYS,
+    Syntax.KNOWN_HOSTS: KNOWN_HOSTS,
+}
+_MERGED_BY_LINE: Final = (Syntax.TEXT, Syntax.FIREWALL, Syntax.CRON)
+
+_OWN_FILES: Final = (CLUSTER_ID, MERGED_TREES)
+"""The files that pmxcfs writes itself. A plan does not mention them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _FilePlan:
+    """The plan for merging one file from the losing side of a split brain into the cluster.
+
+    Attributes:
+        versions: the file in the merge base, on the losing side, and in the cluster.
+        differences: the sections or entries in which the two sides differ.
+        whole: the complete file to write if nothing conflicts. It is the cluster's unchanged file
+            if the result has to be assembled from ``differences``.
+    """
+
+    versions: Versions
+    differences: list[Difference]
+    whole: File | None
+    format: Format | None = None
+    current_parts: dict[bytes, Part] | None = None
+
+    def result(self) -> File | None:
+        """Return the file as it will be after the merge; None if it will not exist."""
+        versions = self.versions
+        steps = [each for each in self.differences if each.is_step]
+        # ``whole`` equals the cluster's file if no complete result was worked out in advance.
+        if self.whole != versions.current and all(step.is_taken for step in steps):
+            return self.whole
+        # Assemble the result from the cluster's parts and the changes that can be merged.
+        taken = {step.label: step.combined or step.kept for step in steps if step.is_taken}
+        if self.format is None or not taken:
+            return versions.current
+        parts = {**(self.current_parts or {}), **taken}
+        return File(versions.path, self.format.join(filter(None, parts.values())))
+
+    def outcome(self) -> MergedFile:
+        """Return the merged file, and its conflicts."""
+        result = self.result()
+        taken = [each for each in self.differences if each.is_taken and each.label]
+        return MergedFile(
+            self.versions,
+            result,
+            merged_parts=tuple(each.label for each in taken if each.kept),
+            removed_parts=tuple(each.label for each in taken if not each.kept),
+            conflicts=tuple(self.conflicts(result)),
+        )
+
+    def conflicts(self, result: File | None) -> Iterator[Conflict]:
+        """Yield the changes that are held back. ``result`` is the file after the merge."""
+        versions = replace(self.versions, current=result)
+        for each in self.differences:
+            if each.reason is None or each.reason is Reason.EARLIER:
+                continue
+            old = each.base if versions.is_base_known else each.current
+            texts = ((old or NO_PART).text, (each.kept or NO_PART).text)
+            yield Conflict(each.reason, versions, each.label, texts, each.thing, each.objection)
+
+
+def merge_files(
+    trees: ThreeTrees,
+    removals: Removals,
+    objection: Callable[[bytes], str | None],
+    vetoes: Collection[Veto] = (),
+) -> list[MergedFile]:
+    """Merge each file in which the kept tree and the cluster differ, in the order of their paths.
+
+    ``objection`` returns why the guest at a path must stay there, for example because it runs.
+    """
+    plans = [
+        _plan_by_parts(versions, trees) or _plan_whole_file(versions, trees)
+        for versions, skipped in _differing_files(trees)
+        if skipped is None
+    ]
+    for plan in plans:
+        _protect_guest(plan, objection)
+    mark_conflicts([each for plan in plans for each in plan.differences], removals, vetoes)
+    return [plan.outcome() for plan in plans]
+
+
+def skipped_files(trees: ThreeTrees) -> Iterator[tuple[bytes, Skipped]]:
+    """Yield the files that the kept tree has changed, and that are dropped without a conflict."""
+    for versions, skipped in _differing_files(trees):
+        is_removed_temporary = skipped is Skipped.TEMPORARY and versions.kept is None
+        if skipped is not None and versions.kept != versions.base and not is_removed_temporary:
+            yield versions.path, skipped
+
+
+def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
+    """Whether two versions of a file's content describe the same configuration.
+
+    Formatting and the order within unordered values, such as ``nodes a,b``, are ignored if the
+    file's format is known.
+    """
+    form = _FORMATS.get(kind_of(path).syntax)
+    if form is None:
+        return content == base
+    new = form.parse(path, content)
+    old = form.parse(path, base)
+    if new is None or old is None:
+        return content == base
+    pairs = zip_longest(new.values(), old.values())
+    return all(is_covered_by(one, other) and is_covered_by(other, one) for one, other in pairs)
+
+
+# Planning the changes within one file.
+
+
+def _differing_files(trees: ThreeTrees) -> Iterator[tuple[Versions, Skipped | None]]:
+    differing = (each for each in trees.differences() if each.path not in _OWN_FILES)
+    files = sorted(differing, key=lambda versions: versions.path)
+    rewritten_in_cluster = {each.path for each in files if each.current not in (None, each.base)}
+    has_new_ticket_key = rewritten_in_cluster.issuperset(TICKET_KEY)
+    for versions in files:
+        if has_new_ticket_key and is_ticket_key(versions.path):
+            yield versions, Skipped.TICKET_KEY
+        elif _is_ignored(versions.path):
+            yield versions, Skipped.TEMPORARY
+        else:
+            yield versions, None
+
+
+def _is_ignored(path: bytes) -> bool:
+    """Whether a change of this file is neither merged nor a conflict."""
+    role = kind_of(path).role
+    if role is Role.IDENTITY:
+        return False  # it is never merged, but the operator has to know of the change
+    return role is Role.RUNTIME or not is_merged(path)
+
+
+def _plan_by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
+    """Plan a file's merge part by part, such as by section; None if that is not possible.
+
+    For example, it is not possible if the file cannot be parsed, or was removed or renamed.
+    """
+    path = versions.path
+    form = _FORMATS.get(kind_of(path).syntax)
+    if form is None or not versions.is_base_known:
+        return None
+    if _is_removed_or_renamed(versions) or not _is_path_available(versions.kept, versions, trees):
+        return None
+    base = form.parse(path, _content(versions.base))
+    kept = form.parse(path, _content(versions.kept))
+    current = form.parse(path, _content(versions.current))
+    if base is None or kept is None or current is None:
+        return None
+    differences = [
+        _plan_part(versions, form, base.get(label), kept.get(label), current.get(label))
+        for label in kept | current | base
+        if not is_covered_by(kept.get(label), current.get(label))
+    ]
+    whole = versions.kept if _is_only_changed_in_kept_tree(versions) else versions.current
+    return _FilePlan(versions, differences, whole, form, current)
+
+
+def _is_removed_or_renamed(versions: Versions) -> bool:
+    if versions.kept is None or versions.current is None:
+        return versions.base is not None
+    return versions.kept.path != versions.current.path
+
+
+def _is_only_changed_in_kept_tree(versions: Versions) -> bool:
+    """Whether the cluster has left a file alone, and the kept tree changed more than its layout."""
+    if versions.current != versions.base:
+        return False
+    if versions.base is None:
+        return True
+    return not is_equivalent(versions.path, _content(versions.kept), versions.base.content)
+
+
+def _plan_part(
+    versions: Versions, form: Format, base: Part | None, kept: Part | None, current: Part | None
+) -> Difference:
+    """Decide about one section or entry in which the two sides differ."""
+    step = Difference(versions, base, kept, current, is_step=True)
+    if is_covered_by(kept, base):  # only the cluster has changed it
+        return replace(step, is_step=False)
+    if is_covered_by(current, base):  # only the kept tree has changed it
+        return step
+    if kept is None:
+        return replace(step, reason=Reason.REMOVED_HERE)
+    if current is None:
+        return replace(step, reason=Reason.REMOVED_IN_CLUSTER)
+    if base is None:  # both sides have added it
+        return replace(step, reason=Reason.BOTH)
+    combined = form.combine(versions.path, base, kept, current)
+    if combined is None:
+        return replace(step, reason=Reason.BOTH)
+    return replace(step, combined=combined, is_step=not is_covered_by(combined, current))
+
+
+def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
+    """Plan the merge of a file as a whole, rather than section by section.
+
+    ``versions`` is this one file as each of the three ``trees`` has it: the merge base, the losing
+    side of the split brain, and the cluster.
+    """
+    outcome = _merge_whole_file(versions, trees)
+    difference = Difference(
+        versions,
+        base=_as_part(versions.base, versions.base),
+        kept=_as_part(versions.kept, versions.base),
+        current=_as_part(versions.current, versions.base),
+        is_step=outcome != versions.current,
+    )
+    if isinstance(outcome, Reason):
+        difference.hold_back(outcome)
+    elif obstacle := _obstacle_to_writing(outcome, versions, trees):
+        difference.hold_back(obstacle)
+    else:
+        return _FilePlan(versions, [difference], whole=outcome)
+    return _FilePlan(versions, [difference], whole=versions.current)
+
+
+def _merge_whole_file(versions: Versions, trees: ThreeTrees) -> File | Reason | None:
+    """Return the file that the cluster should have, None for no file, or why that is a conflict."""
+    kind = kind_of(versions.path)
+    if kind.syntax is Syntax.ID_RANGES and trees.has_base:
+        return _merge_used_ids(versions)
+    if not versions.is_base_known:
+        return Reason.UNKNOWN_BASE
+    if versions.kept == versions.base:  # only the cluster has changed it
+        return versions.current
+    if kind.role is Role.IDENTITY:
+        return Reason.NEVER
+    if versions.current != versions.base:
+        return _merge_changes_of_both(versions.base, versions.kept, versions.current)
+    is_unknown_secret = kind.role is Role.SECRET and not kind.module
+    if is_unknown_secret and _content(versions.current):
+        return Reason.UNKNOWN_SECRET
+    return versions.kept
+
+
+def _merge_used_ids(versions: Versions) -> File | None:
+    """Return the list of all ids that either side has used."""
+    if versions.kept is None:
+        return versions.current
+    return File(versions.path, united_ids(_content(versions.current), versions.kept.content))
+
+
+def _merge_changes_of_both(
+    base: File | None, kept: File | None, current: File | None
+) -> File | Reason:
+    """Merge a file that both sides have changed, or return the reason for a conflict."""
+    if kept is None:
+        return Reason.REMOVED_HERE
+    if current is None:
+        return Reason.REMOVED_IN_CLUSTER
+    if kept.guest or current.guest or kept.path != current.path:
+        return _merge_guest_or_rename(base, kept, current)
+    syntax = kind_of(current.path).syntax
+    if syntax not in _MERGED_BY_LINE:
+        return Reason.BOTH
+    texts = (_content(base), kept.content, current.content)
+    if syntax is Syntax.FIREWALL and firewall_options_conflict(*texts):
+        return Reason.FIREWALL
+    text = merged_text(*texts)
+    return Reason.OVERLAP if text is None else File(kept.path, text)
+
+
+def _obstacle_to_writing(
+    merged: File | None, versions: Versions, trees: ThreeTrees
+) -> Reason | None:
+    """Return why the cluster cannot get the merged file now; None if it can, or has it."""
+    if merged == versions.current:
+        return None
+    if is_locked(versions.kept) or is_locked(versions.current):
+        return Reason.LOCKED
+    if not _is_path_available(merged, versions, trees):
+        return Reason.NO_PLACE
+    return None
+
+
+def _protect_guest(plan: _FilePlan, objection: Callable[[bytes], str | None]) -> None:
+    """Make it a conflict to move, remove or replace the configuration of a guest that is in use."""
+    before = plan.versions.current
+    after = plan.whole
+    if before is None or before.guest is None:
+        return
+    if (
+        after is None
+        or after.path != before.path
+        or is_same_guest(before.content, after.content) is False
+    ):
+        (difference,) = plan.differences
+        difference.objection = objection(before.path)
+        if difference.objection is not None:
+            difference.hold_back(Reason.IN_USE)
+
+
+def _merge_guest_or_rename(base: File | None, kept: File, current: File) -> File | Reason:
+    """Merge a guest, or a renamed file, that both sides have changed.
+
+    That only succeeds if one side moved a guest to another node, and the other reconfigured it.
+
+    The arguments are its configuration file in the merge base, on the losing side of the split
+    brain (``kept``), and in the cluster (``current``). Either side may be the one that moved it.
+    Return the merged file, or the reason for a conflict.
+    """
+    if base is None:
+        return Reason.NUMBER
+    if kept.key != current.key:
+        return Reason.BOTH
+    if not is_one_guest(base, kept) or not is_one_guest(base, current):
+        return Reason.OTHER_GUEST
+    path = _changed_value(base.path, kept.path, current.path)
+    content = _changed_value(base.content, kept.content, current.content)
+    if path is None or content is None:
+        return Reason.BOTH
+    merged = File(path, content)
+    if merged in (kept, current) or is_node_independent(base, merged):
+        return merged
+    return Reason.BOTH
+
+
+def _changed_value(base: bytes, kept: bytes, current: bytes) -> bytes | None:
+    """Return the value of the side that has changed it; None if each has another new one."""
+    if kept == base:
+        return current
+    if current in (base, kept):
+        return kept
+    return None
+
+
+def _content(file: File | None) -> bytes:
+    return b"" if file is None else file.content
+
+
+def _as_part(file: File | None, base: File | None) -> Part | None:
+    if file is None:
+        return None
+    defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
+    names, claims = names_and_claims(file, base)
+    return Part(b"", file.content, (file.path, file.content), defines, names, claims, held_by(file))
+
+
+def _is_path_available(file: File | None, versions: Versions, trees: ThreeTrees) -> bool:
+    """Whether a file from the losing side of a merge can be written to its path in the cluster."""
+    if file is None:
+        return True
+    if versions.current is not None and versions.current.path == file.path:
+        return True
+    return _is_free(file.path, trees)
+
+
+def _is_free(path: bytes, trees: ThreeTrees) -> bool:
+    """Whether a merge may create a new file or directory at ``path`` in the cluster.
+
+    The path must be unused, and none of its parents may be a file. Also, the merge must not bring
+    back a parent directory that the cluster may have removed since the two sides diverged.
+    """
+    tree = trees.current.tree
+    if tree.find(path) is not None:
+        return False
+    for parent in _parents(path):
+        entry = tree.find(parent)
+        if entry is None and parent in trees.possible_base_directories:
+            return False
+        if entry is not None and not entry.is_directory:
+            return False
+    return True
+
+
+def directories_to_create(trees: ThreeTrees, removals: Removals) -> tuple[bytes, ...]:
+    """Return the empty directories that the losing side has created."""
+    if removals is Removals.ONLY:
+        return ()
+    created = trees.kept.directories.keys() - trees.base_directories
+    filled = {parent for file in trees.kept.files.values() for parent in _parents(file.path)}
+    return tuple(sorted(path for path in created - filled if _is_free(path, trees)))
+
+
+def directories_to_remove(
+    trees: ThreeTrees, files: Sequence[MergedFile], removals: Removals
+) -> list[bytes]:
+    """Return the directories that the losing side has removed, the deepest first.
+
+    The cluster may have added files to them, so only those that end up empty can be removed.
+    """
+    gone = (trees.base_directories & trees.current.directories.keys()) - set(trees.kept.directories)
+    if removals is Removals.LEAVE:  # remove only directories whose files have moved
+        changed = (each.versions.current for each in files if each.is_changed)
+        gone &= {parent for file in changed if file for parent in _parents(file.path)}
+    return sorted(gone, reverse=True)
+
+
+def _parents(path: bytes) -> Iterator[bytes]:
+    while path := split(path)[0]:
+        yield path

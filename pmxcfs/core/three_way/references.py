@@ -1,0 +1,175 @@
+"""Finds the dependencies between entries of Proxmox VE's files, to detect merge conflicts.
+
+An entry *names* the objects that it refers to. For example, a permission names its user. It cannot
+be merged if the other side has removed that user.
+
+An entry *claims* the resources that only one side of the merge may touch. For example, a vnet
+claims its VLAN tag, because two vnets must not end up with the same tag.
+
+An entry *holds* what belongs to it. For example, a guest holds its disks. It is a conflict if one
+side removes a disk, and the other side attaches that disk to another guest.
+
+All of these are also found in files that are not well formed.
+
+Any word in the value of a guest's or a section's setting counts as a reference to a storage, realm,
+mapping, CPU model, HA group or SDN object of that name, which may cause a needless conflict.
+Comments, tags, a guest's own name, a storage's ``content`` and the components of paths do not
+count.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from pmxcfs.core.pve.entries import entries_of
+from pmxcfs.core.pve.files import (
+    PLACEMENT_OF_GUEST,
+    RULES_OF_GUEST,
+    TABLE,
+    Syntax,
+    kind_of,
+    owner_of,
+)
+from pmxcfs.core.pve.guest_config import DISK
+from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.needs import GUEST, HA_RESOURCE, needs_of_entry
+from pmxcfs.core.pve.sections import by_name
+from pmxcfs.core.pve.users import records_in
+from pmxcfs.core.three_way.files import File
+from pmxcfs.core.three_way.text import changed_lines
+
+ObjectRef = tuple[str, bytes]
+"""A configuration object, identified by its kind and name, such as ``("user", b"ann@pve")``."""
+
+_FIREWALL: Final = "the firewall's"
+# No list of the settings that refer to a storage, a mapping or a zone would stay complete. So every
+# word in a value counts as a reference to any such object with that name. That may cause a needless
+# conflict, but only while that object is removed or in conflict itself.
+_WORD: Final = "the name"
+_KINDS_WITH_VMID: Final = (GUEST, HA_RESOURCE, RULES_OF_GUEST, PLACEMENT_OF_GUEST)
+
+_PREFIXES: Final = {kind.defines: kind.prefix.encode() for kind in TABLE}
+"""For each kind of object that sections define, what a reference puts before its name."""
+
+
+_NAMED_BY_CRON: Final = dict.fromkeys((GUEST, _WORD), rb"\bvzdump (.*)")
+_NAMED_BY_SECTIONS: Final = {_WORD: rb"^[ \t]+(?!content\b|comment\b)\S+[ \t]+(.*\S)"}
+_NAMED_BY_GUESTS: Final = {
+    _WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)",
+    GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
+}
+_NAME_PATTERNS: Final = {
+    **dict.fromkeys(_KINDS_WITH_VMID, rb"\d+"),
+    _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
+}
+"""For each kind of object, the pattern that finds the single names in a matched value."""
+_FIREWALL_DEFINES: Final = re.compile(rb"\[(?:aliases\] |ipset |group )([\w-]+)", re.IGNORECASE)
+_FIREWALL_NAMES: Final = re.compile(
+    rb"(?:\] \|?group|-source|-dest|\[ipset [^]]*\]) [+!]?(?:\w+/)?([a-z][\w-]*)", re.IGNORECASE
+)
+
+
+def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
+    """Return the objects that these lines of a file refer to, such as users and storages."""
+    entries = entries_of(path, text).items()
+    if kind_of(path).syntax is Syntax.SECTIONS:  # also those after a missing empty line
+        entries = {name: each.text for name, each in by_name(text).items()}.items()
+    names = {(x.what, x.name) for entry in entries for x in needs_of_entry(path, *entry)}
+    if kind_of(path).syntax is Syntax.CRON:
+        names |= _find_objects(_NAMED_BY_CRON, text)
+    if owner := owner_of(path):
+        names.add(owner)
+    if path.endswith((b".cfg", b".conf")):
+        names |= _find_objects(_NAMED_BY_SECTIONS, text)
+    return frozenset(names)
+
+
+def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
+    """Return the forms in which a reference to an object can be found in a configuration.
+
+    For example, the storage ``nfs1`` can appear as a reference to a storage, or just as the word
+    ``nfs1`` in some setting. The word for the CPU model ``fast`` is ``custom-fast``.
+    """
+    if thing is None:
+        return set()
+    kind, name = thing
+    if kind in _KINDS_WITH_VMID or kind not in _PREFIXES:
+        return {thing}
+    return {thing, (_WORD, _PREFIXES[kind] + name)}
+
+
+def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
+    """Return the resources that ``text`` uses and that must not be shared, such as VLAN tags.
+
+    ``text`` is the content of the file at ``path``, or one section of it.
+    """
+    claim = kind_of(path).claims
+    if claim is None:
+        return frozenset()
+    return _find_objects({claim.what: claim.pattern.encode()}, text)
+
+
+def names_and_claims(
+    file: File, base: File | None
+) -> tuple[frozenset[ObjectRef], frozenset[ObjectRef]]:
+    """Return the objects that a file refers to, and the resources that it reserves.
+
+    For example, sdn/vnets.cfg refers to zones, and reserves VLAN tags. ``base`` is the file in the
+    merge base. For guest and firewall configurations, only lines that are new since then count.
+    """
+    old = b"" if base is None else base.content
+    if file.guest is not None:
+        is_moved = base is not None and base.path != file.path
+        new_lines = set(file.content.split(b"\n")) - set(old.split(b"\n"))
+        names = _find_objects(_NAMED_BY_GUESTS, b"\n".join(new_lines))
+        if is_moved:
+            return names, frozenset([(PLACEMENT_OF_GUEST, b"%d" % file.guest.vmid)])
+        return names, frozenset()
+    names = names_in(file.path, file.content)
+    if kind_of(file.path).syntax is not Syntax.FIREWALL:
+        return names, claims_in(file.path, file.content)
+    gained = [line for line in changed_lines(old, file.content) if line.startswith(b"+")]
+    used = _FIREWALL_NAMES.findall(b"\n".join(gained))
+    scopes = (b"", _scope_of(file))
+    names |= {(_FIREWALL, name.lower() + scope) for name in used for scope in scopes}
+    return names, frozenset()
+
+
+def held_by(file: File) -> frozenset[ObjectRef]:
+    """Return the objects that a file owns.
+
+    A guest's configuration owns its disks. Any other file owns the objects that it defines, such as
+    storages, users or firewall aliases.
+    """
+    if file.guest is not None:
+        return frozenset(("disk", x.encode()) for x in guest_of(file.content).exclusive_volumes)
+    # A file that cannot be parsed is merged as a whole, so it holds all objects that it defines.
+    if kind := kind_of(file.path).defines:
+        sections = by_name(file.content)
+        return frozenset(each for name in sections for each in spellings((kind, name)))
+    if kind_of(file.path).syntax is Syntax.USERS:
+        records = records_in(file.content).values()
+        kinds = (b"user", b"token", b"group", b"pool", b"role")
+        return frozenset((x.kind.decode(), x.fields[0]) for x in records if x.kind in kinds)
+    if kind_of(file.path).syntax is not Syntax.FIREWALL:
+        return frozenset()
+    defined = _FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", file.content)))
+    return frozenset((_FIREWALL, name.lower() + _scope_of(file)) for name in defined)
+
+
+def _scope_of(firewall: File) -> bytes:
+    """Return the suffix that makes the alias, IP set and group names of a firewall file unique.
+
+    For example, the alias "web" in firewall/100.fw becomes "web in firewall/100.fw". The suffix is
+    empty for cluster.fw, because every firewall can use its names.
+    """
+    return b"" if kind_of(firewall.path).is_global else b" in " + firewall.path
+
+
+def _find_objects(patterns: Mapping[str, bytes], text: bytes) -> frozenset[ObjectRef]:
+    return frozenset(
+        (kind, name)
+        for kind, pattern in patterns.items()
+        for found in re.findall(pattern, text, re.MULTILINE)
+        for name in (re.findall(_NAME_PATTERNS[kind], found) if kind in _NAME_PATTERNS else [found])
+    )

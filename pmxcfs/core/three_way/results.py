@@ -1,0 +1,135 @@
+"""What a merge takes from its caller, and what it returns: merged files and conflicts."""
+
+from dataclasses import dataclass
+from enum import Enum, auto, unique
+from typing import NamedTuple
+
+from pmxcfs.core.three_way.files import File, Versions
+from pmxcfs.core.three_way.references import ObjectRef
+
+
+class Removals(Enum):
+    """How a merge treats files that the losing side has removed and the cluster still has.
+
+    Attributes:
+        LEAVE: keep these files, and merge the other changes.
+        TOO: delete these files, and merge the other changes as well.
+        ONLY: delete these files, and merge only changes that had to wait for their deletion. An
+            example is removing a storage that a deleted guest used.
+    """
+
+    LEAVE = auto()
+    TOO = auto()
+    ONLY = auto()
+
+
+@unique
+class Reason(Enum):
+    """Why a change is not merged. Its file or entry is printed before the sentence, as "it"."""
+
+    BOTH = "both sides have changed it"
+    OVERLAP = "both sides have changed the same lines"
+    REMOVED_IN_CLUSTER = "the cluster has removed it, but this node has changed it"
+    REMOVED_HERE = "this node has removed it, but the cluster has changed it"
+    FIREWALL = (
+        "both sides have changed this firewall, and the combined options could lock somebody out"
+    )
+    NUMBER = "each side has given this VMID to a new guest of its own"
+    OTHER_GUEST = "one side may have given this VMID to another guest"
+    LOCKED = "a task has locked this guest"
+    IN_USE = "{details}, so its configuration is neither moved nor removed"
+    NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
+    PAIR = "both sides have renewed this key or its certificate"
+    UNKNOWN_BASE = "it is not known which side has changed it"
+    UNKNOWN_SECRET = "it is an unknown file that may contain a key that is in use"
+    NEVER = "it is never merged"
+    NAMES = "it refers to {details}, which differs between the two sides"
+    NAMED = "this node has removed or replaced {details}, which the cluster still refers to"
+    CLAIMED = "both sides have made a change that affects {details}"
+    UNSAFE_RESULT = "the merged configuration would be inconsistent, as explained below"
+    REMOVAL = "removed on this node"
+    WITH_REMOVAL = "it depends on the removal of {details}"
+    AWAITS_REMOVALS = "it is only safe together with this node's file removals"
+    EARLIER = "it was merged before, and may have been reverted since"
+
+
+@unique
+class Skipped(Enum):
+    """The reasons why a changed file is neither merged nor a conflict."""
+
+    TEMPORARY = "temporary files and HA status files are never merged: {subjects}"
+    TICKET_KEY = (
+        "both sides have rotated the authentication ticket key, and the cluster's key is kept. "
+        "This is harmless, but users may have to log in again: {subjects}"
+    )
+
+
+class Veto(NamedTuple):
+    """A change that the caller keeps out of the merge, along with whatever depends on it.
+
+    Attributes:
+        path: the file's ``Versions.path``.
+        entry: the name of one section; None for the whole file.
+        needs_removals: whether the change is safe once the kept tree's removals are applied too.
+    """
+
+    path: bytes
+    entry: bytes | None
+    needs_removals: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """A change that cannot be merged automatically, and that the operator has to resolve.
+
+    Attributes:
+        versions: the file in the merge base, on the losing side of the split brain, and as the
+            cluster will have it after the merge.
+        label: the name of the conflicting section or entry; empty if the whole file conflicts.
+        texts: its old text, and the text that the losing side gave it. The old text comes from the
+            merge base, or from the cluster if the base is unknown.
+        thing: the object that ``reason`` mentions, such as a user or a storage.
+        objection: for ``Reason.IN_USE``, how the guest is in use.
+    """
+
+    reason: Reason
+    versions: Versions
+    label: bytes
+    texts: tuple[bytes, bytes]
+    thing: ObjectRef | None
+    objection: str | None = None
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether this change is left unmerged only because ``--removals`` was not given."""
+        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL, Reason.AWAITS_REMOVALS)
+
+
+class MergedFile(NamedTuple):
+    """The outcome of the merge for one file.
+
+    Attributes:
+        result: the file as it will be; None if it will not exist.
+        merged_parts: the sections or entries that are added or changed, if it is merged by parts.
+        removed_parts: those that are removed.
+    """
+
+    versions: Versions
+    result: File | None
+    merged_parts: tuple[bytes, ...]
+    removed_parts: tuple[bytes, ...]
+    conflicts: tuple[Conflict, ...]
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the merge creates, changes, moves or removes the cluster's file."""
+        return self.result != self.versions.current
+
+
+@unique
+class MergeNote(Enum):
+    """The reasons of a merge's notes. The details of a part name its sections or entries."""
+
+    PARTS_MERGED = "{details}"
+    PARTS_REMOVED = "removes {details}"
+    DIRECTORY_WITHOUT_BASE = "only this node has this directory"

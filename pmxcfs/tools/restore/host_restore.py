@@ -1,0 +1,174 @@
+"""The restore of a host, and the revert. Each gathers facts, runs its guards, and gets a plan."""
+
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from pmxcfs.core.corosync_conf.parser import settings_of, version_of
+from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.author_lookup import RESTORE_NAME
+from pmxcfs.core.options import BACKUP_TIMER, MOUNTPOINT, RUN_DIR, host_name
+from pmxcfs.core.terminal.output import join_words
+from pmxcfs.tools.executor.dialogue import Dialogue
+from pmxcfs.tools.executor.run import Job
+from pmxcfs.tools.planner.decisions import Kind, Reason
+from pmxcfs.tools.planner.plan import (
+    FileChange,
+    Files,
+    Plan,
+)
+from pmxcfs.tools.restore import guards, observing, restore_points
+from pmxcfs.tools.restore.procedure import (
+    WhileRunning,
+    WhileStopped,
+    Wording,
+    carry_out,
+    keep_restore_point,
+)
+from pmxcfs.tools.restore.proposals import whole_host
+from pmxcfs.tools.restore.proposals.installations import (
+    Source,
+    conf_of,
+    lists_several_nodes,
+)
+from pmxcfs.tools.restore.proposals.revert import plan_revert
+from pmxcfs.tools.system import host
+from pmxcfs.tools.system.check_facts import CheckFacts
+from pmxcfs.tools.system.client import status_of
+from pmxcfs.tools.system.mount import Mount
+from pmxcfs.tools.system.proxmox import is_proxmox_host
+from pmxcfs.tools.wording.text import advice_after_restore
+
+
+def question() -> str:
+    """Return the question before a change through the mount."""
+    is_cluster = status_of(RUN_DIR)["mode"] == "cluster"
+    return "Change this on all nodes?" if is_cluster else f"Change this on {host_name()}?"
+
+
+def revert(place: Path, dialogue: Dialogue) -> None:
+    """Return to a restore point."""
+    changes = restore_points.changes_in(place)
+    if changes is None:
+        _revert_host(place, dialogue)
+    else:
+        _revert_changes(changes, observing.files_in_restore_point(place), dialogue)
+
+
+def _revert_changes(changes: list[FileChange], origin: Files, dialogue: Dialogue) -> None:
+    """Revert a command that has written through the mount."""
+    mount = Mount(MOUNTPOINT)
+    ask = CheckFacts(each["name"] for each in status_of(RUN_DIR)["members"])
+
+    def make_plan() -> Plan:
+        status = status_of(RUN_DIR)
+        guards.require_writable(status)
+        nodes = {status["node"], *(each["name"] for each in status["members"])}
+        plan = plan_revert(mount.snapshot(), changes, nodes, origin, ask)
+        plan.decisions += guards.check_idle(status, plan, mount.text)
+        return plan
+
+    method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
+    wording = Wording("revert", question(), "the change is reverted")
+    carry_out(make_plan(), method, wording, dialogue)
+
+
+def restore_alone(
+    source: Source,
+    dialogue: Dialogue,
+    *,
+    node: str | None,
+    address: str | None,
+    reinstalled: Sequence[str],
+    is_last_node: bool,
+) -> None:
+    """Replace the database of a single host, or of a cluster's last node."""
+    here = observing.host_by_database()
+    if not source.snapshot.files and here.snapshot.files:
+        raise CommandError(
+            "the backup contains no files, and would empty /etc/pve: use another one"
+        )
+    if not is_last_node:
+        guards.refuse_cluster(here, source)
+    origin = whole_host.origin_of(source, here.name, node)
+    unchecked = guards.check_alone(here, source, origin, reinstalled)
+    links = {}
+    if source.conf:
+        links = observing.own_links(whole_host.listed_node(source.conf, origin), address)
+    plan = whole_host.plan_restore(
+        here, source, origin, links, os.urandom(host.KEY_BYTES), _facts_for(source)
+    )
+    plan.decisions[:0] = unchecked
+
+    def check_again() -> None:
+        guards.check_alone(here, source, origin, reinstalled)
+        guards.refuse_changed_files(here.snapshot, observing.host_by_database().snapshot)
+
+    conditions = []
+    if reinstalled:
+        conditions.append(f"/etc/pve must have no guests on {join_words(reinstalled)}.")
+    if is_last_node:
+        conditions.append("All other nodes must stay off.")
+    advice = advice_after_restore(plan, source.argument, is_named=False)
+    _replace_host(plan, dialogue, check_again, conditions, advice)
+
+
+def rejoin(source: Source, dialogue: Dialogue) -> None:
+    """Give a replaced host its place in the running cluster."""
+    here = observing.host_by_database()
+    cluster = settings_of(source.conf)
+    own = guards.require_place_in(cluster, here.name)
+    conf = conf_of(here.snapshot)
+    has_clusters_files = version_of(conf) and lists_several_nodes(conf)
+    if not has_clusters_files:
+        guards.require_awaited(cluster, own)
+        plan = whole_host.plan_rejoin(here, source, _facts_for(source))
+    elif observing.is_rejoining():
+        plan = whole_host.plan_end_of_rejoin()
+    else:
+        raise CommandError(
+            "this host has a cluster's files already, and needs no restore: see pmxcfs-ctl explain"
+        )
+    _replace_host(plan, dialogue)
+
+
+def _revert_host(place: Path, dialogue: Dialogue) -> None:
+    """Revert a command that has replaced the database."""
+    guards.refuse_active_ha(host.status())
+    kept, conf = observing.read_restore_point(place)
+    here = observing.host_by_database()
+    guards.check_revert(here, kept)
+    plan = whole_host.plan_host_revert(here, kept, conf, _facts_for(kept))
+    _replace_host(plan, dialogue, partial(guards.check_revert, here, kept))
+
+
+def _facts_for(source: Source) -> CheckFacts:
+    """Proxmox's modules also answer while the daemon and Proxmox's services are down."""
+    return CheckFacts((each.name for each in settings_of(source.conf).hosts), source.volumes)
+
+
+def _replace_host(
+    plan: Plan,
+    dialogue: Dialogue,
+    check_again: Callable[[], None] = lambda: None,
+    conditions: Sequence[str] = (),
+    advice: str = "",
+) -> None:
+    guards.check_host(plan)
+    if is_proxmox_host():
+        plan.decisions.append(Kind.NOTE.of(None, Reason.RENEW_CERTIFICATES))
+    if not BACKUP_TIMER.exists():
+        plan.decisions.append(Kind.NOTE.of(None, Reason.TIMER_OFF))
+    only_reloads = plan.replacement and plan.replacement.has_joined
+    if not only_reloads:
+        plan.decisions.append(Kind.EFFECT.of(None, Reason.SERVICES_RESTART))
+    keeps_restore_point = not only_reloads and restore_points.is_needed(RUN_DIR)
+    if keeps_restore_point and not observing.has_usable_database():
+        keeps_restore_point = False
+        plan.decisions.append(Kind.NOTE.of(None, Reason.NO_RESTORE_POINT))
+    method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_restore_point)
+    asked = " ".join([*conditions, f"Restore {host_name()}?"])
+    carry_out(
+        plan, method, Wording("restore", asked, f"{host_name()} is restored", advice), dialogue
+    )

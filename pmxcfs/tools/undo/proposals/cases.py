@@ -1,0 +1,198 @@
+"""Lists the reasons why an undo leaves one path unchanged, and the consent that overrides each.
+
+An *obstacle* cannot be overridden. A *risk* can, and is then shown as a warning. Most risks are
+accepted by naming the exact path on the command line. Those that can cost a guest its data also
+need ``--force``. Who made a change is only shown.
+
+Source: docs/undo.md, "Files that are skipped by default".
+"""
+
+from collections.abc import Iterator
+from enum import Enum
+from typing import Final
+
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
+from pmxcfs.core.pve.files import LOGIN_SECRETS, Role, Syntax, kind_of
+from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
+from pmxcfs.core.pve.kept_on_rollback import rolled_back
+from pmxcfs.core.pve.users import logins_in, widened_by
+from pmxcfs.core.terminal.output import printable
+from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
+from pmxcfs.tools.planner.decisions import Decision, Kind
+from pmxcfs.tools.planner.plan import places_of
+from pmxcfs.tools.planner.replicas import replica_objection
+from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
+from pmxcfs.tools.undo.proposals.timeline import ABSENT, DIRECTORY, BeforeRevision, ToRevision
+
+_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
+_ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
+
+
+def obstacle_to(difference: Difference, facts: Facts) -> Decision | None:
+    """Return the reason why no option can undo this path."""
+    path = difference.path
+    guest = difference.guest
+    refuse = Kind.IMPOSSIBLE.of
+    if difference.only_advances:
+        return refuse(path, UndoReason.ONLY_ADVANCES, what=kind_of(path).description)
+    if difference.goal.gap is not None:
+        return refuse(path, UndoReason.STATE_UNKNOWN)
+    if difference.source:
+        if replica_objection(difference.source, path, facts.present.files) is not None:
+            return refuse(path, UndoReason.REPLICA_OUTDATED, path=as_fact(difference.source))
+    elif guest and guest.now_at:
+        reason = UndoReason.VMID_TAKEN if guest.is_reused else UndoReason.GUEST_LEFT
+        return refuse(path, reason, path=as_fact(guest.now_at))
+    elif guest and guest.came_from and difference.goal.state == difference.present:
+        return refuse(path, UndoReason.GUEST_ARRIVED, path=as_fact(guest.came_from))
+    if difference.content is None:
+        return refuse(path, UndoReason.CONTENT_NOT_KEPT)
+    return None
+
+
+def is_skipped_swap_file(path: bytes, request: Request) -> bool:
+    """Whether a path is an editor's swap file that the operator has not asked for."""
+    return is_swap_file(path) and path not in request.named and not request.is_exact
+
+
+def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator[Decision]:
+    """Yield a warning for each way in which undoing this path may do harm."""
+    path = difference.path
+    warn = Kind.WARNING.of
+    displaced = difference.displaced_guest
+    if displaced and not _is_copy(difference, facts) and (objection := facts.objection(displaced)):
+        yield warn(path, UndoReason.GUEST_IN_USE, [objection], path=as_fact(displaced))
+    if difference.source:  # the guest only moves back, with its present content
+        return
+    if not difference.is_recorded:
+        yield warn(path, UndoReason.CHANGE_NOT_RECORDED)
+    if difference.changes_type:
+        yield warn(path, UndoReason.CHANGES_TYPE)
+    if _loses_secret_or_state(difference, request):
+        kind = kind_of(path)
+        if kind.secrets:
+            yield warn(path, UndoReason.CREDENTIALS_IN_USE)
+        else:
+            yield warn(path, UndoReason.LASTING_FILE, what=kind.description)
+    if kind_of(path).syntax is Syntax.USERS and difference.content:
+        yield from _login_risks(difference, difference.content, facts, request)
+    if reason := _mixed_authors(difference):
+        yield warn(path, reason)
+    if path == COROSYNC_CONF and difference.content != difference.last_text:
+        yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
+    if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
+        yield from _guest_risks(difference, difference.guest, facts)
+
+
+def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
+    """Whether the command line gives the consent that a risk needs."""
+    is_named = path in request.named
+    if reason in _ONLY_SHOWN:
+        return True
+    if reason is UndoReason.CHANGE_NOT_RECORDED:
+        return request.is_forced or isinstance(request.target, ToRevision)
+    if reason is UndoReason.CHANGES_TYPE:
+        return request.is_exact
+    return is_named and (request.is_forced or reason not in _NEED_FORCE)
+
+
+def as_fact(path: bytes) -> str:
+    """Convert a path into the value of a decision's fact, without losing a byte."""
+    return path.decode(errors="surrogateescape")
+
+
+def related_path(decision: Decision) -> bytes | None:
+    """Return the other path that a decision involves, if any."""
+    path = dict(decision.facts).get("path")
+    return None if path is None else path.encode(errors="surrogateescape")
+
+
+def _is_copy(difference: Difference, facts: Facts) -> bool:
+    """Whether a guest's file was overwritten with that of another guest, which keeps its own."""
+    if not (difference.content and difference.text) or difference.source:
+        return False
+    others = (x for x in places_of(facts.present.files).values() if x != difference.path)
+    return any(facts.text_at(each) == difference.text for each in others)
+
+
+def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
+    path = difference.path
+    stays_anyway = difference.goal.state is ABSENT and not request.is_exact
+    has_own_rule = path == COROSYNC_CONF or kind_of(path).syntax in (Syntax.ID_RANGES, Syntax.GUEST)
+    if stays_anyway or has_own_rule:
+        return False
+    if kind_of(path).is_journal and difference.present is ABSENT:
+        return True
+    old = difference.content or b""
+    if kind_of(path).role is Role.SECRET and has_entries(path) and difference.text.strip():
+        return entries_of(path, old) != entries_of(path, difference.text)
+    return rolled_back(path, difference.text, old) != old
+
+
+def _login_risks(
+    difference: Difference, old: bytes, facts: Facts, request: Request
+) -> Iterator[Decision]:
+    """A revoked login only returns on request, and then with its password and second factors."""
+    path, now = difference.path, difference.last_text
+    logins = logins_in(old) - logins_in(now)
+    if revoked := logins | widened_by(old, now):
+        yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
+    returning = entries_of(path, old).keys() - entries_of(path, now).keys()  # even if disabled
+    users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}
+    target = request.target
+    if isinstance(target, ToRevision):
+        target = BeforeRevision(difference.goal.undone[0].revision.number)
+    for goal in facts.timeline.goals(LOGIN_SECRETS, target) if users else ():
+        present = facts.text_at(goal.path)
+        returns_too = goal.path in request.named or (request.covers(goal.path) and not present)
+        if returns_too or goal.state is ABSENT or goal.state == facts.state_at(goal.path):
+            continue
+        secrets = entries_of(goal.path, facts.timeline.text_of(goal.state))
+        missing = secrets.keys() - entries_of(goal.path, present).keys()
+        is_unknown = (
+            not isinstance(goal.state, bytes) or facts.timeline.content_of(goal.state) is None
+        )
+        if is_unknown or any(login_of(goal.path, x, secrets[x]) in users for x in missing):
+            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(goal.path))
+
+
+def _mixed_authors(difference: Difference) -> UndoReason | None:
+    if difference.goal.state is DIRECTORY and difference.present is ABSENT:
+        return None  # creating a directory discards nobody's work
+    revisions = (each.revision for each in difference.goal.undone)
+    people = {_person(each) for each in revisions if each.action != "touch"}
+    if sum(isinstance(each, str) for each in people) > 1:
+        return UndoReason.SEVERAL_AUTHORS
+    return UndoReason.UNKNOWN_AUTHOR if len(people) > 1 else None
+
+
+def _person(revision: Revision) -> str | int | None:
+    """Return the name of the person who made a change; the node's id if the author is unknown."""
+    author = revision.author
+    if author.program is None:
+        return revision.writer
+    name = author.guess or ("web" if author.is_web else author.account or author.user or "root")
+    if author.user not in (None, "root@pam"):
+        name = author.user
+    return name.removesuffix("@pam")
+
+
+def _guest_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iterator[Decision]:
+    path = difference.path
+    warn = Kind.WARNING.of
+    if difference.goal.state is ABSENT:
+        yield warn(path, UndoReason.GUEST_IS_NEW)
+        return
+    if guest.came_from:
+        yield warn(path, UndoReason.GUEST_STAYS_ON_NODE)
+    elif difference.present is ABSENT and guest.changes[-1].path != path:
+        yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
+    if guest.is_reused and is_same_guest(difference.content or b"", difference.last_text) is None:
+        yield warn(path, UndoReason.VMID_REUSED)  # which the result check cannot see
+    locks = (lock_of(facts.timeline.text_of(each.after)) for each in guest.changes)
+    if difference.content and "rollback" in locks:
+        disks = guest_of(difference.content).disks.values()
+        attached = [f"{disk.key}={disk.volume}" for disk in disks if disk.is_attached]
+        yield warn(path, UndoReason.SNAPSHOT_ROLLBACK, attached)
