@@ -146,7 +146,9 @@ _FREE_TEXT: Final = tuple(
 )
 
 _HEADING: Final = re.compile(rb"\[.*\]|[\w-]+: \S+(?=\s*\n[ \t])")
-_LINE_KEY: Final = re.compile(rb"\s*(user:[^:]*|[^\s:=]*)")
+_HEADER: Final = re.compile(rb"[\w-]++[ \t:;=]++[\w.-]++")
+_INDENTED: Final = re.compile(rb"[ \t]++\S")
+_LINE_KEY: Final = re.compile(rb"\s*((?:user|token|group|pool):[^:\s]*+(?=:)|[^\s:=]*)")
 _OPENS_BLOCK: Final = re.compile(rb"[:=]\s*([|>][-+]?|[\[{(])?\s*$")
 
 
@@ -212,16 +214,21 @@ def _pieces(
     lines = text.splitlines(keepends=True)
     has_webhook = b"webhook" in text
     heading = b""
+    is_in_section = False
     block_indent = None  # of the secret key whose value continues on the following lines
     for line, following in zip(lines, [*lines[1:], b""], strict=False):
         if found := _HEADING.match(line + following[:1]):
             heading = found[0]
         body = line.rstrip()
         indent = len(body) - len(body.lstrip())
+        # The line above a section's settings is its header, even if it is mistyped.
+        is_header = not is_in_section and _HEADER.fullmatch(body) and _INDENTED.match(following)
+        is_in_section = bool(body) and (is_in_section or not body.startswith(b"#"))
         if block_indent is not None and (indent > block_indent or not body):
             spans = [_Span(indent, len(body))]
         else:
-            spans, opens_block = _secrets_in(body, setting, has_webhook)
+            keys = None if is_header and setting is _SERVER_SETTING else setting
+            spans, opens_block = _secrets_in(body, keys, has_webhook)
             block_indent = indent if opens_block else None
         position = 0
         key = _LINE_KEY.match(body) if spans else None
@@ -245,7 +252,7 @@ def _secrets_in(
     spans = [_Span(*found.span(1)) for each in patterns for found in each.finditer(line)]
     if setting and (found := setting.match(line)):
         key = found[1].partition(b".")[0].rstrip(b"0123456789")
-        if key not in _PUBLIC_KEYS[setting]:
+        if key not in _PUBLIC_KEYS[setting] and not _NO_SECRET.fullmatch(found[2]):
             spans.append(_Span(*found.span(2)))
     return [*named, *spans], bool(is_open)
 

@@ -41,6 +41,12 @@ class Section(NamedTuple):
         prefix = member.encode() + b"=" if member else b""
         return [each.removeprefix(prefix) for each in items if each.startswith(prefix)]
 
+    def comparable_values(self, key: str) -> list[bytes]:
+        """Like ``values``, but a list that Proxmox VE writes in any order is sorted."""
+        if key.encode(errors="surrogateescape") in _UNORDERED:
+            return [b",".join(sorted(self.items(key)))] if self.values(key) else []
+        return self.values(key)
+
     def properties(self, key: str) -> list[dict[bytes, bytes]]:
         """Return the members of each property string in an array, such as ``name=a,port=1``."""
         return [dict(re.findall(rb"([^,=]+)=([^,]*)", value)) for value in self.values(key)]
@@ -94,14 +100,9 @@ class Section(NamedTuple):
 
 
 def changed_settings(one: Section, other: Section) -> list[str]:
-    """Return the keys in which two sections differ. Proxmox VE writes some lists in any order."""
-
-    def meaning(section: Section, key: str) -> list[bytes]:
-        is_unordered = key.encode(errors="surrogateescape") in _UNORDERED
-        return sorted(section.items(key)) if is_unordered else section.values(key)
-
+    """Return the keys in which two sections differ."""
     keys = sorted({*one.keys, *other.keys})
-    return [key for key in keys if meaning(one, key) != meaning(other, key)]
+    return [key for key in keys if one.comparable_values(key) != other.comparable_values(key)]
 
 
 def sections_of(content: bytes) -> list[Section]:
