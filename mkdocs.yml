@@ -36,6 +36,7 @@ nav:
       - upgrade.md
       - administration.md
       - backup.md
+      - restore.md
       - undo.md
       - Nodes and corosync.conf: cluster.md
   - When it breaks:
@@ -61,6 +62,7 @@ nav:
       - reference/alerts.md
       - reference/findings.md
       - reference/json.md
+      - restore-rules.md
       - reference/proxmox-files.md
       - reference/faults.md
       - reference/invariants.md

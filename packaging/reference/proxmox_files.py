@@ -8,7 +8,7 @@ _INTRODUCTION = """\
 The rows were read in Proxmox's Perl modules. Where the module is `Cluster`, only the file's name
 was found, and its lock is assumed.
 
-- A *setting* is restored by [the rules](../backup.md#what-a-restore-changes).
+- A *setting* is restored by [the rules](../restore-rules.md#what-a-restore-changes).
 - A *secret* is only replaced if you name it, because something outside has it too. A missing file
   returns.
 - An *identity* stays. No command writes `cluster-id` through the mount.

@@ -109,7 +109,7 @@ backup.html#back-up
   change the backup's schedule, time, target or retention, how many backups are kept
   back up /etc/pve, cron backup, daily backup with a timer instead of a cron job
   back up the Proxmox host itself, the node or cluster configuration, export settings, backup strategy
-backup.html#bring-a-node-back-into-its-cluster
+restore.html#bring-a-node-back-into-its-cluster
   replacement server with the same name and IP
 backup.html#copy-only-the-database
   safe to cp or rsync config.db while the daemon is running, hot or online backup
@@ -117,7 +117,7 @@ backup.html#encrypt-and-upload-each-backup
   copy the config offsite, to a NAS, S3 or the cloud
 backup.html#list-the-backups
   verify or test a backup, did the last backup work
-backup.html#restore
+restore.html#restore-everything
   reinstall Proxmox and keep the VMs, migrate the host to a new server or boot disk, disaster recovery
 cluster.html#a-host-was-removed
   separate a node without reinstalling, remove the old cluster configuration

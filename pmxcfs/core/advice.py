@@ -93,11 +93,11 @@ class Recipe(enum.Enum):
         Condition.OTHERS_HAVE_TREE,
     )
     REPAIR_DATABASE = "recovery.md", "On a single host: repair it", Condition.NO_OTHER_NODE
-    RESTORE_DATABASE = "backup.md", "Restore a single host", Condition.NO_OTHER_NODE
-    RESTORE_LAST_NODE = "backup.md", "No other node is left", Condition.NO_OTHER_NODE
+    RESTORE_DATABASE = "restore.md", "Restore a single host", Condition.NO_OTHER_NODE
+    RESTORE_LAST_NODE = "restore.md", "No other node is left", Condition.NO_OTHER_NODE
     BACK_UP = "backup.md", "Back up"
-    GET_BACK = "backup.md", "Get a file or a guest back"
-    ROLL_BACK = "backup.md", "Roll the whole cluster back"
+    GET_BACK = "restore.md", "Get a file or a guest back"
+    ROLL_BACK = "restore.md", "Roll the whole cluster back"
     ONE_FILE = "recovery.md", "One file from an older state"
     ADD_HOST = "cluster.md", "Add a host"
     MOVE_GUESTS = "recovery.md", "Move its guests", Condition.OTHERS_ARE_OFF

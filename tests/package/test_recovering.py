@@ -24,7 +24,7 @@ def test_a_cluster_recovers_from_a_damaged_database_and_returns_to_a_snapshot(si
     site.type(RECIPES["In a cluster: take the others' copy"])
     assert third.run("cat /etc/pve/storage.cfg") == "dir: local\n\tdisable"
 
-    site.type(with_any_plan(recipe_named("backup.md", "Roll the whole cluster back")))
+    site.type(with_any_plan(recipe_named("restore.md", "Roll the whole cluster back")))
     are_well(*machines)
     for machine in machines:
         assert machine.run("cat /etc/pve/storage.cfg") == "dir: local"
@@ -37,7 +37,7 @@ def test_the_timer_makes_a_backup_from_which_the_host_is_restored(site):
     node.run("systemctl is-active pmxcfs-backup.timer && rm /mnt/backup/*")
     node.run("systemctl start pmxcfs-backup && cp /mnt/backup/* /root/backup.tar.gz")
     node.run("rm /etc/pve/greeting")
-    site.type(with_any_plan(recipe_named("backup.md", "Restore a single host")))
+    site.type(with_any_plan(recipe_named("restore.md", "Restore a single host")))
     assert node.run("cat /etc/pve/greeting") == "kept"
     node.run("systemctl set-environment PATHS=/etc/pve && systemctl enable --now pmxcfs-watch@any")
     node.run("dpkg -r pmxcfs && dpkg -i /root/pmxcfs.deb")

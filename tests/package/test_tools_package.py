@@ -139,7 +139,7 @@ def test_a_cluster_of_c_daemons_gets_a_dead_host_back_and_renames_it(stock_image
         third.run(f"systemctl stop corosync; rm -r /etc/corosync/*; {anew}")
         first.until("pmxcfs-ctl explain | grep 'A single node with a hanging pmxcfs'")
         second.run(explained(second)["error"]["fix"])
-        rejoin = recipe_named("backup.md", "Bring a node back into its cluster")
+        rejoin = recipe_named("restore.md", "Bring a node back into its cluster")
         type_recipe(with_any_plan(rejoin), [third])
         type_from("cluster.md", "Rename a host", third)
         are_well(*machines)

@@ -62,7 +62,7 @@ def test_a_slow_rollback_of_the_whole_cluster_resets_no_node(cluster):
     cluster.run("node1", "pmxcfs-db snapshot /var/lib/pve-cluster/config.db /root/before.db")
     guests = cluster.guests()
     (ha,) = recipes_in("recovery.md", "under HA")
-    (rollback,) = recipes_in("backup.md", "in a cluster")
+    (rollback,) = recipes_in("restore.md", "in a cluster")
     starts = [step for step in ha.steps if " start " in step.command]
     for step in (*(step for step in ha.steps if step not in starts), *rollback.steps, *starts):
         if step.command.startswith("pmxcfs-ctl restore"):

@@ -148,7 +148,7 @@ def test_a_dead_node_rejoins_and_then_becomes_the_last_one(make_lab):
     claim = f"{RESTORE} --last-node --reinstalled node1 --reinstalled node2"
     assert "corosync still runs" in refusal(cook, "node3", claim)
     assert "node3 answers" in refusal(cook, "node1", "pmxcfs-ctl move-node --dead -y node3 node1")
-    cook.carry_out(with_any_plan(recipe_named("backup.md", "Bring a node back into its cluster")))
+    cook.carry_out(with_any_plan(recipe_named("restore.md", "Bring a node back into its cluster")))
     cook.run("node3", "grep newer /etc/pve/notes")
     is_current = "corosync-cmapctl totem.config_version | grep '= [1-9]'"
     cook.run("node3", is_current)

@@ -13,15 +13,15 @@ from tests.support.recipes import after_rename, for_node3, recipes_in, with_any_
 LIFE = recipes_in("cluster.md")
 IN_A_CLUSTER = {
     recipe.title: recipe
-    for document in ("undo.md", "recovery.md", "backup.md")
+    for document in ("undo.md", "recovery.md", "restore.md")
     for recipe in recipes_in(document, "in a cluster")
 }
 ALONE = {
     recipe.title: recipe
-    for document in ("recovery.md", "backup.md")
+    for document in ("recovery.md", "restore.md")
     for recipe in recipes_in(document, "on a host alone")
 }
-[LAST_COPY] = recipes_in("backup.md", "on a spare host")
+[LAST_COPY] = recipes_in("restore.md", "on a spare host")
 
 DATABASE = "/var/lib/pve-cluster/config.db"
 FURNISH = f"""\

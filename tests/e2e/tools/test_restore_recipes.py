@@ -54,7 +54,7 @@ def test_a_single_host_is_copied_repaired_and_restored(start):
     cook.run("node1", "pmxcfs-db extract /mnt/backup/config.db.*Z old && grep -r vm-201 old")
 
     cook.run("node1", f"{LOSE_FILES} && echo 'memory: 512' >lxc/202.conf")
-    cook.carry_out(recipe_named("backup.md", "Restore a single host"))
+    cook.carry_out(recipe_named("restore.md", "Restore a single host"))
     cook.run("node1", f"{ARE_BACK} && [ ! -e lxc/202.conf ]")
 
     cook.run("node1", "for name in $(seq 40); do seq 200 >/etc/pve/$name; done")
@@ -76,14 +76,14 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
     cook.run("node1", f"mkdir -p {guests} && echo 'name: on the dead host' >{guests}/103.conf")
     for script in (FURNISH, snapshot, BACK_UP, LOSE_FILES):
         cook.run("node1", script)
-    cook.carry_out(recipe_named("backup.md", "Roll the whole cluster back"))
+    cook.carry_out(recipe_named("restore.md", "Roll the whole cluster back"))
     cook.until("node2", ARE_BACK)
 
     cook.run("node3", f"{BACK_UP} && systemctl stop pve-cluster && echo garbage 1<>{DATABASE}")
     cook.carry_out(recipe_named("recovery.md", "In a cluster: take the others' copy"))
     cook.until("node3", ARE_BACK)
     cook.run("node3", REINSTALL)
-    cook.carry_out(recipe_named("backup.md", "Bring a node back into its cluster"))
+    cook.carry_out(recipe_named("restore.md", "Bring a node back into its cluster"))
     cook.until("node3", ARE_BACK)
 
     cook.run(
@@ -92,7 +92,7 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
     # The pause makes the removal another action. Otherwise an undo would be advised.
     cook.run("node1", "cd /etc/pve; echo 'memory: 16' >>qemu-server/100.conf; sleep 3")
     cook.run("node1", "cd /etc/pve; rm lxc/201.conf; echo 'user:root@pam:1:0::::::' >user.cfg")
-    cook.carry_out(recipe_named("backup.md", "Read the plan"))
+    cook.carry_out(recipe_named("restore.md", "Read the plan"))
     cook.run("node1", "pmxcfs-ctl restore --yes backup.tar.gz 201 user.cfg:ann@pve")
     cook.run("node1", "pmxcfs-ctl restore --yes --only memory backup.tar.gz 100")
     cook.run("node1", "cd /etc/pve; grep ann user.cfg && ! grep memory qemu-server/100.conf")
@@ -108,5 +108,5 @@ def test_a_cluster_recovers_from_ever_worse_accidents(start):
 
     switch_off(cook, "node2")
     cook.run("node1", REINSTALL)
-    cook.carry_out(recipe_named("backup.md", "No other node is left"))
+    cook.carry_out(recipe_named("restore.md", "No other node is left"))
     cook.run("node1", f"{ARE_BACK} && touch probe")

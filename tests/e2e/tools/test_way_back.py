@@ -52,7 +52,7 @@ def test_a_dead_node_rejoins_is_renamed_and_becomes_the_last_one(make_lab, daemo
     cook.until("node1", "echo newer >/etc/pve/notes")
     has_joined = "grep newer /etc/pve/notes && corosync-cmapctl totem.config_v | grep '= [1-9]'"
     there_and_back(cook, "node3", "restore --rejoin backup.tar.gz", has_joined)
-    cook.carry_out(with_any_plan(recipe_named("backup.md", "Bring a node back into its cluster")))
+    cook.carry_out(with_any_plan(recipe_named("restore.md", "Bring a node back into its cluster")))
     cook.carry_out(recipe_named("cluster.md", "Rename a host"))
     cook.until("node1", "ls /etc/pve/nodes/node4/lxc/300.conf && pmxcfs-ctl status", every_s=1)
 

@@ -2,7 +2,7 @@
 
 A unit is a guest, an entry or a whole file. It gets the backup's version if nothing objects to
 that. Otherwise a lost unit gets its last revision, and any other unit stays as it is. Nothing is
-removed. Source: docs/backup.md, "What a restore changes".
+removed. Source: docs/restore-rules.md, "What a restore changes".
 """
 
 from collections import defaultdict
