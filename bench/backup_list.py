@@ -13,7 +13,8 @@ from random import Random
 from pmxcfs.core.tree.operations import Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.backup import host_backups
+from pmxcfs.tools.backup import host_backups, host_files
+from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.offline.guests import add
 from pmxcfs.tools.offline.snapshots import build
 
@@ -30,13 +31,13 @@ def make_backups(root: Path) -> None:
     paths = [pattern % vmid for pattern in patterns for vmid in range(100, 100 + GUESTS)]
     for path in paths:
         add(memdb, path, chance.randbytes(FILE_BYTES // 2).hex().encode(), mtime=0)
-    host_backups.ROOT = root
+    host_files.ROOT = root
     (root / "run").mkdir()
     for day in range(DAYS):
         memdb.apply(Write(chance.choice(paths), 0, b"#%d\n" % day), 1, day, day)
         (root / "config.db").unlink(missing_ok=True)
         build(memdb.tree, root / "config.db")
-        host_backups.back_up(host_backups.Settings(str(root), DAYS), root)
+        host_backups.back_up(Settings(str(root), DAYS), root)
 
 
 def main() -> None:

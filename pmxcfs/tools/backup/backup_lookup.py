@@ -12,7 +12,9 @@ from pmxcfs.core.corosync_conf.this_host import text_in_use
 from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.options import COROSYNC_CONF, DATABASE_NAME, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import join_words, path_argument
-from pmxcfs.tools.backup.host_backups import DIRECTORY, Loss, Settings, installation, losses_since
+from pmxcfs.tools.backup.host_backups import installation
+from pmxcfs.tools.backup.losses import Loss, losses_since
+from pmxcfs.tools.backup.settings import DIRECTORY, Settings
 from pmxcfs.tools.offline.catalog import Archive, archives_in
 from pmxcfs.tools.offline.contents import read_contents
 from pmxcfs.tools.offline.snapshots import private_copy

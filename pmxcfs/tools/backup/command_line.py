@@ -28,7 +28,8 @@ from pmxcfs.tools.system import host
 from pmxcfs.tools.system.units import has_unit
 
 if TYPE_CHECKING:
-    from pmxcfs.tools.backup.host_backups import Result, Settings
+    from pmxcfs.tools.backup.host_backups import Result
+    from pmxcfs.tools.backup.settings import Settings
 
 _SKIPPED_SHOWN_MAX = 20
 
@@ -124,7 +125,8 @@ def backup(
       pmxcfs-ctl backup --list
     """
     from pmxcfs.tools.backup.backup_list import list_archives
-    from pmxcfs.tools.backup.host_backups import DIRECTORY, Settings, back_up
+    from pmxcfs.tools.backup.host_backups import back_up
+    from pmxcfs.tools.backup.settings import DIRECTORY, Settings
 
     if lists:
         if enables or disables or keep or allows_readable or include or exclude:

@@ -26,6 +26,8 @@ from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.tools.offline.archive_reader import MIB, PATH_BYTES_MAX
 
+ROOT = Path("/")
+
 FILE_BYTES_MAX: Final = 16 * MIB
 TOTAL_BYTES_MAX: Final = 64 * MIB
 PATHS_MAX: Final = 10_000

@@ -7,8 +7,9 @@ import pytest
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.backup import host_backups as backup
-from pmxcfs.tools.backup.host_backups import Settings, back_up
+from pmxcfs.tools.backup import host_files
+from pmxcfs.tools.backup.host_backups import back_up
+from pmxcfs.tools.backup.settings import SETTINGS, Settings
 from pmxcfs.tools.offline.snapshots import build
 
 
@@ -23,12 +24,12 @@ def mounted(place):
 
 @pytest.mark.parametrize("known_from", ["--enable", "a nightly run", "fstab"])
 def test_no_backup_lands_below_a_missing_mount(tmp_path, monkeypatch, known_from):
-    monkeypatch.setattr(backup, "ROOT", tmp_path)
+    monkeypatch.setattr(host_files, "ROOT", tmp_path)
     for name in ("etc", "run", "a share"):
         (tmp_path / name).mkdir()
     build(Tree.new(), tmp_path / "config.db")
     share = tmp_path / "a share"
-    (tmp_path / backup.SETTINGS).write_text(f'{{"directory": "{share}", "keep": 3}}')
+    (tmp_path / SETTINGS).write_text(f'{{"directory": "{share}", "keep": 3}}')
     with mounted(share):
         if known_from == "--enable":
             Settings(str(share)).save()

@@ -8,18 +8,20 @@ import pytest
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.tools.backup import host_backups as backup
+from pmxcfs.tools.backup import host_files
+from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.offline.snapshots import build
 
 
 @pytest.fixture
 def back_up(database, tmp_path, monkeypatch):
-    monkeypatch.setattr(backup, "ROOT", tmp_path)
+    monkeypatch.setattr(host_files, "ROOT", tmp_path)
     for name in ("etc/corosync", "out", "run"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "etc/corosync/authkey").write_text("key")
 
     def make(keep=1, directory=tmp_path / "out"):
-        return Path(backup.back_up(backup.Settings(str(directory), keep), tmp_path).archive)
+        return Path(backup.back_up(Settings(str(directory), keep), tmp_path).archive)
 
     return make
 
@@ -85,8 +87,8 @@ def test_a_share_that_ignores_modes_needs_an_option_which_holds_only_for_it(
     monkeypatch.setattr("os.open", open_on_share)
     with pytest.raises(CommandError, match="--allow-readable"):
         back_up()
-    backup.Settings().with_options(tmp_path / "out", None, allows_readable=True).save()
-    nightly = backup.Settings.load().with_options(None, None, allows_readable=False)
+    Settings().with_options(tmp_path / "out", None, allows_readable=True).save()
+    nightly = Settings.load().with_options(None, None, allows_readable=False)
     assert Path(backup.back_up(nightly, tmp_path).archive).exists()
     with pytest.raises(CommandError, match="--allow-readable"):
         backup.back_up(nightly.with_options(tmp_path, None, allows_readable=False), tmp_path)

@@ -16,8 +16,9 @@ from pmxcfs.core.tree.paths import is_within
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools import ctl
-from pmxcfs.tools.backup import backup_lookup, host_backups
+from pmxcfs.tools.backup import backup_lookup, host_files
 from pmxcfs.tools.backup.backup_lookup import latest, newest_with, present_losses
+from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.offline.snapshots import build
 from pmxcfs.tools.system import units
 from tests.support.command_line import CommandLine
@@ -103,13 +104,13 @@ class Host:
 def host(tmp_path, monkeypatch, capsys):
     host = Host(tmp_path, CommandLine(monkeypatch, capsys, ctl.main))
     default = str(tmp_path / "default")
-    monkeypatch.setattr(host_backups, "ROOT", tmp_path)
-    monkeypatch.setattr(host_backups, "DIRECTORY", default)
+    monkeypatch.setattr(host_files, "ROOT", tmp_path)
+    monkeypatch.setattr("pmxcfs.tools.backup.settings.DIRECTORY", default)
     monkeypatch.setattr(backup_lookup, "DIRECTORY", default)
     monkeypatch.setattr("pmxcfs.tools.system.host.require_root", lambda: None)
     monkeypatch.setattr("pmxcfs.tools.system.host.systemctl", lambda *_: None)
     monkeypatch.setattr(time, "time", lambda: host.now_s + host.clock_error_s)
-    host_backups.Settings(default).save()
+    Settings(default).save()
     return host
 
 
@@ -256,9 +257,9 @@ def test_destroying_all_guests_is_no_alarm_but_their_last_backup_stays(host):
 
 
 def test_enabling_the_backup_on_the_boot_disk_warns(host, monkeypatch):
-    monkeypatch.setattr(host_backups, "mount_on", lambda place: None)
+    monkeypatch.setattr("pmxcfs.tools.backup.settings.mount_on", lambda place: None)
     install_timer(host, monkeypatch)
-    host_backups.Settings.load().save()
+    Settings.load().save()
     assert "boot disk" in host.run("--enable").err
 
 
@@ -272,10 +273,10 @@ def install_timer(host, monkeypatch, name="pmxcfs-backup.timer"):
 
 def test_enabling_without_the_timer_says_what_to_install_and_changes_nothing(host, monkeypatch):
     install_timer(host, monkeypatch, "another.timer")
-    archive, settings = host.back_up(), host_backups.Settings.load()
+    archive, settings = host.back_up(), Settings.load()
     result = host.run("--enable", "--keep", 1)
     assert (result.status, "make install-tools" in result.err) == (1, True)
-    assert (host.listed(), host_backups.Settings.load()) == ([archive], settings)
+    assert (host.listed(), Settings.load()) == ([archive], settings)
 
 
 @pytest.mark.parametrize("option", ["--include", "--exclude"])

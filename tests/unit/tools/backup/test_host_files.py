@@ -16,7 +16,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import host_name
 from pmxcfs.core.pve.answers import Volume
 from pmxcfs.tools.backup import backup_lookup, host_backups, host_files
-from pmxcfs.tools.backup.host_backups import Settings
+from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.offline.backup_reader import open_backup
 from pmxcfs.tools.offline.snapshots import build
 
@@ -58,7 +58,7 @@ def root(tmp_path, monkeypatch):
     (root / "root/backups").mkdir()
     (root / "etc/postfix/sasl_passwd").chmod(0o600)
     (root / "etc/cron.daily/job").chmod(0o755)
-    monkeypatch.setattr(host_backups, "ROOT", root)
+    monkeypatch.setattr(host_files, "ROOT", root)
     return root
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.tools import ctl
-from pmxcfs.tools.backup import host_archive, host_backups, host_files
-from pmxcfs.tools.backup.host_backups import Settings
+from pmxcfs.tools.backup import host_archive, host_files
+from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.system.last_backup import LastBackup
 from tests.support.command_line import CommandLine
 
@@ -45,7 +45,7 @@ def host(tmp_path, database, monkeypatch, capsys):
         (root / name).mkdir(parents=True)
     (root / FILE).write_text("precious" * 100)
     (root / "srv/data/z").write_text("small")
-    monkeypatch.setattr(host_backups, "ROOT", root)
+    monkeypatch.setattr(host_files, "ROOT", root)
     monkeypatch.setattr("pmxcfs.tools.system.host.require_root", lambda: None)
     Settings(str(root / "out"), 2, include=("/srv/data",)).save()
     return Host(root, database.parent, monkeypatch, CommandLine(monkeypatch, capsys, ctl.main))

@@ -24,10 +24,10 @@ CAPPED = """
 import json, sys
 from pathlib import Path
 from pmxcfs.tools import ctl, db
-from pmxcfs.tools.backup import host_backups
+from pmxcfs.tools.backup import host_files
 from pmxcfs.tools.system import host
 
-host_backups.ROOT, host.require_root = Path.cwd(), lambda: None
+host_files.ROOT, host.require_root = Path.cwd(), lambda: None
 statuses = []
 for line in sys.argv[1:]:
     sys.argv = line.split()

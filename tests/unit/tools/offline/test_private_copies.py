@@ -11,7 +11,7 @@ WATCHED = """
 import os, sys
 from pathlib import Path
 from pmxcfs.tools import ctl, db
-from pmxcfs.tools.backup import host_backups
+from pmxcfs.tools.backup import host_files
 from pmxcfs.tools.restore import restore_points
 from pmxcfs.tools.system import host
 
@@ -22,7 +22,7 @@ def look(event, _arguments):
                 os.write(1, f"EXPOSED {entry.path} before {event}".encode())
                 os._exit(1)
 
-host_backups.ROOT, host.require_root = Path.cwd(), lambda: None
+host_files.ROOT, host.require_root = Path.cwd(), lambda: None
 os.umask(0)
 sys.addaudithook(look)
 restore_points.keep([], Path("config.db").rename("out/config.db"))
