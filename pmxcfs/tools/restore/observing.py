@@ -33,8 +33,8 @@ from pmxcfs.tools.system import host, task_log
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
-from pmxcfs.tools.undo.proposals.timeline import Timeline
-from pmxcfs.tools.undo.revisions import open_history
+from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.recorded import Timeline
 
 
 def read_source(path: Path, node: str | None) -> Source:

@@ -26,12 +26,8 @@ from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tools.undo.commands import Commands
-from pmxcfs.tools.undo.plan_report import PlanReport
-from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
-from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
-from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
-from pmxcfs.tools.undo.proposals.timeline import (
+from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     BeforeRevision,
     SinceTime,
@@ -39,16 +35,20 @@ from pmxcfs.tools.undo.proposals.timeline import (
     Timeline,
     ToRevision,
 )
+from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
+from pmxcfs.tools.undo.commands import Commands
+from pmxcfs.tools.undo.plan_report import PlanReport
+from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
+from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
+from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
 from pmxcfs.tools.undo.report import Report
 from pmxcfs.tools.undo.revisions import (
     TIME_HELP,
     change_of,
-    open_history,
     parse_revision,
     parse_since,
     recorded_paths,
 )
-from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 from pmxcfs.tools.wording.text import sentence_of
 
 

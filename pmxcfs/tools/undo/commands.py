@@ -12,11 +12,11 @@ from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.core.terminal.output import shell_quote
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.timeline.recorded import BeforeRevision, SinceTime, ToRevision
+from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
 from pmxcfs.tools.undo.proposals.cases import related_path
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
 from pmxcfs.tools.undo.proposals.plan import override_for, plan_undo, refusals_in
-from pmxcfs.tools.undo.proposals.timeline import BeforeRevision, SinceTime, ToRevision
-from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 
 SHOWN_MAX: Final = 20
 """The maximum number of diffs that are printed, and of paths listed in one message."""

@@ -19,13 +19,13 @@ from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import FileChange, Plan, node_of
 from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
+from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, ToRevision
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.proposals.cases import related_path
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.findings import DUPLICATES
 from pmxcfs.tools.undo.proposals.plan import override_for, path_of, plan_undo, refusals_in
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, DIRECTORY, EMPTY, ToRevision
-from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
 from pmxcfs.tools.wording import text as wording
 
 SEPARATE_MAX: Final = 3

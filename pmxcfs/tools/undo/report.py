@@ -7,12 +7,12 @@ from typer import echo
 
 from pmxcfs.core.terminal.output import format_time, printable
 from pmxcfs.core.tree.paths import is_temporary_file
+from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
+from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, SinceTime
+from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
 from pmxcfs.tools.undo.commands import SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
 from pmxcfs.tools.undo.proposals.last_action import Action, actions_on, earlier_removals, last_step
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, BeforeRevision, SinceTime
-from pmxcfs.tools.undo.revisions import by_author, gap_period, other_node
-from pmxcfs.tools.undo.time_parsing import format_time_with_zone
 
 ACTIONS_MAX = 5
 """How many recent actions are listed when the operator has to choose what to undo."""

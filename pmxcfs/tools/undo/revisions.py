@@ -8,8 +8,8 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -20,7 +20,7 @@ import typer
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.history.access_log import REQUEST_S_MAX, web_user
 from pmxcfs.core.history.author_lookup import Author
-from pmxcfs.core.history.db_reader import NOT_KEPT, READ_ERRORS, UNKNOWN_DIGEST, History, Revision
+from pmxcfs.core.history.db_reader import NOT_KEPT, UNKNOWN_DIGEST, History, Revision
 from pmxcfs.core.options import HISTORY_NAME, MOUNTPOINT, STATE_DIR, host_name
 from pmxcfs.core.pve.secrets import has_secret, is_private_file
 from pmxcfs.core.terminal.output import (
@@ -39,9 +39,9 @@ from pmxcfs.core.tree.paths import is_recorded, is_secret
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.paths import expand, find_typed, fixed_part, tree_path
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
-from pmxcfs.tools.system.client import UnreachableError, ask
-from pmxcfs.tools.undo.proposals.last_action import actions_on, last_step
-from pmxcfs.tools.undo.proposals.timeline import (
+from pmxcfs.tools.timeline.authors import format_author
+from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     DIRECTORY,
     EMPTY,
@@ -51,7 +51,8 @@ from pmxcfs.tools.undo.proposals.timeline import (
     Transition,
     is_replaced_by,
 )
-from pmxcfs.tools.undo.time_parsing import parse_time_ms
+from pmxcfs.tools.timeline.time_parsing import parse_time_ms
+from pmxcfs.tools.undo.proposals.last_action import actions_on, last_step
 
 FileArgument = Annotated[
     str,
@@ -277,42 +278,6 @@ def _recorded_file(path: str, mountpoint: Path, found: History) -> bytes:
     return first
 
 
-@contextmanager
-def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
-    """Open history.db, and yield the history and whether it includes the latest changes.
-
-    A warning is printed if the latest changes may be missing.
-
-    Raises:
-        CommandError: the history does not exist, or cannot be read.
-    """
-    path = state_dir / HISTORY_NAME
-    try:
-        path.open("rb").close()
-        with closing(History(path)) as found:
-            doubt = "the daemon is not responding"
-            with suppress(UnreachableError, CommandError):
-                answer = ask(Path(found.state("run_dir") or state_dir), "history")["history"]
-                doubt = (
-                    answer.get("doubt", "")
-                    if answer
-                    else "pmxcfs is running with recording disabled (--history 0)"
-                )
-            if doubt:
-                notes.print(f"The latest changes may be missing from the history: {doubt}.")
-            yield found, not doubt
-    except FileNotFoundError:
-        raise CommandError(
-            f"no history is kept in {state_dir}: to record changes, start pmxcfs with "
-            "--history 64 (the size limit in MiB). For the systemd service, add the option to "
-            "DAEMON_OPTS in /etc/default/pmxcfs"
-        ) from None
-    except PermissionError:
-        raise CommandError(f"only root may read {path}") from None
-    except READ_ERRORS as error:
-        raise CommandError(f"{path} cannot be read: {error}") from error
-
-
 def change_of(timeline: Timeline, path: bytes, number: int | None) -> Transition:
     """Return a file's change in revision ``number``, or its last change if that is None.
 
@@ -342,31 +307,6 @@ def format_watched_change(change: Mapping[str, Any]) -> str:
         time.sleep(0.1)
         author = author._replace(guess=web_user(change["time_s"]))
     return _change_line({**change, "person": author.person}, change["tree_version"])
-
-
-def format_author(person: str | None, program: str | None) -> str:
-    """Format the user and the program that made a change, omitting unknown parts."""
-    words = [printable(word.encode(errors="replace")) for word in (person, program) if word]
-    return f"{words[0]} ({words[1]})" if len(words) > 1 else "".join(words)
-
-
-def by_author(revision: Revision) -> str:
-    """Return the node and the author of a change, as in "by node1 ann (vim)"."""
-    who = format_author(revision.author.person, revision.author.program)
-    words = " ".join(filter(None, (printable((revision.node or "").encode()), who)))
-    return f"by {words}" if words else ""
-
-
-def other_node(revision: Revision) -> str:
-    """Name the node whose history may contain a change that this node has missed."""
-    node = revision.node
-    return "another node" if node is None or node == host_name() else printable(node.encode())
-
-
-def gap_period(gap: Revision) -> str:
-    """Return the period in which a change that was found after a gap may have been made."""
-    since = f"from {format_time(gap.since_ms / 1000)} " if gap.since_ms else ""
-    return f"{since}until {format_time(gap.time_ms / 1000)}"
 
 
 def _before_last_change(timeline: Timeline, path: bytes) -> State:

@@ -8,7 +8,7 @@ import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Capability
 
-from pmxcfs.tools.undo.proposals.timeline import PAUSE_MS
+from pmxcfs.tools.timeline.recorded import PAUSE_MS
 from tests.e2e.nodes import PYTHON
 
 pytestmark = pytest.mark.lab_has(Capability.SHARED_FOLDERS)

@@ -11,7 +11,7 @@ from pmxcfs_lab.faults.stalls import DiskStall, SlowSyncs
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Capability, Service
 
-from pmxcfs.tools.undo.proposals.timeline import PAUSE_MS
+from pmxcfs.tools.timeline.recorded import PAUSE_MS
 from tests.e2e.nodes import PYTHON
 from tests.support.polling import until
 from tests.support.releases import PREVIOUS, program_of

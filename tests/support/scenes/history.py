@@ -28,12 +28,12 @@ from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner import plan as executor
 from pmxcfs.tools.planner.undo_reasons import Ambiguity
 from pmxcfs.tools.system.mount import Mount
+from pmxcfs.tools.timeline.recorded import SinceTime, Timeline
 from pmxcfs.tools.undo import command_line as undo
 from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
-from pmxcfs.tools.undo.proposals.timeline import SinceTime, Timeline
 from pmxcfs.tools.wording import text as wording
 
 MIB = 2**20

@@ -9,7 +9,7 @@ from typing import Final
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.plan import is_restorable
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, ActionId, Timeline, Transition
+from pmxcfs.tools.timeline.recorded import ABSENT, ActionId, Timeline, Transition
 
 PLACEHOLDER_LOCKS: Final = ("clone", "create", "destroyed")
 """Proxmox VE holds a VMID with these locks while it creates or destroys a guest."""

@@ -23,8 +23,8 @@ from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, DIRECTORY, BeforeRevision, ToRevision
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
 _ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)

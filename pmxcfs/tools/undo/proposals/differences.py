@@ -22,8 +22,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.planner import plan
-from pmxcfs.tools.undo.proposals.last_action import in_order
-from pmxcfs.tools.undo.proposals.timeline import (
+from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     DIRECTORY,
     UNKNOWN,
@@ -34,6 +33,7 @@ from pmxcfs.tools.undo.proposals.timeline import (
     Timeline,
     Transition,
 )
+from pmxcfs.tools.undo.proposals.last_action import in_order
 
 
 @dataclass(frozen=True)

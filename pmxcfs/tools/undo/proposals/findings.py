@@ -8,9 +8,9 @@ from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.tools.check import ACCEPTABLE, Finding, check_result
 from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, places_of
+from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, Target, ToRevision
 from pmxcfs.tools.undo.proposals.cases import as_fact
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, BeforeRevision, Target, ToRevision
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.tree.paths import is_ha_state, is_swap_file, is_temporary_file
 from pmxcfs.tools.planner.undo_reasons import Ambiguity
-from pmxcfs.tools.undo.proposals.timeline import (
+from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     DIRECTORY,
     EMPTY,

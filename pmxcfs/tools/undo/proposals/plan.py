@@ -24,11 +24,11 @@ from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import DIRECTORY as A_DIRECTORY
 from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, TargetState, ToRevision
 from pmxcfs.tools.undo.proposals import cases
 from pmxcfs.tools.undo.proposals.cases import as_fact, related_path
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.findings import find_harm
-from pmxcfs.tools.undo.proposals.timeline import ABSENT, DIRECTORY, TargetState, ToRevision
 
 _Differences = Mapping[bytes, Difference]
 _Refusals = Mapping[bytes, Sequence[Decision]]

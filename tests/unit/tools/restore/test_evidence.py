@@ -7,7 +7,7 @@ import pytest
 from pmxcfs.core.history.db_reader import History
 from pmxcfs.core.tree.operations import Delete, Rename
 from pmxcfs.tools.restore.proposals.evidence import pasts_in
-from pmxcfs.tools.undo.proposals.timeline import Timeline
+from pmxcfs.tools.timeline.recorded import Timeline
 from tests.support.scenes.history import Node
 
 GUEST, MIGRATED, RENUMBERED = (

@@ -3,7 +3,7 @@
 import pytest
 
 from pmxcfs.core.history.author_lookup import Author
-from pmxcfs.tools.undo.revisions import format_author
+from pmxcfs.tools.timeline.authors import format_author
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-from pmxcfs.tools.undo.time_parsing import format_time_with_zone, parse_time_ms
+from pmxcfs.tools.timeline.time_parsing import format_time_with_zone, parse_time_ms
 
 ZONES = ("UTC", "Europe/Paris", "America/Sao_Paulo", "Australia/Lord_Howe")
 
