@@ -4,8 +4,8 @@ Different Proxmox VE releases publish different numbers of columns. The files ha
 the installed release: missing ones are padded, and extra ones dropped. Keys become file names, and
 values are passed to librrd, so anything that is not clearly valid is rejected.
 
-Every new key creates a file of 1 to 1.5 MB on every node, which is never removed. So the number of
-files is limited; otherwise a client that keeps using new keys could fill the disks of all nodes.
+Every new key creates a file of 1 to 1.5 MB on every node, which is never removed. New files leave
+some space free, so that they cannot fill the disk of the database.
 
 librrd loads cairo and pango, which take 6 MiB. With rrdcached it is only needed for new files, so
 it is imported on demand.
@@ -55,16 +55,8 @@ _USUAL_INTEGER = r"(?:-?[0-9]{1,20}+|U)"
 _USUAL_NUMBER = r"(?:-?[0-9]{1,40}+(?:\.[0-9]{1,40}+)?+|U)"
 _NO_NUMBER = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 
-FILES_MAX = 32_768
-"""The limit on RRD files. Those of removed guests count too, since they fill the disk as well."""
-
-WARNING_PERCENT = 80
-
 FREE_BYTES_MIN = 64 * 1024 * 1024
 """The free space to leave on the disk, which may hold the database too."""
-
-COUNT_PERIOD_S = 60.0
-"""How often the RRD files are recounted while at the limit, in case some were removed."""
 
 _HEADER = struct.Struct("@4s5sdL")
 """The header of an RRD file in native layout: magic, version, float cookie, and column count."""
@@ -73,7 +65,7 @@ _MAGIC = b"RRD\0"
 
 
 class NoRoomError(Exception):
-    """No more RRD files can be created: there are too many, or the disk is nearly full."""
+    """No more RRD files can be created: the disk is nearly full."""
 
 
 class DirectoryMissingError(Exception):
@@ -249,9 +241,6 @@ class RrdFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._prefix = f"{directory}/"
-        self._count: int | None = None
-        self._counted_s = 0.0
-        self._has_warned = False
         self._checked: dict[str, tuple[str, int]] = {}
         self._real_folders: dict[str, str] = {}
         # Otherwise librrd would contact rrdcached itself, without a timeout.
@@ -265,7 +254,7 @@ class RrdFiles:
 
         Raises:
             DirectoryMissingError: the RRD base directory does not exist.
-            NoRoomError: there are too many files, or the disk is nearly full.
+            NoRoomError: the disk is nearly full.
             FileRefusedError: the file cannot be created, or is not a matching RRD file.
         """
         # Use the configured path, not the resolved one: an operator can move the whole directory.
@@ -306,13 +295,13 @@ class RrdFiles:
             raise FileRefusedError(f"a symbolic link points outside of {base}")
         try:
             if not path.exists():
-                self._reserve_file()
+                self._require_room()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _create(path, update, now_s)
             elif not path.is_file():
                 raise FileRefusedError("the path is not a regular file")
             elif not _check_header(str(path), update):
-                self._reserve_file()
+                self._require_room()
                 kept = path.replace(f"{path}.damaged")
                 log.warning("replacing a damaged RRD file with a new one", path=path, kept=kept)
                 _create(path, update, now_s)
@@ -328,7 +317,7 @@ class RrdFiles:
         """
         new, kept = Path(f"{path}.new"), Path(f"{path}.ahead")
         try:
-            self._reserve_file()
+            self._require_room()
             sources = ("--template", path, "--source", path)
             call_librrd("create", str(new), "--start", str(last_s), "--step", str(STEP_S), *sources)
             kept.unlink(missing_ok=True)
@@ -338,31 +327,11 @@ class RrdFiles:
             raise FileRefusedError(str(error)) from error
         return kept
 
-    def _reserve_file(self) -> None:
-        """Count an RRD file that is about to be created, and enforce the limits for new files.
-
-        Raise NoRoomError if there are too many files, or the disk is nearly full. The existing
-        files are counted on the first call, and recounted periodically while the limit is reached.
-        """
-        now_s = time.monotonic()
-        is_old = now_s - self._counted_s >= COUNT_PERIOD_S
-        if self._count is None or (self._count >= FILES_MAX and is_old):
-            self._counted_s = now_s
-            self._count = sum(len(files) for _, _, files in os.walk(self._directory))
-        if self._count >= FILES_MAX:
-            raise NoRoomError(f"there are already {self._count} RRD files")
+    def _require_room(self) -> None:
+        """Raise NoRoomError if the disk is too full for another file."""
         disk = os.statvfs(self._directory)
         if disk.f_bavail * disk.f_frsize < FREE_BYTES_MIN:
             raise NoRoomError(f"less than {FREE_BYTES_MIN >> 20} MiB of disk space is free")
-        if 100 * self._count >= WARNING_PERCENT * FILES_MAX and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "the number of RRD files is near its limit; remove those of deleted guests",
-                files=self._count,
-                limit=FILES_MAX,
-                directory=self._directory,
-            )
-        self._count += 1
 
 
 def refusal(sentence: str) -> FileRefusedError:

@@ -22,7 +22,6 @@ from pmxcfs.core.errors import ProtocolError
 from pmxcfs.core.host import proxmox
 from pmxcfs.core.log import get_logger
 from pmxcfs.daemon.rrd.files import (
-    FILES_MAX,
     FUTURE_S_MAX,
     DirectoryMissingError,
     FileRefusedError,
@@ -205,8 +204,8 @@ def _request(command: str, *words: str) -> bytes:
 log = get_logger("status")
 
 
-QUEUE_MAX = FILES_MAX
-"""The limit of queued samples: one for each file, since all nodes may publish at the same time."""
+QUEUE_MAX = 32_768
+"""The limit of queued samples. All nodes may publish those of their guests at the same time."""
 
 RETRY_S = 5.0
 """How long samples are dropped after rrdcached did not answer, before it is tried again."""

@@ -48,10 +48,7 @@ LIMITS = {
         "daemon.status.values.TABLE_BYTES_MAX",
     ],
     "guests, storages and nodes with current metrics": ["daemon.status.values.SAMPLES_MAX"],
-    "RRD files, including those of deleted guests": [
-        "daemon.rrd.files.FILES_MAX",
-        "daemon.rrd.files.FREE_BYTES_MIN",
-    ],
+    "new RRD files": ["daemon.rrd.files.FREE_BYTES_MIN"],
     "IPC connections": [
         "daemon.ipc.libqb.CONNECTIONS_MAX",
         "daemon.ipc.libqb.RESERVED_CONNECTIONS",

@@ -556,33 +556,13 @@ def name_of(number):
     return b"pve-storage-9.0/n/s%d" % number
 
 
-def test_number_of_rrd_files_is_limited(scene, logs):
-    crowded(scene, files_max=3)
-    for number in range(6):
-        scene.put(key=name_of(number))
-    scene.put(age_s=-60, key=name_of(0))
-    assert sorted(file.name for file in scene.base.rglob("s*")) == ["s0", "s1", "s2"]
-    assert (scene.counts, sentences(logs)) == ((4, 0, 3), 3 * [CROWDED])
-    assert logs[0]["reason"] == "there are already 3 RRD files"
-
-
-def test_the_log_warns_once_before_the_file_limit_is_reached(scene, logs):
-    crowded(scene, files_max=10)
-    for number in range(10):
-        scene.put(key=name_of(number))
-    assert scene.counts == (10, 0, 0)
-    assert [(line["files"], line["limit"]) for line in logs] == [(8, 10)]
-
-
-def test_file_limit_counts_existing_files_and_notices_removals(scene, logs, monkeypatch):
-    monkeypatch.setattr("pmxcfs.daemon.rrd.files.COUNT_PERIOD_S", 0.0)
+def test_the_files_of_deleted_guests_do_not_prevent_new_graphs(scene, logs):
     (scene.base / "old").write_bytes(b"")
-    crowded(scene, files_max=1)
+    for number in range(32_768):
+        os.link(scene.base / "old", scene.base / str(number))
+    scene.writer.start()
     scene.put(key=name_of(0))
-    (scene.base / "old").unlink()
-    scene.put(key=name_of(0))
-    assert scene.counts == (1, 0, 1)
-    assert sentences(logs) == [CROWDED]
+    assert (scene.counts, logs) == ((1, 0, 0), [])
 
 
 def test_no_file_is_made_on_a_disk_that_is_nearly_full(scene, logs):
