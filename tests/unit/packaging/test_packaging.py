@@ -1,13 +1,16 @@
 """The package's maintainer scripts and ``make install``, without a package or a machine."""
 
+import json
 import os
 import shlex
 import subprocess
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
+from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata
 from pmxcfs.core.tree.operations import Create
 from tests.support.crashed_state import crash_after
 
@@ -108,6 +111,26 @@ def test_a_purge_removes_no_data(host):
     for script, action in (("prerm", "remove"), ("postrm", "remove"), ("postrm", "purge")):
         host.run(script, action)
     assert (host.state / "config.db").read_text() == "all files of the node"
+
+
+@pytest.mark.needs("namespaces")
+@pytest.mark.parametrize("state", ["merged", "unmerged", "without a note", "without a database"])
+def test_a_purge_removes_old_secrets_unless_they_may_be_needed(host, state):
+    tree = host.state / "config.db.lost-20260101T120000"
+    old = [tree.name, f"{tree.name}-base", "history.db", "history.db-wal", "config.db.common-1-2"]
+    data = {"config.db", "config.db.20260101T120000Z"}
+    for name in (*old, *data):
+        (host.state / name).write_text("secret")
+    if state != "without a note":
+        note = KeptTreeMetadata("", None, 0, (), 0, is_merged=state != "unmerged")
+        Path(f"{tree}-note").write_text(json.dumps(asdict(note)))
+    if state == "without a database":
+        (host.state / "config.db").unlink()
+    before = {each.name for each in host.state.iterdir()}
+    host.run("postrm", "remove")
+    said = host.run("postrm", "purge")
+    assert {each.name for each in host.state.iterdir()} == (data if state == "merged" else before)
+    assert (tree.name in said) == (state in ("unmerged", "without a note"))
 
 
 @pytest.mark.needs("namespaces")
