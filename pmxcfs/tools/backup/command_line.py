@@ -92,6 +92,16 @@ def backup(
             help="Accept a directory in which other users could read the archive's keys.",
         ),
     ] = False,
+    incomplete_status: Annotated[
+        int,
+        typer.Option(
+            "--incomplete-status",
+            metavar="N",
+            min=1,
+            max=125,
+            help="The exit status if the archive was written, but lacks a host file.",
+        ),
+    ] = 1,
     as_json: AsJson = False,
     state_dir: StateDir = STATE_DIR,
 ) -> None:
@@ -167,7 +177,8 @@ def backup(
             dialogue.say(f"the nightly backup is {'on' if enables else 'off'}")
         dialogue.result["enabled"] = BACKUP_TIMER.exists()
     if failure:
-        raise CommandError(failure)
+        notes.print(f"pmxcfs-ctl: {failure}")
+        raise typer.Exit(incomplete_status)
 
 
 def _failure_of(result: "Result") -> str:

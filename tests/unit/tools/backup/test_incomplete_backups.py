@@ -107,6 +107,13 @@ def test_the_last_archive_with_a_skipped_file_stays(host, cause):
     assert host.run("--list", host.root / "out").out.count("(incomplete)") == 2
 
 
+def test_a_script_can_tell_an_incomplete_archive_from_none(host):
+    too_large(host)
+    host.back_up("--incomplete-status", "3", status=3)
+    shutil.rmtree(host.root / "out")
+    assert host.run("--incomplete-status", "3").status == 1
+
+
 def test_each_skipped_file_keeps_its_own_archive_until_it_is_saved_again(host):
     with_first = host.back_up(status=0)
     too_large(host)
