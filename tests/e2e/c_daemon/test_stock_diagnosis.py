@@ -156,6 +156,19 @@ def test_a_full_disk_is_the_cause_and_a_restart_is_only_advised_with_room(start)
     assert obstacles(cook) == ["disk-full"]
 
 
+def test_a_single_host_that_fails_all_writes_since_its_disk_was_full_is_read_only(start):
+    _, cook = start(1)
+    small = "mount -t tmpfs -o size=24m,mode=750 small /var/lib/pve-cluster"
+    cook.run("node1", f"systemctl stop pve-cluster; {small}; pmxcfs -l; mkdir -p /etc/pve/nodes/a")
+    versions = cook.run("node1", "cat /etc/pve/.version")
+    assert json.loads(cook.shell("node1", "pmxcfs-ctl status --json").stdout)["status"]["writable"]
+    assert cook.run("node1", "cat /etc/pve/.version") == versions
+    cook.run("node1", f"{FILL}; ! head -c 500k /dev/zero >/etc/pve/large")
+    cook.run("node1", "rm /var/lib/pve-cluster/filler; ! touch /etc/pve/other")
+    assert first_finding(cook, "node1", "an earlier write has failed")["code"] == "database-refuses"
+    assert b"READ-ONLY" in cook.shell("node1", "pmxcfs-ctl status").stdout
+
+
 def test_each_reason_for_a_failed_start_is_named(start):
     lab, cook = start(1)
     cook.run("node1", "echo 127.0.1.1 node1 >/etc/hosts")

@@ -7,6 +7,7 @@ keys ``lacks`` and ``unchecked`` say what the daemon cannot do, and what could n
 Three things would do harm:
 
 - Any access to the mount can block for ever, so a ``worker.Worker`` makes it.
-- A blocked write also blocks all lookups in its directory, so no probe writes.
+- A blocked write also blocks all lookups in its directory, so no probe writes. One asks a
+  standalone daemon for a change that it must refuse.
 - SQLite deletes the daemon's write-ahead log, so ``offline.snapshots`` copies the bytes.
 """

@@ -1,5 +1,6 @@
 """Observes the C daemon: its mount, its threads, its log, its disk, and corosync."""
 
+import errno
 import json
 import os
 import re
@@ -107,6 +108,7 @@ class Observation:
         hosts: the node list in /etc/pve, or else the host's.
         blocked_on: "disk" or "cluster", if a thread has waited for it for ``STALL_S``.
         log: the daemon's last changes of mode, and errors of its database.
+        refuses_changes: whether it has given up its database, and fails every change with EIO.
     """
 
     pid: int
@@ -124,6 +126,7 @@ class Observation:
     ring: Ring | None
     blocked_on: str
     log: Sequence[LogLine] | None
+    refuses_changes: bool = False
 
 
 def observe(pid: int) -> Observation:
@@ -138,6 +141,10 @@ def observe(pid: int) -> Observation:
     text = on_host or None
     if files:
         text = None if files.conf is None else os.fsencode(files.conf)
+    disk = unless_stalled(_read_disk, pid)
+    # In a cluster, a daemon that has given up leaves its group, and a probe could wait for others.
+    is_alone = files is not None and files.allows_writes and "cluster" not in files.members
+    may_probe = is_alone and disk is not None and not blocked_on
     return Observation(
         pid=pid,
         started_s=int(started_s),
@@ -149,10 +156,11 @@ def observe(pid: int) -> Observation:
         files=files,
         conf=conf_state(text, read_host_conf(COROSYNC_CONF, text), None),
         hosts=settings_of(text or b"").hosts or settings_of(on_host).hosts,
-        disk=unless_stalled(_read_disk, pid),
+        disk=disk,
         ring=ring,
         blocked_on=blocked_on,
         log=lines_of_process(pid, started_s, _LOGGED),
+        refuses_changes=may_probe and bool(unless_stalled(_refuses_changes)),
         now_s=int(time.time()),
     )
 
@@ -188,6 +196,21 @@ def _read_mount() -> Files:
         sampled_s={name: int(time_s) for name, time_s in samples},
         usage=(space.f_files - space.f_ffree, space.f_files, *sizes),
     )
+
+
+def _refuses_changes() -> bool:
+    """Try to remove a directory that is not empty. That always fails, but the error tells why.
+
+    The daemon answers from memory, and looks at its database's state before the directory's.
+    """
+    for directory in (MOUNTPOINT / "nodes", *sorted(MOUNTPOINT.iterdir())):
+        if directory.is_dir() and not directory.is_symlink() and any(directory.iterdir()):
+            try:
+                directory.rmdir()
+            except OSError as error:
+                return error.errno == errno.EIO
+            directory.mkdir()  # another program has just emptied it
+    return False
 
 
 def _text(name: str) -> str | None:

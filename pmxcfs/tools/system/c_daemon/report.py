@@ -185,6 +185,9 @@ class _Node:
             state = "failed" if is_damaged else "refusing"
             reason = error.text.partition(": ")[2]
             reason = reason.removesuffix("#010")  # an escaped line break
+        elif seen.refuses_changes:  # the log is missing, or the full disk has stopped it too
+            state = "refusing"
+            reason = "an earlier write has failed, which happens while the disk is full"
         elif disk is None or seen.blocked_on == "disk":
             state = "waiting"
         elif sync["mode"] == "error" and disk.free_bytes < FREE_BYTES_NEEDED:
