@@ -118,6 +118,7 @@ class Recipe(enum.Enum):
     CORRECT_NAME = "network.md", "A name has the wrong address", Condition.NAME_IS_WRONG
     END_LOCAL_MODE = "recovery.md", "End local mode", Condition.MAJORITY_RUNS
     FORM_CLUSTER = "cluster.md", "Cluster"
+    TWO_NODES = "cluster.md", "Clusters of two nodes"
     RENAME_HOST = "cluster.md", "Rename a host"
     REPLACE_HOST = "cluster.md", "Replace a host"
     REPLACE_KEY = "cluster.md", "Replace the key"

@@ -18,6 +18,7 @@ from pmxcfs.core.corosync_conf.parser import (
     excerpt,
     settings_of,
 )
+from pmxcfs.core.corosync_conf.split_brain import split_brain_mistakes
 from pmxcfs.core.corosync_conf.value_rules import CHOICE_KEYS, LINKS_MAX, NUMBER_RANGES, UINT8_MAX
 
 SIMILARITY_MIN = 0.8
@@ -142,22 +143,12 @@ def _check_hosts(configuration: Configuration) -> Iterator[ConfProblem]:
 
 
 def _check_quorum(configuration: Configuration) -> Iterator[ConfProblem]:
-    """Report a QDevice without a server, and two_node in a cluster of three or more nodes.
-
-    Corosync claims to ignore two_node in such a cluster, but applies it during a network partition.
-    """
+    """Report a QDevice without a server, and settings that allow a split brain."""
     model = configuration.settings.get("quorum.device.model")
     if model and model.value == "net" and not configuration.value("quorum.device.net.host"):
         sentence = "the quorum device has no `host`, so it never casts its vote"
         yield ConfProblem(model.line, sentence, "write `host: ADDRESS` in device { net { } }")
-    count = len(configuration.hosts)
-    if count > 2 and configuration.number("quorum.two_node"):
-        sentence = (
-            f"two_node is set in a cluster of {count} nodes, so both sides of a network partition "
-            "can be writable (split brain)"
-        )
-        line = configuration.settings["quorum.two_node"].line
-        yield ConfProblem(line, sentence, "delete this line")
+    yield from split_brain_mistakes(configuration)
 
 
 def _check_links(configuration: Configuration) -> Iterator[ConfProblem]:

@@ -28,6 +28,7 @@ from pmxcfs.core.corosync_conf.parser import (
     without_bom,
     without_inherited,
 )
+from pmxcfs.core.corosync_conf.split_brain import split_brain_risks
 from pmxcfs.core.corosync_conf.timeouts import risky_timeouts
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host.files import write_atomically
@@ -68,6 +69,7 @@ class ValidationResult:
         errors: fatal problems. They cause the configuration to be refused, even with ``--force``.
         dangers: reasons why the configuration may stop the cluster. They need ``--force`` or a
             confirmation on the terminal; ``--yes`` is not enough.
+        risks: the settings that allow a split brain. They need the same consent as ``dangers``.
         warnings: milder concerns, which the operator confirms on the terminal or with ``--yes``.
         restarts: reasons why a reload is not enough, so that corosync has to be restarted.
         lost: the online hosts that the configuration would disconnect from the cluster.
@@ -75,9 +77,17 @@ class ValidationResult:
 
     errors: list[str] = field(default_factory=list)
     dangers: list[str] = field(default_factory=list)
+    risks: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     restarts: list[str] = field(default_factory=list)
     lost: set[Host] = field(default_factory=set)
+
+    @property
+    def harm(self) -> str:
+        """What the configuration may do that needs ``--force``; empty if nothing."""
+        if self.dangers:
+            return "may stop the cluster"
+        return "allows a split brain" if self.risks else ""
 
 
 def edit(options: EditOptions) -> None:
@@ -177,7 +187,7 @@ def _validate_and_report(before: str, after: str, options: EditOptions) -> Valid
     for kind, sentences in (
         ("Error", review.errors),
         ("Warning", (*review.warnings, *restarts)),
-        ("Danger", review.dangers),
+        ("Danger", (*review.dangers, *review.risks)),
     ):
         for sentence in sentences:
             notes.print(f"{kind}: {printable(encode(sentence))}.")
@@ -207,6 +217,8 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
         review.warnings += map(
             str, without_inherited(find(text), text, find(encode(before)), encode(before))
         )
+    risks = _new_risks(encode(before), text)
+    review.warnings = [each for each in review.warnings if each not in risks]
     _add_dry_run(review, after, used.decode(errors="surrogateescape") if old.hosts else "")
     if old.hosts and not review.errors:
         _add_impact(review, old, new, ring)
@@ -216,7 +228,14 @@ def _validate(before: str, after: str, *, is_local: bool) -> ValidationResult:
         )
     if is_local or review.restarts or review.dangers or review.lost:
         _add_ha(review)
+    review.risks = risks
     return review
+
+
+def _new_risks(before: bytes, after: bytes) -> list[str]:
+    """Return the settings that allow a split brain, unless the present file has them too."""
+    old, new = (split_brain_risks(settings_of(text)) for text in (before, after))
+    return [*map(str, without_inherited(new, after, old, before))]
 
 
 def _add_ha(review: ValidationResult) -> None:
@@ -324,8 +343,8 @@ def _apply(
             f"nothing was changed. Correct the errors in {file}, then run: {command}"
         )
     if options.is_dry_run:
-        if review.dangers and not options.is_forced:
-            raise CommandError("this configuration may stop the cluster, and needs --force")
+        if review.harm and not options.is_forced:
+            raise CommandError(f"this configuration {review.harm}, and needs --force")
         if (review.warnings or review.restarts) and not assume_yes:
             raise CommandError(
                 f"this configuration has warnings. To use it anyway: {command} --yes"
@@ -336,8 +355,8 @@ def _apply(
         conf_update.free_abandoned_lock()
         out.print("nothing was changed")
         return
-    if review.dangers and not options.is_forced:
-        if options.assume_yes or not ask_yes_no("This may stop the cluster. Use it anyway?"):
+    if review.harm and not options.is_forced:
+        if options.assume_yes or not ask_yes_no(f"This {review.harm}. Use it anyway?"):
             raise CommandError("nothing was changed: this configuration needs --force")
     elif review.warnings or review.restarts:
         require_confirmation(

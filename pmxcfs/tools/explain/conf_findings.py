@@ -31,6 +31,26 @@ def likely_mistake(facts: Facts) -> Iterator[Advice]:
         yield Advice("corosync-conf-doubtful", sentence, tuple(facts.conf["doubts"]), fix=EDIT)
 
 
+def two_node(facts: Facts) -> Iterator[Advice]:
+    """Report that each of two nodes has quorum alone. Without HA, that may be a choice."""
+    if "2Node" in facts.corosync.flags:
+        effect = "one side's changes then have to be merged"
+        if facts.uses_ha:
+            effect = "HA then starts the same guests on both nodes"
+        yield Advice(
+            "two-node",
+            "two_node is set in corosync.conf, so both nodes are writable during a network "
+            "partition (split brain)",
+            (f"{effect}. A QDevice prevents that: see {Recipe.TWO_NODES}",),
+        )
+
+
+def two_node_under_ha(facts: Facts) -> Iterator[Advice]:
+    """Report the same as a fault."""
+    if facts.uses_ha:
+        yield from two_node(facts)
+
+
 def read_only(facts: Facts) -> Iterator[Advice]:
     """Report that the cluster's corosync.conf cannot be copied to this host."""
     if facts.is_clustered and (path := facts.read_only_conf):

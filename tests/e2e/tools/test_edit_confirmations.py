@@ -45,6 +45,13 @@ def test_a_dry_run_fails_if_the_real_run_would_ask(lab, script, words, option):
     assert "corosync.conf --force" not in said, "what may stop the cluster is no line to paste"
 
 
+@pytest.mark.parametrize("setting", ["expected_votes: 1", "two_node: 1"])
+def test_settings_that_allow_a_split_brain_are_refused(lab, setting):
+    status, said = edit(lab, f"/provider:/a {setting}", "--yes")
+    assert (status, said.count("split brain"), "needs --force" in said) == (1, 1, True), said
+    assert setting not in Cook(lab).run("node1", "cat /etc/pve/corosync.conf").decode()
+
+
 def test_printed_override_command_works_in_any_locale(lab):
     script = "/cluster_name/a consensus: 2000\\n# café"
     status, said = edit(lab, script, "--show-secrets", environment=ASCII)  # comments are hidden

@@ -17,6 +17,9 @@ from tests.support.editing_mistakes import GOOD
             "two_node: 1\n  provider",
             "both sides of a network partition can be writable",
         ),
+        ("provider", "expected_votes: 1\n  provider", "expected_votes is 1, but there are 3 votes"),
+        ("provider", "expected_votes: 2\n  provider", None),
+        ("provider", "last_man_standing: 1\n  provider", None),
         ("secauth: off", "tokne: 5000", "write `token`"),
         ("secauth: off", "two_node: 1", "`two_node` in totem { }; move it into quorum { }"),
         ("secauth: off", "secauth: yes", "treats `secauth: yes` as off"),
@@ -61,3 +64,24 @@ def test_line_without_effect_is_reported_but_not_as_a_mistake(old, new, words):
     assert (problems(text), likely_mistakes(text)) == ([], [])
     [ignored] = ignored_lines(text)
     assert words in str(ignored)
+
+
+@pytest.mark.parametrize(
+    ("votes", "settings", "is_risky"),
+    [
+        ("11", "expected_votes: 1", True),
+        ("1111", "expected_votes: 3", True),
+        ("1111", "expected_votes: 4", False),
+        ("31", "expected_votes: 2", False),
+        ("1", "expected_votes: 1", False),
+        ("11111", "last_man_standing: 1", True),
+        ("11111", "last_man_standing: 1\nwait_for_all: 1", False),
+    ],
+)
+def test_settings_that_give_two_groups_quorum_are_reported(votes, settings, is_risky):
+    nodes = "".join(
+        f"node {{\nname: n{at}\nnodeid: {at}\nring0_addr: 10.0.0.{at}\nquorum_votes: {each}\n}}\n"
+        for at, each in enumerate(votes, 1)
+    )
+    found = likely_mistakes(f"quorum {{\n{settings}\n}}\nnodelist {{\n{nodes}}}\n".encode())
+    assert [(each.line, "split brain" in each.sentence) for each in found] == is_risky * [(2, True)]

@@ -141,6 +141,8 @@ def reporting(conf=(), name="healthy-cluster-node1", **status):
 STOPPED = "peer-stopped-behind-a-set-node2"
 SAME_RING = ["[QUORUM] Sync members[2]: 1 2", "A new membership (1.9) was formed. Members"]
 REPORT = FACTS["healthy-cluster-node1"].status["compatibility"]
+HA = {"has_resources": True, "lock_ages_s": {}, "longest_gap_s": None}
+WITH_HA = reporting(ha=HA)
 ALTERED = [
     ("mtu", logging(*["Retransmit List: 2a"] * 5)),
     ("mtu", logging("Kernel is reporting MTU: 9000 bytes for host 2 link 0 but the other")),
@@ -166,6 +168,7 @@ ALTERED = [
     ("backup-failed", reporting(backup_skipped=["/srv/large"])),
     ("backup-off", replace(logging(), was_restored=True)),
     ("unstored-changes", replace(logging(), failed_stop=[Advice("unstored-changes", "x")])),
+    ("two-node", replace(WITH_HA, corosync=replace(WITH_HA.corosync, flags=("2Node",)))),
     ("aborted-join", replace(logging(), unjoined=["node3"])),
     ("ring-name", replace(FACTS[STOPPED], network=replace(logging().network, resolved={"a": ()}))),
     ("backup-stopped", reporting(backup_timer_is_stopped=True)),
