@@ -34,6 +34,10 @@ _COUNTERS = "\n".join([f'"{path.decode()}": %d,' for path in OBSERVED_PATHS])
 
 _UNSAFE = re.compile(r'["\\\x00-\x1f]')
 
+_INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
+
+_SHORT_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+
 _UNSAFE_IN_MESSAGE = re.compile(
     r"""
     (?P<escape> \\" | \\u (?! [dD][89a-fA-F]) [0-9a-fA-F]{4} )  # escaped when logged
@@ -245,14 +249,15 @@ def quote_message(entry: LogEntry) -> str:
 def _decode(text: bytes | str) -> str:
     if isinstance(text, str):
         return text.encode(errors="replace").decode()
-    return text.partition(b"\0")[0].decode(errors="replace")
+    # As in the C daemon, each invalid byte becomes U+FFFD. "replace" makes one for a sequence.
+    return _INVALID_BYTE.sub("\ufffd", text.partition(b"\0")[0].decode(errors="surrogateescape"))
 
 
 def _escape(match: re.Match[str]) -> str:
     if match.groupdict().get("escape"):
         return match[0]
     character = match[0]
-    return f"\\{character}" if character in '"\\' else f"\\u{ord(character):04x}"
+    return _SHORT_ESCAPES.get(character) or f"\\u{ord(character):04x}"
 
 
 def node_links(node_name: str) -> tuple[VirtualLink, ...]:

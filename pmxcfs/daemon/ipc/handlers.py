@@ -184,11 +184,11 @@ class Handlers:
         return virtual_files.clusterlog_text(self._status, entries_max or LOG_ENTRIES, user)
 
     def _get_guest_property(self, client: Client, payload: bytes) -> bytes:
-        vmid, rest = protocol.decode_vmid(payload)
+        vmid, rest = protocol.decode_vmid(payload, rest_bytes_min=1)
         return self._properties(self._guest(vmid), [protocol.decode_text(rest)])
 
     def _get_guest_properties(self, client: Client, payload: bytes) -> bytes:
-        vmid, rest = protocol.decode_vmid(payload)
+        vmid, rest = protocol.decode_vmid(payload, rest_bytes_min=2)
         return self._properties(self._guest(vmid), protocol.decode_names(rest))
 
     def _properties(self, guest: Guest | None, names: Sequence[bytes]) -> bytes:

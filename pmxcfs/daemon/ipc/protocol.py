@@ -144,11 +144,11 @@ def decode_log(payload: bytes) -> tuple[int, bytes, bytes, bytes]:
         raise OperationError(EINVAL)
     priority, ident_bytes, tag_bytes = _LOG_HEADER.unpack_from(payload)
     texts = payload[_LOG_HEADER.size :]
-    fields = texts[:ident_bytes], texts[ident_bytes:][:tag_bytes], texts[ident_bytes + tag_bytes :]
-    if not all(field.endswith(b"\0") for field in fields):
+    ident, tag = texts[:ident_bytes], texts[ident_bytes:][:tag_bytes]
+    text = texts[ident_bytes + tag_bytes :]  # the end of the request ends it too
+    if not (ident.endswith(b"\0") and tag.endswith(b"\0") and text):
         raise OperationError(EINVAL)
-    ident, tag, text = map(c_string, fields)
-    return priority, ident, tag, text
+    return priority, c_string(ident), c_string(tag), c_string(text)
 
 
 def decode_log_query(payload: bytes) -> tuple[int, bytes]:
@@ -162,9 +162,9 @@ def decode_log_query(payload: bytes) -> tuple[int, bytes]:
     return entries_max, decode_text(payload[_LOG_QUERY.size :])
 
 
-def decode_vmid(payload: bytes) -> tuple[int, bytes]:
+def decode_vmid(payload: bytes, rest_bytes_min: int) -> tuple[int, bytes]:
     """Split a request's payload into the VMID at its beginning and the remaining bytes."""
-    if len(payload) < _U32.size:
+    if len(payload) < _U32.size + rest_bytes_min:
         raise OperationError(EINVAL)
     (vmid,) = _U32.unpack_from(payload)
     return vmid, payload[_U32.size :]

@@ -23,7 +23,9 @@ SET_STATUS, GET_STATUS, FILE, LOG, GET_LOG, PROPERTY, TOKEN, PROPERTIES = 4, 5, 
 # Of three values of one property, 9.1.6 returns another than later versions.
 CONFIG = (
     b"name: first\nname: second\nlock:\ttab \n tags: no\nblank: \n"
-    b'quote: a"b\\c\nempty:\nend: 1\n[snap]\nsnapshot: 1\n'
+    b'quote: a"b\\c\nempty:\nend: 1\n'
+    b"bytes: \xe2\x82 \xf0\x9f\x98 \xed\xa0\x80 \xc0\xaf \xe2\x82\xac\t\r\x01\x7f\xc3\n"
+    b"[snap]\nsnapshot: 1\n"
 )
 
 
@@ -55,7 +57,6 @@ SWEEP = [
     (number, bytes(size))
     for number in (*range(15), 99)
     for size in (0, 1, 4, 5, 15, 16, 17, 255, 256, 257, 511, 512, 513)
-    if not (number in (PROPERTY, PROPERTIES) and size < 6) and not (number == LOG and size >= 4)
 ]
 
 EDGES = [
@@ -68,8 +69,10 @@ EDGES = [
     *((PROPERTY, vmid(100) + prop + b"\0") for prop in (b"quote", b"empty", b"blank", b"snapshot")),
     *((PROPERTY, vmid(100) + prop) for prop in (b"namX", b"n", b"end\0x", b"Name\0")),
     *((PROPERTY, vmid(number) + b"name\0") for number in (1, 99, 101, 102, 103, 2**32 - 1)),
-    # For a missing guest, such a short request gets ENOENT from 9.1.6, and EINVAL from 9.1.7.
-    *((PROPERTY, vmid(number)) for number in (1, 100)),
+    *((PROPERTY, vmid(number)) for number in (1, 100, 103)),
+    *((PROPERTIES, vmid(number) + rest) for number in (100, 103) for rest in (b"", b"\1")),
+    (PROPERTY, vmid(100) + b"bytes\0"),
+    (LOG, b"\6\2\2i\0t\0m"),
     (PROPERTIES, vmid(100) + b"\3name\0lock\0end\0"),
     (PROPERTIES, vmid(100) + b"\2end\0name\0"),
     (PROPERTIES, vmid(100) + b"\2name\0name\0"),

@@ -81,6 +81,8 @@ def test_log_entries_can_be_queried_by_user(daemon):
     entry = json.loads(text)["data"][0]
     assert (entry["user"], entry["tag"], entry["msg"]) == ("ipc@test", "tag", 'quote "#010')
     assert entry["node"] == NODE_NAME
+    assert client.ask(LOG, logged(b"without an end")) == (0, b"")
+    assert b'"without an end"' in client.ask(GET_LOG, vmid(1) + bytes(12) + b"\0")[1]
     assert client.ask(LOG, logged(b"not at all\0", priority=8)) == (0, b"")
     assert b"not at all" not in client.ask(GET_LOG, vmid(0) + bytes(12) + b"\0")[1]
     client.close()
@@ -118,6 +120,8 @@ def test_properties_of_guests_are_found(daemon, guest):
     assert client.ask(PROPERTIES, vmid(guest) + b"\2name\0memory\0") == (0, found)
     assert client.ask(PROPERTY, vmid(0) + b"tags\0") == (0, b'{\n"100":{"tags": "\\"x\\""}\n}\n')
     assert client.ask(PROPERTY, vmid(guest) + b"none\0") == (0, b"{\n\n}\n")
+    for number, truncated in ((PROPERTY, vmid(999)), (PROPERTIES, vmid(999) + b"\1")):
+        assert client.ask(number, truncated) == (EINVAL, b"")
     client.close()
 
 

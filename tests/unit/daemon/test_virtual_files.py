@@ -91,6 +91,10 @@ def test_the_cluster_log_is_json_whatever_is_logged(status, logged, read):
     assert entry["tag"] == 'tag"\\\ufffd\n'
 
 
+def test_each_invalid_byte_becomes_a_replacement_character():
+    assert virtual_files.quote(b"\xf0\x9f\x98 \xe2\x82\xac\t") == '"\ufffd\ufffd\ufffd €\\t"'
+
+
 @pytest.mark.parametrize(
     "operation",
     [
