@@ -68,7 +68,7 @@ class CpgHandle(Handle[CpgEvent]):
         Corosync drops the message silently unless this process has joined the group.
 
         Raises:
-            CorosyncError: the message was not sent; TRY_AGAIN if corosync is congested.
+            CorosyncError: TRY_AGAIN if corosync is congested. See ``sender`` for the others.
         """
         with self._requests:
             handle_id = self._open_id("mcast_joined")
@@ -84,7 +84,7 @@ class CpgHandle(Handle[CpgEvent]):
         for a reply to each fragment.
 
         Raises:
-            CorosyncError: the message was not sent; TRY_AGAIN if corosync is congested.
+            CorosyncError: TRY_AGAIN if corosync is congested. See ``sender`` for the others.
         """
         if len(data) > self._unfragmented_bytes_max or not self._requests.acquire(blocking=False):
             return False
@@ -99,17 +99,16 @@ class CpgHandle(Handle[CpgEvent]):
             raise CorosyncError(code, "cpg_mcast_joined")
         return False
 
-    def multicast_some(self, messages: Sequence[bytes]) -> int:
-        """Send as many of ``messages`` as possible, in order and without blocking; return how many.
+    def multicast_some(self, messages: Sequence[bytes]) -> tuple[int, CorosyncError | None]:
+        """Send as many of ``messages`` as possible, in order and without blocking.
 
-        A failed send raises nothing: the count is just short. To get the error, retry the first
-        unsent message with ``multicast_at_once``.
+        Return how many were sent, and the error of the next one if it has failed.
         """
         first = list(takewhile(lambda data: not self.needs_fragmenting(data), messages))
         if not first or not self._requests.acquire(blocking=False):
-            return 0
+            return 0, None
         try:
-            return lib.pmxcfs_cpg_multicast_some(
+            outcome = lib.pmxcfs_cpg_multicast_some(
                 self._open_id("mcast_joined"),
                 self.fd,
                 _AGREED,
@@ -119,6 +118,8 @@ class CpgHandle(Handle[CpgEvent]):
             )
         finally:
             self._requests.release()
+        code, count = divmod(outcome, 2**16)
+        return count, CorosyncError(code, "cpg_mcast_joined") if code else None
 
     def needs_fragmenting(self, data: bytes) -> bool:
         """Whether libcpg would fragment this message, and block on each fragment."""

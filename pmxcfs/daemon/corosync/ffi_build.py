@@ -274,16 +274,17 @@ static cs_error_t pmxcfs_cpg_multicast_at_once(
     return pmxcfs_cpg_multicast(handle, guarantee, data, size);
 }
 
-/* Send concatenated messages until one cannot be sent at once. Returns how many were sent. */
+/* Send concatenated messages until one cannot be sent at once. The lower 16 bits of the result
+   say how many were sent, and the upper ones have the error of the next one, or 0. */
 static int pmxcfs_cpg_multicast_some(
     cpg_handle_t handle, int fd, cpg_guarantee_t guarantee,
     const char *data, const uint32_t *sizes, int count)
 {
-    int sent = 0;
-    while (sent < count &&
-           pmxcfs_cpg_multicast_at_once(handle, fd, guarantee, data, sizes[sent]) == CS_OK)
-        data += sizes[sent++];
-    return sent;
+    for (int sent = 0; sent < count; data += sizes[sent++]) {
+        cs_error_t code = pmxcfs_cpg_multicast_at_once(handle, fd, guarantee, data, sizes[sent]);
+        if (code != CS_OK) return code << 16 | sent;
+    }
+    return count;
 }
 """
 

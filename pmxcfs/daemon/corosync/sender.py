@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
+from typing import Final
 
 import trio
 
@@ -116,6 +117,10 @@ class Outbox:
                 self.waiting.appendleft(message)
 
 
+_NOT_QUEUED: Final = frozenset({Code.TRY_AGAIN, Code.BAD_HANDLE, Code.INVALID_PARAM, Code.TOO_BIG})
+"""The only errors which prove that a message was not sent. libqb first queues a message, and then
+wakes corosync, which can fail too."""
+
 RETRY_S_MIN, RETRY_S_MAX = 0.005, 0.1
 """The initial and maximum backoff while corosync is busy. It doubles with each retry."""
 
@@ -139,6 +144,9 @@ class Sender:
     Messages are only accepted while the daemon is a member of the group. Messages that are refused
     or cannot be sent are passed to the callback ``on_failure``, but never from within ``put``.
 
+    No member ever gets such a message. If corosync may still send one despite an error, it counts
+    as in flight, and ``run`` raises the error: only a new connection ends that uncertainty.
+
     Attributes:
         sent: how many messages corosync has accepted.
         retries: how often it has returned TRY_AGAIN.
@@ -156,6 +164,7 @@ class Sender:
         self.given_back = 0
         self._is_open = False
         self._handle: CpgHandle | None = None
+        self._fatal: CorosyncError | None = None
         self._retry_s = RETRY_S_MIN
         self._progress_s = 0.0
         self._logged_stall_s = 0
@@ -232,7 +241,7 @@ class Sender:
                 self._on_failure(refused)
 
     async def run(self, handle: CpgHandle) -> None:
-        """Send queued messages over the given corosync connection, until cancelled."""
+        """Send queued messages until cancelled; raise CorosyncError if the connection must end."""
         self._handle = handle
         try:
             while True:
@@ -241,9 +250,12 @@ class Sender:
                     self._handle = None  # keeps ``put`` from sending later messages before this one
                     obstacle = await self._send_fragmented(handle)
                     self._handle = handle
+                if self._fatal is not None:
+                    raise self._fatal
                 await self._wait_for_retry(obstacle, handle)
         finally:
             self._handle = None
+            self._fatal = None
 
     def _send_available(self, handle: CpgHandle) -> Obstacle:
         """Send queued messages until sending would block; return the reason for stopping.
@@ -262,8 +274,12 @@ class Sender:
         while outbox.waiting:
             if outbox.sizes_in_flight and not outbox.has_room:
                 return Obstacle.TOO_MANY_IN_FLIGHT
-            if len(outbox.waiting) > 1 and self._send_some(handle):
-                continue
+            if len(outbox.waiting) > 1:
+                count, failure = self._send_some(handle)
+                if failure is not None and self._will_retry(outbox.start(), failure):
+                    return Obstacle.COROSYNC_IS_BUSY
+                if count or failure is not None:
+                    continue
             data = outbox.start()
             try:
                 is_sent = handle.multicast_at_once(data)
@@ -279,15 +295,15 @@ class Sender:
             self._note_sent(data)
         return Obstacle.QUEUE_EMPTY
 
-    def _send_some(self, handle: CpgHandle) -> bool:
-        """Send one batch of queued messages without blocking; return whether any was sent."""
+    def _send_some(self, handle: CpgHandle) -> tuple[int, CorosyncError | None]:
+        """Send one batch without blocking. Return how many were sent, and the next one's error."""
         messages = self.outbox.start_some()
-        count = handle.multicast_some(messages)
+        count, failure = handle.multicast_some(messages)
         for data in reversed(messages[count:]):
             self.outbox.undo_start(data)
         for data in messages[:count]:
             self._note_sent(data)
-        return count > 0
+        return count, failure
 
     async def _send_fragmented(self, handle: CpgHandle) -> Obstacle:
         """Send the first queued message, which is so large that libcpg has to fragment it.
@@ -366,24 +382,25 @@ class Sender:
         self._refuse(waiting)
 
     def _will_retry(self, data: bytes, error: CorosyncError) -> bool:
-        """Handle a failed send: if corosync was only busy, requeue the message and return true.
-
-        After any other error, report the message as failed and return false. If the connection is
-        lost, report all queued messages as failed too.
-        """
-        self.outbox.undo_start(data)
-        if error.is_temporary and self._is_open:
+        """Handle a failed send: if corosync was only busy, requeue the message and return true."""
+        if error.code == Code.TRY_AGAIN and self._is_open:
+            self.outbox.undo_start(data)
             self.retries += 1
             return True
-        is_lost = error.code in (Code.LIBRARY, Code.BAD_HANDLE)
-        self._is_open &= not is_lost
-        failed = self.outbox.drain() if is_lost else [self.outbox.pop()]
+        is_unsent = error.code in _NOT_QUEUED
         self._log.warning(
-            "cpg_send_message failed: could not send messages to the process group",
-            messages=len(failed),
+            "cpg_send_message failed: could not send a message to the process group"
+            if is_unsent
+            else "cpg_send_message failed: corosync may still send the message, so reconnecting",
             error=str(error),
         )
-        self._refuse(failed)
+        if is_unsent:
+            self.outbox.undo_start(data)
+            self._refuse([self.outbox.pop()])
+        if not is_unsent or error.code == Code.BAD_HANDLE:
+            self._fatal = error
+            self.close()
+            self._wakeup.set()
         return False
 
     def _refuse(self, messages: Sequence[bytes]) -> None:

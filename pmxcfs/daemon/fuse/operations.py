@@ -145,7 +145,8 @@ class PmxcfsOperations:
         if wanted.size is not None and file is not None:
             await self._truncate(file, wanted.size, caller)
         # Do not fail for the root: programs that restore a whole tree set its mtime at the end.
-        if wanted.mtime_s is not None and number != ROOT_ID:
+        # A truncation sets the mtime itself, and a second change could be refused after it is made.
+        if wanted.mtime_s is not None and wanted.size is None and number != ROOT_ID:
             mtime_s = wanted.mtime_s & 0xFFFFFFFF  # the tree stores a 32-bit mtime
             if file is not None and file.virtual is not None:
                 raise OperationError(EACCES)

@@ -213,7 +213,7 @@ class CpgConnection(Connection):
         return True
 
     def multicast_some(self, messages):
-        return 0  # the sender then tries them one by one
+        return 0, None  # the sender then tries them one by one
 
     def _news(self):
         while self._group is not None and (event := self._group.deliver(self.me.node_id)):

@@ -119,10 +119,12 @@ class FakeHandle:
     def multicast_at_once(self, data):
         if self.is_writable:
             self.sent.append(data)
+        if self._world.failures.get("send"):
+            raise CorosyncError(self._world.failures["send"].pop(0), "cpg_mcast_joined")
         return self.is_writable
 
     def multicast_some(self, messages):
-        return sum(map(self.multicast_at_once, messages))
+        return sum(map(self.multicast_at_once, messages)), None
 
 
 class Rig:
@@ -359,6 +361,17 @@ async def test_new_connection_resets_the_send_window(rig):
     rig.group.multicast(b"new")
     await wait_all_tasks_blocked()
     assert rig.handle.sent == [b"new"]
+
+
+@pytest.mark.parametrize("code", [Code.LIBRARY, Code.NO_MEMORY, Code.BUSY, Code.INTERRUPT])
+async def test_message_that_corosync_may_have_queued_is_neither_refused_nor_repeated(rig, code):
+    await rig.join()
+    handle, rig.world.failures["send"] = rig.handle, [code]
+    rig.group.multicast(b"queued")
+    rig.group.multicast(b"next")
+    await rig.requested("join", 2)
+    assert rig.events[2:] == [SendFailed(b"next"), Disconnected(), Connected(ME)]
+    assert handle.sent == [b"queued"]
 
 
 async def test_nothing_is_sent_before_the_group_lists_us(rig):

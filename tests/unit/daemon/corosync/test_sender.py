@@ -57,7 +57,9 @@ class FakeCpg:
                 break
             count += 1
         self.together.append(count)
-        return count
+        if count < len(messages) and self.refusals and not self.needs_fragmenting(messages[count]):
+            return count, CorosyncError(self.refusals.pop(0), "cpg_mcast_joined")
+        return count, None
 
     def multicast(self, data):
         self.may_send_pieces.wait()
@@ -76,6 +78,7 @@ class Rig:
     def __init__(self, cpg):
         self.cpg = cpg
         self.failed = []
+        self.error = None
         log = get_logger("test")
         self.sender = Sender(self._note_failed, log)
         self.sender.open()
@@ -90,8 +93,11 @@ class Rig:
 
     async def run(self):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.sender.run, self.cpg)
             nursery.start_soon(self.sender.report_refusals)
+            try:
+                await self.sender.run(self.cpg)
+            except CorosyncError as error:
+                self.error = error
 
 
 @pytest.fixture
@@ -145,7 +151,7 @@ async def test_closed_sender_does_not_consume_a_batch(rig):
 
 
 async def test_send_is_retried_while_corosync_is_busy(rig, autojump_clock):
-    rig.cpg.refusals = [Code.TRY_AGAIN, Code.BUSY, Code.INTERRUPT] * 7
+    rig.cpg.refusals = [Code.TRY_AGAIN] * 21
     rig.put(b"patient", b"next")
     await trio.sleep(5)
     assert rig.cpg.taken == [b"patient", b"next"]
@@ -264,10 +270,12 @@ async def test_message_is_sent_immediately_if_the_queue_is_empty(rig):
     assert rig.cpg.taken == [b"now"]
 
 
-async def test_after_the_connection_was_lost_nothing_is_accepted(rig):
-    rig.cpg.refusals = [Code.LIBRARY]
-    rig.put(b"one", b"two")
-    await wait_all_tasks_blocked()
+@pytest.mark.parametrize("first", [b"one", b"x" * (PIECE_BYTES + 1)], ids=["small", "fragmented"])
+@pytest.mark.parametrize("waits", [[], [Code.TRY_AGAIN]], ids=["alone", "in a batch"])
+async def test_only_the_messages_behind_an_uncertain_one_are_reported(rig, first, waits):
+    rig.cpg.refusals = [*waits, Code.LIBRARY]
+    rig.put(first, b"two")
+    await rig.cpg.bell.until(lambda: rig.failed)
     rig.put(b"three")
     await wait_all_tasks_blocked()
-    assert (rig.failed, rig.cpg.taken) == ([b"one", b"two", b"three"], [])
+    assert (rig.failed, rig.cpg.taken, rig.error.code) == ([b"two", b"three"], [], Code.LIBRARY)

@@ -76,7 +76,8 @@ async def test_unlinked_open_file_is_writable_without_replication(scene):
     await scene.fs.remove(ROOT_ID, b"f", EntryType.FILE, CALLER)
     await scene.write(number, 5, b"xyz")
     assert scene.fs.descriptors.read(number, 0, 100) == b"old\0\0xyz"
-    await scene.setattr(number, size=4, mtime_s=9)
+    await scene.setattr(number, size=4)
+    await scene.setattr(number, mtime_s=9)
     attributes = scene.fs.getattr(number)
     assert (attributes.st_size, attributes.mtime_s, attributes.st_nlink) == (4, 9, 0)
     assert scene.driver.sent == [Delete(b"f")]
@@ -264,3 +265,8 @@ async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatc
         scene.fs.listings.read(handles[0], 2, 64)
     assert scene.fs.listings.read(handles[0], 0, 64)
     assert scene.fs.listings.read(handles[-40], 2, 64)
+
+
+async def test_a_truncation_is_one_change_so_that_no_refusal_can_follow_it(scene):
+    await scene.setattr("f", size=1, mtime_s=9)
+    assert scene.driver.sent == [Write(b"f", 1, b"", truncate=True)]
