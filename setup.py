@@ -41,7 +41,8 @@ COMPILED = """
     daemon/corosync/cmap daemon/corosync/cpg daemon/corosync/group_member daemon/corosync/handle
     daemon/corosync/quorum daemon/corosync/reconnecting daemon/corosync/sender
     daemon/fuse/attributes daemon/fuse/drafts daemon/fuse/inodes
-    daemon/fuse/kernel_inodes daemon/fuse/lowlevel daemon/fuse/operations
+    daemon/fuse/inode_table daemon/fuse/invalidation daemon/fuse/retention
+    daemon/fuse/lowlevel daemon/fuse/operations
     daemon/fuse/pyfuse3_binding daemon/fuse/requests
     daemon/fuse/descriptors daemon/fuse/listings
     daemon/history/author_messages daemon/history/author_tracker daemon/history/coalescing

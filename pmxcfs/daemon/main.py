@@ -169,7 +169,7 @@ async def _build_and_serve(
                 operations.authors = feed.authors
                 local = Wiring(
                     on_change=freshness.update,
-                    cache=operations.inodes,
+                    cache=operations.cache,
                     on_commit=feed.put,
                     on_wait=feed.authors.note_postponed,
                 )

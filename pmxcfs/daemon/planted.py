@@ -22,7 +22,7 @@ from pmxcfs.core.tree.locks import LockTable
 from pmxcfs.core.tree.operations import Operation, Rename, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.daemon.fuse.attributes import InodeId
-from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.inode_table import InodeTable
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.ipc.handlers import Handlers
 from pmxcfs.daemon.launch import launch
@@ -102,7 +102,7 @@ async def _refuse_to_renew_locks(
     return await setattr_(self, number, *rest)
 
 
-@bug("turns", Inodes, "_drop_listing")
+@bug("turns", InodeTable, "drop_listing")
 def _keep_old_listings(*_: object) -> None:
     pass
 

@@ -85,7 +85,7 @@ class Node:
         group.start()
         switch = debug_switch(lambda: self.is_debug_on, self._turn_debug)
         self.operations = PmxcfsOperations(self.driver, [switch, *node_links("n")], gid=33)
-        self.driver.wiring = Wiring(group, cache=self.operations.inodes)
+        self.driver.wiring = Wiring(group, cache=self.operations.cache)
 
     def _turn_debug(self, is_on):
         self.is_debug_on = is_on
@@ -120,7 +120,7 @@ class Node:
         for operation in operations:
             assert other.apply(operation, 1, 5, 5).result >= 0
         self.driver.replica.memdb.replace(other.tree, 5)
-        self.operations.inodes.invalidate_all()
+        self.operations.cache.invalidate_all()
 
     async def call(self, function, *arguments):
         return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)

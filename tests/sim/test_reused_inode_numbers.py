@@ -28,7 +28,7 @@ class MountedWorld(World):
         self.settle()
         driver = self.nodes[THREE].running.driver
         self.fs = PmxcfsOperations(driver, [], gid=0)
-        driver.wiring = replace(driver.wiring, cache=self.fs.inodes)
+        driver.wiring = replace(driver.wiring, cache=self.fs.cache)
 
     def call(self, request):
         """Perform a FUSE request on the third node, and deliver the events that it needs."""

@@ -27,8 +27,10 @@ and a directory's id identifies its path.**
   which a create holds while it waits for the group.
 
 =======================  ==========================================================================
-``inodes``               maps ids to files and directories; implements only the rule above
-``kernel_inodes``        the record of each id, and the limit for content that is kept for it
+``inodes``               the record of each id: a file, a draft or a directory
+``inode_table``          maps ids to these records, until the kernel forgets them
+``invalidation``         applies the rule above to each change of the tree
+``retention``            limits the memory of removed files, and of old content that is being read
 ``attributes``           modes and times, encoded for the kernel
 ``operations``           one method for each kind of request; checks changes and submits them
 ``listings``             gives each open directory a snapshot of its entries

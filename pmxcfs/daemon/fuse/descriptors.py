@@ -19,8 +19,9 @@ from typing import Final
 
 from pmxcfs.core.tree.entry import Entry
 from pmxcfs.daemon.fuse.attributes import InodeId
-from pmxcfs.daemon.fuse.inodes import Inodes
-from pmxcfs.daemon.fuse.kernel_inodes import File, Snapshot, Snapshots
+from pmxcfs.daemon.fuse.inode_table import InodeTable
+from pmxcfs.daemon.fuse.inodes import File
+from pmxcfs.daemon.fuse.retention import HeldContent, HeldContents
 from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.loop.event_loop import callback_scheduler
 from pmxcfs.daemon.virtual_files import VirtualFile
@@ -46,7 +47,7 @@ class _Descriptor:
 
     def __init__(self, file: File) -> None:
         self.number = file.number
-        self.version: Snapshot | None = None
+        self.version: HeldContent | None = None
         self.position = self.edits = 0
         self.ended_s = 0.0
 
@@ -58,12 +59,12 @@ class Descriptors:
         pins: the status file of each descriptor that has not called ``read``, and when it opened.
     """
 
-    def __init__(self, inodes: Inodes) -> None:
+    def __init__(self, inodes: InodeTable) -> None:
         self.pins: dict[int, tuple[File, float]] = {}
         self._inodes = inodes
         self._open: dict[int, _Descriptor] = {}
-        self._newest: dict[bytes, Snapshot] = {}
-        self._snapshots = Snapshots()
+        self._newest: dict[bytes, HeldContent] = {}
+        self._held = HeldContents()
         self._waiting: list[tuple[File, Future[None]]] = []
         self._last_handle = _FIRST_HANDLE
         inodes.on_replacing = self._keep_for_readers
@@ -123,15 +124,15 @@ class Descriptors:
         """Keep the content of a file that is about to be replaced, for those who are reading it."""
         if new.data.startswith(content_of(file)):  # they can finish in the new content
             return
-        version = Snapshot(content_of(file))
+        version = HeldContent(content_of(file))
         for descriptor in self._open.values():
             is_reading = descriptor.number == file.number and descriptor.position > 0
             if is_reading and descriptor.version is None:
                 descriptor.edits = file.edits
                 self._hold(descriptor, version)
 
-    def _hold(self, descriptor: _Descriptor, version: Snapshot | None) -> None:
-        self._snapshots.exchange(descriptor.version, version)
+    def _hold(self, descriptor: _Descriptor, version: HeldContent | None) -> None:
+        self._held.exchange(descriptor.version, version)
         descriptor.version = version
         descriptor.ended_s = 0.0
 
@@ -177,7 +178,7 @@ class Descriptors:
     def _hold_status(self, descriptor: _Descriptor, file: File, text: bytes) -> None:
         version = self._newest.get(file.path)
         if version is None or version.text != text:
-            version = self._newest[file.path] = Snapshot(text)
+            version = self._newest[file.path] = HeldContent(text)
         self._hold(descriptor, version)
 
 

@@ -19,8 +19,8 @@ from pmxcfs.core.errors import OperationError
 from pmxcfs.core.tree.entry import is_lock_path
 from pmxcfs.core.tree.operations import Create, Delete, Operation, Write, is_replacement
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.daemon.fuse.inodes import Inodes
-from pmxcfs.daemon.fuse.kernel_inodes import Draft, File
+from pmxcfs.daemon.fuse.inode_table import InodeTable
+from pmxcfs.daemon.fuse.inodes import Draft, File
 from pmxcfs.daemon.loop.coroutines import CoroutineRunner, Future
 from pmxcfs.daemon.loop.event_loop import callback_scheduler
 from pmxcfs.daemon.replication.replica import Replica
@@ -71,7 +71,7 @@ Submit = Callable[[Operation, int, File | None], Coroutine[Any, Any, None]]
 
 
 class Drafts:
-    """Creates, saves, publishes and removes the drafts in ``Inodes.drafts``.
+    """Creates, saves, publishes and removes the drafts in ``InodeTable.drafts``.
 
     Args:
         in_flight: has a draft's path while the draft is being sent.
@@ -79,7 +79,7 @@ class Drafts:
     """
 
     def __init__(
-        self, inodes: Inodes, replica: Replica, in_flight: InFlight, submit: Submit
+        self, inodes: InodeTable, replica: Replica, in_flight: InFlight, submit: Submit
     ) -> None:
         self._inodes = inodes
         self._drafts = inodes.drafts

@@ -12,8 +12,9 @@ from pmxcfs.core.log import get_logger
 from pmxcfs.core.tree.entry import EntryType, split
 from pmxcfs.core.tree.limits import NAME_BYTES_MAX
 from pmxcfs.daemon.fuse.attributes import InodeId
-from pmxcfs.daemon.fuse.inodes import Inodes
-from pmxcfs.daemon.fuse.kernel_inodes import Directory, Snapshot, Snapshots
+from pmxcfs.daemon.fuse.inode_table import InodeTable
+from pmxcfs.daemon.fuse.inodes import Directory
+from pmxcfs.daemon.fuse.retention import HeldContent, HeldContents
 from pmxcfs.daemon.virtual_files import VirtualLink
 
 log = get_logger("main")
@@ -25,10 +26,10 @@ _DIRENT: Final = struct.Struct("=QQII")
 class Listings:
     """The open directories by handle."""
 
-    def __init__(self, inodes: Inodes) -> None:
+    def __init__(self, inodes: InodeTable) -> None:
         self._inodes = inodes
-        self._open: dict[int, tuple[Directory, Snapshot | None]] = {}
-        self._snapshots = Snapshots()
+        self._open: dict[int, tuple[Directory, HeldContent | None]] = {}
+        self._held = HeldContents()
         self._last_handle = 0
 
     def open(self, number: InodeId) -> int:
@@ -48,16 +49,16 @@ class Listings:
         if listing is None or offset == 0:
             old, listing = listing, self._listing(directory)
             self._open[handle] = directory, listing
-            self._snapshots.exchange(old, listing)
+            self._held.exchange(old, listing)
         text, starts = listing.content(), listing.starts
         start = starts[min(offset, len(starts) - 1)]
         return text[start : starts[bisect_right(starts, start + size) - 1]]
 
     def release(self, handle: int) -> None:
         """Handle RELEASEDIR: close an open directory handle."""
-        self._snapshots.exchange(self._open.pop(handle)[1], None)
+        self._held.exchange(self._open.pop(handle)[1], None)
 
-    def _listing(self, directory: Directory) -> Snapshot:
+    def _listing(self, directory: Directory) -> HeldContent:
         """Return a directory's listing: virtual files, then stored entries in creation order."""
         inodes = self._inodes
         here = inodes.resolve(directory)
@@ -88,10 +89,10 @@ class Listings:
         return directory.listing
 
 
-def _encode(names: list[tuple[bytes, int, int]]) -> Snapshot:
+def _encode(names: list[tuple[bytes, int, int]]) -> HeldContent:
     """Encode names, ``st_ino`` and types for the kernel. A readdir offset is a list index."""
     parts = [
         _DIRENT.pack(st_ino, index, len(name), kind) + name + bytes(-len(name) % 8)
         for index, (name, st_ino, kind) in enumerate(names, 1)
     ]
-    return Snapshot(b"".join(parts), array("I", [0, *accumulate(map(len, parts))]))
+    return HeldContent(b"".join(parts), array("I", [0, *accumulate(map(len, parts))]))

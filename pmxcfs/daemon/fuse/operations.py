@@ -1,6 +1,6 @@
 """The file system operations, served from the in-memory file tree, virtual files and open files.
 
-Requests identify files and directories by FUSE node id (see ``inodes``). Read-only requests are
+Requests identify files and directories by FUSE node id (``inode_table``). Read-only requests are
 plain functions. Requests that may have to wait are coroutines. Those that change something also
 receive the caller's pid. An OperationError becomes the request's errno. Requests that are not
 implemented here get ENOSYS, so links and devices cannot be created. For flush and access, the
@@ -48,8 +48,9 @@ from pmxcfs.daemon.fuse.attributes import (
 )
 from pmxcfs.daemon.fuse.descriptors import Descriptors, content_of
 from pmxcfs.daemon.fuse.drafts import Drafts, InFlight
-from pmxcfs.daemon.fuse.inodes import Inodes, is_draft
-from pmxcfs.daemon.fuse.kernel_inodes import Directory, Draft, File
+from pmxcfs.daemon.fuse.inode_table import InodeTable
+from pmxcfs.daemon.fuse.inodes import Directory, Draft, File, is_draft
+from pmxcfs.daemon.fuse.invalidation import Invalidator
 from pmxcfs.daemon.fuse.listings import Listings
 from pmxcfs.daemon.history.author_tracker import AuthorTracker
 from pmxcfs.daemon.node.driver import Driver
@@ -67,6 +68,7 @@ class PmxcfsOperations:
 
     Attributes:
         inodes: maps the FUSE node ids that were given to the kernel to files and directories.
+        cache: must be told of each change of the tree.
         descriptors: the open files.
         listings: the open directories.
         requests: statistics about the FUSE requests served.
@@ -83,7 +85,8 @@ class PmxcfsOperations:
         ignores_chmod: bool = False,
         is_strict: bool = False,
     ) -> None:
-        self.inodes = Inodes(driver.replica, virtual, gid)
+        self.inodes = InodeTable(driver.replica, virtual, gid)
+        self.cache = Invalidator(self.inodes)
         self.descriptors = Descriptors(self.inodes)
         self.listings = Listings(self.inodes)
         self.requests = RequestCounts()
@@ -354,7 +357,7 @@ class PmxcfsOperations:
         """
         ticket = self.driver.next_ticket
         authors = self.authors
-        expected = self.inodes.expected
+        expected = self.cache.expected
         is_lock = is_lock_path(operation.path)
         if authors is not None and authors.is_enabled and not is_lock:
             if self.driver.replica.is_standalone:

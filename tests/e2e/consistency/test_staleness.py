@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from pmxcfs_lab.provider import Capability
 
-from pmxcfs.daemon.fuse.kernel_inodes import CACHE_S
+from pmxcfs.daemon.fuse.inodes import CACHE_S
 from tests.e2e.consistency import stale_worker
 from tests.e2e.nodes import PYTHON
 

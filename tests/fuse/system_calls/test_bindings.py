@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from pmxcfs.core.options import FuseBinding
-from pmxcfs.daemon.fuse.inodes import Inodes
+from pmxcfs.daemon.fuse.inode_table import InodeTable
 from pmxcfs.daemon.fuse.mount import MountLostError
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.tools.system.client import follow
@@ -189,7 +189,7 @@ def test_a_fractional_mtime_is_rounded_down(place):
 @pytest.mark.parametrize("method", ["forget", "release"])
 async def test_internal_error_in_a_request_without_a_caller_is_survived(node, monkeypatch, method):
     async with node.running():
-        monkeypatch.setattr(Inodes, method, lambda *_: 1 / 0)
+        monkeypatch.setattr(InodeTable, method, lambda *_: 1 / 0)
         for _ in range(20):
             await node.call((node.mountpoint / "f").write_bytes, b"text")
             assert await node.read("f") == b"text"

@@ -35,12 +35,12 @@ LIMITS = {
         "daemon.replication.sync.HELD_BYTES_MAX"
     ],
     "removed files that are still open": [
-        "daemon.fuse.inodes.ORPHANS_MAX",
-        "daemon.fuse.inodes.ORPHANS_BYTES_MAX",
+        "daemon.fuse.inode_table.ORPHANS_MAX",
+        "daemon.fuse.inode_table.ORPHANS_BYTES_MAX",
     ],
-    "removed directories that the kernel still knows": ["daemon.fuse.inodes.REMOVED_MAX"],
+    "removed directories that the kernel still knows": ["daemon.fuse.inode_table.REMOVED_MAX"],
     "open versions of status files, and listings of open directories": [
-        "daemon.fuse.kernel_inodes.SNAPSHOTS_BYTES_MAX"
+        "daemon.fuse.retention.HELD_BYTES_MAX"
     ],
     "size of a published value": ["daemon.status.values.VALUE_BYTES_MAX"],
     "values that a node publishes": [

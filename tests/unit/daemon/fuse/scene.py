@@ -58,7 +58,7 @@ class Scene:
             debug_switch(lambda: self.is_debug, self._turn_debug),
         ]
         self.fs = PmxcfsOperations(self.driver, virtual, gid=GID)
-        self.driver.wiring = Wiring(cache=self.fs.inodes)
+        self.driver.wiring = Wiring(cache=self.fs.cache)
 
     def _turn_debug(self, is_on):
         self.is_debug = is_on
@@ -136,7 +136,7 @@ class Scene:
         for path in paths:
             await other.make(path, b"kept")
         self.driver.replica.memdb.replace(other.driver.replica.memdb.tree, NOW_S)
-        self.fs.inodes.invalidate_all()
+        self.fs.cache.invalidate_all()
 
     async def setattr(self, path, **wanted):
         """Set size, mode, uid, gid or mtime_s."""

@@ -9,7 +9,7 @@ import pytest
 from pmxcfs.core.tree.entry import EntryType
 from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX, NAME_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.daemon.fuse import descriptors, inodes, kernel_inodes
+from pmxcfs.daemon.fuse import descriptors, inode_table, inodes, retention
 from pmxcfs.daemon.fuse.attributes import ROOT_ID
 from tests.unit.daemon.fuse.scene import CALLER, Scene, refused
 
@@ -96,7 +96,7 @@ async def test_unlinked_file_is_kept_until_its_lookup_count_is_zero(scene):
 
 
 async def test_memory_for_unlinked_files_is_bounded(monkeypatch):
-    monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 10)
+    monkeypatch.setattr(inode_table, "ORPHANS_BYTES_MAX", 10)
     scene, numbers = Scene(), []
     for name in "abc":
         await scene.make(name, b"1234")
@@ -109,7 +109,7 @@ async def test_memory_for_unlinked_files_is_bounded(monkeypatch):
 
 async def test_id_of_a_dropped_orphan_is_not_reused(monkeypatch):
     """Another tree can have the same inode number for another file."""
-    monkeypatch.setattr(inodes, "ORPHANS_BYTES_MAX", 0)
+    monkeypatch.setattr(inode_table, "ORPHANS_BYTES_MAX", 0)
     scene = Scene()
     await scene.make("f", b"old")
     number = await scene.find("f")
@@ -128,7 +128,7 @@ async def test_names_that_other_nodes_remove_leave_nothing_if_the_kernel_never_f
     stays, opened, records = await scene.find("stays"), await scene.find("f"), []
     scene.fs.open(opened)
     await scene.others(Delete(b"f"))
-    scene.fs.inodes.invalidate_all()
+    scene.fs.cache.invalidate_all()
     for number in range(1, 3001):
         await scene.make(f"{number}/f", b"x")
         await scene.find(f"{number}/f")
@@ -254,7 +254,7 @@ async def test_memory_for_open_versions_of_a_virtual_file_is_bounded(scene):
 
 
 async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatch):
-    monkeypatch.setattr(kernel_inodes, "SNAPSHOTS_BYTES_MAX", 2000)
+    monkeypatch.setattr(retention, "HELD_BYTES_MAX", 2000)
     scene, handles = Scene(), []
     for name in "abcdefghij":
         await scene.make(name)
