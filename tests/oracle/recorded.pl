@@ -30,7 +30,7 @@ sub parsers {
     for my $path (keys %$files) {
         my @lines = split(/\n/, $files->{$path});
         my @numbers = grep { $is_rejected{ $lines[$_ - 1] } } 1 .. @lines;
-        $verdicts{$path} = [map { { line => $_, message => 'unable to parse' } } @numbers];
+        $verdicts{$path} = [map { { line => $_, message => 'unable to parse', loss => 'unit' } } @numbers];
     }
     return \%verdicts;
 }

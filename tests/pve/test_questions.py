@@ -17,6 +17,10 @@ INVALID = {
     "value": (VM, b"cores: 2\nmemory: 12x\nname: web\n", [2]),
     "key": (VM, b"cores: 2\n\n[one]\nxcipassword: hunter2\n", [4]),
     "container": (CT, b"arch: amd64\nq\n", [2]),
+    "kept-value": (CT, b"arch: amd64\nmemory: 12x\n", [2]),
+    "required": (b"storage.cfg", b"lvm: aa\n\tcontent images\n", [2]),
+    "joined": (b"storage.cfg", b"dir: aa\n\tpath /a\nlvm: bb\n", [3]),
+    "rule": (b"firewall/cluster.fw", b"[RULES]\nIN ACCEPT -dport nosuch -p tcp\n", [2]),
     "type": (b"storage.cfg", b"dir: aa\n\tpath /a\n\nxdir: bb\n\tpath /b\n", [4]),
     "secret": (b"status.cfg", b"influxdb: db\n\tport 1\n\tserver a\nx\ttoken hunter2\n", [4]),
     "user": (b"user.cfg", b"user:root@pam:1:0::::::\nxuser:a@pve:1:0:::::hunter2:\n", [2]),
@@ -43,6 +47,7 @@ def _proxmox(monkeypatch):
 def test_a_mistake_is_found_in_its_line(path, text, lines):
     complaints = ask_parsers({path: text}, ["pve", "pve2"])[path]
     assert sorted({each.line for each in complaints}) == lines
+    assert all(each.is_error for each in complaints)
     assert "hunter2" not in repr(complaints)
 
 
@@ -57,9 +62,42 @@ def test_volumes_are_listed_whatever_the_content_types_and_nothing_is_created(tm
     storages = f"dir: ct\n\tpath {tmp_path}\n\tcontent rootdir\n\ndir: gone\n\tpath {tmp_path}/x\n"
     before = sorted(tmp_path.rglob("*"))
     listing = VolumeLister("pve", f"stray line\n\n{storages}".encode())
+    abilities = {"copy", "template", "format raw", "snapshot method storage"}
     assert listing("pve", b"ct") == {
-        "ct:100/vm-100-disk-0.raw": Volume(100, 4096),
+        "ct:100/vm-100-disk-0.raw": Volume(100, 4096, abilities),
         "ct:iso/a.iso": Volume(None, 4096),
     }
     assert listing("pve", b"gone") is None
     assert sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "dropped", "word"),
+    [
+        (CT, b"arch: amd64\nlxc.cgroup.devices.allow: a\n", "nothing", "lxc.cgroup.devices.allow"),
+        (CT, b"arch: amd64\nlxc.limit.nofile = 9\n", "nothing", "lxc.limit.nofile"),
+        (b"storage.cfg", b"dir: aa\n\tpath /a\n   \n", "nothing", "aa"),
+        (b"storage.cfg", b"dir: aa\n\tpath /a\n\n   \n", "nothing", "ignore"),
+        (b"ha/resources.cfg", b"vm: 100\n\tstate started\n \n", "nothing", "100"),
+        (b"user.cfg", b"group:ops:ghost@pve::\n", "nothing", "ghost@pve"),
+        (b"storage.cfg", b"dir: aa\n\tpath /a\n\tbygone 3\n", "line", "bygone"),
+        (VM, b"cores: 2x\nname: web\n", "line", "cores"),
+        (b"storage.cfg", b"dri: aa\n\tpath /a\n", "unit", "'dri'"),
+        (b"storage.cfg", b"lvm: aa\n\tcontent images\n", "unit", "vgname"),
+    ],
+)
+def test_a_complaint_says_what_is_dropped_and_what_it_is_about(path, text, dropped, word):
+    [complaint] = ask_parsers({path: text}, ["pve"])[path]
+    assert complaint.dropped == dropped
+    assert word in complaint.reason
+
+
+@pytest.mark.parametrize(
+    "path",
+    b"sdn/fabrics.cfg sdn/route-maps.cfg sdn/prefix-lists.cfg priv/wg-keys.cfg "
+    b"priv/notifications.cfg multipath-overrides.conf".split(),
+)
+def test_garbage_never_counts_as_valid(path):
+    verdicts = ask_parsers({path: b"%% garbage\n", b"storage.cfg": b""}, ["pve"])
+    assert verdicts.pop(b"storage.cfg") == []
+    assert verdicts.get(path) != []

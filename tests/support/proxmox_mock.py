@@ -1,7 +1,9 @@
 """A mock of the Perl modules that ``questions.pl`` loads, for machines without Proxmox VE.
 
 Each line of its storage.cfg is a storage, which behaves as its name says. Files named ``*.cfg``
-have a parser, which accepts only the key ``good``. ``MOCK_FOLDER`` names the folder of its logs.
+have a parser, which accepts the key ``good``, warns of ``old``, and drops other lines. That of
+``text.cfg`` only returns the text. ``MOCK_FOLDER`` names the folder of its logs. Like the real
+modules, these create a directory in /etc/pve when they are loaded.
 """
 
 from pathlib import Path
@@ -13,6 +15,8 @@ use strict;
 use warnings;
 
 sub note { open(my $log, '>>', "$ENV{MOCK_FOLDER}/$_[0]") or die; print {$log} $_[1] }
+
+mkdir '/etc/pve/made-by-proxmox';
 
 package PVE::Storage::Plugin;
 sub lookup { $_[0] }
@@ -45,10 +49,16 @@ sub get_members { { other => { online => 1, ip => 'mock' }, offline => { ip => '
 sub parse {
     for (split(/\n/, $_[1])) {
         sleep 600 if /^hang/;
-        warn "cannot parse $_\n" if !/^good/;
+        die "cannot go on\n" if /^fatal/;
+        warn "old is deprecated\n" if /^old/;
+        warn "cannot parse $_\n" if !/^(good|old)/;
     }
+    return [grep { /^(good|old)/ } split(/\n/, $_[1])];
 }
-sub cfs_file_version { $_[0] =~ /\.cfg$/ ? (1, { parser => \&parse }) : die "unknown file\n" }
+sub cfs_file_version {
+    die "unknown file\n" if $_[0] !~ /\.cfg$/;
+    return (1, { parser => $_[0] eq 'text.cfg' ? sub { $_[1] } : \&parse });
+}
 
 package PVE::Firewall;
 sub set_verbose { }
@@ -71,11 +81,20 @@ sub run_command {
 1;
 """
 
+SYSCALLS = """
+package PVE::Syscall;
+require 'syscall.ph';
+sub unshare { SYS_unshare() }
+sub mount { SYS_mount() }
+1;
+"""
+
 
 def install_perl_mock(folder: Path) -> str:
     """Write the modules, and return the value for ``PERL5LIB``."""
     (folder / "PVE").mkdir()
     (folder / "Mock.pm").write_text(SOURCE)
+    (folder / "PVE/Syscall.pm").write_text(SYSCALLS)
     for name in MODULES:
         (folder / "PVE" / f"{name}.pm").write_text("require Mock;\n")
     return str(folder)

@@ -37,11 +37,12 @@ def run_briefly(
     environment: Mapping[str, str],
     timeout_s: float | None = None,
     given: bytes | None = None,
+    stderr: int = subprocess.PIPE,
 ) -> subprocess.CompletedProcess[bytes] | None:
     """Run a command; None on timeout. One that hangs on a mount or a disk is left behind."""
     pipe = subprocess.PIPE
     stdin = subprocess.DEVNULL if given is None else pipe
-    child = subprocess.Popen(command, stdin=stdin, stdout=pipe, stderr=pipe, env=environment)
+    child = subprocess.Popen(command, stdin=stdin, stdout=pipe, stderr=stderr, env=environment)
     try:
         output, errors = child.communicate(given, timeout=timeout_s or ANSWER_S_MAX)
     except subprocess.TimeoutExpired:

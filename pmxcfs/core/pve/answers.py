@@ -3,14 +3,21 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Any, NamedTuple, Self
 
 
 class Volume(NamedTuple):
-    """A volume on a storage. A LUN or an ISO image has no VMID. The size is 0 if it is unknown."""
+    """A volume on a storage. A LUN or an ISO image has no VMID. The size is 0 if it is unknown.
+
+    Attributes:
+        abilities: what the storage's definition allows for a disk, such as ``format qcow2`` or
+            ``snapshot``. A backup does not store them.
+    """
 
     vmid: int | None
     size_bytes: int = 0
+    abilities: frozenset[str] = frozenset()
 
 
 Listing = Mapping[str, Volume] | None
@@ -73,11 +80,15 @@ def node_answer_of(decoded: Any) -> NodeAnswer:  # noqa: ANN401 - any JSON
         raise ValueError("the list of volumes is malformed") from error
 
 
-def _listing_of(volumes: Mapping[str, Mapping[str, int | None]] | None) -> Listing:
+def _listing_of(volumes: Mapping[str, Mapping[str, Any]] | None) -> Listing:
     if volumes is None:
         return None
     return {
-        volume_id: Volume(int(each["vmid"]) if each["vmid"] else None, int(each["size"] or 0))
+        volume_id: Volume(
+            int(each["vmid"]) if each["vmid"] else None,
+            int(each["size"] or 0),
+            frozenset(each.get("abilities", ())),
+        )
         for volume_id, each in volumes.items()
     }
 
@@ -92,8 +103,19 @@ def _storage_as_json(answer: StorageAnswer) -> dict[str, object]:
     return {"shared": answer.is_shared, "volumes": volumes}
 
 
+class Dropped(StrEnum):
+    """What Proxmox VE drops because of a line."""
+
+    UNIT = "unit"
+    """The parser fails on the file, or skips a whole section."""
+    LINE = "line"
+    """The line is ignored or its value is invalid, and the rest is used."""
+    NOTHING = "nothing"
+    """It is only a warning: the line is used, or is blank."""
+
+
 class Complaint(NamedTuple):
-    """Something in a file that Proxmox VE rejects or ignores.
+    """A message of one of Proxmox's parsers.
 
     Attributes:
         line: counted from 1, or 0 if the complaint is about the whole file.
@@ -102,7 +124,13 @@ class Complaint(NamedTuple):
 
     line: int
     reason: str
+    dropped: Dropped = Dropped.UNIT
+
+    @property
+    def is_error(self) -> bool:
+        """Whether Proxmox VE does not use all that the file says. Otherwise it is a warning."""
+        return self.dropped is not Dropped.NOTHING
 
 
 Verdicts = Mapping[bytes, Sequence[Complaint]]
-"""The complaints about each file. A file that has none is valid. A missing one was not checked."""
+"""The complaints about each file. A file without errors is valid. A missing one was not checked."""

@@ -9,7 +9,8 @@ for "before". It objects if the plan causes one of these:
   parent snapshot or another identity, or shares an identity or a volume.
 - ``references``: a reference stops resolving, or would apply to another guest than it was made for.
   Two storages use one pool or path, or HA rules conflict.
-- ``verdicts``: Proxmox's own parser rejects the result.
+- ``verdicts``: Proxmox's own parser drops a unit of the result, or a line of a unit that exists.
+  Its other complaints are notes.
 
 If a planner seems to need a special case, this list usually lacks a line.
 

@@ -86,6 +86,8 @@ class Finding(Enum):
     PARSER_NOT_ASKED = (
         "whether Proxmox VE accepts the files, since it is not installed or gave no answer"
     )
+    NOT_PARSED = "whether Proxmox VE accepts {subjects}, since no parser has checked that"
+    PARSER_WARNS = "Proxmox VE warns about {subjects}"
 
 
 ACCEPTABLE: Final = frozenset(Finding) - {
@@ -112,7 +114,8 @@ class Context:
             files of ``origin`` are then the present ones, and show no purpose.
         last: the last revision of each file that is missing or empty, by its last path.
         later_volumes: the volumes that a later revision than the plan's content has named.
-        read: lets Proxmox's parsers read files; None if the caller does not ask them.
+        read: returns the errors that Proxmox's parsers find in files; None if they are not asked.
+        read_warnings: returns their other complaints.
         replaced: the VMIDs that are known to have passed to another guest, whatever the files say.
         unnamed: the guests that the operator has not named. They may have been removed on purpose.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
@@ -124,6 +127,7 @@ class Context:
     origin: Files = field(default_factory=dict)
     last: Files = field(default_factory=dict)
     read: Callable[[Files], Verdicts] | None = None
+    read_warnings: Callable[[Files], Verdicts] = lambda _files: {}
     replaced: AbstractSet[int] = frozenset()
     unnamed: AbstractSet[int] = frozenset()
     is_newer: bool = False

@@ -1,40 +1,88 @@
 """Lets Proxmox's own parsers read the planned files, and finds the unit of each complaint."""
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 
 from pmxcfs.core.pve import users
-from pmxcfs.core.pve.answers import Complaint
-from pmxcfs.core.pve.files import Syntax, kind_of
+from pmxcfs.core.pve.answers import Complaint, Dropped, Verdicts
+from pmxcfs.core.pve.files import Role, Syntax, kind_of
+from pmxcfs.core.pve.guest_config import DISK
+from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.sections import sections_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.comparison import Comparison, Finding
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
-
-_PARSED = (Syntax.GUEST, Syntax.SECTIONS, Syntax.USERS)
+from pmxcfs.tools.planner.plan import Files
 
 
 def check_verdicts(trees: Comparison) -> Iterator[Decision]:
     """Yield the complaints that the planned files get, and the ones that they replace do not."""
     read = trees.context.read
     written = {x: trees.after.files[x] for x in sorted(trees.paths) if trees.after.files.get(x)}
-    earlier = {path: _text_before(trees, path) for path in written}
-    written = {x: text for x, text in written.items() if text != earlier[x]}
+    written = {x: text for x, text in written.items() if text != _text_before(trees, x)}
     if read is None or not written:
         return
     verdicts = read(written)
-    if not verdicts and any(kind_of(path).syntax in _PARSED for path in written):
+    yield from _unchecked(trees, [path for path in written if path not in verdicts], verdicts)
+    for subject, complaint in _new_complaints(trees, written, read):
+        is_tolerated = _is_better_than_nothing(trees, subject, complaint)
+        kind = Kind.NOTE if is_tolerated else Kind.WARNING
+        reason = Finding.PARSER_WARNS if is_tolerated else Finding.REJECTED
+        yield kind.of(subject, reason, [_text_of(complaint)])
+    for subject, complaint in _new_complaints(trees, written, trees.context.read_warnings):
+        yield Kind.NOTE.of(subject, Finding.PARSER_WARNS, [_text_of(complaint)])
+
+
+def _unchecked(trees: Comparison, paths: list[bytes], verdicts: Verdicts) -> Iterator[Decision]:
+    """Without Proxmox VE, one line says so. With it, each file that it has not read is named."""
+    if verdicts or trees.context.inventory.has_proxmox:
+        for path in paths:
+            if kind_of(path).module and (_is_parsed(path) or kind_of(path).role is Role.SETTING):
+                yield Kind.UNCHECKED.of(path, Finding.NOT_PARSED)
+    elif any(map(_is_parsed, paths)):
         yield Kind.UNCHECKED.of(None, Finding.PARSER_NOT_ASKED)
-    rejected = [path for path in written if verdicts.get(path)]
-    replaced = {path: earlier[path] for path in rejected if earlier[path]}
+
+
+def _is_parsed(path: bytes) -> bool:
+    return kind_of(path).syntax in (Syntax.GUEST, Syntax.SECTIONS, Syntax.USERS)
+
+
+def _new_complaints(
+    trees: Comparison, written: Files, read: Callable[[Files], Verdicts]
+) -> Iterator[tuple[Subject, Complaint]]:
+    verdicts = read(written)
+    earlier = {path: _text_before(trees, path) for path in written if verdicts.get(path)}
+    replaced = {path: text for path, text in earlier.items() if text}
     old_verdicts = read(replaced) if replaced else {}
-    for path in rejected:
-        known = {key for key, _ in _keyed(earlier[path], old_verdicts.get(path, ()))}
+    for path, text in earlier.items():
+        known = {key for key, _ in _keyed(text, old_verdicts.get(path, ()))}
         new = [each for key, each in _keyed(written[path], verdicts[path]) if key not in known]
         names = _names_by_line(path, written[path]) if new else []
         for complaint in new:
-            line = f"line {complaint.line}: " if complaint.line else ""
-            for subject in _subjects(trees, path, names[complaint.line - 1] if line else []):
-                yield Kind.WARNING.of(subject, Finding.REJECTED, [line + complaint.reason])
+            owners = names[complaint.line - 1] if complaint.line else []
+            yield from ((subject, complaint) for subject in _subjects(trees, path, owners))
+
+
+def _is_better_than_nothing(trees: Comparison, subject: Subject, complaint: Complaint) -> bool:
+    """A missing guest or section may return with a line that Proxmox VE drops, as an obsolete key.
+
+    That must not cost a guest a disk, and does not apply to text that is no guest at all.
+    """
+    if complaint.dropped is not Dropped.LINE:
+        return False
+    if isinstance(subject, int):
+        text = trees.after.guest(subject)
+        line = text.split(b"\n")[complaint.line - 1]
+        names_volume = re.search(rb"(vm|subvol|base|basevol)-\d+-|" + DISK, line)
+        is_missing = not trees.before.guest(subject).strip()
+        return is_missing and bool(guest_of(text).disks) and not names_volume
+    if isinstance(subject, EntryName) and kind_of(subject.path).syntax is Syntax.SECTIONS:
+        return subject.name not in trees.before.entries(subject.path)
+    return False
+
+
+def _text_of(complaint: Complaint) -> str:
+    return f"line {complaint.line}: {complaint.reason}" if complaint.line else complaint.reason
 
 
 def _text_before(trees: Comparison, path: bytes) -> bytes:

@@ -26,8 +26,9 @@ def with_invalid_lines(facts: Facts) -> Facts:
     if not verdicts:
         return replace(facts, invalid_lines=None)
     invalid = [
-        InvalidLine(printable(path), *complaint)
+        InvalidLine(printable(path), complaint.line, complaint.reason)
         for path in sorted(verdicts)
         for complaint in verdicts[path]
+        if complaint.is_error
     ]
     return replace(facts, invalid_lines=invalid)

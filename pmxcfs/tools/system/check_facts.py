@@ -1,7 +1,7 @@
 """Connects the result check to Proxmox VE, and asks each question once however often it plans."""
 
 from collections.abc import Iterable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 
 from pmxcfs.core.options import host_name
 from pmxcfs.core.pve.answers import Complaint, ListVolumes, Verdicts
@@ -31,7 +31,10 @@ class CheckFacts:
         """Return the context for a plan. A storage that only the plan defines is asked too."""
         now, planned = (entries_of(STORAGES, x.get(STORAGES, b"")) for x in (present, after))
         return Context(
-            self._inventory({**planned, **now}), read=self._read, planned=self._inventory(planned)
+            self._inventory({**planned, **now}),
+            read=partial(self._read, wants_errors=True),
+            read_warnings=partial(self._read, wants_errors=False),
+            planned=self._inventory(planned),
         )
 
     def _inventory(self, entries: Changes) -> Inventory:
@@ -45,11 +48,15 @@ class CheckFacts:
     def _has_proxmox(self) -> bool:
         return has_proxmox_modules()
 
-    def _read(self, files: Files) -> Verdicts:
+    def _read(self, files: Files, *, wants_errors: bool) -> Verdicts:
         if new := {
             path: text for path, text in files.items() if (path, text) not in self._verdicts
         }:
             verdicts = ask_parsers(new, self._nodes)
             self._verdicts |= {(path, text): verdicts.get(path) for path, text in new.items()}
         known = ((path, self._verdicts[path, text]) for path, text in files.items())
-        return {path: complaints for path, complaints in known if complaints is not None}
+        return {
+            path: [each for each in complaints if each.is_error == wants_errors]
+            for path, complaints in known
+            if complaints is not None
+        }

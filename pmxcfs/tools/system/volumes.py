@@ -2,14 +2,17 @@
 
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property
+from functools import cached_property, partial
 
 from pmxcfs.core.pve.answers import Listing, NodeAnswer, RecordedVolumes, node_answer_of
-from pmxcfs.core.terminal.output import notes, printable
+from pmxcfs.core.terminal.output import join_words, notes, printable
 from pmxcfs.tools.system import perl
 
 ANSWER_S_MAX = 20
 """How long a node's storages may take, all at once. One whose server is down never answers."""
+
+QUIET_S = 3
+"""After this time, the storages that have not answered yet are named."""
 
 NODES_AT_ONCE_MAX = 64
 
@@ -61,10 +64,23 @@ class VolumeLister:
             # Only one node tries a shared storage, or a dead server would delay each of them.
             "known": [name.decode() for answer in answers for name in answer],
             "timeout_s": ANSWER_S_MAX,
+            "quiet_s": QUIET_S,
         }
         if node != self._this_node:
             details |= {"node": node, "source": perl.source()}
+        timeout_s = ANSWER_S_MAX + perl.START_S_MAX
         try:
-            return node_answer_of(perl.ask("volumes", details, ANSWER_S_MAX + perl.START_S_MAX))
+            return node_answer_of(perl.ask("volumes", details, timeout_s, partial(_report, node)))
         except ValueError:
+            notes.print(f"Proxmox VE on {printable(node.encode())} gave no list of its volumes")
             return {}
+
+
+def _report(node: str, words: list[bytes]) -> None:
+    state, *names = words
+    noun = "storage" if len(names) == 1 else "storages"
+    storages = f"the {noun} {join_words([*map(printable, names)])} on {printable(node.encode())}"
+    if state == b"waiting":
+        notes.print(f"waiting for {storages}, at most {ANSWER_S_MAX} s ...")
+    else:
+        notes.print(f"{storages} gave no answer within {ANSWER_S_MAX} s")

@@ -265,8 +265,10 @@ def test_only_a_new_complaint_of_proxmox_is_an_objection_to_its_unit():
         (EntryName(b"storage.cfg", b"d"), Finding.REJECTED),
     ]
     assert found(bad, bad | {VM: b"cores: 2\n" + bad[VM]}, read=read) == []
-    unchecked = found({}, bad, kind=Kind.UNCHECKED, read=lambda _: {})
-    assert unchecked == [(None, Finding.PARSER_NOT_ASKED)]
+    unchecked = found({}, bad, Inventory(), Kind.UNCHECKED, read=lambda _: {})
+    assert unchecked[-1:] == [(None, Finding.PARSER_NOT_ASKED)]
+    unchecked = found({}, bad, kind=Kind.UNCHECKED, read=lambda _: {VM: []})
+    assert unchecked == [(b"storage.cfg", Finding.NOT_PARSED)]
 
 
 @pytest.mark.parametrize("exists", [True, False])

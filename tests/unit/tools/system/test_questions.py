@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.core.pve.answers import Complaint, RecordedVolumes, Volume
+from pmxcfs.core.pve.answers import Complaint, Dropped, RecordedVolumes, Volume
 from pmxcfs.tools.system import parsers, perl, volumes
 from tests.support.polling import until
 from tests.support.proxmox_mock import install_perl_mock
@@ -38,13 +38,17 @@ def test_only_a_storage_that_is_evidently_there_can_be_empty():
     assert [listing("pve", name.encode()) for name in (*names, "undefined")] == [{}, *[None] * 6]
 
 
-def test_a_hanging_storage_is_unknown_and_does_not_hide_the_others(proxmox, monkeypatch):
-    monkeypatch.setattr(volumes, "ANSWER_S_MAX", 3)
+def test_a_hanging_storage_is_unknown_and_does_not_hide_the_others(proxmox, monkeypatch, capsys):
+    monkeypatch.setattr(volumes, "ANSWER_S_MAX", 4)
+    monkeypatch.setattr(volumes, "QUIET_S", 2)
     began_s = time.monotonic()
     listing = lister("hanging", "full")
     assert listing("pve", b"hanging") is None
     assert "full:vm-100-disk-0" in listing("pve", b"full")
     assert time.monotonic() - began_s < 30
+    said = capsys.readouterr().err
+    assert "waiting for the storage hanging on pve" in said
+    assert "the storage hanging on pve gave no answer within 4 s" in said
     status = Path("/proc", (proxmox / "hanging.pid").read_text(), "status")
     with suppress(FileNotFoundError, ProcessLookupError):  # it is gone
         until(lambda: "zombie" in status.read_text())
@@ -86,17 +90,17 @@ def test_a_malformed_record_is_refused(text):
 
 
 @pytest.mark.usefixtures("proxmox")
-def test_a_complaint_has_its_line_but_not_the_value():
+def test_a_complaint_has_its_line_but_no_secret():
     files = {
-        b"a.cfg": b"good: \xc3\xa4\nbad: hunter2\ngood: 2\nbad:\n",
+        b"a.cfg": b"good: \xc3\xa4\npassword: hunter2\ngood: 2\nbad:\n",
         b"valid.cfg": b"good: 1",
         b"priv/a.cfg": b"hunter2: 1\n",
         b"no-parser": b"bad: 1",
     }
     assert parsers.ask_parsers(files, ["pve"]) == {
-        b"a.cfg": [Complaint(2, "cannot parse bad: ...")],
+        b"a.cfg": [Complaint(2, "cannot parse password: ...", Dropped.LINE)],
         b"valid.cfg": [],
-        b"priv/a.cfg": [Complaint(1, "the line is not valid")],
+        b"priv/a.cfg": [Complaint(1, "the line is not valid", Dropped.LINE)],
     }
 
 
@@ -119,4 +123,20 @@ def test_the_parser_of_notifications_is_found_under_either_name(proxmox, package
     parser = f"sub {package}::parse_config {{ PVE::Cluster::parse(@_) }}"
     (proxmox / "PVE/API2.pm").write_text(f"require Mock;\n{parser}\n1;\n")
     verdicts = parsers.ask_parsers({b"notifications.cfg": b"good: 1\nbad: 2\n"}, ["pve"])
-    assert verdicts == {b"notifications.cfg": [Complaint(2, "cannot parse bad: ...")]}
+    assert verdicts == {b"notifications.cfg": [Complaint(2, "cannot parse bad: ...", Dropped.LINE)]}
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_a_warning_is_told_from_a_dropped_line_and_from_a_dropped_file():
+    files = {b"a.cfg": b"old: 1\nbad: 2\n \nold: 3\n", b"b.cfg": b"good: 1\nfatal\n"}
+    verdicts = parsers.ask_parsers(files, ["pve"])
+    assert {path: [(x.line, x.dropped) for x in each] for path, each in verdicts.items()} == {
+        b"a.cfg": [(1, "nothing"), (2, "line"), (3, "nothing"), (4, "nothing")],
+        b"b.cfg": [(2, "unit")],
+    }
+
+
+@pytest.mark.usefixtures("proxmox")
+def test_a_parser_that_only_returns_the_text_has_checked_nothing():
+    files = {b"text.cfg": b"garbage", b"a.cfg": b"good: 1"}
+    assert parsers.ask_parsers(files, ["pve"]) == {b"a.cfg": []}
