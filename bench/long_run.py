@@ -111,7 +111,7 @@ class Ageing:
             kind = self.rejoins % 3
             absent = nodes.pop(2 if kind == 2 else 1)
             if kind == 0:
-                lab.partition(nodes, absent)
+                lab.partition(nodes, absent, wait=False)
             else:
                 lab.stop(absent, "corosync" if kind == 1 else "pmxcfs")
             lab.wait(nodes, busy=True)

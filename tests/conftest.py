@@ -17,6 +17,9 @@ from functools import cache, partial
 from pathlib import Path
 from unittest import mock
 
+# The tests are about the daemon as it is shipped. Those of strict labs ask for one.
+os.environ.setdefault("PMXCFS_LAB_STRICT", "0")
+
 import pytest
 import trio
 from pmxcfs_lab.host import container

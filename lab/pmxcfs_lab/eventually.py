@@ -5,12 +5,13 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from math import isnan
 from numbers import Real
 from types import ModuleType
 from typing import TypeVar
 
-from pmxcfs_lab.errors import LabError, LabTimeoutError, WaitTimeoutError, warn
+from pmxcfs_lab.errors import LabError, LabTimeoutError, WaitTimeoutError
 
 Result = TypeVar("Result")
 
@@ -48,8 +49,6 @@ def wait_until(
             )
         time.sleep(every_s)
     _require_evaluated(result)
-    if _is_testinfra_module(result):
-        raise LabError(f"{result!r} is always true.", "Add .exists, or the like.")
     return result
 
 
@@ -58,9 +57,10 @@ def eventually(
 ) -> Result:
     """Call `check` until it no longer raises AssertionError, and return its result.
 
-    False, 0, an empty collection and a failed command also mean "not yet". None and an empty string
-    mean success, since assertions and silent commands return those. For a condition, use
-    `wait_until`.
+    A false result also means "not yet": False, 0, empty output, an empty collection or a failed
+    command. So does None from a lambda or a built-in, which cannot contain an `assert`. None from
+    any other function means that its assertions have passed. Give such a function its arguments
+    with `functools.partial`. For a condition, use `wait_until`.
 
     Raises AssertionError with the last failure if `check` still fails after `within_s` seconds.
     """
@@ -72,7 +72,7 @@ def eventually(
     while True:
         try:
             result = check()
-            _require_success(result)
+            _require_success(result, may_be_none=_can_assert(check))
         except AssertionError as failure:
             if time.monotonic() >= deadline_s:
                 message = f"not true within {within_s:g} s: {failure}"
@@ -88,22 +88,29 @@ def _deadline_s(within_s: object) -> float:
     return time.monotonic() + float(within_s)
 
 
-def _is_testinfra_module(result: object) -> bool:
-    return type(result).__module__.startswith("testinfra.modules.")
-
-
 def _require_evaluated(result: object) -> None:
     if inspect.isroutine(result) or inspect.isgenerator(result) or inspect.iscoroutine(result):
         advice = "Call the function, use all() on a generator, and don't pass an async function."
         raise LabError(f"The check returned {result!r}, which has not run.", advice)
+    if type(result).__module__.startswith("testinfra.modules."):
+        raise LabError(f"{result!r} is always true.", "Add .exists, or the like.")
 
 
-def _require_success(result: object) -> None:
+def _can_assert(check: Callable[..., object]) -> bool:
+    while isinstance(check, partial):
+        check = check.func
+    return not inspect.isbuiltin(check) and getattr(check, "__name__", "") != "<lambda>"
+
+
+def _require_success(result: object, *, may_be_none: bool) -> None:
     _require_evaluated(result)
-    if not (result or isinstance(result, str | bytes | None)):
+    if result is None and not may_be_none:
+        raise AssertionError(
+            "the check returned None. If it calls a function with assertions, pass "
+            "`functools.partial(FUNCTION, ARGUMENTS)` instead of a lambda"
+        )
+    if not (result or result is None):
         raise AssertionError(f"the check returned {result!r}")
-    if _is_testinfra_module(result):
-        warn(f"The check returned {result!r}, which is always true. Add .exists, or the like.")
 
 
 def wait_while(

@@ -65,6 +65,7 @@ def _status(lab: Lab) -> str:
         + f"members: {' '.join(row.members) or 'none'}"
         for row in lab.quick_statuses()
     ]
+    lines += lab.daemons()
     if len(groups := lab.groups()) > 1:
         lines.append(f"The network is partitioned: {' | '.join(map(', '.join, groups))}")
     lines += [f"active fault: {describe(fault)}" for fault in Active(lab).faults()]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pmxcfs_lab.cluster import own_services
 from pmxcfs_lab.cluster.configuring import KEY
-from pmxcfs_lab.cluster.daemons import ALL, unusual_services
+from pmxcfs_lab.cluster.daemons import ALL, empty_mount_point, unusual_services
 from pmxcfs_lab.cluster.overrides import Overrides
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
@@ -61,6 +61,8 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     if Capability.POWER in lab.provider.capabilities:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
     on_all(lab.plan.hosts, lambda name: lab.signal(name, ALL, "SIGCONT"))
+    if lab.plan.options.strict or any(node.binary for node in lab.plan.nodes):
+        on_all(names, lambda name: empty_mount_point(lab.provider, name))
     Active(lab).heal_all(waits=False)
     for name in names:  # of faults that were injected without `Active`
         Overrides(lab.layout, name).clear()

@@ -103,6 +103,11 @@ class Options:
         return resolve_link(self.state_dir / DATABASE_NAME)
 
     @property
+    def moves_stray_files(self) -> bool:
+        """Whether files in the unmounted mount point are moved aside. The C daemon refuses them."""
+        return self.mountpoint == MOUNTPOINT and not self.is_strict
+
+    @property
     def history(self) -> Path:
         """The path of the SQLite database for the change history, if that is enabled."""
         return self.state_dir / HISTORY_NAME
@@ -359,9 +364,9 @@ def command_line() -> argparse.ArgumentParser:
         dest="is_strict",
         action="store_true",
         default=os.environ.get("PMXCFS_STRICT") == "1",
-        help="refuse the calls that the C daemon refuses, such as chmod 644, to test tools that "
-        "must work with both daemons. Implies --fuse-binding pyfuse3. PMXCFS_STRICT=1 in the "
-        "environment has the same effect",
+        help="refuse what the C daemon refuses, such as chmod 644 or a mount point that contains "
+        "files, to test tools that must work with both daemons. Implies --fuse-binding pyfuse3. "
+        "PMXCFS_STRICT=1 in the environment has the same effect",
     )
     strictness.add_argument(
         "--ignore-chmod",

@@ -26,7 +26,7 @@ from pmxcfs.core.host.instance import StartError
 from pmxcfs.core.host.mountpoint import MountError
 from pmxcfs.core.ids import Pid
 from pmxcfs.core.log import get_logger
-from pmxcfs.core.options import MOUNTPOINT, Options
+from pmxcfs.core.options import Options
 from pmxcfs.core.tree import tree
 from pmxcfs.daemon import virtual_files
 from pmxcfs.daemon.admin.components import Components
@@ -255,7 +255,7 @@ async def _serve(
             components.operations,
             options.mountpoint,
             options.fuse_binding,
-            moves_files_to=options.state_dir if options.mountpoint == MOUNTPOINT else None,
+            moves_files_to=options.state_dir if options.moves_stray_files else None,
         ) as mount,
         _handle_signals(mount, stored, supervisor),
         nullcontext()

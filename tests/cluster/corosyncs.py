@@ -83,7 +83,7 @@ class Corosyncs:
         if len(groups) == 1 and set(groups[0]) == set(self.node_ids):
             self._lab.reconnect()
         else:
-            self._lab.partition(*groups)
+            self._lab.partition(*groups, wait=False)
 
     def run(self, node_id, *argv):
         """Run a command on a node; return what it printed."""

@@ -5,6 +5,7 @@ In `make mixed`, each scenario that uses the fixture `lab` runs once with each l
 
 import os
 from dataclasses import dataclass
+from functools import partial
 
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.provider import Service
@@ -64,7 +65,7 @@ class Mixture:
         for name in self.first:
             lab.start(name, [Service.PMXCFS])
         if not self.theirs_first:
-            eventually(lambda: self._found(lab), within_s=WITHIN_S)
+            eventually(partial(self._found, lab), within_s=WITHIN_S)
         lab.wait(self.first, within_s=WITHIN_S)
         done = lab.exec(self.first[0], "sh", "-c", FIRST_CONTENT)
         assert done.exit_status == 0, done.stderr

@@ -8,6 +8,7 @@ import base64
 import re
 import shlex
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from pmxcfs_lab.cluster.daemons import start_quorum_device
@@ -63,7 +64,7 @@ class Cook:
         if step.command.startswith("scp "):
             self._scp(step.node, shlex.split(step.command)[1:])
         elif step.only_looks:
-            eventually(lambda: self._run(step), within_s=SETTLED_WITHIN_S, every_s=0.3)
+            eventually(partial(self._run, step), within_s=SETTLED_WITHIN_S, every_s=0.3)
         else:
             self._run(step)
 

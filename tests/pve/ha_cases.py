@@ -117,7 +117,7 @@ def restarted_on_slow_disk(cluster):
 def lose_node2(cluster):
     """corosync stops first, since with two_node both sides of a partition would keep quorum."""
     cluster.run("node2", "systemctl stop corosync")
-    cluster.lab.partition("node2")
+    cluster.lab.partition("node2", wait=False)
 
 
 def alone_on_slow_disk(cluster):
@@ -163,7 +163,7 @@ def full_disk(cluster):
 
 def slow_syncs(cluster):
     with during(cluster, SlowSyncs(SICK, delay_s=15)):
-        cluster.lab.partition(SICK)
+        cluster.lab.partition(SICK, wait=False)
         time.sleep(12)
         cluster.lab.reconnect()
         time.sleep(30)
@@ -183,7 +183,7 @@ def cold_cache(cluster):
 
 
 def isolated_node(cluster):
-    cluster.lab.partition(SICK)
+    cluster.lab.partition(SICK, wait=False)
     cluster.wait_for_guests(["node1", "node2"])
     cluster.lab.reconnect()
 

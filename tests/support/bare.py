@@ -105,9 +105,9 @@ class Machine:
         def succeeds():
             status, output = self.attempt(command, cwd)
             assert status == 0, f"`{command}` keeps failing:\n{output}"
-            return output
+            return [output]  # which may be empty
 
-        return eventually(succeeds, within_s=WITHIN_S, every_s=1)
+        return eventually(succeeds, within_s=WITHIN_S, every_s=1)[0]
 
 
 def _output(*command):

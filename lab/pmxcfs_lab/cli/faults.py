@@ -22,12 +22,16 @@ from pmxcfs_lab.cluster.cluster import PARTITION
 from pmxcfs_lab.cluster.status import EXITED
 from pmxcfs_lab.errors import LabError, LabWarning
 from pmxcfs_lab.faults import catalogue
-from pmxcfs_lab.faults.applying import Active, describe, settle
+from pmxcfs_lab.faults.applying import Active, describe, settle, wait_for_effect
 from pmxcfs_lab.faults.clients import HeldLock, PortFault
 from pmxcfs_lab.faults.fault import Fault, resolved
 from pmxcfs_lab.faults.links import LinkQuality
 from pmxcfs_lab.faults.services import OtherBinary
 from pmxcfs_lab.lab import Lab
+
+NoWait = Annotated[
+    bool, typer.Option("--no-wait", help="Return before the nodes have noticed the fault.")
+]
 
 
 def partition(
@@ -35,16 +39,18 @@ def partition(
     groups: Annotated[
         list[str], typer.Argument(metavar="GROUP...", help="Comma-separated nodes, such as 1,2.")
     ],
+    no_wait: NoWait = False,
     as_json: AsJson = False,
 ) -> None:
     """Partition the network into groups of nodes.
 
-    Any nodes that you do not list form one more group. To reconnect the groups, run `heal`.
+    Any nodes that you do not list form one more group. The command returns when all nodes have
+    noticed the partition. To reconnect the groups, run `heal`.
     """
     opened = open_selected_lab(context)
     with warnings.catch_warnings(action="error", category=LabWarning):
         try:
-            asked = opened.partition(*groups)
+            asked = opened.partition(*groups, wait=not no_wait)
         except LabWarning:
             message = "This would cut no link, since all nodes are in one group."
             raise LabError(message, "Separate the groups by spaces, as in 1,2 3.") from None
@@ -62,9 +68,14 @@ def fault(
         list[str] | None,
         typer.Argument(metavar="[FIELD=VALUE]...", help="The fault's settings, such as node=2."),
     ] = None,
+    no_wait: NoWait = False,
     as_json: AsJson = False,
 ) -> None:
-    """Inject a fault, which lasts until you run `heal`."""
+    """Inject a fault, which lasts until you run `heal`.
+
+    The command returns when the fault has taken effect: all nodes have noticed which nodes they
+    have lost, and whether they still have quorum.
+    """
     chosen = catalogue.from_words(*_kind_and_fields([kind, *(values or ())]))
     lab = open_selected_lab(context)
     chosen = resolved(chosen, lab.plan)
@@ -77,6 +88,8 @@ def fault(
         if is_possible and isinstance(chosen, HeldLock):  # somebody else has the lock
             active.heal(chosen, waits=False)
         raise
+    if not no_wait:
+        wait_for_effect(chosen, lab)
     if isinstance(chosen, OtherBinary):
         wait_for_mount(lab, chosen.node)
         if (state := lab.quick_statuses(chosen.node)[0].pmxcfs) != "up":

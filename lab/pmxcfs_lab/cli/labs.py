@@ -41,6 +41,14 @@ from pmxcfs_lab.runs.scenario import Chaos
 
 NOT_SETTINGS = ("within", "as_json")
 
+StrictOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--strict/--no-strict",
+        help="Refuse what the C daemon refuses, such as chmod 644. Default: strict.",
+    ),
+]
+
 
 def up(
     context: typer.Context,
@@ -119,12 +127,7 @@ def up(
             "--folders", help="Create the standard directories of Proxmox VE in /etc/pve."
         ),
     ] = False,
-    strict: Annotated[
-        bool,
-        typer.Option(
-            "--strict", help="Reject the calls that the C daemon rejects, such as chmod 644."
-        ),
-    ] = False,
+    strict: StrictOption = None,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
 ) -> None:
@@ -230,6 +233,7 @@ def with_lab(
     image: Annotated[
         str | None, typer.Option(metavar="NAME|FOLDER", help="Boot machines from this image.")
     ] = None,
+    strict: StrictOption = None,
     evidence: Annotated[
         Path, typer.Option(metavar="FOLDER", help="Where to save the logs after a failure.")
     ] = Path("build/evidence"),
@@ -252,9 +256,11 @@ def with_lab(
         view.progress_printer(),
         view.chosen_provider(chosen["provider"], described.spec.provider),
     )
-    plan = described.plan(
-        name, nodes, options=described.options(image=image or described.spec.image)
+    options = described.options(
+        image=image or described.spec.image,
+        strict=described.spec.strict if strict is None else strict,
     )
+    plan = described.plan(name, nodes, options=options)
     preflight.exit_if_check_only(lab, described, plan)
     status = None
     with guarded(lab):

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from pmxcfs_lab.cluster import daemons, observing, own_services
+from pmxcfs_lab.cluster import daemons, noticing, observing, own_services
 from pmxcfs_lab.cluster.daemons import ALL, Services
 from pmxcfs_lab.cluster.log_reader import LogReader
 from pmxcfs_lab.cluster.status import NodeStatus, Tree
@@ -261,6 +261,10 @@ class Cluster:
         states: States = self.ask(node, "states")
         return states
 
+    def daemons(self) -> list[str]:
+        """Return which daemon the nodes run now, in lines such as "node1, node2: the C daemon"."""
+        return daemons.describe(self.provider)
+
     # Power
 
     def running(self) -> tuple[str, ...]:
@@ -336,10 +340,11 @@ class Cluster:
 
     # The network
 
-    def partition(self, *groups: Nodes) -> Groups:
+    def partition(self, *groups: Nodes, wait: bool = True) -> Groups:
         """Partition the network into groups such as "1,2" and "3", and return all groups.
 
-        The nodes that are not named form one more group.
+        The nodes that are not named form one more group. Unless `wait` is false, the method returns
+        when all nodes have noticed the partition.
         """
         plan = self.plan
         parsed = parse_groups(
@@ -355,6 +360,8 @@ class Cluster:
             raise LabError(reason)
         links.shape(PARTITION, cuts_between(parsed))
         self.note(f"partitioned {' | '.join(map(', '.join, parsed))}")
+        if wait:
+            noticing.wait_until_noticed(self.provider)
         return parsed
 
     def reconnect(self) -> None:

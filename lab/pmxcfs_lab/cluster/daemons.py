@@ -11,7 +11,7 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import ONLY_QNETD, WITNESS
-from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service, ServiceName
+from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service, ServiceName, on_all
 
 STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
 
@@ -19,6 +19,12 @@ ALL = tuple(Service)
 
 Services = ServiceName | Sequence[ServiceName]
 """One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]."""
+
+EMPTY_MOUNT_POINT = """
+cd /etc/pve 2>/dev/null && [ "$(stat -c %d .)" = "$(stat -c %d /etc/.)" ] || exit 0
+find . -xdev -mindepth 1 -delete
+"""
+"""The working directory stays below the mount, even if a daemon mounts /etc/pve meanwhile."""
 
 START_ONCE = 'pidof "$1" >/dev/null || { mkdir -p "/run/$1" && exec "$@"; }'
 SIGNAL_QNETD = 'pids=$(pidof corosync-qnetd) || exit 0; kill -"$1" $pids'
@@ -87,19 +93,47 @@ def require_strict(provider: Provider, node: str) -> None:
     if _accepts_chmod(provider, node):
         raise LabError(
             f"The lab should be strict, but pmxcfs on {node} does not run with --strict.",
-            "Rebuild the image with the current pmxcfs, or use the C daemon as the node's binary.",
+            "Rebuild the image with the current pmxcfs, or pass --no-strict.",
         )
 
 
 def strictness_lapses(provider: Provider) -> list[str]:
     """Return a line for each node of a strict lab whose running daemon is no longer strict."""
-    lines = []
-    if provider.plan.options.strict:
-        for row in quick_statuses(provider):
-            with suppress(LabError):  # the status shows a node that does not answer
-                if row.pmxcfs == "up" and _accepts_chmod(provider, row.name):
-                    lines.append(f"strict: {row.name} accepts calls that the C daemon refuses")
-    return lines
+    if not provider.plan.options.strict:
+        return []
+
+    def has_lapsed(node: str) -> bool:
+        with suppress(LabError):  # the status shows a node that does not answer
+            return _accepts_chmod(provider, node)
+        return False
+
+    rows = quick_statuses(provider, with_corosync=False)
+    lapsed = on_all([row.name for row in rows if row.pmxcfs == "up"], has_lapsed)
+    return [
+        f"strict: {node} accepts calls that the C daemon refuses" for node in lapsed if lapsed[node]
+    ]
+
+
+def describe(provider: Provider) -> list[str]:
+    """Return a line for each kind of pmxcfs that the nodes run now, with those nodes."""
+    plan = provider.plan
+    nodes: dict[str, list[str]] = {}
+    for row in quick_statuses(provider, with_corosync=False):
+        if row.pmxcfs != "up":
+            continue
+        _, program, _ = provider.ask(row.name, "started_with").get(Service.PMXCFS, (None,) * 3)
+        if row.sync is None:  # only this project's daemon has a status socket
+            kind = "the C daemon"
+        else:
+            kind = f"Python pmxcfs, {'strict' if plan.options.strict else 'not strict'}"
+        path = program or plan.node(row.name).binary
+        nodes.setdefault(f"{kind} ({path})" if path else kind, []).append(row.name)
+    return [f"{', '.join(names)}: {kind}" for kind, names in nodes.items()]
+
+
+def empty_mount_point(provider: Provider, node: str) -> None:
+    """Remove files that were written to the unmounted /etc/pve, which keep pmxcfs from starting."""
+    provider.run(node, "sh", "-c", EMPTY_MOUNT_POINT)
 
 
 def _accepts_chmod(provider: Provider, node: str) -> bool:

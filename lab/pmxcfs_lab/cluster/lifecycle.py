@@ -170,6 +170,8 @@ class ManagedCluster(Cluster):
         self.wait(within_s=within_s, give_up_on_exit=True)
         if plan.options.strict:
             on_all(record.plan.names, lambda name: daemons.require_strict(provider, name))
+        for line in self.daemons():
+            self._say(line)
         provider.finish_booting(record.plan.hosts)
         if plan.options.folders:
             configuring.make_folders(provider, record.plan)

@@ -144,7 +144,7 @@ def wait(
             rows = [read_probe(name, seen) for name, seen in probes.items()]
         return why_not_settled(rows)
 
-    reported = _with_progress(_sparing_corosync(reason), provider)
+    reported = _with_progress(sparing_corosync(reason), provider)
     wait_while(reported, within_s, "The nodes did not synchronise")
 
 
@@ -187,7 +187,7 @@ def wait_for_quorum_loss(
                 return f"{row.name} {why}"
         return None
 
-    wait_while(_sparing_corosync(reason), within_s, "The nodes did not lose quorum")
+    wait_while(sparing_corosync(reason), within_s, "The nodes did not lose quorum")
 
 
 def wait_for_corosync(provider: Provider, node: str) -> None:
@@ -209,7 +209,7 @@ def wait_for_start(provider: Provider, node: str) -> None:
         [row] = quick_statuses(provider, [node], **probing)
         return None if row.pmxcfs == "up" or row.pmxcfs.startswith(EXITED) else row.pmxcfs
 
-    wait_while(_sparing_corosync(reason), SETTLED_WITHIN_S, f"{node}: pmxcfs did not start")
+    wait_while(sparing_corosync(reason), SETTLED_WITHIN_S, f"{node}: pmxcfs did not start")
 
 
 def require_services(provider: Provider, nodes: Sequence[str]) -> None:
@@ -266,7 +266,7 @@ def trees_are_equal(
         raise AssertionError(str(error)) from error.__cause__
 
 
-def _sparing_corosync(reason: Callable[..., str | None]) -> Callable[[], str | None]:
+def sparing_corosync(reason: Callable[..., str | None]) -> Callable[[], str | None]:
     """Wrap a reason to wait, so that corosync is only asked now and then, and before success."""
     why: str | None = None
     due_s = 0.0

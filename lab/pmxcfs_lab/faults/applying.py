@@ -11,20 +11,29 @@ from typing import Any, Literal, Self
 
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import add_simulated_disk, strictness_lapses
+from pmxcfs_lab.cluster.noticing import wait_until_noticed
 from pmxcfs_lab.cluster.status import EXITED, NodeStatus
 from pmxcfs_lab.errors import LabError, warn
 from pmxcfs_lab.faults import catalogue, own_kinds
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
+from pmxcfs_lab.faults.disks import LostWrites, PowerOff, TornWrites
 from pmxcfs_lab.faults.fault import Fault, Origin, resolved
-from pmxcfs_lab.faults.services import Hang
+from pmxcfs_lab.faults.links import LinkFault
+from pmxcfs_lab.faults.services import ClockSkew, Hang, Kill, OtherBinary, RestartAll, Stop
 from pmxcfs_lab.host.locking import locked
-from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.provider import Capability, Service, services_named
 
 Entry = dict[str, Any]
 """A fault in the file: its JSON, or for a class of another project that and its `Origin`."""
 
 ENDED_ON_PURPOSE = ("down", f"{EXITED}137")
+
+NOTICED_LATER = (
+    *(LinkFault, Kill, Stop, Hang, LostWrites, TornWrites, PowerOff),
+    *(ClockSkew, OtherBinary, RestartAll),
+)
+"""The faults that change the cluster's membership, which takes the nodes a few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +246,11 @@ class InjectedFault:
 
 
 def inject(
-    lab: Cluster, kind: str | type[Fault] | Fault, settings: Mapping[str, object]
+    lab: Cluster,
+    kind: str | type[Fault] | Fault,
+    settings: Mapping[str, object],
+    *,
+    waits: bool = True,
 ) -> InjectedFault:
     """Implement `Lab.fault`."""
     lab.before_use()
@@ -256,10 +269,22 @@ def inject(
     lab.injected.append(injected)
     try:
         Active(lab).inject(fault, waits=False)
+        if waits:
+            wait_for_effect(fault, lab)
     except BaseException as error:
         injected.__exit__(None, error, None)  # it may be partly in force
         raise
     return injected
+
+
+def wait_for_effect(fault: Fault, lab: Cluster) -> None:
+    """Wait until the nodes have noticed a fault. Most kinds are in effect once `inject` returns."""
+    if isinstance(fault, NOTICED_LATER):
+        frozen: dict[str, set[str]] = {}
+        for each in Active(lab).faults():
+            if isinstance(each, Hang) and each.service in (*Service, "all"):
+                frozen.setdefault(each.node, set()).update(services_named(each.service))
+        wait_until_noticed(lab.provider, frozen)
 
 
 def require_effect(fault: Fault, lab: Cluster) -> None:

@@ -110,7 +110,7 @@ class _FailureSequences:
         self.helpers = self.others[: len(lab.plan.names) // 2]
 
     def forced_quorum(self) -> None:
-        self.lab.partition(self.stale)
+        self.lab.partition(self.stale, wait=False)
         self._let_clients_write(self.others)
         force_quorum(self.lab, [self.stale])
         self._overtake_tree_version([self.stale])
@@ -123,10 +123,10 @@ class _FailureSequences:
         self._overtake_tree_version([self.stale])
 
     def missing_daemon(self) -> None:
-        self.lab.partition(self.stale)
+        self.lab.partition(self.stale, wait=False)
         self._let_clients_write(self.others)
         on_all(self.helpers, partial(self.lab.stop, services=DAEMON))
-        self.lab.partition(",".join([self.stale, *self.helpers]))
+        self.lab.partition(",".join([self.stale, *self.helpers]), wait=False)
         self._overtake_tree_version([self.stale])
 
     def empty_disk(self) -> None:

@@ -6,7 +6,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -157,9 +157,14 @@ class LabRecord:
 def read_record(path: Path) -> LabRecord | None:
     """Read lab.json. Return None if it is missing or invalid, as in a half-removed lab."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=LabRecord)
+        stored = path.read_bytes()
+        record = msgspec.json.decode(stored, type=LabRecord)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
+    if b'"strict"' not in stored:  # written by a release without that setting
+        options = replace(record.plan.options, strict=False)
+        return replace(record, plan=replace(record.plan, options=options))
+    return record
 
 
 def require_record(layout: Layout) -> LabRecord:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from pmxcfs_lab.faults.catalogue import CATALOGUE, FaultKind
-from pmxcfs_lab.plan import HOST_NAME, LINKS_MAX, NODES_MAX, TOKEN_MS
+from pmxcfs_lab.plan import HOST_NAME, LINKS_MAX, NODES_MAX, TOKEN_MS, is_strict_by_default
 from pmxcfs_lab.providers.registry import NAMES
 from pmxcfs_lab.runs import traffic
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
@@ -281,7 +281,9 @@ class LabSpec(Section, frozen=True):
         Arguments, Meta(description="Daemon options for nodes without a custom binary.")
     ] = ()
     corosync: CorosyncSpec = CorosyncSpec()
-    strict: Annotated[bool, Meta(description="Refuse the calls that the C daemon refuses.")] = False
+    strict: Annotated[
+        bool, Meta(description="Refuse what the C daemon refuses. Default: true.")
+    ] = field(default_factory=is_strict_by_default)
     folders: Annotated[bool, Meta(description="Create the standard directories of Proxmox VE.")] = (
         False
     )

@@ -59,13 +59,13 @@ def prepare(directory: Path, *, may_have_files: bool = False) -> Path:
     try:
         mountpoint.mkdir(0o750, exist_ok=True)
         with os.scandir(mountpoint) as names:
-            is_empty = next(names, None) is None
+            first = next(names, None)
     except OSError as error:
         raise MountError(f"cannot mount on {mountpoint}: {error.strerror}") from error
-    if not is_empty and mount_on(mountpoint) is not None:
+    if first is not None and mount_on(mountpoint) is not None:
         raise MountError(f"another file system is already mounted on {mountpoint}")
-    if not is_empty and not may_have_files:
-        raise MountError(f"mountpoint is not empty: {mountpoint}")
+    if first is not None and not may_have_files:
+        raise MountError(f"mountpoint is not empty: {mountpoint} contains {first.name!r}")
     return mountpoint
 
 

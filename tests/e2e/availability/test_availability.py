@@ -164,7 +164,7 @@ def test_a_node_that_cannot_store_a_copied_tree_does_not_block_a_rolling_restart
 def test_a_node_with_slow_syncs_renews_soon_after_a_partition(lab):
     with renewing(lab) as clients:
         Active(lab).inject(SlowSyncs("node3"))
-        lab.partition("3")
+        lab.partition("3", wait=False)
         time.sleep(12)
         lab.reconnect()
         assert_renewed(clients, lab.plan.names, 12 + 2 * PROMISED_S)
@@ -268,7 +268,7 @@ def test_the_watchdog_resets_an_isolated_machine_but_not_one_with_a_stalled_disk
 
     with renewing(lab, every_s=10, watchdog=True) as clients:
         stall(lab, "node1")
-        lab.partition("3")
+        lab.partition("3", wait=False)
         eventually(is_reset, within_s=2 * FENCED_AFTER_S)
         assert_renewed(clients, ["node1", "node2"], RECOVERED_S)
         lab.boot("node3")

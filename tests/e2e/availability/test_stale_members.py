@@ -56,7 +56,7 @@ def haunt(lab, nodes, folder):
 
 def _start_doomed(lab, node, preload, arm):
     """Start node 1 isolated. While the file `arm` exists, its corosync dies when rings merge."""
-    lab.partition("1", "2,3")
+    lab.partition("1", "2,3", wait=False)
     end(lab, "node1")
     command = (
         f"GHOST_ARM={arm} LD_PRELOAD={preload} setsid corosync -f >/dev/null 2>&1 </dev/null &"

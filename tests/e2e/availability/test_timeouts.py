@@ -167,7 +167,7 @@ def test_hung_daemon_does_not_block_reads_and_writes_fail_with_errno(lab, nodes)
 
         lab.start("node2", [Service.PMXCFS])
         eventually(lambda: look(nodes["node2"]), within_s=20)
-        eventually(lambda: is_busy(nodes["node2"]), within_s=20)  # the startup wait is over
+        eventually(partial(is_busy, nodes["node2"]), within_s=20)  # the startup wait is over
         word, took_s = ask(nodes["node2"], "second")
         assert word == "EBUSY"
         assert took_s < STALL_S_MAX + SLACK_S

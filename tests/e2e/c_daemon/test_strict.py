@@ -89,7 +89,7 @@ def test_it(pmxcfs_cluster):
     assert Active(lab).lapses() == []
     lab.stop("1")
     assert Active(lab).lapses() == []
-    lab.start("1", ["pmxcfs"], program="pmxcfs")  # another program does not get --strict
+    lab.start("1", ["pmxcfs"], program="pmxcfs", environment={"PMXCFS_STRICT": "0"})
     lab.wait()
     assert len(Active(lab).lapses()) == 1
 """

@@ -6,7 +6,7 @@ The lock client runs as `pve-ha-lrm`. Nothing recovers guests: `pve-ha-crm` is a
 import os
 import subprocess
 import sys
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from pmxcfs_lab.eventually import PATIENCE, eventually
@@ -74,5 +74,5 @@ class HaMachines:
             assert node in self.lab.fenced() or self.run(node, renewed)
 
         for node in nodes:
-            eventually(lambda node=node: is_decided(node), within_s=WITHIN_S, every_s=2)
+            eventually(partial(is_decided, node), within_s=WITHIN_S, every_s=2)
         assert not self.lab.fenced().keys() & nodes

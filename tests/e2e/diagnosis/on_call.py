@@ -74,7 +74,10 @@ class OnCall:
         return ended.stdout.decode()
 
     def until(self, node, command, expected=""):
-        eventually(partial(self.run, node, command, expected), within_s=WITHIN_S, every_s=3)
+        def succeeds():
+            self.run(node, command, expected)
+
+        eventually(succeeds, within_s=WITHIN_S, every_s=3)
 
     def everywhere(self, command):
         on_all(self.nodes, partial(self.run, command=command))

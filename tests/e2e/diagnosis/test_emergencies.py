@@ -146,7 +146,7 @@ def handle(lab, cook, name, *, has_ha=False, is_timed=False, emergency=None):
 def wait_for_health(lab, cook, *, is_remembered=False, within_s=WITHIN_S):
     check = "pmxcfs-ctl status" + " | grep 'state  *writable'" * is_remembered
     for node in lab.plan.names:
-        eventually(lambda node=node: cook.run(node, check), within_s=within_s, every_s=2)
+        cook.until(node, check, within_s=within_s, every_s=2)
 
 
 @pytest.mark.parametrize(
@@ -313,7 +313,7 @@ def test_a_fence_after_a_disk_stall_is_blamed_on_the_disk(start, fault):
 @pytest.mark.tier("release")
 def test_a_fence_is_announced_and_explained_but_a_clean_reboot_is_not(start):
     lab, machines = start(has_ha=True)
-    lab.partition("3")
+    lab.partition("3", wait=False)
     reset = story_of_the_fence(lab, machines)
     for event in ("a link went down", "quorum was lost", "the HA lock was not renewed"):
         assert event in reset["sentence"]
@@ -410,7 +410,7 @@ def test_rolling_restarts_leave_no_warning(start):
 @pytest.mark.tier("release")
 def test_a_partition_right_after_the_start_is_not_taken_for_the_start(make_lab):
     lab = make_lab(3)
-    lab.partition("3")
+    lab.partition("3", wait=False)
     lab.wait_for_quorum_loss("node3")
     said = json.loads(lab.exec("node3", "pmxcfs-ctl", "explain", "--json").stdout)
     assert "no-quorum" in [each["code"] for each in said["causes"]]

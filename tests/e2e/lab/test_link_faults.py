@@ -4,6 +4,7 @@ import json
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 import pytest
@@ -184,7 +185,7 @@ def test_cluster_survives_failure_of_one_of_two_links(lab):
     def says(words):
         assert words in lab.exec("node1", "corosync-cfgtool", "-s").stdout.decode()
 
-    eventually(lambda: says("disconnected"), within_s=FELT_WITHIN_S)
+    eventually(partial(says, "disconnected"), within_s=FELT_WITHIN_S)
     lab.wait()
     active.heal(LinkQuality(link=0, loss=1.0))
     assert len(send(lab, "node1", "node2", 2)) == 2

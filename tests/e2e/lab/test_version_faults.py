@@ -87,7 +87,7 @@ def test_a_node_joins_a_running_cluster_and_another_leaves_it(make_lab):
     lab.remove("node1")
     assert lab.plan.names == ("node2", "node3", "node4")
     assert lab.exec("node4", "sh", "-c", "echo after > /etc/pve/file").exit_status == 0
-    lab.partition("2")
+    lab.partition("2", wait=False)
     lab.wait(["node3", "node4"])
     lab.heal()
     assert [len(row.members) for row in lab.quick_statuses()] == [3, 3, 3]

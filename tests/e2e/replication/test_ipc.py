@@ -4,6 +4,7 @@ The IPC proxy caches the daemon's responses until their data changes.
 """
 
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -124,7 +125,7 @@ def test_ipc_returns_current_quorum_and_members(lab):
     lab.reconnect()
     await_shown(lab, ".members", b'"quorate": 1')
     assert b'"quorate": 1' in answer(lab, question)
-    eventually(lambda: _check_all_online(lab), within_s=WITHIN_S)
+    eventually(partial(_check_all_online, lab), within_s=WITHIN_S)
     assert b'"online": 0' not in answer(lab, question)
 
 

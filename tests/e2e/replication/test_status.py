@@ -83,7 +83,7 @@ def test_every_node_shows_every_nodes_address(lab, nodes):
 
 def test_both_sides_of_a_partition_show_each_other_offline(lab, nodes):
     everybody = set(lab.plan.names)
-    lab.partition("node3")
+    lab.partition("node3", wait=False)
     most = {"node1", "node2"}
     wait_for_online(nodes, {"node1": most, "node2": most, "node3": {"node3"}})
     lab.reconnect()

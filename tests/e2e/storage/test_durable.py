@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from functools import partial
 
 import pytest
 from pmxcfs_lab.eventually import eventually
@@ -155,11 +156,11 @@ def test_fsync_fails_on_an_isolated_node(lab, nodes):
     def shows(text):
         assert text in lab.exec("node3", "cat", "/tmp/late").stdout.decode()
 
-    eventually(lambda: shows("written"), within_s=WITHIN_S)
+    eventually(partial(shows, "written"), within_s=WITHIN_S)
     lab.partition("3")
-    eventually(lambda: _is_read_only(nodes["node3"]), within_s=WITHIN_S)
+    eventually(partial(_is_read_only, nodes["node3"]), within_s=WITHIN_S)
     lab.exec("node3", "touch", "/tmp/go")
-    eventually(lambda: shows("["), within_s=FSYNC_WAIT_S + 2 * SLACK_S)
+    eventually(partial(shows, "["), within_s=FSYNC_WAIT_S + 2 * SLACK_S)
     last = lab.exec("node3", "cat", "/tmp/late").stdout.decode().splitlines()[-1]
     word, took_s = json.loads(last)
     assert promise(nodes["node3"]) == "nothing"

@@ -1,6 +1,7 @@
 """The subcommands of ``pmxcfs-ctl cluster`` survive kills, slow disks and dead hosts."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from pmxcfs_lab.eventually import eventually
@@ -43,14 +44,14 @@ def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
 
     cook.run("node1", "echo kept >/etc/pve/greeting")
     repeat("node1", "pmxcfs-ctl cluster create demo")
-    eventually(lambda: is_well(cook, "node1"), within_s=WITHIN_S)
+    eventually(partial(is_well, cook, "node1"), within_s=WITHIN_S)
     cook.run("node1", "timeout -s KILL 1.5 pmxcfs-ctl cluster invite node2 10.97.0.2 || true")
     invitation = cook.run("node1", "pmxcfs-ctl cluster invite node2 10.97.0.2")
     repeat("node2", "pmxcfs-ctl cluster join --yes", invitation)
-    eventually(lambda: is_well(cook, "node1", "node2"), within_s=WITHIN_S)
+    eventually(partial(is_well, cook, "node1", "node2"), within_s=WITHIN_S)
     assert cook.run("node2", "cat /etc/pve/greeting") == b"kept\n"
     repeat("node2", "pmxcfs-ctl cluster leave --yes")
-    eventually(lambda: is_well(cook, "node1"), within_s=WITHIN_S)
+    eventually(partial(is_well, cook, "node1"), within_s=WITHIN_S)
     assert "no cluster" in state_of(cook, "node2")
     assert cook.run("node2", "cat /etc/pve/greeting") == b"kept\n"
 
@@ -88,7 +89,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     lab = make_lab(2, options=Options(crypto=True))
     cook = Cook(lab)
     lab.kill("node2")
-    eventually(lambda: is_read_only(cook, "node1"), within_s=WITHIN_S)
+    eventually(partial(is_read_only, cook, "node1"), within_s=WITHIN_S)
     on_terminal = "script -qec 'pmxcfs-ctl cluster remove node2' /dev/null"
     refused = cook.shell("node1", on_terminal, b"no\n")
     assert refused.exit_status == 1
@@ -109,7 +110,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     cook.run("node1", "ip link set eth0 up")
     joined = cook.shell("node2", "pmxcfs-ctl cluster join --yes", invitation)
     assert joined.exit_status == 0, joined.stdout
-    eventually(lambda: is_well(cook, "node1", "node2"), within_s=WITHIN_S)
+    eventually(partial(is_well, cook, "node1", "node2"), within_s=WITHIN_S)
     assert cook.run("node2", "cat /etc/pve/greeting") == b"new\n"
 
 

@@ -50,7 +50,7 @@ def test_the_manuals_recipe_merges_the_changes_of_both_sides(lab):
     fault.split(lab)
     cook.run("node1", ON_ONE)
     cook.run("node2", ON_TWO)
-    lab.partition("1", "2")  # a second partition must not keep the first from ending
+    lab.partition("1", "2", wait=False)  # a second partition must not keep the first from ending
     fault.reconnect(lab)
 
     assert b"that the cluster does not have" in cook.shell("node1", "pmxcfs-ctl explain").stdout

@@ -1,5 +1,7 @@
 """The manual's recipes for operators work as documented."""
 
+from functools import partial
+
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.plan import Options
@@ -197,7 +199,7 @@ def test_documented_cluster_lifecycle_works(hosts):
     for recipe in (after_rename(remove), *rest):
         carry_out(cook, recipe)
     cook.run("node2", "systemctl restart corosync")  # makes corosync read the key from disk
-    eventually(lambda: has_both_votes(cook), within_s=SETTLED_WITHIN_S)
+    eventually(partial(has_both_votes, cook), within_s=SETTLED_WITHIN_S)
     cook.run("node3", START_QNETD)  # the host that has left is the third machine
     carry_out(cook, add_device)
 

@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -137,14 +138,14 @@ def test_plain_watch_reconnects_and_reports_it(running, watch):
     def has_keys(*keys):
         assert [next(iter(json.loads(line))) for line in watching.lines] == list(keys)
 
-    eventually(lambda: has_keys("watching"), within_s=WITHIN_S)
+    eventually(partial(has_keys, "watching"), within_s=WITHIN_S)
     running.stop()
     running.start("-l")
-    eventually(lambda: has_keys("watching", "disconnected", "watching"), within_s=WITHIN_S)
+    eventually(partial(has_keys, "watching", "disconnected", "watching"), within_s=WITHIN_S)
     (running.mountpoint / "unwatched").mkdir()
     (running.mountpoint / "other").mkdir()
     expected = ("watching", "disconnected", "watching", "change")
-    eventually(lambda: has_keys(*expected), within_s=WITHIN_S)
+    eventually(partial(has_keys, *expected), within_s=WITHIN_S)
     assert json.loads(watching.lines[-1])["change"]["path"] == "other"
 
 

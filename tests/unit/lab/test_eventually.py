@@ -4,7 +4,7 @@ import re
 from functools import partial
 
 import pytest
-from pmxcfs_lab import Completed, LabError, LabWarning, eventually, wait_until
+from pmxcfs_lab import Completed, LabError, eventually, wait_until
 from testinfra.modules.file import File
 
 
@@ -24,20 +24,31 @@ def test_non_assertion_error_ends_the_wait_immediately():
         eventually(check, within_s=60)
 
 
-@pytest.mark.parametrize("result", [False, 0, [], {}, set(), Completed(1, b"", b"")])
+@pytest.mark.parametrize("result", [False, 0, None, "", b"", [], {}, set(), Completed(1, b"", b"")])
 def test_a_false_condition_is_retried_and_fails_in_the_end(result):
     assert eventually(partial(next, iter([result, result, "at last"])), every_s=0) == "at last"
     with pytest.raises(AssertionError, match=re.escape(f"the check returned {result!r}")):
         eventually(lambda: result, within_s=0)
 
 
-@pytest.mark.parametrize("result", [None, "", b""])
-def test_the_result_of_an_assertion_or_a_silent_command_is_success(result):
-    assert eventually(lambda: result, within_s=0) == result
+def test_a_function_whose_assertions_hold_needs_no_result():
+    def check(number=1):
+        assert number
+
+    assert eventually(check, within_s=0) is None
+    assert eventually(partial(check, 2), within_s=0) is None
 
 
-def test_a_file_without_a_question_warns():
-    with pytest.warns(LabWarning, match="always true"):
+def test_empty_output_of_a_function_is_no_success():
+    def check():
+        return b""
+
+    with pytest.raises(AssertionError, match="returned b''"):
+        eventually(check, within_s=0)
+
+
+def test_a_file_without_a_question_is_refused():
+    with pytest.raises(LabError, match="always true"):
         eventually(partial(File, "/nonexistent"))
 
 

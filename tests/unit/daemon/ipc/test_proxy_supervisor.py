@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -112,7 +113,7 @@ async def test_proxy_out_of_descriptors_stays_idle_while_clients_wait(nursery, m
         resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, (none_left, limits[1]))
         line = socket.socket(socket.AF_UNIX)
         line.connect(f"\0{NAME}".ljust(108, "\0"))
-        eventually(lambda: _rests(proxy.pid), within_s=WITHIN_S)
+        eventually(partial(_rests, proxy.pid), within_s=WITHIN_S)
         assert first.ask(1, b"x") == (0, b"x")
         resource.prlimit(proxy.pid, resource.RLIMIT_NOFILE, limits)
         assert _answers()

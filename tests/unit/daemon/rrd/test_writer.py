@@ -237,7 +237,7 @@ def test_a_restart_of_rrdcached_loses_nothing_of_its_journal(scene, journaling):
     scene.put_only(60)
     scene.put_only(0)
     journaling.start()
-    eventually(lambda: _assert(scene.writer.written == 60), within_s=WITHIN_S, every_s=EVERY_S)
+    eventually(lambda: scene.writer.written == 60, within_s=WITHIN_S, every_s=EVERY_S)
     journaling.write(scene.base / FILE)
     assert scene.last_s() == NOW_S
     assert scene.minutes_known() >= 59
@@ -352,7 +352,7 @@ def test_putting_never_waits_for_rrdcached(scene, rrdcached, logs):
     rrdcached.hang()
     scene.make(answer_s_max=1000.0, queue_max=10).start()
     scene.put_only()
-    eventually(lambda: _assert(len(scene.writer) == 0), within_s=WITHIN_S, every_s=EVERY_S)
+    eventually(lambda: len(scene.writer) == 0, within_s=WITHIN_S, every_s=EVERY_S)
     for _ in range(15):
         scene.put_only()
     assert len(scene.writer) == 10
@@ -362,17 +362,13 @@ def test_putting_never_waits_for_rrdcached(scene, rrdcached, logs):
     assert scene.writer.stop(WITHIN_S)
 
 
-def _assert(holds):
-    assert holds
-
-
 def test_full_queue_drops_values_and_logs_it(scene, logs):
     scene.make(queue_max=4)
     for number in range(10):
         scene.put_only(100 - number)
     assert len(scene.writer) == 4
     scene.writer.start()
-    eventually(lambda: _assert(scene.writer.written == 4), within_s=WITHIN_S, every_s=EVERY_S)
+    eventually(lambda: scene.writer.written == 4, within_s=WITHIN_S, every_s=EVERY_S)
     scene.put()
     assert scene.counts == (5, 0, 6)
     assert [line["waiting"] for line in logs] == [4], "one line a second"
