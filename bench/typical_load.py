@@ -129,7 +129,8 @@ class Load:
 def replace(path: Path, text: str) -> None:
     """Write a temporary file and rename it, as the tools do."""
     draft = path.with_name(f"{path.name}.tmp.{os.getpid()}")
-    draft.write_text(text)
+    with draft.open("x") as file:
+        file.write(text)
     draft.rename(path)
 
 

@@ -37,6 +37,7 @@ from pmxcfs.daemon.admin.kept_trees import announce_kept_trees
 from pmxcfs.daemon.admin.metrics_listener import MetricsListener
 from pmxcfs.daemon.admin.node_state import node_name
 from pmxcfs.daemon.admin.sockets import serve_socket
+from pmxcfs.daemon.fuse.drafts import Drafts
 from pmxcfs.daemon.fuse.mount import Mount, open_mount
 from pmxcfs.daemon.fuse.operations import PmxcfsOperations
 from pmxcfs.daemon.history.feed import ChangeFeed
@@ -73,6 +74,9 @@ log = get_logger("main")
 
 FIRST_SYNCHRONISATION_S_MAX = 2.0
 FIRST_SYNCHRONISATION_POLL_S = 0.005
+
+LAST_DRAFTS_S_MAX = 3.0
+"""How long the drafts get to be published after another program has unmounted the file system."""
 
 LAST_METRICS_S_MAX = 1.0
 """How long a stopping daemon waits for its last metrics to be written."""
@@ -250,6 +254,7 @@ async def _serve(
     run_dir = options.run_dir
     control = ControlServer(answers.all())
     is_served = trio.Event()
+    drafts = components.operations.drafts
     async with (
         open_mount(
             components.operations,
@@ -257,7 +262,7 @@ async def _serve(
             options.fuse_binding,
             moves_files_to=options.state_dir if options.moves_stray_files else None,
         ) as mount,
-        _handle_signals(mount, stored, supervisor),
+        _handle_signals(mount, drafts, stored, supervisor),
         nullcontext()
         if components.cluster is None
         else components.cluster.stay_connected(is_served),
@@ -292,6 +297,8 @@ async def _serve(
             on_ready()
             supervisor.notify_ready(mode, options.mountpoint)
             await ended.wait()
+        with trio.move_on_after(LAST_DRAFTS_S_MAX):
+            await drafts.stop()
         components.storage.begin_stop()
         _note_in_sync(components)
         supervisor.notify_stopping()
@@ -333,7 +340,7 @@ async def _serve_mount(mount: Mount, ended: trio.Event) -> None:
 
 @asynccontextmanager
 async def _handle_signals(
-    mount: Mount, stored: OpenStorage, supervisor: ServiceManager
+    mount: Mount, drafts: Drafts, stored: OpenStorage, supervisor: ServiceManager
 ) -> AsyncIterator[None]:
     """Shut the daemon down if SIGTERM or SIGINT arrives during the ``with`` block.
 
@@ -341,13 +348,14 @@ async def _handle_signals(
     same effect, unless the daemon runs under systemd.
     """
     async with trio.open_nursery() as nursery:
-        await nursery.start(_stop_on_signal, mount, stored, supervisor)
+        await nursery.start(_stop_on_signal, mount, drafts, stored, supervisor)
         yield
         nursery.cancel_scope.cancel()
 
 
 async def _stop_on_signal(
     mount: Mount,
+    drafts: Drafts,
     stored: OpenStorage,
     supervisor: ServiceManager,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
@@ -365,5 +373,5 @@ async def _stop_on_signal(
                 continue
             boost.begin_stop()
             log.info("received a signal to stop", signal=signal.Signals(received).name)
-            await prepare_stop(stored, supervisor.extend_timeout)
+            await prepare_stop(stored, drafts.stop, supervisor.extend_timeout)
             mount.stop()

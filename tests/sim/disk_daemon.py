@@ -167,7 +167,7 @@ class Daemon:
                         await self._store_ahead()
                 is_idle = self._rng.random() < 0.5
                 if is_idle:
-                    await prepare_stop(stored, lambda seconds: None)
+                    await prepare_stop(stored, trio.lowlevel.checkpoint, lambda seconds: None)
                 self._act()
                 self._is_serving = False
                 with trio.move_on_after(STOP_S):

@@ -46,7 +46,13 @@ def check_limits(tree: Tree, operation: Operation) -> None:
     if isinstance(operation, Write):
         end = operation.offset + len(operation.data)
         entry = tree.find(operation.path)
-        growth_bytes = 0 if entry is None else max(0, end - entry.size)
+        if entry is not None:
+            growth_bytes = max(0, end - entry.size)
+        elif operation.creates:
+            check_limits(tree, Create(operation.path))
+            growth_bytes = end
+        else:
+            return
         if growth_bytes and tree.content_size_bytes + growth_bytes > CONTENT_BYTES_MAX:
             raise OperationError(ENOSPC)
     elif isinstance(operation, (Create, Mkdir)):

@@ -39,19 +39,24 @@ class Write:
     """Write ``data`` at ``offset`` (bytes) of an existing file.
 
     With ``truncate`` the file ends after the data, so truncating to N bytes is an empty write at
-    offset N.
+    offset N. With ``creates``, a missing file is created first. No message can say that, so only a
+    standalone node has such writes.
     """
 
     path: Final[bytes]
     offset: Final[int]
     data: Final[bytes]
     truncate: Final[bool]
+    creates: Final[bool]
 
-    def __init__(self, path: bytes, offset: int, data: bytes, truncate: bool = False) -> None:
+    def __init__(
+        self, path: bytes, offset: int, data: bytes, truncate: bool = False, creates: bool = False
+    ) -> None:
         self.path = path
         self.offset = offset
         self.data = data
         self.truncate = truncate
+        self.creates = creates
 
 
 @value(slots=True, unsafe_hash=True)

@@ -218,7 +218,9 @@ def write(work: Workspace, operation: Write) -> int:
         raise OperationError(EEXIST)
     entry = work.tree.child(parent, name)
     if entry is None:
-        raise OperationError(ENOENT)
+        if not operation.creates:
+            raise OperationError(ENOENT)
+        entry = _new_entry(work, parent, EntryType.FILE, name)
     if entry.type is EntryType.DIRECTORY:
         raise OperationError(ENOTDIR)
     size, data = content_after_write(entry.data, operation)

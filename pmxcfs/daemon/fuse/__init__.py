@@ -25,6 +25,10 @@ and a directory's id identifies its path.**
   So caching only starts with an id's first GETATTR or CREATE reply, not with its LOOKUP reply.
 - **Status files.** Each keeps its id. To take a new id the kernel needs the directory's lock,
   which a create holds while it waits for the group.
+- **A standalone node** is the exception. Its files only change through this kernel, which keeps its
+  own cache valid, so their names and attributes are cached for a second from the first LOOKUP.
+  The daemon itself changes drafts, status files, locks and ``cluster-id``, so the rule holds for
+  those. A node only joins a cluster with a restart, and so with a new mount.
 
 =======================  ==========================================================================
 ``inodes``               the record of each id: a file, a draft or a directory

@@ -1,29 +1,43 @@
 """Makes a save one message, by keeping its temporary file on this node.
 
-Proxmox creates ``NAME.tmp.PID``, writes it, and renames it to ``NAME``. If ``NAME`` exists, the
-temporary file is a *draft*: only this mount has it. Its rename sends the content in one WRITE that
-truncates ``NAME``, which every daemon applies atomically.
+Proxmox creates ``NAME.tmp.PID`` with ``O_EXCL``, writes it, and at once renames it to ``NAME``.
+Such a file is a *draft*: only this mount has it. Its rename sends the content in one WRITE that
+truncates ``NAME``, which every daemon applies atomically. No message creates a file with content,
+so only a standalone node has drafts for a missing ``NAME``.
 
 Anything else that needs the file in the tree *publishes* it first, with the usual CREATE and WRITE.
-A timer does so too. If that fails, the draft refuses everything but its removal, so that an
-incomplete file never replaces its target.
+So do a timer, and the daemon's stop.
+
+A draft that cannot be saved or published is removed. An incomplete file must never replace its
+target, so the program learns of that at its next call:
+
+- a descriptor fails with the error, and a call by name finds no file,
+- an ``open`` that would create the file again, to continue it, fails once with the error,
+- what the tree got of the file is hidden, until it can be deleted.
 
 Source: docs/formats.md, "Saves".
 """
 
 from collections.abc import Callable, Collection, Coroutine
-from errno import EEXIST, ENOENT, ENOTDIR
+from errno import EEXIST, EIO, ENOENT, ENOTDIR
+from os import O_EXCL, O_TRUNC, strerror
+from time import monotonic
 from typing import Any, Final
 
 from pmxcfs.core.errors import OperationError
+from pmxcfs.core.log import get_logger
 from pmxcfs.core.tree.entry import is_lock_path
+from pmxcfs.core.tree.guests import is_guest_directory
 from pmxcfs.core.tree.operations import Create, Delete, Operation, Write, is_replacement
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.daemon.fuse.inode_table import InodeTable
-from pmxcfs.daemon.fuse.inodes import Draft, File
+from pmxcfs.daemon.fuse.inodes import Directory, Draft, File
 from pmxcfs.daemon.loop.coroutines import CoroutineRunner, Future
 from pmxcfs.daemon.loop.event_loop import callback_scheduler
+from pmxcfs.daemon.replication.core import Mode
 from pmxcfs.daemon.replication.replica import Replica
+
+log = get_logger("main")
 
 
 class InFlight:
@@ -67,6 +81,11 @@ PERIOD_S = 0.25
 
 DRAFTS_MAX: Final = 64
 
+RETRY_S = 5.0
+"""The pause after a leftover could not be deleted."""
+
+LOSSES_MAX: Final = 1024
+
 Submit = Callable[[Operation, int, File | None], Coroutine[Any, Any, None]]
 
 
@@ -74,7 +93,7 @@ class Drafts:
     """Creates, saves, publishes and removes the drafts in ``InodeTable.drafts``.
 
     Args:
-        in_flight: has a draft's path while the draft is being sent.
+        in_flight: has a draft's path while the draft or its leftover is being changed.
         submit: makes a change for a process, through a file.
     """
 
@@ -83,26 +102,40 @@ class Drafts:
     ) -> None:
         self._inodes = inodes
         self._drafts = inodes.drafts
+        self._leftovers = inodes.leftovers
         self._replica = replica
         self._in_flight = in_flight
         self._submit = submit
-        self._is_timer_set = False
+        self._losses: dict[bytes, int] = {}  # the errno of each failed publication, by path
+        self._retry_s = 0.0
+        self._is_timer_set = self._is_stopping = False
 
-    def create(self, path: bytes, caller: int) -> Draft | None:
+    def create(self, directory: Directory, path: bytes, flags: int, caller: int) -> Draft | None:
         """Return a new draft; None if the file must be created in the tree."""
+        errno = self._losses.pop(path, 0)
+        if errno and not flags & (O_EXCL | O_TRUNC):
+            raise OperationError(errno)
         target, separator, pid = path.rpartition(b".tmp.")
-        if not separator or pid != b"%d" % caller or len(self._drafts) >= DRAFTS_MAX:
+        if not (flags & O_EXCL and separator and pid == b"%d" % caller):
             return None
-        if target == COROSYNC_CONF or is_lock_path(target) or not self._replica.may_replace:
+        if self._is_stopping or len(self._drafts) >= DRAFTS_MAX or not self._may_save(target):
             return None
-        tree = self._inodes.tree
-        entry = tree.find(target)
-        if entry is None or entry.is_directory or target.endswith(b"/"):
-            return None
-        if tree.find(path) is not None or self._in_flight.has(path):
+        parent = directory.entry
+        if parent is None or self._inodes.tree.find(path) is not None or self._in_flight.has(path):
             return None
         self._set_timer()
-        return self._inodes.add_draft(path, target, entry.parent, caller)
+        return self._inodes.add_draft(path, target, parent.inode, caller)
+
+    def _may_save(self, target: bytes) -> bool:
+        """Whether one message can put a file at this path."""
+        if not target or target.endswith(b"/") or not self._replica.may_replace:
+            return False
+        if target == COROSYNC_CONF or is_lock_path(target):
+            return False
+        entry = self._inodes.tree.find(target)
+        if entry is None:
+            return self._replica.is_standalone and not is_guest_directory(target)
+        return not entry.is_directory
 
     async def settled(self, path: bytes) -> Draft | None:
         """Return the draft at a path, or None. If it is being sent, first wait for the outcome."""
@@ -110,17 +143,17 @@ class Drafts:
             await self._in_flight.ended(path)
         return self._drafts.get(path)
 
-    async def save(self, path: bytes, target: bytes, caller: int) -> bool:
+    async def save(self, draft: Draft, target: bytes, caller: int) -> bool:
         """Rename a draft with one message. Return false if the rename must still be sent."""
-        draft = await self.settled(path)
-        if draft is None:
-            return False
-        write = Write(target, 0, draft.entry.data, True)
-        is_save = target == draft.target and is_replacement(write)
-        may_save = is_save and not draft.errno and self._replica.may_replace
-        if may_save and await self._replace(draft, write, caller):
-            return True
-        await self.publish(path)
+        path = draft.path
+        if self._in_flight.has(path):
+            await self.settled(path)
+        if draft.is_local and target == draft.target and self._may_save(target):
+            is_new = self._inodes.tree.find(target) is None
+            write = Write(target, 0, draft.entry.data, True, is_new)
+            if is_replacement(write) and await self._replace(draft, write, caller):
+                return True
+        await self.publish(draft)
         return False
 
     async def _replace(self, draft: Draft, write: Write, caller: int) -> bool:
@@ -134,7 +167,9 @@ class Drafts:
             await self._submit(write, caller, draft)
             is_saved = True
         except OperationError as error:
-            if error.errno not in (ENOENT, ENOTDIR, EEXIST):  # EEXIST: the guest has moved
+            if error.errno not in (ENOENT, ENOTDIR, EEXIST):  # EEXIST: the VMID is elsewhere
+                if draft.is_local:
+                    self._inodes.remove_draft(draft, error.errno)
                 raise
         finally:
             draft.is_saving = False
@@ -142,14 +177,12 @@ class Drafts:
             self._in_flight.end(path)
         return is_saved
 
-    async def publish(self, path: bytes) -> None:
-        """Put the draft at a path into the tree, if there is one, or raise why that has failed."""
-        draft = await self.settled(path)
-        if draft is not None:
-            self._begin_publishing(draft)
-            await self.settled(path)
-            if draft.errno:
-                raise OperationError(draft.errno)
+    async def publish(self, draft: Draft) -> None:
+        """Put a draft into the tree, or raise why that has failed."""
+        self._begin_publishing(draft)
+        await self.settled(draft.path)
+        if draft.errno:
+            raise OperationError(draft.errno)
 
     async def publish_below(self, directory: bytes, creators: Collection[int] = ()) -> bool:
         """Publish the drafts below a directory, except those whose rename is under way.
@@ -160,7 +193,7 @@ class Drafts:
         drafts = [
             draft
             for path, draft in self._drafts.items()
-            if path.startswith(prefix) and not draft.is_saving and not draft.errno
+            if path.startswith(prefix) and not draft.is_saving
             if not creators or draft.creator in creators
         ]
         for draft in drafts:
@@ -169,32 +202,90 @@ class Drafts:
             await self.settled(draft.path)
         return not any(draft.errno for draft in drafts)
 
-    async def remove(self, path: bytes, caller: int) -> bool:
-        """Remove the draft at a path, and any part of it in the tree; false if there is none."""
+    async def stop(self) -> None:
+        """Make no more drafts, and publish all, so that programs find them after a restart."""
+        self._is_stopping = True
+        for draft in list(self._drafts.values()):
+            self._begin_publishing(draft)
+        for path in [*self._drafts, *self._leftovers]:
+            while self._in_flight.has(path):
+                await self._in_flight.ended(path)
+
+    async def remove(self, path: bytes) -> bool:
+        """Remove the draft at a path; return false if there is none."""
         draft = await self.settled(path)
-        if draft is None:
-            return False
-        if draft.errno not in (0, EEXIST) and self._inodes.tree.find(path) is not None:
-            await self._submit(Delete(path), caller, None)
-        self._inodes.remove_draft(draft)
-        return True
+        if draft is not None:
+            self._inodes.remove_draft(draft)
+        return draft is not None
 
     def _begin_publishing(self, draft: Draft) -> None:
         """Publish in the background, so that an interrupted caller cannot fail another's save."""
-        if draft.is_local and not draft.errno and not self._in_flight.has(draft.path):
+        if draft.is_local and not self._in_flight.has(draft.path):
             CoroutineRunner(self._publish(draft)).run()
 
     async def _publish(self, draft: Draft) -> None:
         path, data = draft.path, draft.entry.data
+        is_created = False
         self._in_flight.begin(path)
         try:
             await self._submit(Create(path), draft.creator, None if data else draft)
+            is_created = True
             if data:
                 await self._submit(Write(path, 0, data), draft.creator, draft)
         except OperationError as error:
-            draft.errno = error.errno
+            if draft.is_local:  # otherwise the tree has all of it, and only the commit has failed
+                self._give_up(draft, error.errno, may_be_in_tree=is_created or error.errno == EIO)
         finally:
             self._in_flight.end(path)
+
+    def _give_up(self, draft: Draft, errno: int, *, may_be_in_tree: bool) -> None:
+        path = draft.path
+        log.warning(
+            "removed the temporary file of an unfinished save, since it could not be stored",
+            path=path.decode(errors="replace"),
+            error=strerror(errno),
+        )
+        self._inodes.remove_draft(draft, errno)
+        if errno != ENOENT:  # otherwise it is gone with its directory
+            if len(self._losses) >= LOSSES_MAX:
+                del self._losses[next(iter(self._losses))]
+            self._losses[path] = errno
+        if may_be_in_tree:
+            self._leftovers[path] = draft
+            self._begin_deleting(path)
+            self._set_timer()
+
+    async def delete_leftover(self, path: bytes) -> None:
+        """Delete what a failed publication may have put at a path, or raise why that has failed."""
+        while path in self._leftovers and self._in_flight.has(path):
+            await self._in_flight.ended(path)
+        if path in self._leftovers:
+            await self._delete(path)
+
+    def _begin_deleting(self, path: bytes) -> None:
+        if self._replica.mode is Mode.SYNCED and self._replica.refusal is None:
+            CoroutineRunner(self._try_to_delete(path)).run()
+
+    async def _try_to_delete(self, path: bytes) -> None:
+        try:
+            await self._delete(path)
+        except OperationError:
+            self._retry_s = monotonic() + RETRY_S
+
+    async def _delete(self, path: bytes) -> None:
+        draft, entry = self._leftovers[path], self._inodes.tree.find(path)
+        self._in_flight.begin(path)
+        try:
+            # If the tree has nothing, a CREATE that has timed out may still be delivered.
+            if entry is None or (not entry.is_directory and entry.data in (b"", draft.entry.data)):
+                await self._submit(Delete(path), draft.creator, None)
+        except OperationError as error:
+            if error.errno != ENOENT:
+                self._in_flight.end(path)
+                raise
+        del self._leftovers[path]
+        self._inodes.drop_listing(entry)
+        self._in_flight.end(path)
 
     def _set_timer(self) -> None:
         if not self._is_timer_set:
@@ -207,5 +298,9 @@ class Drafts:
             if draft.is_old:
                 self._begin_publishing(draft)
             draft.is_old = True
-            if draft.is_local and not draft.errno:
-                self._set_timer()
+        for path in list(self._leftovers):
+            is_idle = path in self._leftovers and not self._in_flight.has(path)
+            if is_idle and monotonic() >= self._retry_s:
+                self._begin_deleting(path)
+        if self._drafts or self._leftovers:
+            self._set_timer()

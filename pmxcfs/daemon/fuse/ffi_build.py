@@ -73,7 +73,7 @@ _CALLBACKS = """
 {storage} void pmxcfs_on_releasedir(fuse_req_t, uint64_t);
 {storage} void pmxcfs_on_fsyncdir(fuse_req_t);
 {storage} void pmxcfs_on_statfs(fuse_req_t);
-{storage} void pmxcfs_on_create(fuse_req_t, fuse_ino_t, const char *, uint32_t);
+{storage} void pmxcfs_on_create(fuse_req_t, fuse_ino_t, const char *, uint32_t, int);
 {storage} void pmxcfs_on_interrupt(fuse_req_t);
 """
 

@@ -11,10 +11,19 @@ from typing import Final
 
 from pmxcfs.core.errors import OperationError
 from pmxcfs.core.log import get_logger
-from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode, is_lock_path
+from pmxcfs.core.tree.paths import CLUSTER_ID
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.fuse.attributes import ROOT_ID, InodeId, Stat
-from pmxcfs.daemon.fuse.inodes import Directory, Draft, File, KernelInode, is_draft, synthetic_entry
+from pmxcfs.daemon.fuse.inodes import (
+    CACHE_S,
+    Directory,
+    Draft,
+    File,
+    KernelInode,
+    is_draft,
+    synthetic_entry,
+)
 from pmxcfs.daemon.fuse.retention import Retained, RetiredIds
 from pmxcfs.daemon.replication.replica import Replica
 from pmxcfs.daemon.virtual_files import VirtualFile, VirtualLink, VirtualObject
@@ -49,6 +58,8 @@ class InodeTable:
         on_replacing: called before an open file gets the content of another file.
         virtual: the virtual files and links by name, with their inode numbers.
         drafts: the files that only this mount has, by path.
+        leftovers: the drafts whose failed publication may have left a part in the tree, by path.
+            Programs do not see those paths.
         notifications: the number of invalidations sent.
     """
 
@@ -56,6 +67,7 @@ class InodeTable:
         self.notify: Callable[[InodeId], None] | None = None
         self.on_replacing: Callable[[File, Entry], None] | None = None
         self.drafts: dict[bytes, Draft] = {}
+        self.leftovers: dict[bytes, Draft] = {}
         self.notifications = 0
         # A replacement keeps the tree's inode, but programs must see that it is another file.
         self._local_inos: dict[Inode, int] = {}
@@ -172,15 +184,17 @@ class InodeTable:
             self._known[draft.number] = draft
             return self._reference(draft)
         entry = self.find(parent, name)
-        if entry is None:
+        if entry is None or (self.leftovers and parent.below(name) in self.leftovers):
             return None
         if entry.is_directory:
             return self.reference_directory(parent, name)
         file = self._newest(entry.inode)
         if file is None:
             file = self._add(self._file_for(parent.below(name), entry))
-        else:
+            file.is_reachable = file.was_reachable = self._only_kernel_changes(file)
+        elif file.is_temporary_file:
             file.is_temporary_file = False
+            file.attributes = None
         return self._reference(file)
 
     def reference_directory(self, parent: Directory, name: bytes) -> Stat:
@@ -242,10 +256,13 @@ class InodeTable:
         self.drop_listing(entry)
         return draft
 
-    def remove_draft(self, draft: Draft) -> None:
-        """Remove a draft. It stays accessible to its open descriptors."""
+    def remove_draft(self, draft: Draft, errno: int = 0) -> None:
+        """Remove a draft. Its descriptors can read it. With an ``errno``, their changes fail."""
         self._end_draft(draft)
         draft.is_orphan = draft.is_removed_here = True
+        draft.errno = errno
+        if errno:  # the kernel does not know that the file is gone
+            self.invalidate(draft)
         if draft.number in self._known:
             self._orphans_like(draft).add(draft, draft.entry.size)
 
@@ -577,7 +594,17 @@ class InodeTable:
     def _build_attributes(self, inode: KernelInode) -> Stat:
         is_quorate = self._replica.is_quorate_and_ready
         if isinstance(inode, File):
-            return inode.stat(self._gid, is_quorate)
+            attributes = inode.stat(self._gid, is_quorate)
+            # A LOOKUP must end ``is_temporary_file``.
+            if self._only_kernel_changes(inode) and not inode.is_temporary_file:
+                attributes.name_timeout_s = CACHE_S
+            return attributes
         assert isinstance(inode, Directory)
         self.resolve(inode)
         return inode.stat(self._gid, is_quorate)
+
+    def _only_kernel_changes(self, file: File) -> bool:
+        """Whether only this kernel's requests change a file, so that its cache stays valid."""
+        if not self._replica.is_standalone or file.virtual is not None or is_draft(file):
+            return False
+        return not (file.is_orphan or file.path == CLUSTER_ID or is_lock_path(file.path))

@@ -9,7 +9,7 @@ from pmxcfs.daemon.fuse.retention import HeldContent
 from pmxcfs.daemon.virtual_files import VirtualFile, VirtualLink, VirtualObject
 
 CACHE_S: Final = 1
-"""How long the kernel may cache attributes, and the names of directories and links."""
+"""How long the kernel may cache attributes, and names: see ``pmxcfs.daemon.fuse``."""
 
 
 class KernelInode:
@@ -29,7 +29,8 @@ class KernelInode:
         self.path = path
         self.count = 0
         # GETATTR and CREATE set these. LOOKUP does not: the kernel sets up its inode some time
-        # after the reply, and ignores invalidations until then. FORGET clears ``is_reachable``.
+        # after the reply, and ignores invalidations until then. That is harmless if only this
+        # kernel changes the file, since it needs the inode for that. FORGET clears the first.
         self.is_reachable = self.was_reachable = False
         self.attributes: Stat | None = None
 
@@ -100,7 +101,7 @@ class Draft(File):
         is_local: whether only this mount has it. Afterwards it is an ordinary file.
         is_saving: whether its rename is under way.
         is_old: whether the timer has seen it.
-        errno: why it could not be published, or 0.
+        errno: why it could not be saved or published, and so was removed; otherwise 0.
     """
 
     def __init__(

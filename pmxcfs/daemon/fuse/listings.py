@@ -76,13 +76,17 @@ class Listings:
                 for path, draft in inodes.drafts.items()
                 if split(path)[0] == directory.path
             }
+            hidden = {
+                split(path)[1] for path in inodes.leftovers if split(path)[0] == directory.path
+            }
+            hidden.update(drafts)
             for entry in sorted(inodes.tree.children(here.inode), key=attrgetter("inode")):
                 if len(entry.name) > NAME_BYTES_MAX:  # the kernel would reject the listing
                     log.warning(
                         "omitted an entry from a directory listing: its name is too long",
                         inode=entry.inode,
                     )
-                elif not inodes.is_virtual(directory, entry.name) and entry.name not in drafts:
+                elif not inodes.is_virtual(directory, entry.name) and entry.name not in hidden:
                     names.append((entry.name, inodes.st_ino(entry), int(entry.type)))
             names += [(name, st_ino, int(EntryType.FILE)) for name, st_ino in drafts.items()]
             directory.listing = _encode(names)

@@ -247,8 +247,8 @@ def _on_statfs(request: "CData") -> None:
     _requests.answer(request, "statfs", _reply_statfs, _fs.statfs)
 
 
-def _on_create(request: "CData", parent: InodeId, name: "CData", mode: int) -> None:
-    creating = _fs.create(parent, _string(name), mode, _caller(request), opens=True)
+def _on_create(request: "CData", parent: InodeId, name: "CData", mode: int, flags: int) -> None:
+    creating = _fs.create(parent, _string(name), mode, _caller(request), flags)
     _run(request, "create", _reply_created, creating)
 
 

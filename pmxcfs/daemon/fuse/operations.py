@@ -49,7 +49,7 @@ from pmxcfs.daemon.fuse.attributes import (
 from pmxcfs.daemon.fuse.descriptors import Descriptors, content_of
 from pmxcfs.daemon.fuse.drafts import Drafts, InFlight
 from pmxcfs.daemon.fuse.inode_table import InodeTable
-from pmxcfs.daemon.fuse.inodes import Directory, Draft, File, is_draft
+from pmxcfs.daemon.fuse.inodes import Directory, Draft, File
 from pmxcfs.daemon.fuse.invalidation import Invalidator
 from pmxcfs.daemon.fuse.listings import Listings
 from pmxcfs.daemon.history.author_tracker import AuthorTracker
@@ -71,6 +71,7 @@ class PmxcfsOperations:
         cache: must be told of each change of the tree.
         descriptors: the open files.
         listings: the open directories.
+        drafts: the temporary files of saves, which only this mount has.
         requests: statistics about the FUSE requests served.
         authors: records which local process changed a file or took a lock, for the change history
             and the status report; None disables this.
@@ -95,7 +96,7 @@ class PmxcfsOperations:
         self.driver = driver
         self._ignores_chmod = ignores_chmod
         self._in_flight = InFlight()
-        self._drafts = Drafts(self.inodes, driver.replica, self._in_flight, self._change)
+        self.drafts = Drafts(self.inodes, driver.replica, self._in_flight, self._change)
 
     # Names and attributes
 
@@ -133,8 +134,8 @@ class PmxcfsOperations:
         """
         inode = self.inodes.get(number)
         file = inode if isinstance(inode, File) else None
-        if is_draft(inode):
-            await self._drafts.publish(inode.path)
+        if isinstance(inode, Draft):
+            await self.drafts.publish(inode)
         if self.is_strict:
             check_portable(inode.path, self.inodes.attributes(inode), wanted)
         if not self._ignores_chmod:
@@ -174,6 +175,8 @@ class PmxcfsOperations:
         directory = self.inodes.directory(parent)
         path = self._new_path(directory, name)
         _check_directory_path(path)
+        if self.inodes.leftovers:
+            await self.drafts.delete_leftover(path)
         await self._change(Mkdir(path), caller)
         return self.inodes.reference_directory(directory, name)
 
@@ -188,7 +191,7 @@ class PmxcfsOperations:
         if self.inodes.drafts:
             if kind is EntryType.DIRECTORY:
                 await self._publish_before_removal(path, caller)
-            elif await self._drafts.remove(path, caller):
+            elif await self.drafts.remove(path):
                 return
         entry = self.inodes.find(directory, name)
         if entry is not None:
@@ -204,10 +207,10 @@ class PmxcfsOperations:
         A lock must not wait for the drafts of other programs, since they may wait for a disk.
         """
         if not is_lock_path(directory):
-            await self._drafts.publish_below(directory)
+            await self.drafts.publish_below(directory)
             return
         holder = None if self.authors is None else self.authors.lock_holders.get(directory)
-        await self._drafts.publish_below(b"", (caller, caller if holder is None else holder.pid))
+        await self.drafts.publish_below(b"", (caller, caller if holder is None else holder.pid))
 
     async def rename(
         self, parent: InodeId, name: bytes, to: InodeId, new_name: bytes, flags: int, caller: int
@@ -221,12 +224,9 @@ class PmxcfsOperations:
         old, new = self.inodes.directory(parent), self.inodes.directory(to)
         path = self._path(old, name)
         target_path = self._new_path(new, new_name)
-        if self.inodes.drafts:
-            await self._drafts.publish_below(path)
-            await self._drafts.publish_below(target_path)
-            await self._drafts.publish(target_path)
-            if await self._drafts.save(path, target_path, caller):
-                return
+        has_drafts = self.inodes.drafts or self.inodes.leftovers
+        if has_drafts and await self._rename_draft(path, target_path, caller):
+            return
         source, target = self.inodes.find(old, name), self.inodes.find(new, new_name)
         if source is not None:
             if target is not None:
@@ -248,23 +248,43 @@ class PmxcfsOperations:
             self._in_flight.end(target_path)
         self.inodes.note_renamed(old, name, new, new_name)
 
+    async def _rename_draft(self, path: bytes, target: bytes, caller: int) -> bool:
+        """Save a draft and return true, or else bring the tree up to date for a rename."""
+        draft, replaced = self.inodes.drafts.get(path), self.inodes.drafts.get(target)
+        if path in self.inodes.leftovers:  # its publication has failed since the kernel's LOOKUP
+            raise OperationError(ENOENT)
+        if replaced is not None:
+            await self.drafts.publish(replaced)
+        if self.inodes.leftovers:
+            await self.drafts.delete_leftover(target)
+        if draft is not None:
+            return await self.drafts.save(draft, target, caller)
+        await self.drafts.publish_below(path)
+        await self.drafts.publish_below(target)
+        return False
+
     # Files
 
     async def create(
-        self, parent: InodeId, name: bytes, mode: int, caller: int, opens: bool = False
+        self, parent: InodeId, name: bytes, mode: int, caller: int, flags: int | None = None
     ) -> Stat:
         """Create a new regular file; fail with ENOSYS if ``mode`` asks for another file type.
 
-        With ``opens``, the file counts as open until ``release``. Its handle is its id.
+        With the ``flags`` of an ``open``, the file is open until ``release``. Its handle is its id.
         """
         if not stat.S_ISREG(mode):
             raise OperationError(ENOSYS)
-        path = self._new_path(self.inodes.directory(parent), name)
+        directory = self.inodes.directory(parent)
+        path = self._new_path(directory, name)
         _check_file_path(path)
-        file: File | None = self._drafts.create(path, caller) if opens else None
+        if self.inodes.leftovers:
+            await self.drafts.delete_leftover(path)
+        file: File | None = None
+        if flags is not None:
+            file = self.drafts.create(directory, path, flags, caller)
         if file is None:
             file = self.inodes.new_file(path)
-            file.opens = int(opens)
+            file.opens = int(flags is not None)
             try:
                 await self._change(Create(path), caller, file)
             except BaseException:
@@ -330,8 +350,8 @@ class PmxcfsOperations:
             is_conf and await self.driver.conf_validator.problems_of(file.entry.data)
         ):
             raise OperationError(EIO)
-        if is_draft(file):
-            await self._drafts.publish(file.path)
+        if isinstance(file, Draft):
+            await self.drafts.publish(file)
         await self._publish_drafts()
         if file.path == DEBUG_FILE:  # no other program needs this file's lock in the kernel
             await self.driver.fsyncs.wait_in_full()
@@ -344,7 +364,7 @@ class PmxcfsOperations:
         await self.driver.fsyncs.wait()
 
     async def _publish_drafts(self) -> None:
-        if self.inodes.drafts and not await self._drafts.publish_below(b""):
+        if self.inodes.drafts and not await self.drafts.publish_below(b""):
             raise OperationError(EIO)
 
     # The write path
@@ -425,6 +445,8 @@ class PmxcfsOperations:
         while True:
             while self._in_flight.has(file.path) and not file.is_orphan:
                 await self._in_flight.ended(file.path)
+            if isinstance(file, Draft) and file.errno:
+                raise OperationError(file.errno)
             write = _write_to(file, offset, data, truncate)
             if file.is_orphan:
                 size, text = content_after_write(content_of(file), write)
@@ -488,12 +510,9 @@ def _write_to(file: File, offset: int | None, data: bytes, truncate: bool) -> Wr
 
 
 def _write_draft(draft: Draft, write: Write) -> None:
-    if draft.errno:
-        raise OperationError(draft.errno)
     old = draft.entry
     size, text = content_after_write(old.data, write)
-    draft.entry = Entry(old.inode, old.parent, 0, 0, old.mtime, old.type, old.name, size, text)
-    draft.attributes = None
+    draft.update(Entry(old.inode, old.parent, 0, 0, old.mtime, old.type, old.name, size, text))
 
 
 def _writer_of(item: VirtualObject) -> Callable[[bytes], int]:

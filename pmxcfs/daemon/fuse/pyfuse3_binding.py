@@ -327,7 +327,7 @@ class _Handlers:
     async def create(
         self, parent: InodeId, name: bytes, mode: int, flags: int, ctx: RequestContext
     ) -> tuple[FileInfo, EntryAttributes]:
-        creating = self._fs.create(parent, name, mode, ctx.pid, opens=True)
+        creating = self._fs.create(parent, name, mode, ctx.pid, flags)
         made: Stat = await self._run("create", creating, ctx.pid)
         return _opened(made.number), _entry(made)
 

@@ -145,7 +145,7 @@ static void on_listxattr(fuse_req_t request, fuse_ino_t inode, size_t size)
 static void on_create(fuse_req_t request, fuse_ino_t parent, const char *name, mode_t mode,
                       struct fuse_file_info *file)
 {
-    pmxcfs_on_create(give(request), parent, name, mode);
+    pmxcfs_on_create(give(request), parent, name, mode, file->flags);
 }
 
 static const struct fuse_lowlevel_ops operations = {

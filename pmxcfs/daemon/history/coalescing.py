@@ -57,6 +57,8 @@ class AppliedCommit:
             # The root entry only carries the tree's version, so it is left out of ``changes``.
             if entry is not None and entry.inode == ROOT_INODE:
                 self.version = entry.version
+                if sent is None and commit.is_replacement:  # a standalone node has created a file
+                    self.key = entry.writer, entry.version, entry.mtime
             elif entry is not None:
                 self.changes.append(change)
                 self.size_bytes += _CHANGE_BYTES + entry.size
@@ -230,6 +232,8 @@ class StepCoalescer:
         if save is not None and not self._is_continued(save, commit):
             save = None
 
+        if before is None and after is not None and commit.is_replacement:
+            return _steps_of_arrival(self._recorded_path(after), None, after)
         if before is None:
             return self._steps_of_write(self._recorded_path(after), change, None)
         if after is None:

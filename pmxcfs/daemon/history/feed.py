@@ -231,7 +231,7 @@ def _with_paths(
         for change in commit.changes:
             first = change.before or change.after
             after = change.after
-            action = "write" if commit.is_replacement else action_of(change)
+            action = "write" if commit.is_replacement and change.before else action_of(change)
             if first is not None and change.before != after:
                 yield PathChange(
                     action=action,

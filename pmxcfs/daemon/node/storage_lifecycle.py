@@ -1,7 +1,7 @@
 """Opens, loads and watches the database, and saves the in-memory tree if the database is lost."""
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -246,13 +246,18 @@ async def run_storage(
         await storage.stop()
 
 
-async def prepare_stop(stored: OpenStorage, extend_timeout: Callable[[float], None]) -> None:
+async def prepare_stop(
+    stored: OpenStorage,
+    publish_drafts: Callable[[], Awaitable[None]],
+    extend_timeout: Callable[[float], None],
+) -> None:
     """Wait for a slow or locked database before the unmount, when that costs nobody anything."""
     storage = stored.storage
     storage.begin_stop()
     with suppress(StorageError), trio.move_on_after(SERVING_WAIT_S_MAX):  # errors end the wait
         for waited_s in count():
             with trio.move_on_after(1):
+                await publish_drafts()
                 await storage.finish_work()
                 return
             extend_timeout(EXTENSION_S)

@@ -316,7 +316,9 @@ class Gate:
                 path=operation.path.decode(errors="replace"),
             )
             return EIO
-        if tree.content_size_bytes > ANY_WRITE_FITS_BYTES or isinstance(operation, (Create, Mkdir)):
+        is_creating_write = isinstance(operation, Write) and operation.creates
+        adds_entry = is_creating_write or isinstance(operation, (Create, Mkdir))
+        if adds_entry or tree.content_size_bytes > ANY_WRITE_FITS_BYTES:
             try:
                 check_limits(tree, operation)
             except OperationError as error:

@@ -445,7 +445,9 @@ class Replica:
             if ticket is not None and isinstance(operation, Mkdir):
                 self._claims.note_sent(ticket, operation.path, self.memdb.tree)
             return [core.message(subtype, payload, now_s, ticket)]
-        result, effects = self.application.deliver(core.me, subtype, payload, now_s, now_s, ticket)
+        result, effects = self.application.deliver_decoded(
+            operation, core.me, subtype, payload, now_s, now_s, ticket
+        )
         return [*effects, Answer(ticket, result)] if ticket is not None else list(effects)
 
     def _send_mtime_reset(self, ticket: Ticket, operation: SetMtime, now_s: int) -> list[Effect]:

@@ -137,6 +137,19 @@ class TreeApplication(Application):
             ProtocolError: the message is malformed or unknown, or this node is not quorate.
         """
         operation = self.unapplied.decode(sender.node_id, subtype, payload)
+        return self.deliver_decoded(operation, sender, subtype, payload, time_s, now_s, ticket)
+
+    def deliver_decoded(
+        self,
+        operation: Operation,
+        sender: Member,
+        subtype: int,
+        payload: bytes,
+        time_s: int,
+        now_s: int,
+        ticket: Ticket | None,
+    ) -> Delivery:
+        """Like ``deliver``. A standalone node calls this with its own operations."""
         if not self.is_quorate:
             raise ProtocolError(f"{type(operation).__name__} delivered while not quorate")
         if self.disk is DiskState.FAILED:
@@ -188,9 +201,11 @@ class TreeApplication(Application):
                 if not is_own:  # corosync's token has passed all nodes since our last change
                     past.absences.confirm(tree.root.version)
                     effects += past.note_caught_up(sender.node_id)
-            message = AppliedMessage(
-                root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
-            )
+            message: AppliedMessage | None = None
+            if not (isinstance(operation, Write) and operation.creates):  # no message says that
+                message = AppliedMessage(
+                    root.version, root.writer, root.mtime, sender.node_id, time_s, subtype, payload
+                )
             replaces = is_replacement(operation)
             effects.append(Commit(outcome.changes, False, message, is_own, ticket, replaces))
             if isinstance(operation, Write):

@@ -5,7 +5,8 @@ import os
 import struct
 import subprocess
 import threading
-from errno import EACCES, EEXIST, ENOENT, ENOSPC, ENOTEMPTY
+from errno import EACCES, EEXIST, EIO, ENOENT, ENOSPC, ENOTEMPTY
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from pmxcfs.daemon.fuse import drafts
 from pmxcfs.daemon.replication.replica import QuorumChanged
 from tests.fuse.calls import listed, put, refusal
 from tests.fuse.mounted_node import HeldGroup
+from tests.support.polling import until_async
 
 pytestmark = pytest.mark.tier("quick")
 
@@ -46,12 +48,12 @@ def sent(node, monkeypatch):
     return operations
 
 
-async def draft_of(node, name="d/f", text=b"new"):
+async def draft_of(node, name="d/f", text=b"new", flags=os.O_EXCL):
     """Write a temporary file as Proxmox does, and return its name."""
 
     def write():
         draft = f"{name}.tmp.{threading.get_native_id()}"
-        put(node.mountpoint / draft, text, 0, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+        put(node.mountpoint / draft, text, 0, os.O_WRONLY | os.O_CREAT | flags)
         return draft
 
     return await node.call(write)
@@ -125,6 +127,12 @@ async def test_new_files_and_corosync_conf_are_sent_at_once(node, name):
     await node.elsewhere(*OLD, *folders, Create(b"corosync.conf"))
     async with node.running():
         assert node.content(await draft_of(node, name)) == b"new"
+
+
+async def test_a_file_that_is_created_without_o_excl_is_sent_at_once(node):
+    await node.elsewhere(*OLD)
+    async with node.running():
+        assert node.content(await draft_of(node, flags=os.O_TRUNC)) == b"new"
 
 
 @pytest.mark.parametrize("text", [b"", b"\0\0"])
@@ -210,7 +218,7 @@ async def test_some_calls_publish_the_temporary_file(node, cause):
 
 
 async def test_the_release_of_a_lock_only_publishes_the_files_of_its_holder(node):
-    script = "echo new >d/f.tmp.$$; exec rmdir priv/lock/a"
+    script = "set -C; echo new >d/f.tmp.$$; exec rmdir priv/lock/a"
     await node.elsewhere(*OLD, *map(Mkdir, (b"priv", b"priv/lock", b"priv/lock/a")))
     async with node.running():
         others = await draft_of(node)
@@ -225,9 +233,7 @@ async def test_the_timer_publishes_the_temporary_file(node, monkeypatch):
     await node.elsewhere(*OLD)
     async with node.running():
         draft = await draft_of(node)
-        with trio.fail_after(30):
-            while node.operations.inodes.drafts:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+        await until_async(lambda: not node.operations.inodes.drafts)
         assert node.content(draft) == b"new"
 
 
@@ -251,25 +257,108 @@ async def test_without_quorum_the_rename_fails_and_so_does_a_new_temporary_file(
         draft = await draft_of(node)
         node.driver.feed([QuorumChanged(False)])
         assert await refused_rename(node, draft) == EACCES
-        await node.call(os.unlink, node.mountpoint / draft)
         with pytest.raises(PermissionError):
             await draft_of(node)
         assert await node.call(listed, node.mountpoint / "d") == ["f"]
     assert node.content("d/f") == b"the old text"
 
 
-async def test_a_file_that_was_only_partly_published_never_replaces_its_target(node):
+async def fail_to_publish(node, errno):
+    """Publish the drafts as the timer does, so that no program gets the error."""
+    tree = node.driver.replica.memdb.tree
+    used = tree.content_size_bytes
+    if errno == ENOSPC:
+        tree.content_size_bytes = CONTENT_BYTES_MAX
+    else:
+        node.driver.feed([QuorumChanged(False)])
+    assert not await node.operations.drafts.publish_below(b"")
+    tree.content_size_bytes = used
+    node.driver.feed([QuorumChanged(True)])
+
+
+@pytest.mark.parametrize("errno", [ENOSPC, EACCES])
+@pytest.mark.parametrize("flags", [os.O_EXCL, os.O_TRUNC])
+async def test_a_failed_publication_leaves_nothing_and_the_next_save_works(node, errno, flags):
+    await node.elsewhere(*OLD)
+    async with node.running():
+        draft = await draft_of(node)
+        await fail_to_publish(node, errno)
+        assert await node.call(listed, node.mountpoint / "d") == ["f"]
+        assert node.driver.replica.memdb.tree.find(draft.encode()) is None
+        assert await refused_rename(node, draft) == ENOENT
+        assert node.content("d/f") == b"the old text"
+        await node.call(put, node.mountpoint / draft, b"next", 0, os.O_WRONLY | os.O_CREAT | flags)
+        await rename(node, draft)
+    assert node.content("d/f") == b"next"
+
+
+async def test_a_program_cannot_continue_a_file_whose_publication_has_failed(node):
+    append = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+    await node.elsewhere(*OLD)
+    async with node.running():
+        draft = await draft_of(node)
+        async with node.opened(draft, os.O_WRONLY) as opened:
+            await fail_to_publish(node, ENOSPC)
+            assert await node.call(refusal, os.write, opened, b"x") == ENOSPC
+            assert await node.call(refusal, os.fsync, opened) == EIO
+            assert await node.call(refusal, os.fsync, opened) == ENOSPC
+        assert await node.call(refusal, put, node.mountpoint / draft, b"x", 0, append) == ENOSPC
+        assert await node.call(put, node.mountpoint / draft, b"x", 0, append) == 1
+
+
+async def test_the_call_that_needs_a_publication_gets_its_error(node):
     await node.elsewhere(*OLD)
     tree = node.driver.replica.memdb.tree
     async with node.running():
         draft = await draft_of(node)
-        used, tree.content_size_bytes = tree.content_size_bytes, CONTENT_BYTES_MAX
-        assert await node.call(refusal, fsync, node.mountpoint / draft) == ENOSPC
-        tree.content_size_bytes = used
-        assert node.content(draft) == b""
-        assert [await refused_rename(node, draft) for _ in range(2)] == [ENOSPC, ENOSPC]
-        assert await node.call(refusal, put, node.mountpoint / draft, b"x", 0) == ENOSPC
-        await node.call(os.unlink, node.mountpoint / draft)
-        assert await refused_rename(node, draft) == ENOENT
+        tree.content_size_bytes = CONTENT_BYTES_MAX
+        assert await refused_rename(node, draft, "elsewhere") == ENOSPC
         assert await node.call(listed, node.mountpoint / "d") == ["f"]
+    assert [entry.name for entry in tree.entries()] == [b"", b"d", b"f"]
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+async def test_a_partly_published_file_is_hidden_until_it_can_be_deleted(
+    node, monkeypatch, is_reused
+):
+    timers = []
+    scheduler = SimpleNamespace(call_later=lambda _, on_timer: timers.append(on_timer))
+    monkeypatch.setattr(drafts, "callback_scheduler", lambda: scheduler)
+    await node.elsewhere(*OLD)
+    tree, submit = node.driver.replica.memdb.tree, node.driver.submit
+
+    def lose_quorum_after_create(operation):
+        if isinstance(operation, Write):
+            node.driver.feed([QuorumChanged(False)])
+        return submit(operation)
+
+    async with node.running():
+        with monkeypatch.context() as patch:
+            patch.setattr(node.driver, "submit", lose_quorum_after_create)
+            draft = await draft_of(node)
+            await node.operations.drafts.publish_below(b"")
+        assert node.content(draft) == b""
+        assert await node.call(listed, node.mountpoint / "d") == ["f"]
+        node.driver.feed([QuorumChanged(True)])
+        assert await refused_rename(node, draft) == ENOENT
+        if is_reused:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+            await node.call(put, node.mountpoint / draft, b"next", 0, flags)
+            assert await node.read(draft) == b"next"
+        else:
+            timers.pop()()
+            assert tree.find(draft.encode()) is None
     assert node.content("d/f") == b"the old text"
+
+
+async def test_a_draft_goes_with_a_directory_that_another_node_removes(node):
+    await node.elsewhere(*OLD)
+    async with node.running():
+        draft = await draft_of(node)
+        node.deliver(Delete(b"d/f"), Delete(b"d"))
+        assert not await node.operations.drafts.publish_below(b"")
+        node.deliver(Mkdir(b"d"))
+        assert await node.call(listed, node.mountpoint / "d") == []
+        await node.call(put, node.mountpoint / draft, b"next", 0, os.O_WRONLY | os.O_CREAT)
+        await rename(node, draft)
+    assert node.content("d/f") == b"next"

@@ -97,15 +97,16 @@ def test_the_revisions_of_a_file_are_listed_shown_compared_and_undone(ctl):
 
 
 def test_each_save_of_one_message_is_a_finished_revision(ctl):
-    shell(ctl, "echo 1 >saved.cfg")
-    shell(ctl, "f=saved.cfg; for n in 22 22 333; do echo $n >$f.tmp.$$; mv $f.tmp.$$ $f; done")
-    changes = ctl.changes("saved.cfg")[1:]
+    save = "echo $n >$f.tmp.$$; mv $f.tmp.$$ $f"
+    shell(ctl, f"set -C; f=saved.cfg; for n in 1 22 22 333; do {save}; done")
+    changes = ctl.changes("saved.cfg")
     assert [(change["action"], change["size"], change["program"]) for change in changes] == [
+        ("create", 2, "mv"),
         ("write", 3, "mv"),
         ("write", 3, "mv"),
         ("write", 4, "mv"),
     ]
-    shell(ctl, "echo 4444 >saved.cfg.tmp.$$; mv saved.cfg.tmp.$$ saved.cfg")
+    shell(ctl, "set -C; echo 4444 >saved.cfg.tmp.$$; mv saved.cfg.tmp.$$ saved.cfg")
     ctl.run("undo", "--yes", "saved.cfg")
     assert (ctl.mount / "saved.cfg").read_text() == "333\n"
 

@@ -165,7 +165,7 @@ def test_invalid_watch_exits_immediately(watch, arguments, status):
 def test_a_save_of_one_message_runs_the_command(running, watch):
     watching = watch(running.mountpoint / "dir/a", "--run", "sh", "-c", REPORT, "true")
     watching.wait_for("a=1")
-    save = "printf 2 >a.tmp.$$; mv a.tmp.$$ a"
+    save = "set -C; printf 2 >a.tmp.$$; mv a.tmp.$$ a"
     subprocess.run(["sh", "-ec", save], cwd=running.mountpoint / "dir", check=True)
     watching.wait_for("a=1", "a=2")
 

@@ -12,10 +12,15 @@ import os
 import struct
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 SIZE_MAX = 2**17
 LIBC = ctypes.CDLL(None)
+
+
+def temporary(name):
+    return f"{name}.tmp.{os.getpid()}"
 
 
 class Calls:
@@ -50,9 +55,46 @@ class Calls:
 
     def save(self, name, fill, size):
         """Replace a file as Proxmox's programs do."""
-        draft = f"{name}.tmp.{os.getpid()}"
-        Path(draft).write_bytes(bytes([fill]) * size)
-        os.rename(draft, name)
+        with suppress(FileNotFoundError):  # a failed save can leave it
+            os.unlink(temporary(name))
+        self.begin_save(name, fill, size, os.O_EXCL)
+        self.finish_save(name, name)
+
+    def begin_save(self, name, fill, size, flags):
+        """Create, or with O_APPEND continue, the temporary file of a save."""
+        descriptor = os.open(temporary(name), os.O_WRONLY | os.O_CREAT | flags, 0o640)
+        try:
+            assert os.write(descriptor, bytes([fill]) * size) == size
+        finally:
+            os.close(descriptor)
+
+    def finish_save(self, name, target):
+        os.rename(temporary(name), target)
+
+    def abandon_save(self, name):
+        os.unlink(temporary(name))
+
+    def read_save(self, name):
+        return Path(temporary(name)).read_bytes().decode("latin-1")
+
+    def try_save(self, name, pause_s):
+        """Save during a fault. Whether that succeeds depends on the timing."""
+        with suppress(OSError):
+            self.begin_save(name, 1, 30, os.O_EXCL)
+            time.sleep(pause_s)
+            self.finish_save(name, name)
+
+    def tidy(self, name):
+        """Remove what ``try_save`` has left; return the size that each file had, or None."""
+        sizes = []
+        for path in (temporary(name), name):
+            sizes.append(Path(path).stat().st_size if Path(path).exists() else None)
+            Path(path).unlink(missing_ok=True)
+        return sizes
+
+    def enter(self):
+        """Use the new mount after a restart of the daemon."""
+        os.chdir(sys.argv[1])
 
     def rename(self, name, target):
         os.rename(name, target)
