@@ -6,6 +6,8 @@
 - ``guests`` says what a guest's file means, and whether two files describe the same guest.
 - ``guest_keys`` compares and copies the keys of two versions.
 - ``key_changes`` lists the values in which two versions of any file differ.
+- ``printed_config`` completes the output of ``qm config``, and recognises masked values.
+- ``tasks`` says which tasks outdate a guest's file.
 - ``storages`` says where a storage keeps its volumes.
 - ``needs`` says what a guest or an entry refers to, and whether a tree provides it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.

@@ -315,6 +315,12 @@ def locks_of(path: bytes) -> list[str]:
     return [each.decode(errors="surrogateescape") for each in names]
 
 
+def node_with_locks_of(path: bytes) -> str:
+    """Return the node on which a file's flocks are taken; nothing if it has none."""
+    has_flock = path.startswith(b"nodes/") and any(x.startswith("/") for x in locks_of(path))
+    return path.split(b"/")[1].decode(errors="surrogateescape") if has_flock else ""
+
+
 def pair_of(path: bytes) -> bytes | None:
     """Return the stem that identifies a key pair; None if ``path`` is no key or certificate.
 

@@ -17,6 +17,8 @@ from pmxcfs.core.pve.guest_config import (
 )
 
 _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
+_HOST_PATH: Final = re.compile(r"(?:^|[\s,]|[a-z]=)/(?!dev/u?random)[a-z]")
+_FILE_ON_STORAGE: Final = re.compile(r"[\w.-]+:(?:iso|snippets)/[^,]+")
 _UID: Final = re.compile(r"[a-z2-7]{20}")
 _REGISTRATION: Final = ("rtime=", "uid=")
 """The members of ``meta`` that Proxmox VE adds when it gives a guest its ``uid``."""
@@ -164,6 +166,12 @@ class Guest:
         return {volume for volume, disk in self.disks.items() if disk.is_attached}
 
     @property
+    def files_on_storages(self) -> set[str]:
+        """The volume IDs of its ISO images and snippets."""
+        values = (line.value for key, line in self.lines.items() if key != "description")
+        return {volume for value in values for volume in _FILE_ON_STORAGE.findall(value)}
+
+    @property
     def bridges(self) -> set[bytes]:
         """The bridges and VNets to which its network interfaces are connected."""
         interfaces = (line for key, line in self.lines.items() if key.startswith("net"))
@@ -171,9 +179,19 @@ class Guest:
 
     @property
     def devices(self) -> list[str]:
-        """The settings with which it uses its host's hardware, such as ``hostpci0``."""
-        lines = (line for line in self.lines.values() if line.is_device)
-        return [line.key for line in lines if line.option("", "host") != "spice"]
+        """The settings with which it depends on its host, such as ``hostpci0`` or a host's path."""
+        return [key for key, line in self.lines.items() if _uses_host(line)]
+
+
+def _uses_host(line: Line) -> bool:
+    """A path can be in any setting, also in one that is newer than this code."""
+    if line.is_device:
+        return line.option("", "host") != "spice"
+    if line.is_disk:  # ``disks`` has the others
+        return line.option("media") == "cdrom" and line.source.startswith(("/", "cdrom"))
+    if line.key in ("description", "env", "entrypoint") or line.key.startswith("lxc.environment"):
+        return False
+    return line.key in ("args", "ivshmem", "hostusb") or bool(_HOST_PATH.search(line.value))
 
 
 @lru_cache(maxsize=2**16)

@@ -15,7 +15,7 @@ from pmxcfs.core.terminal.output import join_words, path_argument
 from pmxcfs.tools.backup.host_backups import installation
 from pmxcfs.tools.backup.losses import Loss, losses_since
 from pmxcfs.tools.backup.settings import DIRECTORY, Settings
-from pmxcfs.tools.offline.catalog import Archive, archives_in
+from pmxcfs.tools.offline.catalog import Archive, archives_in, describe
 from pmxcfs.tools.offline.contents import read_contents
 from pmxcfs.tools.offline.snapshots import private_copy
 from pmxcfs.tools.paths import find_typed
@@ -50,6 +50,8 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
     """
     archives = host_archives(state_dir)
     if problem := problem_of_last(archives, state_dir):
+        if earlier := _last_under_another_name(state_dir):
+            return earlier
         raise CommandError(problem)
     if not archives:
         places = join_words([*map(str, known_directories(state_dir))], "or")
@@ -65,6 +67,13 @@ def latest(state_dir: Path = STATE_DIR) -> Archive:
             f"was called {host_name()}, specify its archive, such as {path_argument(newest.path)}"
         )
     return newest
+
+
+def _last_under_another_name(state_dir: Path) -> Archive | None:
+    """Return the last backup if the host has been renamed since. Its own record names it."""
+    last = LastBackup.load(state_dir)
+    archive = describe(last.archive, installation()) if last and last.archive.is_file() else None
+    return archive if archive and archive.is_of_this_machine and not archive.is_own else None
 
 
 def other_nodes_hint(state_dir: Path) -> str:
@@ -90,11 +99,10 @@ def problem_of_last(archives: Iterable[Archive], state_dir: Path) -> str | None:
         if each.is_own and (each.name == last.archive.name or each.number > last.number):
             return None
     state = "is missing: mount its disk, or specify another archive"
-    if last.archive.exists():
-        state = (
-            "is damaged, or was made before this host was renamed or reinstalled: specify an "
-            "archive"
-        )
+    if earlier := _last_under_another_name(state_dir):
+        state = f"was made while this host was called {earlier.node}: make a new backup"
+    elif last.archive.exists():
+        state = "is damaged, or was made before this host was reinstalled: specify an archive"
     return (
         f"the last backup, {last.archive}, {state}. To list the archives, run pmxcfs-ctl backup "
         "--list " + path_argument(last.archive.parent)

@@ -9,8 +9,11 @@ for "before". It objects if the plan causes one of these:
   parent snapshot or another identity, or shares an identity or a volume.
 - ``references``: a reference stops resolving, or would apply to another guest than it was made for.
   Two storages use one pool or path, or HA rules conflict.
-- ``verdicts``: Proxmox's own parser drops a unit of the result, or a line of a unit that exists.
-  Its other complaints are notes.
+- ``planned_storages``: with its planned definition, a storage lacks a volume, or allows less.
+- ``locks``: the lock of a file is on another node, which cannot be reached.
+- ``verdicts``: a mask, such as Proxmox's ten asterisks, would become the value of a secret. Or
+  Proxmox's own parser drops a unit of the result, or a line of a unit that exists. Its other
+  complaints are notes.
 
 If a planner seems to need a special case, this list usually lacks a line.
 
@@ -33,8 +36,10 @@ from pmxcfs.tools.check.comparison import (
     ask_nothing,
 )
 from pmxcfs.tools.check.guests import check_guests
+from pmxcfs.tools.check.locks import check_locks
+from pmxcfs.tools.check.planned_storages import check_planned_storages
 from pmxcfs.tools.check.references import check_references
-from pmxcfs.tools.check.verdicts import check_verdicts
+from pmxcfs.tools.check.verdicts import check_masks, check_verdicts
 from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import Files
 
@@ -53,7 +58,14 @@ __all__ = [
 def check_result(before: Files, after: Files, context: Context) -> list[Decision]:
     """Return what is wrong with the files after a plan, and was not wrong before it."""
     comparison = Comparison(before, after, context)
-    checks = (check_guests, check_references, check_verdicts)
+    checks = (
+        check_guests,
+        check_references,
+        check_planned_storages,
+        check_locks,
+        check_masks,
+        check_verdicts,
+    )
     return [*dict.fromkeys(finding for check in checks for finding in check(comparison))]
 
 

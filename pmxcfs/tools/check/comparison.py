@@ -1,6 +1,6 @@
 """The inputs of the result check, and the reasons that it can give."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum, unique
@@ -11,6 +11,7 @@ from pmxcfs.core.pve.guests import is_same_guest
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.planner.decisions import Decision, Kind, Subject
 from pmxcfs.tools.planner.plan import Files
 
 
@@ -68,6 +69,13 @@ class Finding(Enum):
     RULES_CONFLICT = (
         "{subject} would share a guest with the rule {other}, so Proxmox VE would ignore both"
     )
+    VOLUMES_AFFECTED = "with that definition, disks in use would not work as now: {subjects}"
+    DEVICE_SHARED = "{subject} would share {details} with guest {other}, which must be intended"
+    LOCK_UNREACHABLE = (
+        "a task on {node} may be changing {subjects}, and the lock cannot be taken, since SSH to "
+        "{node} fails. Run this command on {node}"
+    )
+    MASKED = "a mask would replace the value of a secret: {subjects}"
     REJECTED = "Proxmox VE would not accept {subjects}"
 
     # Remarks
@@ -79,13 +87,8 @@ class Finding(Enum):
         "--rename instead of --dead if the host was renamed"
     )
     VOLUME_UNUSED = "the storage has volumes that no configuration names: {subjects}"
-    STORAGE_NOT_ASKED = (
-        "whether the storages have the volumes of {subjects}, since Proxmox VE is not installed "
-        "or gave no answer"
-    )
-    PARSER_NOT_ASKED = (
-        "whether Proxmox VE accepts the files, since it is not installed or gave no answer"
-    )
+    STORAGE_NOT_ASKED = "whether the storages have the volumes of {subjects}, since {cause}"
+    PARSER_NOT_ASKED = "whether Proxmox VE accepts the files, since it is not installed"
     NOT_PARSED = "whether Proxmox VE accepts {subjects}, since no parser has checked that"
     PARSER_WARNS = "Proxmox VE warns about {subjects}"
 
@@ -95,8 +98,10 @@ ACCEPTABLE: Final = frozenset(Finding) - {
     Finding.DUPLICATE_VOLUME,
     Finding.DUPLICATE_STORAGE,
     Finding.HA_WITHOUT_GUEST,
+    Finding.LOCK_UNREACHABLE,
+    Finding.MASKED,
 }
-"""What an operator may want. The rest would endanger guests that the plan does not name."""
+"""What an operator may want. The rest endangers other guests or a task, or is never right."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +112,8 @@ class Context:
         inventory: the volumes on the storages, as the present storage.cfg defines them.
         planned: the same by the definitions in the plan's source. It is only asked about a storage
             that has another place there.
+        inventory_of: the same by the definitions in any text; None if it cannot be asked.
+        is_out_of_reach: whether a node is online, but its locks cannot be taken from this host.
         members: the nodes of the cluster, or the name of a single host. Empty if unknown.
         origin: the tree from which the plan takes its content. Guests and storages that share
             something there do so on purpose.
@@ -134,6 +141,8 @@ class Context:
     is_single_file: bool = False
     later_volumes: AbstractSet[str] = frozenset()
     planned: Inventory = field(default_factory=Inventory)
+    inventory_of: Callable[[bytes], Inventory] | None = None
+    is_out_of_reach: Callable[[str], bool] = lambda _node: False
 
 
 Ask = Callable[[Files, Files], Context]
@@ -143,6 +152,16 @@ Ask = Callable[[Files, Files], Context]
 def ask_nothing(_present: Files, _after: Files) -> Context:
     """The ``Ask`` of a caller that has no Proxmox VE."""
     return Context()
+
+
+def storage_not_asked(
+    subject: Subject, inventory: Inventory, volumes: Iterable[str] = ()
+) -> Decision:
+    """Return the remark that volumes are unknown, with the cause."""
+    cause = "Proxmox VE is not installed"
+    if inventory.has_proxmox:
+        cause = "their storage is inactive or gave no answer"
+    return Kind.UNCHECKED.of(subject, Finding.STORAGE_NOT_ASKED, volumes, cause=cause)
 
 
 class Comparison:

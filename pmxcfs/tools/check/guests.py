@@ -1,19 +1,24 @@
 """Checks what a plan does to the guests' volumes, snapshots, locks and identities."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cached_property
+from typing import Final
 
 from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest, size_bytes
-from pmxcfs.tools.check.comparison import Comparison, Finding
+from pmxcfs.tools.check.comparison import Comparison, Finding, storage_not_asked
 from pmxcfs.tools.check.inventory import is_on_undefined_storage, storage_of
 from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import node_of
 
 _Findings = Iterator[tuple[Kind, Finding, str]]
 """Each finding with the asset that it is about."""
+
+_DEVICE: Final = re.compile(r"/|[\w.-]+:(\d+\.\d+\.\d+\.|lun\d)")
+"""A device of the host or an iSCSI LUN. Neither belongs to one guest, as an allocated disk does."""
 
 
 def check_guests(comparison: Comparison) -> Iterator[Decision]:
@@ -26,7 +31,10 @@ def check_guests(comparison: Comparison) -> Iterator[Decision]:
             for kind, reason, asset in check.findings(vmid):
                 details[kind, reason].add(asset)
             for (kind, reason), assets in details.items():
-                yield kind.of(vmid, reason, sorted(assets - {""}))
+                if reason is Finding.STORAGE_NOT_ASKED:
+                    yield storage_not_asked(vmid, comparison.context.inventory, sorted(assets))
+                else:
+                    yield kind.of(vmid, reason, sorted(assets - {""}))
 
 
 class _Check:
@@ -77,6 +85,8 @@ class _Check:
                 if other == vmid or is_intended:
                     continue
                 reason = Finding.DUPLICATE_VOLUME if mark in volumes else Finding.DUPLICATE_IDENTITY
+                if mark in volumes and _DEVICE.match(mark):
+                    reason = Finding.DEVICE_SHARED
                 shared[reason, other].append(mark)
                 break
         for (reason, other), marks in shared.items():
@@ -88,6 +98,8 @@ class _Check:
             if not (self._is_newer or (is_cut_off and self._has_section(vmid, asset.name))):
                 yield Kind.WARNING, _reason_for(asset, Finding.ASSET_LOST), str(asset)
             return
+        if self._never_existed(vmid, asset):
+            return
         exists = self._exists(self._trees.before.places[vmid], asset.name)
         if self._is_newer:
             if exists and not self._holders.get(asset.name):
@@ -98,6 +110,27 @@ class _Check:
             yield Kind.WARNING, Finding.ASSET_LOST, asset.name
         elif not asset.section or self._has_section(vmid, asset.section):
             yield Kind.WARNING, Finding.VOLUME_MOVES, asset.name
+
+    def _never_existed(self, vmid: int, asset: Asset) -> bool:
+        """Whether a volume is damaged text: no version of storage.cfg defines its storage.
+
+        The definition of a newer storage may be lost too. So the name must not be that of a volume,
+        or must have overwritten a disk that the plan brings back.
+        """
+        trees = self._trees
+        versions = (trees.present, trees.before, trees.after, trees.origin)
+        known = {name for each in versions for name in each.sections(STORAGES)}
+        if not trees.before.sections(STORAGES) or not is_on_undefined_storage(asset.name, known):
+            return False
+        if not re.search(r":.*[a-z]", asset.name):  # such as local-lvm:8, which asks for a new disk
+            return True
+        in_slot = {
+            each.name
+            for each in guest_of(trees.after.guest(vmid)).assets
+            if (each.kind, each.slot, each.section) == (asset.kind, asset.slot, asset.section)
+        }
+        overwritten = in_slot - guest_of(trees.before.guest(vmid)).volumes
+        return any(self._exists(trees.after.places[vmid], x) is not False for x in overwritten)
 
     def _returning(self, vmid: int, asset: Asset, before: bytes) -> _Findings:
         """Without any later version of a lost file, there is nothing that contradicts the asset."""

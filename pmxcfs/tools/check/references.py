@@ -30,7 +30,7 @@ from pmxcfs.core.pve.needs import (
 )
 from pmxcfs.core.pve.sections import Section
 from pmxcfs.core.terminal.output import printable
-from pmxcfs.tools.check.comparison import Comparison, Finding
+from pmxcfs.tools.check.comparison import Comparison, Finding, storage_not_asked
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.plan import node_of
 
@@ -244,7 +244,7 @@ def _moving_storages(trees: Comparison) -> Iterator[Decision]:
         if any(listings) or is_lost:
             yield Kind.WARNING.of(EntryName(STORAGES, name), Finding.STORAGE_MOVES)
         elif all(each is None for each in listings):
-            yield Kind.UNCHECKED.of(EntryName(STORAGES, name), Finding.STORAGE_NOT_ASKED)
+            yield storage_not_asked(EntryName(STORAGES, name), inventory)
 
 
 def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:

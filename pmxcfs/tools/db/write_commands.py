@@ -130,6 +130,11 @@ def restore(
                 if examination.is_readable
                 else f"nothing in {source} is readable, so it was not restored. Use another copy"
             )
+        if backup.is_loose:
+            raise StorageError(
+                f"{source} has only some files of /etc/pve, and was not restored. To restore them "
+                f"on a running host: pmxcfs-ctl restore --rollback {path_argument(source)}"
+            )
         for problem in examination.problems:
             notes.print(f"warning: {problem.sentence}")
         if KEY in backup.host_files:

@@ -150,6 +150,7 @@ def _write_all(plan: Plan, job: Job, mount: Mount, locks: Locks) -> dict[FileCha
         try:
             locks.release(only_brief=locks.held_s < HOLD_S_MAX)
             locks.take(locks_for(change))
+            locks.require_unhindered(change)
             _write(change, mount)
         except OSError as error:
             failures[change] = _reason(error)

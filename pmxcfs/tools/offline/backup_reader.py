@@ -9,12 +9,14 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from pmxcfs.core.errors import StorageError
+from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import resolve_link
 from pmxcfs.core.pve.answers import RecordedVolumes
 from pmxcfs.core.storage.wal import is_log, mark_in
@@ -61,6 +63,7 @@ _WITHOUT_LOG = (
 )
 
 _COMPARED_MAX = 4
+_UNPLACED_LISTED_MAX = 20
 _NEIGHBOURS_MAX = 2000
 _SET_ASIDE_LOG = re.compile(rb"-wal\.[0-9]{10}$")
 
@@ -79,6 +82,8 @@ class Backup:
         lacks_node: whether it is a copy of files that does not show which node its guests are on.
         is_snapshot: whether ``pmxcfs-ctl backup`` made its database, which then needs no log.
         volumes: what the storages contained when it was made, if it records that.
+        is_loose: whether it has single files in a layout of its own, and so is not all of /etc/pve.
+        unplaced: the files of such a layout that were not recognised, and are left out.
     """
 
     name: Path
@@ -90,6 +95,8 @@ class Backup:
     lacks_node: bool = False
     is_snapshot: bool = False
     volumes: RecordedVolumes | None = None
+    is_loose: bool = False
+    unplaced: Sequence[bytes] = ()
 
     @property
     def database(self) -> Path:
@@ -119,7 +126,11 @@ class Backup:
 
 @contextmanager
 def open_backup(
-    path: Path, *, prefers_files: bool = False, node: bytes | None = None
+    path: Path,
+    *,
+    prefers_files: bool = False,
+    node: bytes | None = None,
+    node_of_loose: bytes | None = None,
 ) -> Iterator[Backup]:
     """Open a backup, and tell the operator which of its parts are used. ``-`` is standard input.
 
@@ -127,6 +138,7 @@ def open_backup(
         prefers_files: choose a copy of files over a database. A directory without any candidate
             then counts as such a copy.
         node: the node on which a copy of files was made, if the operator has named it.
+        node_of_loose: otherwise, the node for the guests in a layout of its own, which shows none.
 
     Raises:
         StorageError: it cannot be read, exceeds a limit, or has no or several candidates.
@@ -134,7 +146,7 @@ def open_backup(
     with tempfile.TemporaryDirectory(prefix="pmxcfs-db-") as directory:
         private = Path(directory, "config.db")
         try:
-            backup = _open(path, private, prefers_files=prefers_files, node=node)
+            backup = _open(path, private, node, node_of_loose, prefers_files=prefers_files)
         except LimitError as error:
             raise StorageError(f"{path} {error}") from error
         except OSError as error:
@@ -158,7 +170,14 @@ def refuse_backup(path: Path) -> None:
                 )
 
 
-def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None) -> Backup:
+def _open(
+    path: Path,
+    private: Path,
+    node: bytes | None,
+    node_of_loose: bytes | None,
+    *,
+    prefers_files: bool,
+) -> Backup:
     source, inner = _split(path)
     shown = source
     if source == Path("-") and not source.exists():
@@ -178,7 +197,9 @@ def _open(path: Path, private: Path, *, prefers_files: bool, node: bytes | None)
         except ValueError:
             sentence = "its list of volumes is damaged, and is not used"
             backup.found.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
-    if form is Form.FILES:
+    if survey.places:
+        damage = _read_loose_files(backup, survey, node or node_of_loose)
+    elif form is Form.FILES:
         damage = _read_files(backup, survey, chosen, node)
     else:
         damage = _read_database(backup, survey, chosen)
@@ -393,13 +414,37 @@ def _read_files(backup: Backup, survey: Survey, root: bytes, node: bytes | None)
         notes.print(f"left out, because it belongs to version control: {printable(path)}")
     if copy.attribute_files:
         notes.print(f"left out: {plural(copy.attribute_files, 'file')} with macOS metadata")
+    _build_tree(backup, copy, node)
+    backup.found.unused_paths += [path for path in survey.guest_files if not is_within(path, root)]
+    return {survey.name_of(path): error for path, error in walk.damage.items()}
+
+
+def _read_loose_files(backup: Backup, survey: Survey, node: bytes | None) -> dict[Path, str]:
+    """Read each recognised file into its place in the backup's tree; return the damage."""
+    places = defaultdict(list)
+    for path, place in survey.places.items():
+        places[survey.origin_of(path)].append(place)
+    walk = walk_to(places)
+    copy = FileCopy()
+    for member in walk.members(survey.source):
+        if member.kind is not Kind.DIRECTORY:
+            copy.add(member, places.get(member.path, []))
+    notes.print(f"recognised by name and content: {plural(len(survey.places), 'file')}")
+    _build_tree(backup, copy, node)
+    backup.is_loose, backup.unplaced = True, survey.unplaced
+    if survey.unplaced:
+        names = abbreviate_names([*map(printable, survey.unplaced)], _UNPLACED_LISTED_MAX)
+        sentence = f"left out, because their place in /etc/pve is unknown: {names}"
+        backup.found.add_problem(ProblemKind.BACKUP, sentence, Severity.WARNING)
+    return {survey.name_of(path): error for path, error in walk.damage.items()}
+
+
+def _build_tree(backup: Backup, copy: FileCopy, node: bytes | None) -> None:
     found = backup.found
     copy.build_tree(found, now_s=int(time.time()))
-    found.unused_paths += [path for path in survey.guest_files if not is_within(path, root)]
     backup.lacks_node = not guests.reveal(found, node or copy.node)
     for sentence in found.corrections:
         notes.print(sentence)
     for rejected in found.rejected_entries:
         sentence = f"'{printable(rejected.entry.name)}' {rejected.reason}"
         found.add_problem(ProblemKind.BACKUP, sentence, Severity.WRONG)
-    return {survey.name_of(path): error for path, error in walk.damage.items()}

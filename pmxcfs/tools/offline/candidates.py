@@ -16,7 +16,7 @@ from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage.wal import is_log
 from pmxcfs.core.terminal.output import notes, path_argument, printable
 from pmxcfs.core.tree.paths import is_within
-from pmxcfs.tools.offline import guests, omissions, sql_dump
+from pmxcfs.tools.offline import guests, loose_files, omissions, sql_dump
 from pmxcfs.tools.offline.archive_reader import (
     HOST_FILES,
     MIB,
@@ -67,6 +67,10 @@ _IN_FILE_COPY = re.compile(
     rb"|(?:(?<=^etc/pve)|(?<=/etc/pve))/"
 )
 """Matches in a path where the directory ends that is a copy of /etc/pve."""
+
+_IN_WHOLE_COPY = re.compile(rb"(?:^|/)(?:nodes/[^/]+(?:/|$)|\.vmlist$)")
+_IS_METADATA = re.compile(rb"(?:^|/)(?:\.git/|\._|\.DS_Store$)")
+_IN_GUEST_DIRECTORY = re.compile(rb"(?:^|/)(?:qemu-server|lxc|openvz)/[0-9]+\.conf[^/]*$")
 
 
 class Form(StrEnum):
@@ -124,6 +128,8 @@ class Survey:
         database_files: each database and each possible log, and whether it is a write-ahead log.
         links: the file to which each hard or symbolic link leads, if the backup has it.
         guest_files: the files that are named like the configuration of a guest.
+        places: if the chosen files have a layout of their own, where each belongs in /etc/pve.
+        unplaced: the files of such a layout that were not recognised.
     """
 
     def __init__(self, source: Path, shown: Path, inner: bytes) -> None:
@@ -134,6 +140,11 @@ class Survey:
         self.guest_files: list[bytes] = []
         self.candidates: dict[bytes, Form] = {}
         self.inventory = omissions.Inventory()
+        self.places: dict[bytes, bytes] = {}
+        self.unplaced: list[bytes] = []
+        self._files: list[bytes] = []
+        self._loose_guests: dict[bytes, bytes] = {}
+        self._has_whole_copy = False
         self._shown = shown
         self._inner = inner
         self._forms: dict[bytes, Form] = {}
@@ -174,6 +185,9 @@ class Survey:
         """Return the candidate to use; raise StorageError if there is no obvious one."""
         forms = dict.fromkeys(filter(self._is_outermost, self._roots), Form.FILES) | self._forms
         forms = {path: forms[path] for path in sorted(forms) if is_within(path, self._inner)}
+        has_database = any(form is not Form.FILES for form in forms.values())
+        if not (has_database or prefers_files or self._has_whole_copy) and self._place_files():
+            return self._inner, Form.FILES
         if not forms and prefers_files and self.source.is_dir():
             return b"", Form.FILES
         if not forms:
@@ -203,6 +217,26 @@ class Survey:
             notes.print(f"Not everything could be searched:{_lines(self._damage)}")
         return chosen, forms[chosen]
 
+    def _place_files(self) -> bool:
+        """Give each file its place, if they are not laid out as in /etc/pve."""
+        roots = {root for root in self._roots if is_within(root, self._inner)}
+        has_strays = any(not _IN_GUEST_DIRECTORY.search(path) for path in self._loose_guests)
+        if len(roots) < 2 and not has_strays:
+            return False
+        copies = loose_files.copies_by_place(self._files, self._loose_guests, roots)
+        for place, paths in sorted(copies.items()):
+            if len(paths) > 1 and not has_strays:
+                return False  # each root is a backup of its own
+            if len(paths) > 1:
+                raise StorageError(
+                    f"{self.name_of(self._inner)} contains several copies of {printable(place)}. "
+                    "Pass one of them, or a directory that has only one:"
+                    + _lines([path_argument(self.name_of(path)) for path in sorted(paths)])
+                )
+        self.places = {paths[0]: place for place, paths in copies.items()}
+        self.unplaced = sorted({*self._files} - self.places.keys() - self._loose_guests.keys())
+        return bool(self.places)
+
     def _unpacks(self, path: bytes) -> bool:
         return is_within(self._inner, path) or (
             is_within(path, self._inner) and not _UNRELATED_ARCHIVE.search(path, len(self._inner))
@@ -216,6 +250,8 @@ class Survey:
         is_file = member.kind in (Kind.FILE, Kind.HARD_LINK, Kind.SYMBOLIC_LINK)
         if is_file and guests.vmid_in(name) and is_within(path, self._inner):
             self.guest_files.append(path)
+        if is_within(path, self._inner):
+            self._add_loose(member)
         if member.kind is Kind.HARD_LINK and member.target != path:
             self._add_link(path, member.target, is_candidate=True)
         if content is None:
@@ -230,6 +266,16 @@ class Survey:
         head = content.peek(len(MAGIC))
         if form or head == MAGIC or is_log(head) or any(suffix in name for suffix in LOG_SUFFIXES):
             self.database_files[path] = is_log(head)
+
+    def _add_loose(self, member: Member) -> None:
+        path, content = member.path, member.content
+        self._has_whole_copy |= bool(_IN_WHOLE_COPY.search(path, len(self._inner)))
+        if self._has_whole_copy or member.kind is Kind.DIRECTORY or _IS_METADATA.search(path):
+            return
+        self._files.append(path)
+        if content and loose_files.may_be_guest(path):
+            place = loose_files.place_of_guest(path, content.peek(_PAGE_BYTES_MAX))
+            self._loose_guests |= {path: place} if place else {}
 
     def _add_link(self, path: bytes, target: bytes, *, is_candidate: bool) -> None:
         origin = self.links[path] = self.origin_of(target)

@@ -55,6 +55,7 @@ class Archive:
         name: the name under which it was made.
         time_s: when it was made, by its host's clock.
         is_own: whether this installation has made it, under the host's present name.
+        is_of_this_machine: the same under any name. A clone of the machine has its id too.
         number: counts its host's backups; 0 in the archives of earlier releases.
         guests: how many guests it has.
         lost: the guests that it lacks by accident, by the name of the last archive that has them.
@@ -70,6 +71,7 @@ class Archive:
     guests: int = 0
     lost: Mapping[str, list[int]] = field(default_factory=dict)
     skipped: tuple[str, ...] = ()
+    is_of_this_machine: bool = False
 
     @property
     def is_managed(self) -> bool:
@@ -151,6 +153,7 @@ def _described(path: Path, manifest: Mapping[str, Any], installation: str) -> Ar
         node=name["node"],
         time_s=int(datetime.fromisoformat(name["time"]).timestamp()),
         is_own=name["node"] == host_name() and manifest.get("installation") == installation,
+        is_of_this_machine=manifest.get("installation") == installation,
         number=number,
         guests=int(manifest.get("guests", 0)),
         lost={holder: [*map(int, vmids)] for holder, vmids in lost.items()},

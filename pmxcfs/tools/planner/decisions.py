@@ -299,6 +299,33 @@ class Reason(Enum):
     )
     NO_RESTORE_POINT = "there is no restore point, since the database is missing or damaged"
 
+    # A backup that is older than the history, or is not a whole copy
+    ROLLED_FORWARD = "changed after the backup, and restored from the history: {subjects}"
+    REMOVED_LATER = (
+        "removed after the backup, and not restored: {subjects}. To get one back, afterwards run "
+        "pmxcfs-ctl restore {backup} WHAT"
+    )
+    LATER_CHANGE_UNKNOWN = (
+        "changed after the backup, but the history no longer has the content, so the backup's "
+        "returns: {subjects}. Repeat these changes"
+    )
+    NO_LATER_CHANGES = (
+        "what has changed since the backup, since the database is lost and no history continues "
+        "the backup. Newer guests are gone, and logins that were revoked since will work again"
+    )
+    COPY_LACKS = (
+        "the copy is the output of qm config or pct config, which leaves out snapshots and masks "
+        "the password, and no other version has them: {subjects}"
+    )
+    PARTLY_UNDERSTOOD = (
+        "the backup has files whose place in /etc/pve is unknown. Restore such a file by itself: "
+        "pmxcfs-ctl restore FILE WHAT"
+    )
+    SNAPSHOTS_CHANGED = (
+        "the task log shows that snapshots or sizes of disks have changed since the backup, and no "
+        "newer version of the file is known: {subjects}"
+    )
+
     # Moving a node, and reverting
     CERTIFICATE_OF_OLD_NAME = "{subject} is a certificate or key for the old name"
     TARGET_EXISTS = "{subject} stays, because {target} exists"
@@ -333,6 +360,7 @@ class Reason(Enum):
         "replication. Only a migration can bring such a guest back to {old}"
     )
     LAST_REPLICATION = "the time of the last replication of {subjects} to {new}"
+    VOLUMES_NOT_ON_NODE = "guests that cannot start, since {new} does not have a volume: {vmids}"
     CAN_RUN = "{subjects} can run on {new}"
     STAYS_LOCKED = "guests that stay locked: {vmids}"
     RENAME_BY_HAND = "{subject} still names {old} in {details}: change that yourself"

@@ -50,9 +50,9 @@ def replace_host(
     STATE_DIR.mkdir(mode=0o750, exist_ok=True)
     with snapshots.temporary_file_for(DATABASE) as database:
         if tree is not None:
-            _apply_to_tree(changes, tree)
+            apply_to_tree(changes, tree)
             if not replacement.is_revert:
-                _apply_to_tree(_removal_of_locks(tree), tree)
+                apply_to_tree(_removal_of_locks(tree), tree)
             snapshots.build(tree, database)  # a full disk shows before anything is stopped
         last_check()
         kept = _stop_and_replace(replacement, database)
@@ -64,7 +64,7 @@ def replace_host(
     return kept
 
 
-def _apply_to_tree(changes: Iterable[FileChange], tree: Tree) -> None:
+def apply_to_tree(changes: Iterable[FileChange], tree: Tree) -> None:
     """Change a tree that no daemon serves."""
     now_s = int(time.time())
     memdb = Memdb(tree, now_s)

@@ -53,6 +53,7 @@ def roll_back(
 ) -> None:
     """Write a backup's files to the running host or cluster: those that are named, or else all."""
     mount = Mount(MOUNTPOINT)
+    source = saved_file.with_guests_completed(source, mount)
     context: Context | None = None
     planned: tuple[Snapshot, Observed, Plan] | None = None
 
@@ -66,9 +67,9 @@ def roll_back(
         selection = selection_of(names, source, is_exact=is_exact, keys=keys, later_guests=later)
         if selection.is_everything:
             guards.refuse_active_ha(status, keeps_its_state=True)
-        unchecked = []
+        unchecked = saved_file.gaps_in(source, selection)
         if not source.is_single_file:
-            unchecked = check_same_cluster(here, source, is_partial=not selection.is_everything)
+            unchecked += check_same_cluster(here, source, is_partial=not selection.is_everything)
         context = context or _ask_proxmox(here.snapshot.files, source, observed)
         if planned is None or planned[:2] != (here.snapshot, observed):
             plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)

@@ -20,6 +20,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import RUN_DIR, Options, host_name
 from pmxcfs.core.pve.files import HA_RESOURCES, ROOT_CERTIFICATE
 from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.printed_config import MASK
 from pmxcfs.core.pve.references import managed_guests
 from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -31,6 +32,7 @@ from pmxcfs.tools.planner.plan import (
     Plan,
     Snapshot,
     is_restorable,
+    node_of,
     places_of,
 )
 from pmxcfs.tools.restore.proposals.installations import (
@@ -207,6 +209,15 @@ def check_idle(status: NodeReport, plan: Plan, read: Callable[[bytes], bytes]) -
                 f"guest {vmid} is running, and could be started twice: stop it first"
             )
     doubtful = [vmid for vmid, path in sorted(paths.items()) if activity.doubt(path)]
+    for vmid in doubtful:
+        node = node_of(paths[vmid])
+        # This host sees its own guests run. For a lost file, pvestatd reports nothing anyway.
+        if (
+            node != status["node"]
+            and read(paths[vmid])
+            and (doubt := activity.objection(paths[vmid]))
+        ):
+            raise CommandError(f"{doubt}, and could be started twice: run this command on {node}")
     return [Kind.UNCHECKED.of(vmid, Reason.MAY_RUN_ELSEWHERE) for vmid in doubtful]
 
 
@@ -251,6 +262,21 @@ def refuse_changed_files(planned_with: Snapshot, present: Snapshot) -> None:
     """Fail if a file has changed while the operator read the plan."""
     if any(is_restorable(path) for path, _ in planned_with.files.items() ^ present.files.items()):
         raise CommandError("the files have changed since the plan was made: run the command again")
+
+
+def require_whole_copy(source: Source) -> None:
+    """Fail if a backup lacks so much that it must not replace all of /etc/pve."""
+    files = source.snapshot.files
+    if source.is_loose:
+        lack = "has only some files of /etc/pve"
+    elif source.is_file_copy and any(MASK.search(files[x]) for x in places_of(files).values()):
+        lack = "has guests whose password is masked, as in the output of qm config"
+    else:
+        return
+    raise CommandError(
+        f"the backup {lack}, so it cannot replace a whole host. To restore what it has, run "
+        f"pmxcfs-ctl restore --rollback {source.argument}"
+    )
 
 
 def refuse_cluster(here: ThisHost, source: Source) -> None:
@@ -309,6 +335,11 @@ def check_alone(
 
 
 def _refuse_connected() -> None:
+    if running.run_tool("corosync-cmapctl", "runtime.members.") is None:
+        raise CommandError(
+            "corosync does not answer, so this host may still be connected to other nodes. Run "
+            "pmxcfs-ctl explain"
+        )
     if len(running.versions_of_nodes()) > 1 or len(host.present_members()) > 1:
         raise CommandError("corosync reaches other nodes, so this is not the last node")
 

@@ -89,17 +89,19 @@ def restore_alone(
         raise CommandError(
             "the backup contains no files, and would empty /etc/pve: use another one"
         )
+    guards.require_whole_copy(source)
     if not is_last_node:
         guards.refuse_cluster(here, source)
     origin = whole_host.origin_of(source, here.name, node)
     unchecked = guards.check_alone(here, source, origin, reinstalled)
+    source, later = observing.rolled_forward(here, source)
     links = {}
     if source.conf:
         links = observing.own_links(whole_host.listed_node(source.conf, origin), address)
     plan = whole_host.plan_restore(
         here, source, origin, links, os.urandom(host.KEY_BYTES), _facts_for(source)
     )
-    plan.decisions[:0] = unchecked
+    plan.decisions[:0] = [*unchecked, *later.decisions]
 
     def check_again() -> None:
         guards.check_alone(here, source, origin, reinstalled)

@@ -1,7 +1,8 @@
 """Gathers the facts for a restore: from the backup, this host, corosync and the history."""
 
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Collection
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -10,36 +11,43 @@ from pmxcfs.core.corosync import running
 from pmxcfs.core.corosync_conf import this_host
 from pmxcfs.core.corosync_conf.parser import Host, version_of
 from pmxcfs.core.errors import CommandError, StorageError
-from pmxcfs.core.options import DATABASE_NAME, STATE_DIR, host_name
+from pmxcfs.core.history.db_reader import READ_ERRORS, History
+from pmxcfs.core.options import DATABASE_NAME, HISTORY_NAME, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import path_argument
+from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.backup.host_backups import installation
 from pmxcfs.tools.offline import catalog, guests
 from pmxcfs.tools.offline.archive_reader import HOST_FILES, KEY
 from pmxcfs.tools.offline.backup_reader import open_backup
+from pmxcfs.tools.offline.candidates import Form
 from pmxcfs.tools.offline.check import examine
+from pmxcfs.tools.planner.decisions import Kind, Reason
 from pmxcfs.tools.planner.plan import (
     Files,
+    Plan,
     Snapshot,
     places_of,
 )
-from pmxcfs.tools.restore.database_swap import DATABASE
+from pmxcfs.tools.restore.database_swap import DATABASE, apply_to_tree
 from pmxcfs.tools.restore.proposals.evidence import Observed, pasts_in
 from pmxcfs.tools.restore.proposals.installations import (
     Source,
     ThisHost,
     snapshot_of,
 )
+from pmxcfs.tools.restore.proposals.roll_forward import plan_roll_forward
 from pmxcfs.tools.system import host, task_log
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
 from pmxcfs.tools.timeline.history_file import open_history
-from pmxcfs.tools.timeline.recorded import Timeline
+from pmxcfs.tools.timeline.recorded import Timeline, Transition
 
 
 def read_source(path: Path, node: str | None) -> Source:
     """Read a backup in any form; fail if it is damaged."""
-    with open_backup(path, node=node.encode() if node else None) as backup:
+    named = node.encode() if node else None
+    with open_backup(path, node=named, node_of_loose=host_name().encode()) as backup:
         found = backup.examine()
     sentences = list(dict.fromkeys(problem.sentence for problem in found.problems))
     if not found.is_sound:
@@ -66,7 +74,38 @@ def read_source(path: Path, node: str | None) -> Source:
         is_own=archive is not None and archive.is_own,
         time_s=archive.time_s if archive else None,
         volumes=backup.volumes,
+        is_file_copy=backup.form is Form.FILES,
+        is_loose=backup.is_loose,
+        gaps=[Kind.IMPOSSIBLE.of(None, Reason.PARTLY_UNDERSTOOD)] if backup.unplaced else [],
     )
+
+
+def rolled_forward(here: ThisHost, source: Source) -> tuple[Source, Plan]:
+    """Return a backup with the history's later changes if the database is lost, and their plan."""
+    plan = plan_roll_forward(here, source, None, ())
+    with suppress(OSError, *READ_ERRORS), closing(History(STATE_DIR / HISTORY_NAME)) as history:
+        revisions = history.revisions()
+        timeline = Timeline(revisions, cache(history.content), history.begins_ms)
+        plan = plan_roll_forward(here, source, timeline, revisions)
+    apply_to_tree(plan.changes, source.tree)
+    return replace(source, snapshot=source.snapshot.after(plan.changes)), plan
+
+
+def earlier_versions(vmids: Collection[int]) -> dict[int, list[bytes]]:
+    """Return the versions of some guests that the history has, newest first."""
+    found: defaultdict[int, list[Transition]] = defaultdict(list)
+    with suppress(OSError, *READ_ERRORS), closing(History(STATE_DIR / HISTORY_NAME)) as history:
+        timeline = Timeline(history.revisions(), cache(history.content))
+        for path, changes in timeline.paths.items():
+            if (guest := parse_guest_path(path)) and guest.vmid in vmids:
+                found[guest.vmid] += changes
+        return {
+            vmid: [
+                timeline.text_of(x.before) for x in sorted(own, key=lambda x: -x.revision.number)
+            ]
+            for vmid, own in found.items()
+        }
+    return {}
 
 
 def files_in_restore_point(place: Path) -> Files:
@@ -169,9 +208,14 @@ def _with_history(observed: Observed, source: Source) -> Observed:
     with suppress(CommandError), open_history(STATE_DIR) as (history, is_current):
         if is_current:
             timeline = Timeline(history.revisions(), cache(history.content), history.begins_ms)
-            if source.is_single_file:  # its age is unknown, so no VMID counts as used again
+            if source.is_single_file or source.is_file_copy:
+                # Its age is unknown, so no VMID counts as used again.
                 guests, files = pasts_in(timeline, 0, 0)
                 guests = {vmid: replace(past, created=0) for vmid, past in guests.items()}
+                if source.is_file_copy:  # what it lacks may have been removed long before it
+                    vmids = places_of(source.snapshot.files)
+                    guests = {vmid: past for vmid, past in guests.items() if vmid in vmids}
+                    files = {x: past for x, past in files.items() if x in source.snapshot.files}
                 return replace(observed, guests=guests, files=files)
             guests, files = pasts_in(timeline, root.version, root.mtime)
             backup_ms = ((source.time_s or root.mtime) + 1) * 1000

@@ -1,17 +1,20 @@
 """Connects the result check to Proxmox VE, and asks each question once however often it plans."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 
-from pmxcfs.core.options import host_name
+from pmxcfs.core.options import MOUNTPOINT, host_name
 from pmxcfs.core.pve.answers import Complaint, ListVolumes, Verdicts
 from pmxcfs.core.pve.entries import Changes, entries_of, with_entries
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.plan import Files
+from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.parsers import ask_parsers
 from pmxcfs.tools.system.perl import has_proxmox_modules
+from pmxcfs.tools.system.remote_locks import OtherNodes
 from pmxcfs.tools.system.volumes import VolumeLister
 
 
@@ -35,6 +38,8 @@ class CheckFacts:
             read=partial(self._read, wants_errors=True),
             read_warnings=partial(self._read, wants_errors=False),
             planned=self._inventory(planned),
+            inventory_of=lambda text: self._inventory(entries_of(STORAGES, text)),
+            is_out_of_reach=self._is_out_of_reach,
         )
 
     def _inventory(self, entries: Changes) -> Inventory:
@@ -47,6 +52,16 @@ class CheckFacts:
     @cached_property
     def _has_proxmox(self) -> bool:
         return has_proxmox_modules()
+
+    def _is_out_of_reach(self, node: str) -> bool:
+        """While this host's daemon is down, it writes no file that another node could see."""
+        with suppress(OSError):
+            return self._has_proxmox and node != host_name() and self._others.is_out_of_reach(node)
+        return False
+
+    @cached_property
+    def _others(self) -> OtherNodes:
+        return OtherNodes(Mount(MOUNTPOINT))
 
     def _read(self, files: Files, *, wants_errors: bool) -> Verdicts:
         if new := {

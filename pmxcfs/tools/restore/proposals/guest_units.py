@@ -19,6 +19,7 @@ from pmxcfs.core.pve.guests import (
     with_uid_of,
     without_backup_lock,
 )
+from pmxcfs.core.pve.tasks import unlisted_changes
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
@@ -227,8 +228,17 @@ class Guests:
             yield Kind.IMPOSSIBLE.of(vmid, Reason.HIBERNATED)
         elif in_backup.lock in PLACEHOLDER_LOCKS:
             yield Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [str(in_backup.lock)])
+        elif not selection.keys and (tasks := self._unrecorded_tasks(vmid)):
+            yield Kind.IMPOSSIBLE.of(vmid, Reason.SNAPSHOTS_CHANGED, tasks)
         elif not selection.keys and (removed := self.removed_by_last_change(vmid, inventory)):
             yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+
+    def _unrecorded_tasks(self, vmid: int) -> list[str]:
+        """Return the tasks since the backup whose result no version of the guest's file shows."""
+        if guest_of(self.current(vmid)).disks or guest_of(self.past(vmid).previous).disks:
+            return []
+        snapshots = guest_of(self.in_backup(vmid) or b"").snapshots
+        return unlisted_changes(self._observed.tasks.get(vmid, ()), has_snapshots=bool(snapshots))
 
     def _has_slept_since(self, vmid: int) -> bool:
         """Whether the backup has a guest's present hibernation. The next one reuses its volume."""

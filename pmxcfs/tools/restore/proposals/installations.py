@@ -1,6 +1,6 @@
 """The two sides of a restore, a backup and this host, and whether they belong together."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from pmxcfs.core.corosync_conf.identity import cluster_of
@@ -30,6 +30,9 @@ class Source:
         is_single_file: whether it consists of the present files and one saved copy.
         volumes: what the storages had when it was made, if it has recorded that.
         time_s: when it was made, if it is one of our archives.
+        is_file_copy: whether it consists of files, and so does not show when it was made.
+        is_loose: whether it has only some files, in a layout of its own.
+        gaps: what was not understood of it, or is missing in it: about a guest, or about all.
     """
 
     tree: Tree
@@ -42,6 +45,9 @@ class Source:
     time_s: int | None = None
     is_single_file: bool = False
     volumes: RecordedVolumes | None = None
+    is_file_copy: bool = False
+    is_loose: bool = False
+    gaps: Sequence[Decision] = ()
 
     @property
     def notes(self) -> list[Decision]:
@@ -130,7 +136,7 @@ def check_same_cluster(
         raise _foreign_backup(here, [])
     if here.is_standalone and source.is_own and not source.conf:
         return []  # a lost /etc/pve gets new keys
-    if not _nodes_fit(here, source):
+    if not _nodes_fit(here, source) and not (source.is_loose and not source.conf):
         raise _foreign_backup(here, differences)
     owner = "host" if here.is_standalone else "cluster"
     if not differences:

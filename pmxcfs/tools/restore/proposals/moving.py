@@ -15,9 +15,11 @@ from pmxcfs.core.terminal.output import join_words, printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file, is_within
 from pmxcfs.tools.check import Ask, ask_nothing, check_result
+from pmxcfs.tools.check.comparison import storage_not_asked
+from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, Snapshot
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Files, Plan, Snapshot, places_of
 
 
 def plan_move(
@@ -36,12 +38,29 @@ def plan_move(
     findings = check_result(present.files, after, ask(present.files, after))
     if harm := [each for each in findings if each.kind is Kind.WARNING]:
         return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
+    findings += _doubts_about_volumes(plan, after, new, ask(present.files, after).inventory)
     cannot_start = {each.subject for each in findings}
     decisions = (
         x for x in plan.decisions if x.reason is not Reason.CAN_RUN or x.subject not in cannot_start
     )
     edits = (each for each in plan.changes if not each.shows_lines)
     return Plan(plan.changes, [*effects_of(edits), *findings, *decisions])
+
+
+def _doubts_about_volumes(
+    plan: Plan, after: Files, new: str, inventory: Inventory
+) -> Iterator[Decision]:
+    """With Proxmox VE, a guest only "can run" if the new node sees its disks and its ISO images."""
+    places = places_of(after)
+    for each in plan.decisions if inventory.has_proxmox else ():
+        if each.reason in (Reason.CAN_RUN, Reason.USES_REPLICA) and isinstance(each.subject, int):
+            guest = guest_of(after[places[each.subject]])
+            volumes = {x for x in guest.attached if not x.startswith("/")} | guest.files_on_storages
+            answers = {volume: inventory.has(new, volume) for volume in sorted(volumes)}
+            if absent := [volume for volume, exists in answers.items() if exists is False]:
+                yield Kind.EFFECT.of(each.subject, Reason.VOLUMES_NOT_ON_NODE, absent, new=new)
+            if unknown := [volume for volume, exists in answers.items() if exists is None]:
+                yield storage_not_asked(each.subject, inventory, unknown)
 
 
 class _Move:

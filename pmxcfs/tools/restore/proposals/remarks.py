@@ -139,7 +139,10 @@ class Report:
         elif vmid not in self._scene.places and node != origin:
             yield Kind.EFFECT.of(vmid, Reason.HAS_MIGRATED, old=origin, new=node)
         elif vmid in self._scene.places and node in self._scene.nodes - {self._scene.observed.node}:
-            yield Kind.UNCHECKED.of(vmid, Reason.LOCK_IS_REMOTE, node=node)
+            is_taken = self._context.inventory.has_proxmox  # over SSH
+            yield from (
+                [] if is_taken else [Kind.UNCHECKED.of(vmid, Reason.LOCK_IS_REMOTE, node=node)]
+            )
         if lock := guest_of(unit.version or b"").lock:
             yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
         if guests.is_running(vmid) and unit.version != unit.last:

@@ -427,10 +427,10 @@ def test_no_undo_is_advised_that_would_drop_a_disk():
     assert advised(plan) == ["restore --only memory B 100"]
 
 
-def test_a_mistyped_storage_is_corrected_by_the_printed_command():
+def test_a_mistyped_storage_is_corrected():
     present = {VM: vm(scsi0="tnak:vm-100-disk-0,size=8G")}
-    _, plan = restored(present, {VM: vm()}, "100", volumes=[DISK], offline=["tnak"])
-    assert (plan.changes, advised(plan)) == ([], ["restore --only scsi0 B 100"])
+    files, plan = restored(present, {VM: vm()}, "100", volumes=[DISK], offline=["tnak"])
+    assert (files[VM], plan.failures) == (vm(), [])
     facts = {"keys": ["scsi0"], "volumes": [DISK], "offline": ["tnak"]}
     files, plan = restored(present, {VM: vm()}, "100", **facts)
     assert (files[VM], plan.failures) == (vm(), [])

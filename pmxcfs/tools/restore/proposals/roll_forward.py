@@ -1,0 +1,116 @@
+"""Plans the changes that bring a backup up to the moment at which the database was lost.
+
+The history is another file, and usually survives. Without its changes, a newer guest would be gone,
+and a revoked token would work again.
+"""
+
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+from itertools import pairwise
+
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.pve.files import is_ticket_key
+from pmxcfs.core.pve.guests import lock_of
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
+from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, UNKNOWN, State, Timeline, Transition
+
+_Later = dict[bytes, list[Transition]]
+"""The changes of each file after the backup."""
+
+
+def plan_roll_forward(
+    here: ThisHost, source: Source, timeline: Timeline | None, revisions: Sequence[Revision]
+) -> Plan:
+    """Return the changes to a backup's files. An intact database is replaced on purpose."""
+    backup, root = source.snapshot.files, source.tree.root
+    resets = [
+        x.number for before, x in pairwise(revisions) if x.version < root.version <= before.version
+    ]
+    # A daemon that finds no database starts with an empty one, and records that all is gone.
+    is_new = resets and places_of(backup) and not places_of(here.snapshot.files)
+    if here.is_sound and here.snapshot.files and not is_new:
+        return Plan()
+    if timeline is None or timeline.begins_ms > ((source.time_s or root.mtime) + 1) * 1000:
+        return Plan([], [] if here.is_sound else [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
+    newer = (x for x in revisions if x.version > root.version and x.time_ms >= root.mtime * 1000)
+    first = next((each.number for each in newer), None)
+    if first is None:
+        return Plan()
+    end = resets[-1] if is_new else revisions[-1].number + 1
+    later = {
+        path: own
+        for path, changes in timeline.paths.items()
+        if is_restorable(path) and (own := [x for x in changes if first <= x.revision.number < end])
+    }
+    if not source.is_own and not all(
+        _is_state_of(backup.get(x), later[x][0].before) for x in later
+    ):
+        return Plan([], [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
+    files, unknown = _replayed(backup, later, timeline, here.snapshot.files)
+    paths = sorted(backup.keys() | files.keys(), key=lambda path: (path in files, path))
+    changes = [
+        FileChange(x, backup.get(x), files.get(x)) for x in paths if backup.get(x) != files.get(x)
+    ]
+    decisions = [*_decisions(changes, files, source)]
+    decisions += (Kind.IMPOSSIBLE.of(_subject(x), Reason.LATER_CHANGE_UNKNOWN) for x in unknown)
+    return Plan(changes, decisions)
+
+
+def _is_state_of(text: bytes | None, state: State) -> bool:
+    if state is UNKNOWN:
+        return True
+    return state in (ABSENT, DIRECTORY) if text is None else state == sha256(text).digest()
+
+
+def _replayed(
+    backup: Files, later: _Later, timeline: Timeline, readable: Files
+) -> tuple[Files, list[bytes]]:
+    """Return the files after the later changes, and the paths whose last content is not known."""
+
+    def text_of(path: bytes, state: State) -> bytes | None:
+        if not isinstance(state, bytes):
+            return None
+        copies = (x for x in (readable.get(path), backup.get(path), b"") if x is not None)
+        return next((x for x in copies if _is_state_of(x, state)), timeline.content_of(state))
+
+    files = dict(backup)
+    unknown = []
+    removed = {}
+    for path, changes in sorted(later.items()):
+        last = changes[-1]
+        if last.after in (ABSENT, DIRECTORY):
+            files.pop(path, None)
+            if last.revision.target is None:
+                removed[path] = text_of(path, last.before) or backup.get(path, b"")
+        elif (text := text_of(path, last.after)) is not None:
+            files[path] = text
+        elif not is_ticket_key(path):  # Proxmox VE renews it daily
+            unknown.append(path)
+    if places_of(backup) and not places_of(files):  # nobody wants a wiped /etc/pve back
+        files |= _before_wipe(removed)
+    return files, unknown
+
+
+def _before_wipe(removed: Files) -> Files:
+    """Return the removed files, with each guest once, and none that Proxmox VE has destroyed."""
+    kept = {path: text for path, text in removed.items() if text and lock_of(text) != "destroyed"}
+    guests = {*places_of(kept).values()}
+    return {x: text for x, text in kept.items() if x in guests or not parse_guest_path(x)}
+
+
+def _decisions(changes: Sequence[FileChange], files: Files, source: Source) -> Iterator[Decision]:
+    guests = places_of(files)
+    for change in changes:
+        subject = _subject(change.path)
+        if change.after is not None:
+            yield Kind.EFFECT.of(subject, Reason.ROLLED_FORWARD)
+        elif subject not in guests:
+            yield Kind.EFFECT.of(subject, Reason.REMOVED_LATER, backup=source.argument)
+
+
+def _subject(path: bytes) -> Subject:
+    guest = parse_guest_path(path)
+    return guest.vmid if guest else path
