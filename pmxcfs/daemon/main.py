@@ -299,6 +299,7 @@ async def _serve(
             await ended.wait()
         with trio.move_on_after(LAST_DRAFTS_S_MAX):
             await drafts.stop()
+        components.feed.catch_up()  # the other nodes need the last authors
         components.storage.begin_stop()
         _note_in_sync(components)
         supervisor.notify_stopping()

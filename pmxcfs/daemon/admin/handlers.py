@@ -267,7 +267,7 @@ class AdminHandlers:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(written.set)
 
-        self._components.feed.catch_up()
+        await self._components.feed.settle()
         history.flush(on_written)
         with trio.move_on_after(HISTORY_WAIT_S_MAX):
             await written.wait()

@@ -6,8 +6,10 @@ a command line needs the process's memory lock, whose holder may be waiting for 
 account name may come from a directory server.
 """
 
+import os
 from _thread import start_new_thread
 from collections.abc import Iterator
+from contextlib import suppress
 from threading import Semaphore
 from time import monotonic
 from typing import Final
@@ -20,8 +22,8 @@ from pmxcfs.core.storage.effects import Ticket
 
 LOOKUP_S_MAX: Final = 1.0
 
-IDENTITY_CACHE_S: Final = 0.0003
-"""How long a process's cached identity is reused: too short for the process to have called exec."""
+REGULARS_MAX: Final = 16
+"""How many of the processes that make several changes have an open file in /proc."""
 
 TICKETS_MAX: Final = 4096
 PROCESSES_MAX: Final = 256
@@ -46,8 +48,7 @@ class Caller:
         self.author = next(findings)
         self.identity = identity
         self.holder: LockHolder | None = None
-        self.seen_s = monotonic()
-        self._deadline_s = self.seen_s + LOOKUP_S_MAX
+        self._deadline_s = monotonic() + LOOKUP_S_MAX
         if _lookups.acquire(blocking=False):
             try:
                 start_new_thread(self._finish_lookup, (findings,))
@@ -71,6 +72,41 @@ class Caller:
         finally:
             _lookups.release()
         self._deadline_s = 0.0
+
+
+class _Regular:
+    """Recognises a process that makes several changes, at a tenth of the cost of its identity.
+
+    An open file in /proc fails once its process has ended, even if the PID is reused.
+
+    Raises:
+        OSError: the process is gone, or not visible.
+    """
+
+    def __init__(self, processes: str, pid: int) -> None:
+        self._pid = pid
+        self._session = os.getsid(pid)
+        self._descriptor = os.open(f"{processes}/{pid}/comm", os.O_RDONLY)
+        self._name = self._read_name()
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the process still runs, with the same name and in the same session."""
+        try:
+            is_same_session = os.getsid(self._pid) == self._session
+        except OSError:
+            return False
+        return is_same_session and self._name != b"" and self._read_name() == self._name
+
+    def close(self) -> None:
+        """Close the file in /proc."""
+        os.close(self._descriptor)
+
+    def _read_name(self) -> bytes:
+        try:
+            return os.pread(self._descriptor, 64, 0)
+        except OSError:
+            return b""
 
 
 class LockHolder:
@@ -109,6 +145,7 @@ class AuthorTracker:
         self._postponed: dict[Ticket, int] = {}
         self._by_ticket: dict[Ticket, Caller] = {}
         self._by_process: dict[int, Caller] = {}
+        self._regulars: dict[int, _Regular] = {}
 
     def note(self, ticket: Ticket, process: int) -> None:
         """Record which process requested a change, and start looking up its program and user.
@@ -155,15 +192,26 @@ class AuthorTracker:
 
     def _caller_of(self, process: int) -> Caller:
         caller = self._by_process.get(process)
-        now_s = monotonic()
-        if caller is None or now_s - caller.seen_s >= IDENTITY_CACHE_S:
-            identity = identity_of(self._processes, process)
-            if caller is None or caller.identity != identity:
-                if len(self._by_process) >= PROCESSES_MAX:
-                    self._by_process.clear()
-                caller = Caller(identify(self._processes, process, identity), identity)
-        caller.seen_s, self._by_process[process] = now_s, caller
+        regular = self._regulars.get(process)
+        if caller is not None and regular is not None and regular.is_unchanged:
+            return caller
+        if regular is not None:
+            self._regulars.pop(process).close()
+        if caller is not None:  # before the identity is read, so that no change of it is missed
+            self._add_regular(process)
+        identity = identity_of(self._processes, process)
+        if caller is None or caller.identity != identity:
+            if len(self._by_process) >= PROCESSES_MAX:
+                self._by_process.clear()
+            caller = Caller(identify(self._processes, process, identity), identity)
+            self._by_process[process] = caller
         return caller
+
+    def _add_regular(self, process: int) -> None:
+        if len(self._regulars) >= REGULARS_MAX:
+            self._regulars.pop(next(iter(self._regulars))).close()
+        with suppress(OSError):
+            self._regulars[process] = _Regular(self._processes, process)
 
     def take(self, ticket: Ticket | None) -> Caller | None:
         """Return and forget the process that made the request with the id ``ticket``, if known."""

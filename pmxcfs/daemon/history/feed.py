@@ -11,6 +11,7 @@ earlier.
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
@@ -19,7 +20,12 @@ from pmxcfs.core.storage.effects import Commit, Effect, KeepTree
 from pmxcfs.core.tree.entry import Entry, Inode
 from pmxcfs.core.tree.paths import is_within
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.history.author_messages import AuthorAnnouncer
+from pmxcfs.daemon.history.author_messages import (
+    DELAY_S,
+    PROMPT_DELAY_S,
+    AuthorAnnouncer,
+    is_announced,
+)
 from pmxcfs.daemon.history.author_tracker import AuthorTracker, Caller
 from pmxcfs.daemon.history.coalescing import AppliedCommit, action_of, path_of
 from pmxcfs.daemon.history.recorder import HistoryRecorder
@@ -28,9 +34,6 @@ from pmxcfs.daemon.replication.events import ChangesDropped
 
 QUEUE_MAX: Final = 1024
 """The maximum number of changes that are queued for one watcher."""
-
-BATCH_DELAY_S: Final = 0.05
-"""How long commits are batched before they are recorded, and their authors are announced."""
 
 BATCH_MAX: Final = 64
 
@@ -127,7 +130,7 @@ class ChangeFeed:
         self._history = history
         self._watchers: list[Watcher] = []
         self._batch: list[tuple[Commit, Caller | None, float, int | None]] = []
-        self._is_timer_set = False
+        self._timers: set[float] = set()  # their delays
 
     def __len__(self) -> int:
         """Return the number of watchers."""
@@ -169,11 +172,18 @@ class ChangeFeed:
             for commit, caller in commits:
                 fork_version = _fork_version(effects) if commit.is_copy else None
                 self._batch.append((commit, caller, now_s, fork_version))
+                if caller and not commit.is_replacement and is_announced(commit.changes):
+                    self._set_timer(PROMPT_DELAY_S)
             if len(self._batch) >= BATCH_MAX:
                 self._record()
-            if not self._is_timer_set:
-                self._is_timer_set = True
-                callback_scheduler().call_later(BATCH_DELAY_S, self._on_batch_timer)
+            if not self._timers:
+                self._set_timer(DELAY_S)
+
+    async def settle(self) -> None:
+        """Pass pending commits to the history, and wait for the authors that are under way."""
+        self.catch_up()
+        if self.announcer is not None:
+            await self.announcer.wait_for_others()
 
     def catch_up(self) -> bool:
         """Pass pending commits to the history, and send their authors to the other nodes.
@@ -194,12 +204,19 @@ class ChangeFeed:
             commits.append(applied)
             if caller is not None:
                 self.announcer.add(applied, caller)
+            elif commit.is_replacement and not commit.is_own:
+                self.announcer.expect(applied)
         self._history.put(commits)
 
-    def _on_batch_timer(self) -> None:
-        self._is_timer_set = not self.catch_up()
-        if self._is_timer_set:
-            callback_scheduler().call_later(BATCH_DELAY_S, self._on_batch_timer)
+    def _set_timer(self, delay_s: float) -> None:
+        if delay_s not in self._timers:
+            self._timers.add(delay_s)
+            callback_scheduler().call_later(delay_s, partial(self._on_timer, delay_s))
+
+    def _on_timer(self, delay_s: float) -> None:
+        self._timers.remove(delay_s)
+        if not self.catch_up():
+            self._set_timer(PROMPT_DELAY_S)
 
 
 def _fork_version(effects: Sequence[Effect]) -> int | None:

@@ -10,17 +10,17 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.history.db_reader import CLOCK_TOLERANCE_MS
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.effects import Commit
 from pmxcfs.core.tree.entry import Entry, combine_changes
-from pmxcfs.daemon.history.coalescing import PAUSE_S, AppliedCommit, Key, Step, StepCoalescer
+from pmxcfs.daemon.history.author_messages import ARRIVAL_S, Attribution
+from pmxcfs.daemon.history.coalescing import AppliedCommit, Key, Step, StepCoalescer
 from pmxcfs.daemon.history.db_writer import CORRUPTION_ERRORS, WRITE_ERRORS, HistoryStore, set_aside
 
 log = get_logger("main")
 
-GATHER_S = 1.0
+GATHER_S = 0.6
 """How long changes are collected, so that they are written in one transaction."""
 
 IDLE_S = 15.0
@@ -42,9 +42,6 @@ REMEMBERED_S = 40.0
 
 REMEMBERED_MIN = 1000
 """How many wait for any length of time, as when a disk or the network stalls."""
-
-Attribution = tuple[Author, list[Key]]
-"""An author, and the ids of the changes that this author has made."""
 
 
 class _Expiry:
@@ -178,7 +175,7 @@ class HistoryRecorder:
                 self._queued_bytes = 0
                 queued_at_s = self._queued_at_s
                 if commits and not flushes:  # wait for the authors to be announced
-                    self._work.wait_for(self._is_urgent, 4 * PAUSE_S)
+                    self._work.wait_for(self._is_urgent, ARRIVAL_S)
             # The monotonic clock gives the age of the stored revisions, even after a clock step.
             monotonic_s = time.monotonic()
             now_s = time.time()

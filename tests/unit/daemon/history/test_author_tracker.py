@@ -1,6 +1,8 @@
 """The author of a change is identified, without recording secrets from command lines."""
 
 import os
+import subprocess
+import sys
 
 import pytest
 
@@ -138,8 +140,7 @@ async def test_the_command_line_of_a_later_program_is_not_taken(processes):
     assert caller.author.program == "sh"
 
 
-async def test_a_process_is_looked_up_again_only_if_its_pid_was_reused(processes, monkeypatch):
-    monkeypatch.setattr("pmxcfs.daemon.history.author_tracker.IDENTITY_CACHE_S", 0)
+async def test_a_process_is_looked_up_again_only_if_its_pid_was_reused(processes):
     processes.add(7, "ha-lrm", "ha-lrm")
     stat = processes.directory / "7/stat"
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 100 0")
@@ -148,3 +149,30 @@ async def test_a_process_is_looked_up_again_only_if_its_pid_was_reused(processes
     assert await processes.author(7) is first
     stat.write_text(f"7 (ha-lrm) S 1{' 0' * 17} 200 0")
     assert await processes.author(7) is not first
+
+
+STEPS = """
+import os, sys
+for step in (os.setsid, lambda: os.execvp("sh", ["sh", "-c", "echo; read line"])):
+    print(flush=True)
+    os.read(0, 1)
+    step()
+"""
+
+
+def test_a_process_is_another_caller_after_setsid_exec_or_its_end():
+    authors, seen = AuthorTracker(), []
+
+    def note(pid):
+        for _ in range(3):
+            authors.note(Ticket(1), pid)
+            seen.append(authors.take(Ticket(1)))
+
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen([sys.executable, "-c", STEPS], **pipes) as process:
+        while process.stdout.readline():
+            note(process.pid)
+            process.stdin.write(b"\n")
+    note(process.pid)
+    assert [seen.index(caller) for caller in seen] == [0, 0, 0, 3, 3, 3, 6, 6, 6, 9, 9, 9]
+    assert [seen[index].author.program for index in (6, 9)] == ["sh", None]

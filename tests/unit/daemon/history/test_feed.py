@@ -139,3 +139,21 @@ async def test_burst_is_forwarded_to_history_and_peers_in_one_delayed_batch(node
     [(author, keys)] = history.notes
     assert (len(recorded), len(keys), len(sent)) == (100, 100, 1)
     assert author.program
+
+
+@pytest.mark.parametrize(("is_replacement", "count"), [(True, 4), (False, 20)])
+async def test_only_the_authors_of_replacements_are_collected_for_long(
+    node, autojump_clock, is_replacement, count
+):
+    sent, history = [], SimpleNamespace(put=lambda commits: None, notes=[])
+    feed = ChangeFeed(lambda: node.memdb.tree, lambda: NOW_S, history)
+    feed.announcer.multicast = sent.append
+    feed.authors.note(Ticket(0), os.getpid())
+    await feed.authors.take(Ticket(0)).wait()
+    for number in range(20):
+        feed.authors.note(Ticket(number), os.getpid())
+        changes = node.memdb.apply(Create(b"f%d" % number), 2, NOW_S, NOW_S).changes
+        feed.put([Commit(changes, ticket=Ticket(number), is_replacement=is_replacement)])
+        await trio.sleep(0.11)
+    assert len(sent) == count
+    assert sum(len(keys) for _, keys in history.notes) == 20
