@@ -116,6 +116,18 @@ def phrases_of(changes: Sequence[KeyChange], own_entry: str = "") -> Iterator[st
         yield from (printable((prefix + text).encode(errors="replace")) for text in texts)
 
 
+def settings_of(changes: Sequence[KeyChange], own_entry: str = "") -> Iterator[str]:
+    """Word the keys of a unit that is added or removed as a whole, and name its other sections."""
+    for entry, key, old, new in changes:
+        value = _value(old if new is None else new)
+        if entry == own_entry and key != ITSELF:
+            yield printable((value if key == LINE else f"{key} {value}").encode(errors="replace"))
+        elif entry != own_entry and key == ITSELF:
+            yield printable(entry.encode(errors="replace"))
+        elif entry != own_entry and _lists_its_keys(entry):
+            yield from (f"  {each}" for each in settings_of([KeyChange("", key, old, new)]))
+
+
 def _is_binary(path: bytes, text: bytes) -> bool:
     """A container's ``env`` separates its variables with NUL bytes."""
     return b"\0" in text and kind_of(path).syntax is not Syntax.GUEST

@@ -28,6 +28,7 @@ from pmxcfs.tools.explain.explain import findings, gather, with_one_step
 from pmxcfs.tools.explain.host_probes import last_reset
 from pmxcfs.tools.explain.reset_findings import reset_advice
 from pmxcfs.tools.explain.stop_findings import failed_stop
+from pmxcfs.tools.history.command_line import diff, history, show
 from pmxcfs.tools.merge import command_line as merging
 from pmxcfs.tools.restore.command_line import restore
 from pmxcfs.tools.restore.move_node import move_node
@@ -44,7 +45,6 @@ from pmxcfs.tools.system.c_daemon.verbs import (
 from pmxcfs.tools.system.client import UnreachableError, ask, follow, status_of
 from pmxcfs.tools.system.units import missing_file_advice
 from pmxcfs.tools.undo import command_line as undo
-from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.watch.command_line import WatchCommand, watch
 
 EXIT_DEGRADED = 1
@@ -299,7 +299,7 @@ def debug(
 
 app.add_typer(cluster.app)
 
-for _command in (revisions.history, revisions.show, revisions.diff, undo.undo, merging.merge):
+for _command in (history, show, diff, undo.undo, merging.merge):
     app.command()(_command)
 for _host_command in (backup, restore, move_node):
     app.command()(_host_command)

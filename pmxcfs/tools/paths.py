@@ -13,6 +13,9 @@ from typing import Final
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import MOUNTPOINT, host_name
+from pmxcfs.core.pve import users
+from pmxcfs.core.pve.entries import entries_of
+from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import KIND_OF_DIRECTORY, parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file
@@ -48,9 +51,34 @@ def find_named(name: bytes, paths: Collection[bytes], node: bytes) -> list[bytes
         return matches
     if guest := parse_guest_path(scope):
         return _paths_of_guest(guest.vmid, paths)
-    if vmid := _VMID.fullmatch(name):
-        return _paths_of_guest(int(vmid[1]), paths)
+    if vmid := vmid_named(name):
+        return _paths_of_guest(vmid, paths)
     return []
+
+
+def vmid_named(name: bytes) -> int | None:
+    """Return the VMID in a name such as ``100``, ``vm:100`` or ``100.conf``."""
+    found = _VMID.fullmatch(name)
+    return int(found[1]) if found else None
+
+
+def entries_named(path: bytes, contents: Iterable[bytes], word: bytes) -> list[bytes]:
+    """Return the entries that ``FILE:WORD`` means in any of these versions of a file.
+
+    ``group:G`` includes its members, ``pool:P`` its guests, and ``acl:/vms/100`` all roles.
+    """
+    syntax = kind_of(path).syntax
+    found: list[bytes] = []
+    for content in contents:
+        entries = entries_of(path, content)
+        name = word
+        if syntax is Syntax.SECTIONS and word not in entries:
+            name = word.partition(b":")[2].strip() or word  # with its type, as in vm:100
+        found += (each for each in entries if each == name or each.startswith(name + b":"))
+        if syntax is Syntax.USERS and name.startswith(b"pool:"):
+            pools = users.pools_in(content).items()
+            found += (b"pool-of:%d" % vmid for vmid, pool in pools if b"pool:" + pool == name)
+    return [*dict.fromkeys(found)]
 
 
 def find_typed(typed: str, paths: Collection[bytes], mountpoint: Path = MOUNTPOINT) -> list[bytes]:

@@ -9,7 +9,8 @@ Source: docs/formats.md, "History".
 import json
 import time
 import zlib
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -47,7 +48,11 @@ WHERE {condition} ORDER BY changes.id DESC LIMIT :count
 """
 _AT_OR_BELOW_PATH = """
 path = :path OR (path > :from AND path < :to) OR target = :path
-OR (target > :from AND target < :to) OR path = x''
+OR (target > :from AND target < :to)
+"""
+_PATHS_ENDING_WITH = """
+SELECT path FROM changes WHERE substr(path, -length(:end)) = :end
+UNION SELECT target FROM changes WHERE target NOT NULL AND substr(target, -length(:end)) = :end
 """
 _OPTIONAL_TABLES = {
     "details": "id, time_ms, since_ms, author",
@@ -125,17 +130,45 @@ class History:
             if not connection.table_exists("main", name):  # an earlier release created the file
                 self._execute(f"CREATE TEMP TABLE {name} ({columns})")
 
-    def revisions(self, path: bytes = b"", count: int = -1) -> list[Revision]:
+    def revisions(self, path: bytes = b"", count: int = -1, since_ms: int = 0) -> list[Revision]:
         """Return the last ``count`` revisions at or below a path, oldest first.
 
         The result includes the rows that mark gaps (periods in which changes were not recorded).
+        It has all revisions from ``since_ms`` on, and may have a few earlier ones.
         """
-        values: dict[str, bytes | int]
-        values = {"path": path, "from": path + b"/", "to": path + b"0", "count": count}
-        rows = self._execute(_SELECT.format(condition=_AT_OR_BELOW_PATH if path else "1"), values)
-        newest_first = [Revision._make((*row[:-4], _author(*row[-4:]), row[1])) for row in rows]
+        query = "SELECT id FROM changes WHERE time_s >= ? ORDER BY id LIMIT 1"
+        first = self._execute(query, (since_ms // 1000 - 1,)).get
+        if first is None:
+            return []
+        newest_first = [*self._rows(path, count, first)]
         clock_steps = self._execute("SELECT id, latest_ms FROM clock_steps ORDER BY id").fetchall()
         return _with_corrected_times(newest_first, cast("list[tuple[int, int]]", clock_steps))
+
+    def readable_revisions(self) -> list[Revision]:
+        """Return the revisions that follow the last damaged page, oldest first."""
+        newest_first = []
+        with suppress(*READ_ERRORS):
+            for revision in self._rows(b"", -1, 0):
+                newest_first.append(revision)  # list() would drop them
+        return _with_corrected_times(newest_first, [])
+
+    def has_path(self, path: bytes) -> bool:
+        """Whether a change at or below a path is known. In a damaged index, none is."""
+        query = f"SELECT 1 FROM changes WHERE {_AT_OR_BELOW_PATH} LIMIT 1"
+        with suppress(*READ_ERRORS):
+            return bool(path and self._execute(query, _bounds(path)).get)
+        return False
+
+    def paths_ending_with(self, end: bytes) -> list[bytes]:
+        """Return the recorded paths that end with these bytes."""
+        return [cast("bytes", row[0]) for row in self._execute(_PATHS_ENDING_WITH, {"end": end})]
+
+    def _rows(self, path: bytes, count: int, first: int) -> Iterator[Revision]:
+        # With a plain comparison of the id, SQLite would prefer it to the index of the paths.
+        condition = f"+changes.id >= :first AND ({_AT_OR_BELOW_PATH} OR path = x'')"
+        query = _SELECT.format(condition=condition if path else "changes.id >= :first")
+        for row in self._execute(query, {**_bounds(path), "count": count, "first": first}):
+            yield Revision._make((*row[:-4], _author(*row[-4:]), row[1]))
 
     @property
     def begins_ms(self) -> int:
@@ -163,6 +196,10 @@ class History:
             if packed is not None:
                 return zlib.decompress(packed)
         return None
+
+
+def _bounds(path: bytes) -> dict[str, bytes]:
+    return {"path": path, "from": path + b"/", "to": path + b"0"}
 
 
 def _with_corrected_times(

@@ -72,6 +72,7 @@ class Archive:
     lost: Mapping[str, list[int]] = field(default_factory=dict)
     skipped: tuple[str, ...] = ()
     is_of_this_machine: bool = False
+    has_manifest: bool = True
 
     @property
     def is_managed(self) -> bool:
@@ -158,6 +159,7 @@ def _described(path: Path, manifest: Mapping[str, Any], installation: str) -> Ar
         guests=int(manifest.get("guests", 0)),
         lost={holder: [*map(int, vmids)] for holder, vmids in lost.items()},
         skipped=tuple(skipped),
+        has_manifest=bool(manifest),
     )
 
 

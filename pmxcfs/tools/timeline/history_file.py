@@ -11,11 +11,19 @@ from pmxcfs.core.terminal.output import notes
 from pmxcfs.tools.system.client import UnreachableError, ask
 
 
+class NoHistoryError(CommandError):
+    """There is no history.db."""
+
+
+class DamagedHistoryError(CommandError):
+    """history.db cannot be read."""
+
+
 @contextmanager
-def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
+def open_history(state_dir: Path, *, is_quiet: bool = False) -> Iterator[tuple[History, bool]]:
     """Open history.db, and yield the history and whether it includes the latest changes.
 
-    A warning is printed if the latest changes may be missing.
+    A warning is printed if the latest changes may be missing, unless ``is_quiet`` is set.
 
     Raises:
         CommandError: the history does not exist, or cannot be read.
@@ -32,11 +40,11 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
                     if answer
                     else "pmxcfs is running with recording disabled (--history 0)"
                 )
-            if doubt:
+            if doubt and not is_quiet:
                 notes.print(f"The latest changes may be missing from the history: {doubt}.")
             yield found, not doubt
     except FileNotFoundError:
-        raise CommandError(
+        raise NoHistoryError(
             f"no history is kept in {state_dir}: to record changes, start pmxcfs with "
             "--history 64 (the size limit in MiB). For the systemd service, add the option to "
             "DAEMON_OPTS in /etc/default/pmxcfs"
@@ -44,4 +52,4 @@ def open_history(state_dir: Path) -> Iterator[tuple[History, bool]]:
     except PermissionError:
         raise CommandError(f"only root may read {path}") from None
     except READ_ERRORS as error:
-        raise CommandError(f"{path} cannot be read: {error}") from error
+        raise DamagedHistoryError(f"{path} cannot be read: {error}") from error

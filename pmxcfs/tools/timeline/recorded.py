@@ -352,6 +352,11 @@ class Timeline:
         return action
 
 
+def in_order(changes: Iterable[Transition]) -> list[Transition]:
+    """Sort changes by revision. In a rename, the old path comes before the new one."""
+    return sorted(changes, key=lambda each: (each.revision.number, each.after is not ABSENT))
+
+
 def is_same(one: State, other: State) -> bool:
     """Whether two states of a path are equal. ``UNKNOWN`` equals nothing, not even itself."""
     return one == other and one is not UNKNOWN

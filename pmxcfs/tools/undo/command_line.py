@@ -26,7 +26,15 @@ from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.timeline.arguments import (
+    NAME_HELP,
+    TIME_HELP,
+    change_in,
+    parse_revision,
+    parse_since,
+)
 from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.names import parse_names
 from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     BeforeRevision,
@@ -37,24 +45,18 @@ from pmxcfs.tools.timeline.recorded import (
 )
 from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
 from pmxcfs.tools.undo.commands import Commands
+from pmxcfs.tools.undo.named_units import paths_of, target_of
 from pmxcfs.tools.undo.plan_report import PlanReport
 from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
 from pmxcfs.tools.undo.report import Report
-from pmxcfs.tools.undo.revisions import (
-    TIME_HELP,
-    change_of,
-    parse_revision,
-    parse_since,
-    recorded_paths,
-)
 from pmxcfs.tools.wording.text import sentence_of
 
 
 def undo(
     paths: Annotated[
-        list[str] | None, typer.Argument(metavar="PATH", help="Files or directories.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", help=f"Each is {NAME_HELP}")
     ] = None,
     since: Annotated[
         str | None,
@@ -140,16 +142,20 @@ def undo(
         )
     mount = Mount(mountpoint)
     with open_history(state_dir) as (history, is_current):
-        scopes = [
-            scope for each in paths or [""] for scope in recorded_paths(each, mountpoint, history)
-        ]
         revisions = history.revisions()
         timeline = Timeline(revisions, cache(history.content), history.begins_ms)
-        if to is not None and len(scopes) > 1:
-            raise typer.BadParameter("the pattern matches several files", param_hint="--to")
-        scopes = list(dict.fromkeys(scopes))
         facts = Facts(timeline, _read_files(mount), GuestActivity(mount.text).objection)
         facts = replace(facts, ask=CheckFacts(facts.members))
+        names = parse_names(paths or (), mountpoint, history)
+        if any(name.entry for name in names):
+            raise CommandError("undo takes whole files: name the file instead of its entry")
+        if isinstance(target, ToRevision):
+            target = target_of(names[0], history, timeline, target)
+        scopes = [
+            *dict.fromkeys(x for name in names for x in paths_of(name, history, facts, target))
+        ]
+        if to is not None and len(scopes) > 1:
+            raise typer.BadParameter("the pattern matches several files", param_hint="--to")
         _check_recorded(facts, scopes, target, revisions)
         commands = Commands(facts, state_dir, mountpoint)
         report = Report(facts, commands)
@@ -285,7 +291,7 @@ def _check_recorded(
                 f"history began at {format_time_with_zone(timeline.begins_ms)}{hint}"
             )
     if isinstance(target, ToRevision):
-        change_of(timeline, scopes[0], target.number)
+        change_in(timeline.paths.get(scopes[0], ()), printable(scopes[0]), target.number)
     if isinstance(target, BeforeRevision) and all(
         each.number != target.number for each in revisions
     ):

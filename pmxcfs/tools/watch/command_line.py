@@ -14,10 +14,10 @@ from typer.core import TyperCommand
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import MOUNTPOINT, RUN_DIR
 from pmxcfs.core.terminal.output import AsJson, MountPoint, RunDir, notes, out, printable
+from pmxcfs.tools.history.revision_list import format_watched_change
 from pmxcfs.tools.paths import VIRTUAL_FILES, fixed_part, is_in_scope, tree_path
 from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
 from pmxcfs.tools.system.client import JsonObject, UnreachableError, follow
-from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.watch.runner import DISCONNECTED, run_on_changes
 
 EXIT_UNREACHABLE: Final = 2
@@ -153,7 +153,7 @@ def _print_changes(events: Iterator[JsonObject], scopes: Sequence[bytes], *, as_
         if as_json:
             print(json.dumps(event), flush=True)
         elif change is not None:
-            out.print(revisions.format_watched_change(change))
+            out.print(format_watched_change(change))
         elif "missed" in event:
             notes.print(
                 f"missed {event['missed']} changes: they arrived faster than this command could "

@@ -94,7 +94,7 @@ def test_a_healthy_node_is_shown_and_no_command_changes_its_database(start):
     members = json.loads(cook.run("node1", "pmxcfs-ctl members --json"))["members"]
     assert [(x["name"], x["in_group"]) for x in members] == [("node1", True), ("node2", True)]
     for verb, instead in INSTEAD.items():
-        argument = "user.cfg" * (verb in ("show", "diff", "undo"))
+        argument = "user.cfg" * (verb == "undo")
         ended = cook.shell("node1", f"pmxcfs-ctl {verb} {argument}")
         assert ended.exit_status in (1, 2)
         suggestion = instead.replace("PATH", argument) if verb == "undo" else instead

@@ -25,12 +25,13 @@ from pmxcfs.daemon.history.coalescing import AppliedCommit
 from pmxcfs.daemon.history.db_writer import HistoryStore
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.history.command_line import diff, history, show
 from pmxcfs.tools.planner import plan as executor
 from pmxcfs.tools.planner.undo_reasons import Ambiguity
 from pmxcfs.tools.system.mount import Mount
+from pmxcfs.tools.timeline import arguments, past
 from pmxcfs.tools.timeline.recorded import SinceTime, Timeline
 from pmxcfs.tools.undo import command_line as undo
-from pmxcfs.tools.undo import revisions
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
@@ -41,7 +42,7 @@ ANN = Author("vim", 1000, None, "ann", "1000 1")
 BOB = Author("sed", 1001, None, "bob", "1001 2")
 
 _app = typer.Typer(add_completion=False)
-for _command in (undo.undo, revisions.history, revisions.show, revisions.diff):
+for _command in (undo.undo, history, show, diff):
     _app.command()(_command)
 
 
@@ -75,12 +76,12 @@ class Node:
         """The size of each volume on the storages, by its ID. None is a host without Proxmox."""
         self.now_s, self.clock = time.time(), Clock(self)
         self._patches = ExitStack()
-        for module in (recorder, db_reader, revisions):
+        for module in (recorder, db_reader, arguments, past):
             self._patches.enter_context(patch.object(module, "time", self.clock))
         self._patches.enter_context(patch.object(undo, "Mount", lambda _: _Mount(self)))
         self._patches.enter_context(patch.object(undo, "mount_on", lambda place: place))
         self._patches.enter_context(patch.object(undo, "CheckFacts", lambda _: self._ask))
-        for module in (undo, revisions):
+        for module in (undo, past):
             self._patches.enter_context(patch.object(module, "open_history", self._open_history))
         self.start()
         self.now_s += 1
@@ -198,7 +199,7 @@ class Node:
         return Context(Inventory(None if self.volumes is None else list_volumes))
 
     @contextmanager
-    def _open_history(self, _state_dir):
+    def _open_history(self, _state_dir, is_quiet=False):
         self.flush()
         with closing(History(self.path)) as history:
             yield history, True

@@ -15,9 +15,6 @@ _COMPARE: Final = (
 _GIT: Final = f'"Keep a history in git" in {MANUAL_DIR}/backup.md'
 
 INSTEAD: Final = {
-    "history": f"{_COMPARE}. To record future changes, see {_GIT}",
-    "diff": _COMPARE,
-    "show": "extract the file from a backup: pmxcfs-db extract BACKUP DIR PATH",
     "undo": "restore the file from the latest backup: pmxcfs-ctl restore latest PATH",
     "merge": f"on the node that has lost changes, {_COMPARE}",
     "watch": f"poll /etc/pve/.version, or see {_GIT}",

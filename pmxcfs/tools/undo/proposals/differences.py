@@ -32,8 +32,8 @@ from pmxcfs.tools.timeline.recorded import (
     TargetState,
     Timeline,
     Transition,
+    in_order,
 )
-from pmxcfs.tools.undo.proposals.last_action import in_order
 
 
 @dataclass(frozen=True)

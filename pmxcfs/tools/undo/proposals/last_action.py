@@ -10,7 +10,7 @@ operator sees and can replace. The plan for a given point does not depend on the
 Source: docs/undo.md, "Undo the last action".
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -26,6 +26,7 @@ from pmxcfs.tools.timeline.recorded import (
     BeforeRevision,
     Timeline,
     Transition,
+    in_order,
 )
 
 SERIES_PAUSE_MS = 600_000
@@ -62,11 +63,6 @@ def actions_on(timeline: Timeline, scopes: Collection[bytes]) -> list[Action]:
     for change in in_order(change for path in paths for change in timeline.paths[path]):
         by_action.setdefault(change.action, []).append(change)
     return sorted(map(Action, by_action.values()), key=lambda action: action.last.number)
-
-
-def in_order(changes: Iterable[Transition]) -> list[Transition]:
-    """Sort changes by revision. In a rename, the old path comes before the new one."""
-    return sorted(changes, key=lambda each: (each.revision.number, each.after is not ABSENT))
 
 
 def start_of_last_action(

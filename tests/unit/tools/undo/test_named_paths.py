@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.core.tree.operations import Delete
+from pmxcfs.core.tree.operations import Delete, Rename
 from tests.support.scenes.history import printed_commands
 
 
@@ -14,7 +14,7 @@ def test_links_and_patterns_reach_the_file(node, tmp_path, path):
     for text in (b"old", b"new"):
         node.save(b"ceph.conf", text)
         node.pause()
-    assert node.run(f"history {path}")[1].count("ceph.conf (3 bytes)") == 2
+    assert node.run(f"history {path}")[1].count("ceph.conf: ") == 2
     assert node.run(f"show {path}") == (0, "new")
     assert node.run(f"undo --yes {path}")[0] == 0
     assert node.files() == {b"ceph.conf": b"old"}
@@ -39,16 +39,24 @@ def test_a_command_that_cannot_do_anything_fails(node, line, message):
     assert message in said
 
 
-@pytest.mark.parametrize("command", ["undo --yes", "history", "diff"])
-def test_a_vmid_is_answered_with_the_file_of_its_guest(node, command):
-    path = "nodes/node2/lxc/100.conf"
-    node.save(path.encode(), b"cores: 1\n")
+def test_a_vmid_means_its_guest_on_whichever_node_it_is(node):
+    old, new = (b"nodes/node%d/lxc/100.conf" % number for number in (1, 2))
+    node.make_directories(b"nodes/node2/lxc")
+    node.save(old, b"cores: 1\n")
     node.pause()
-    node.do(Delete(path.encode()))
-    status, said = node.run(f"{command} 100")
-    assert status != 0
-    assert said.split()[-1] == path
-    assert node.run(f"{command} {path}")[0] == 0
+    node.save(old, b"cores: 1\nlock: migrate\n")
+    node.do(Rename(old, new))
+    node.save(new, b"cores: 1\n")
+    node.pause()
+    node.save(new, b"cores: 2\n")
+    node.pause()
+    first = next(each.number for each in node.revisions(old) if each.path)
+    assert node.run(f"undo --yes --to {first} 100")[0] == 0
+    assert (node.files()[new], old in node.files()) == (b"cores: 1\n", False)
+    node.pause()
+    node.do(Delete(new))
+    assert node.run("undo --yes 100")[0] == 0
+    assert (node.files()[new], old in node.files()) == (b"cores: 1\n", False)
 
 
 def test_a_file_whose_name_is_a_vmid_is_a_file(node):
