@@ -30,11 +30,11 @@ from pathlib import Path
 from typing import Any
 
 import rrdtool
+from pmxcfs_lab import open_lab
 from pmxcfs_lab.eventually import wait_while
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import make_plan
 from pmxcfs_lab.provider import Service, on_all
-from pmxcfs_lab.providers import open_lab
 
 from bench.content import import_tree
 from bench.large_load import ROUND_S, vmids

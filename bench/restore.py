@@ -10,8 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from pmxcfs_lab import open_lab
 from pmxcfs_lab.plan import make_plan
-from pmxcfs_lab.providers import open_lab
 
 GUESTS = 10_000
 LAB = Path(sys.executable).with_name("pmxcfs-lab")

@@ -7,7 +7,7 @@
 fail() {
     [ $# = 0 ] || printf 'pmxcfs-lab: %s\n' "$1" >&2
     [ -z "${2:-}" ] || printf '%s\n' "$2" >&2
-    case ${verb:-} in exec | with | nested) exit 125 ;; ssh) exit 255 ;; esac
+    case ${verb:-} in exec | with | nested | wait-for-exit) exit 125 ;; ssh) exit 255 ;; esac
     [ -z "${wants_json:-}" ] || printf '{"error": {"message": "%s", "hint": "%s", "line": null, "exit_status": %s}}\n' \
         "$(json_text "${1:-The container or nested kernel of the lab has failed.}")" "$(json_text "${2:-See standard error.}")" "${3:-1}"
     exit "${3:-1}"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 _EXPORTS = {
     "cluster.cluster": "Cluster",
+    "cluster.process": "Process",
     "cluster.status": "NodeStatus",
     "errors": "LabError LabWarning",
     "eventually": "eventually wait_until",
@@ -33,6 +34,7 @@ _MODULES = {name: module for module, names in _EXPORTS.items() for name in names
 
 if TYPE_CHECKING:
     from pmxcfs_lab.cluster.cluster import Cluster as Cluster
+    from pmxcfs_lab.cluster.process import Process as Process
     from pmxcfs_lab.cluster.status import NodeStatus as NodeStatus
     from pmxcfs_lab.errors import LabError as LabError
     from pmxcfs_lab.errors import LabWarning as LabWarning

@@ -1,7 +1,7 @@
 """Restores a cluster between tests, and detects changes that cannot be undone."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from pmxcfs_lab.cluster import own_services
@@ -51,19 +51,29 @@ def snapshot_of(lab: Lab) -> Snapshot:
     return Snapshot(lab.plan, node_states(lab), files)
 
 
-def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
+def repair(
+    lab: Lab,
+    within_s: float = SETTLED_WITHIN_S,
+    on_leftover: Callable[[str], None] | None = None,
+) -> None:
     """Bring a cluster back to normal operation, and wait until its nodes are in sync.
 
     This boots powered-off machines, heals all faults, and runs all services with their default
-    executable, arguments and environment.
+    executable, arguments and environment. The user's programs are ended, and the caller starts
+    the services again. With `on_leftover`, so are the processes that commands have left running,
+    and it gets a line for each.
     """
     names = lab.plan.names
     if Capability.POWER in lab.provider.capabilities:
         on_all([name for name in lab.plan.hosts if name not in lab.running()], lab.boot)
+    own_services.clear(lab.provider)
     on_all(lab.plan.hosts, lambda name: lab.signal(name, ALL, "SIGCONT"))
     if lab.plan.options.strict or any(node.binary for node in lab.plan.nodes):
         on_all(names, lambda name: empty_mount_point(lab.provider, name))
     Active(lab).heal_all(waits=False)
+    if on_leftover:
+        for line in own_services.kill_leftovers(lab.provider):
+            on_leftover(line)
     for name in names:  # of faults that were injected without `Active`
         Overrides(lab.layout, name).clear()
     on_all(names, lambda name: lab.kill(name, unusual_services(lab.provider, name)))
@@ -77,14 +87,14 @@ def repair(lab: Lab, within_s: float = SETTLED_WITHIN_S) -> None:
     lab.layout.timetable.unlink(missing_ok=True)
 
 
-def restore(lab: Lab, initial_state: Snapshot) -> None:
+def restore(lab: Lab, initial_state: Snapshot, on_leftover: Callable[[str], None] = print) -> None:
     """Repair a cluster, and delete the files that a test added to /etc/pve.
 
     Raises LabError if the cluster then still differs from the snapshot `initial_state`.
     """
     if lab.plan != initial_state.plan:
         raise LabError("A test has added nodes to the cluster or removed nodes from it.")
-    repair(lab, RESTORED_WITHIN_S)
+    repair(lab, RESTORED_WITHIN_S, on_leftover)
     if node_states(lab) != initial_state.hosts:
         raise LabError(
             "A node's configuration has changed during the test, or pmxcfs has replaced a node's "
@@ -97,6 +107,7 @@ def restore(lab: Lab, initial_state: Snapshot) -> None:
             lab.wait(within_s=RESTORED_WITHIN_S)
     if snapshot_of(lab) != initial_state:
         raise LabError("The cluster's initial files in /etc/pve were changed.")
+    lab.mark_logs()
     own_services.start(lab.provider, lab.plan.names)
 
 

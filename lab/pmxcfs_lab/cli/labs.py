@@ -7,6 +7,7 @@ import secrets
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -14,6 +15,7 @@ import typer
 
 from pmxcfs.core.terminal.output import notes
 from pmxcfs_lab.cli import preflight, resetting, view
+from pmxcfs_lab.cli.runs import EXIT_VIOLATED
 from pmxcfs_lab.cli.temporary import guarded
 from pmxcfs_lab.cli.view import (
     AsJson,
@@ -165,12 +167,16 @@ def up(
     ]
     databases = {node: Path(path) for node, path in parse_assignments(texts, "FILE").items()}
     preflight.exit_if_check_only(lab, described, plan)
-    if not (given or context.args) and (existing := lab.existing_plan()):
+    existing = lab.existing_plan()
+    was_started = starting.origin_of(lab).digest or (existing and not (given or context.args))
+    if existing and not (given or context.args):
         with starting.sharing(*starting.origin_of(lab).spec.mounts):
             lab.up(existing, within_s=within)
     else:
-        starting.start(lab, described, plan, databases, within_s=within)
-    _mark(lab)
+        mark = partial(_mark, lab)
+        starting.start(lab, described, plan, databases, within_s=within, before_services=mark)
+    if was_started:
+        _mark(lab)
     show_status(lab, as_json)
     if not as_json:
         say(view.suggested_commands(sys.argv[0], lab.name, lab.provider.capabilities))
@@ -212,12 +218,17 @@ def reset(
 ) -> None:
     """Reset a lab to its initial state, for example between tests.
 
-    This heals all faults, starts all services, and restores the content that /etc/pve had after the
-    first `up`. If the cluster's members or their configuration have changed, the lab is recreated.
+    This heals all faults, kills the processes that commands have left on the nodes, restores the
+    first content of /etc/pve, and restarts your services. If the cluster's members or their
+    configuration have changed, the lab is recreated.
     """
     lab = open_selected_lab(context)
+    exits = lab.unexpected_exits()
+    earlier = resetting.earlier_exits(lab)
+    for line in exits:
+        notes.print(f"note: {line}")
     is_new = resetting.reset(lab, view.progress_printer(), within)
-    StoredLogReader(lab.layout).mark(lab.provider)
+    resetting.keep_exits(lab, [*earlier, *exits])
     answer(as_json, {"lab": lab.name, "recreated": is_new}, f'Lab "{lab.name}" is reset.')
 
 
@@ -243,7 +254,8 @@ def with_lab(
 
     $LAB is set to the lab's name, so every call of pmxcfs-lab in the command uses that lab. The
     current directory is shared with the nodes. The exit status is that of the command, or 125 if
-    the lab itself fails.
+    the lab itself fails. It is 3 if the command succeeds, but one of your programs on the nodes has
+    exited unexpectedly.
     """
     described = LabFile.read(file)
     chosen = context.find_root().params
@@ -266,9 +278,13 @@ def with_lab(
     with guarded(lab):
         try:
             with starting.sharing(*shareable([str(Path.cwd())])):
-                starting.start(lab, described, plan, is_owned=True)
-            _mark(lab)
+                mark = partial(_mark, lab)
+                starting.start(lab, described, plan, is_owned=True, before_services=mark)
             status = _call(command, lab)
+            exits = [*resetting.earlier_exits(lab), *lab.unexpected_exits()]
+            if exits and status == 0:
+                notes.print("\n".join(["pmxcfs-lab: a program has exited:", *exits]), style="red")
+                status = EXIT_VIOLATED
         except LabError as error:
             error.drop_commands()
             raise

@@ -1,8 +1,8 @@
 """The subcommands that show nodes, wait for them, and control their services and databases."""
 
 import re
+import sys
 import time
-from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -22,27 +22,22 @@ from pmxcfs_lab.cli.view import (
     say,
     show_status,
 )
+from pmxcfs_lab.cluster import own_services
 from pmxcfs_lab.cluster.log_reader import StoredLogReader
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, SETTLED_WITHIN_S
 from pmxcfs_lab.evidence import export
 from pmxcfs_lab.host import container
 from pmxcfs_lab.lab import Lab
-from pmxcfs_lab.provider import on_all, services_named
+from pmxcfs_lab.provider import Service, on_all
 from pmxcfs_lab.remote_access import become
 
 MOUNTED_WITHIN_S = 10.0 * PATIENCE
 
 
-class ServiceChoice(StrEnum):
-    """The services that a command acts on."""
-
-    PMXCFS = "pmxcfs"
-    COROSYNC = "corosync"
-    ALL = "all"
-
-
-ServiceOption = Annotated[ServiceChoice, typer.Option(help="The service to act on.")]
+ServiceOption = Annotated[
+    str, typer.Option(metavar="NAME", help="pmxcfs, corosync, one of your programs, or all.")
+]
 
 
 def status(context: typer.Context, as_json: AsJson = False) -> None:
@@ -69,10 +64,60 @@ def execute(
     become(open_selected_lab(context), node, command)
 
 
+def spawn(
+    context: typer.Context,
+    node: NodeArgument,
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
+    ],
+    name: Annotated[
+        str | None,
+        typer.Option("--name", metavar="NAME", help="Its name. Default: that of the program."),
+    ] = None,
+    directory: Annotated[
+        str, typer.Option(metavar="FOLDER", help="The node's folder in which it runs.")
+    ] = "/",
+    ready: Annotated[
+        str | None,
+        typer.Option(metavar="LINE", help="Wait until this shell command succeeds on the node."),
+    ] = None,
+    restart: Annotated[
+        bool, typer.Option("--restart", help="Start it again whenever it exits.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Start a command in the background on a node, and print its name.
+
+    It is then a service of that node until `reset`: `kill`, `stop`, `start`, `logs` and faults
+    accept its name. If it exits by itself and `wait-for-exit` does not follow, `with` fails.
+    """
+    process = open_selected_lab(context).spawn(
+        node, *command, name=name, directory=directory, ready=ready, restart=restart
+    )
+    answer(as_json, {"node": process.node, "name": process.name}, process.name)
+
+
+def wait_for_exit(
+    context: typer.Context,
+    node: NodeArgument,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="One of your programs.")],
+    within: WithinOption = SETTLED_WITHIN_S,
+) -> None:
+    """Wait until one of your programs has ended, and take that as expected.
+
+    The command prints the program's output, and exits with its status, or with 125 if the lab
+    itself fails.
+    """
+    result = open_selected_lab(context).service(node, name).wait(within_s=within)
+    sys.stdout.buffer.write(result.stdout)
+    sys.stderr.buffer.write(result.stderr)
+    raise typer.Exit(result.exit_status)
+
+
 def kill(
     context: typer.Context,
     node: NodesArgument,
-    service: ServiceOption = ServiceChoice.ALL,
+    service: ServiceOption = "all",
     as_json: AsJson = False,
 ) -> None:
     """Kill a node's services with SIGKILL.
@@ -81,26 +126,26 @@ def kill(
     as running.
     """
     lab = open_selected_lab(context)
-    lab.kill(node, services_named(service))
+    lab.kill(node, service)
     done(lab, as_json)
 
 
 def stop(
     context: typer.Context,
     node: NodesArgument,
-    service: ServiceOption = ServiceChoice.ALL,
+    service: ServiceOption = "all",
     as_json: AsJson = False,
 ) -> None:
     """Stop a node's services cleanly."""
     lab = open_selected_lab(context)
-    lab.stop(node, services_named(service))
+    lab.stop(node, service)
     done(lab, as_json)
 
 
 def start(
     context: typer.Context,
     node: NodesArgument,
-    service: ServiceOption = ServiceChoice.ALL,
+    service: ServiceOption = "all",
     local: Annotated[
         bool, typer.Option("--local", help="Start pmxcfs standalone, with -l.")
     ] = False,
@@ -111,8 +156,15 @@ def start(
     The command waits up to ten seconds for the mount, but not for quorum.
     """
     opened = open_selected_lab(context)
-    opened.start(node, services_named(service), local=local)
+    opened.start(node, service, local=local)
     wait_for_mount(opened, node)
+    for name in opened.plan.select(node, allow_witness=True):
+        for program, state in own_services.states(opened.provider, name).items():
+            if program == service:
+                opened.service(name, program).start()  # waits until it is ready
+            elif service == "all" and state.startswith(("down", "exited")):
+                advice = f"`start {name} --service {program}` starts it"
+                notes.print(f"note: {program} does not run on {name} ({state}). {advice}")
     done(opened, as_json)
 
 
@@ -167,6 +219,10 @@ def wait_for_log(
     regex: Annotated[
         bool, typer.Option("--regex", help="Treat TEXT as a regular expression.")
     ] = False,
+    service: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Search the log of this daemon or program of yours."),
+    ] = None,
     within: WithinOption = SETTLED_WITHIN_S,
     as_json: AsJson = False,
 ) -> None:
@@ -180,7 +236,8 @@ def wait_for_log(
         wanted = re.compile(text) if regex else text
     except re.error as error:
         raise LabError(f'"{text}" is not a regular expression: {error}.') from None
-    wait_on = partial(StoredLogReader(lab.layout).wait, lab.provider, text=wanted, within_s=within)
+    reader = StoredLogReader(lab.layout)
+    wait_on = partial(reader.wait, lab.provider, text=wanted, within_s=within, service=service)
     lines = on_all(lab.plan.select(node), wait_on)
     answer(as_json, {"lines": lines}, *lines.values())
 
@@ -201,7 +258,7 @@ def export_logs(
 def logs(
     context: typer.Context,
     node: NodeArgument,
-    service: ServiceOption = ServiceChoice.ALL,
+    service: ServiceOption = "all",
     lines: Annotated[
         int,
         typer.Option("--lines", "-n", metavar="COUNT", help="The number of lines to show per log."),
@@ -209,10 +266,15 @@ def logs(
     as_json: AsJson = False,
 ) -> None:
     """Show the last lines and the paths of a node's logs."""
+    paths = open_selected_lab(context).logs(node)
+    names = {title: title.removeprefix("service-").split()[0] for title in paths}
+    if service not in ("all", *Service, *names.values()):
+        own = [name for title, name in names.items() if title.startswith("service-")]
+        raise own_services.unknown_service(service, node, own)
     found = {
         title: (path, path.read_text(errors="replace").splitlines()[-lines:])
-        for title, path in open_selected_lab(context).logs(node).items()
-        if service is ServiceChoice.ALL or title.startswith(service.value)
+        for title, path in paths.items()
+        if service in ("all", names[title])
     }
     answer(
         as_json,

@@ -1,12 +1,15 @@
 """Brings a lab back to the state after its first `up`, for `pmxcfs-lab reset`."""
 
+import json
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import msgspec
 
 from pmxcfs_lab import api_token
 from pmxcfs_lab.cluster import contents, own_services
+from pmxcfs_lab.cluster.log_reader import StoredLogReader
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host.record import require_record
 from pmxcfs_lab.lab import Lab
@@ -16,6 +19,7 @@ from pmxcfs_lab.provider import ProgressCallback
 from pmxcfs_lab.repairing import node_states, repair
 
 BASELINE = "baseline"
+EXITS = "exits.json"
 CLUSTER_ID = re.compile(r"^cluster-id$")  # read-only, so a new lab keeps its own
 KEYS = re.compile(CLUSTER_ID.pattern + r"|(\.(key|pem|pub|srl)|known_hosts|authorized_keys)$")
 
@@ -36,6 +40,18 @@ def remember(lab: Lab) -> None:
         _store(lab, BASELINE, msgspec.msgpack.encode(Baseline(lab.plan, node_states(lab), trees)))
 
 
+def earlier_exits(lab: Lab) -> list[str]:
+    """Return the unexpected exits of the user's programs that resets have found."""
+    path = lab.folder / EXITS
+    return list(json.loads(path.read_bytes())) if path.exists() else []
+
+
+def keep_exits(lab: Lab, exits: Sequence[str]) -> None:
+    """Store these for `earlier_exits`, so that a reset does not hide them from `with`."""
+    if exits:
+        _store(lab, EXITS, json.dumps(exits).encode())
+
+
 def reset(lab: Lab, say: ProgressCallback, within_s: float) -> bool:
     """Repair a lab and restore its files, or else create it anew. Return whether it is new."""
     record = require_record(lab.layout)
@@ -44,11 +60,12 @@ def reset(lab: Lab, say: ProgressCallback, within_s: float) -> bool:
         raise LabError(f'Lab "{lab.name}" has no recorded state to return to.', advice)
     baseline = msgspec.msgpack.decode((lab.folder / BASELINE).read_bytes(), type=Baseline)
     try:
-        _restore(lab, baseline, within_s)
+        _restore(lab, baseline, within_s, say)
     except LabError as error:
         say(f"creating the lab anew: {error}")
     else:
         api_token.restore(lab)
+        _mark_logs(lab)
         own_services.start(lab.provider, lab.plan.names)
         return False
     origin = origin_of(lab)
@@ -60,17 +77,23 @@ def reset(lab: Lab, say: ProgressCallback, within_s: float) -> bool:
     _store(lab, ORIGIN, msgspec.json.encode(origin))
     # The image's services have made new keys, which belong to the new machines.
     _restore_files(lab, baseline, within_s, KEYS if baseline.plan.options.image else CLUSTER_ID)
-    own_services.install(lab.provider, services)
     remember(lab)
+    _mark_logs(lab)
+    own_services.install(lab.provider, services)
     return True
 
 
-def _restore(lab: Lab, baseline: Baseline, within_s: float) -> None:
+def _mark_logs(lab: Lab) -> None:
+    lab.mark_logs()
+    StoredLogReader(lab.layout).mark(lab.provider)
+
+
+def _restore(lab: Lab, baseline: Baseline, within_s: float, say: ProgressCallback) -> None:
     if lab.plan.options.bare:
         raise LabError("Bare machines cannot be restored.")
     if lab.plan != baseline.plan:
         raise LabError("Nodes have joined or left.")
-    repair(lab, within_s)
+    repair(lab, within_s, lambda line: say(f"killed a process that was left running on {line}"))
     if node_states(lab) != baseline.hosts:
         raise LabError("A node's configuration has changed, or it has a kept tree.")
     _restore_files(lab, baseline, within_s)

@@ -7,11 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from signal import Signals
 from typing import Any, Self
 
 from pmxcfs_lab.cluster import daemons, noticing, observing, own_services
-from pmxcfs_lab.cluster.daemons import ALL, Services
+from pmxcfs_lab.cluster.daemons import Services
 from pmxcfs_lab.cluster.log_reader import LogReader
+from pmxcfs_lab.cluster.own_services import Choice
 from pmxcfs_lab.cluster.status import NodeStatus, Tree
 from pmxcfs_lab.errors import LabError, warn
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S
@@ -76,8 +78,9 @@ class Cluster:
     progress message.
 
     Methods take a node by its name or number, as "node2", "2" or 2, and several as a list or as
-    "1,2". A `nodes` argument defaults to all nodes. On the host "qnetd", the service "corosync" is
-    corosync-qnetd.
+    "1,2". A `nodes` argument defaults to all nodes. A service is "corosync", "pmxcfs" or the name
+    of one of your programs, and "all" includes those. On the host "qnetd", the service "corosync"
+    is corosync-qnetd.
     """
 
     def __init__(
@@ -148,7 +151,7 @@ class Cluster:
     ) -> Completed:
         """Run a command on a node as root, and return its exit status and output."""
         name = self._name_of(node)
-        words = _command(argv)
+        words = command_words(argv)
         done = self.provider.exec(name, *words, stdin=_encoded(stdin), timeout_s=timeout_s)
         if done.exit_status in NOT_RUN and " " in words[0]:  # a test might expect some failure
             raise LabError(f'{name} has no program "{words[0]}".', ONE_WORD_EACH)
@@ -209,7 +212,7 @@ class Cluster:
     def start(
         self,
         node: Nodes,
-        services: Services = ALL,
+        services: Services = "all",
         *,
         local: bool = False,
         program: str | None = None,
@@ -221,43 +224,69 @@ class Cluster:
         pmxcfs. With `local`, pmxcfs runs standalone (-l). When starting a single service, `program`
         may specify another executable, and `environment` may add variables. Those of active
         faults apply as well.
+
+        Your programs that have ended with their node start as soon as /etc/pve is mounted, and
+        `wait` waits for them. One that was stopped by its name only starts by its name.
         """
-        start = partial(
-            daemons.start,
-            self.provider,
-            services=services,
-            local=local,
-            program=program,
-            environment=environment,
-        )
-        names = self._some(node, allow_witness=True)
-        on_all(names, start)
-        self._note_services("started", names, services)
+        provider = self.provider
 
-    def stop(self, node: Nodes, services: Services = ALL) -> None:
-        """Stop the services of nodes cleanly, pmxcfs first."""
-        names = self._some(node, allow_witness=True)
-        on_all(names, partial(daemons.stop, self.provider, services=services))
-        self._note_services("stopped", names, services)
+        def start(name: str, chosen: Choice) -> None:
+            if chosen.daemons:
+                daemons.start(
+                    provider,
+                    name,
+                    chosen.daemons,
+                    local=local,
+                    program=program,
+                    environment=environment,
+                )
+            elif local or program or environment:
+                raise LabError("`local`, `program` and `environment` only apply to the daemons.")
+            if chosen.programs is None:
+                own_services.start_after_mount(provider, name, None)
+            else:
+                own_services.start_now(provider, name, chosen.programs)
 
-    def kill(self, node: Nodes, services: Services = ALL) -> None:
+        self._on_services("started", node, services, start)
+
+    def stop(self, node: Nodes, services: Services = "all") -> None:
+        """Stop the services of nodes cleanly: your programs, then pmxcfs, then corosync."""
+
+        def stop(name: str, chosen: Choice) -> None:
+            own_services.stop(self.provider, name, chosen.programs)
+            if chosen.daemons:
+                daemons.stop(self.provider, name, chosen.daemons)
+
+        self._on_services("stopped", node, services, stop)
+
+    def kill(self, node: Nodes, services: Services = "all") -> None:
         """Send SIGKILL to the services of nodes simultaneously, and wait until they have exited.
 
         During a disk stall, a daemon may exit later. Until then, `start` counts it as running.
         """
-        names = self._some(node, allow_witness=True)
-        on_all(names, partial(daemons.kill, self.provider, services=services))
-        self._note_services("killed", names, services)
+
+        def kill(name: str, chosen: Choice) -> None:
+            own_services.signal(self.provider, name, chosen.programs, "SIGKILL")
+            if chosen.daemons:
+                daemons.kill(self.provider, name, chosen.daemons)
+            own_services.wait_until_stopped(self.provider, name, chosen.programs)
+
+        self._on_services("killed", node, services, kill)
 
     def signal(self, node: Nodes, services: Services, signal: str) -> None:
         """Send a signal, for example "SIGSTOP", to the services of nodes, if they are running."""
-        send = partial(daemons.signal, self.provider, services=services, signal=signal)
-        names = self._some(node, allow_witness=True)
-        on_all(names, send)
-        self._note_services(f"sent {signal} to", names, services)
+        if signal not in Signals.__members__:
+            raise LabError(f"{signal!r} is not the name of a signal.", 'Write it like "SIGSTOP".')
+
+        def send(name: str, chosen: Choice) -> None:
+            own_services.signal(self.provider, name, chosen.programs, signal)
+            if chosen.daemons:
+                daemons.signal(self.provider, name, chosen.daemons, signal)
+
+        self._on_services(f"sent {signal} to", node, services, send)
 
     def services(self, node: Node) -> States:
-        """Return the "pid" and last "exit_status" of each service on a node, by service name."""
+        """Return the "pid" and last "exit_status" of corosync and pmxcfs on a node, by name."""
         states: States = self.ask(node, "states")
         return states
 
@@ -306,7 +335,11 @@ class Cluster:
     def reboot(self, node: Nodes) -> None:
         """Run `systemctl reboot` on machines, and wait until their services have started again."""
         names = self._some(node, allow_witness=True)
-        on_all(names, self.provider.power().reboot)
+        power = self.provider.power()
+        for name in names:  # no unit stops them before pmxcfs
+            chosen = own_services.choose(self.provider, name, "all")
+            own_services.stop(self.provider, name, chosen.programs)
+        on_all(names, power.reboot)
         self.note(f"rebooted {', '.join(names)}")
         self.provider.finish_booting(names)
         own_services.start(self.provider, names)
@@ -426,37 +459,52 @@ class Cluster:
         """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve.
 
         With `busy`, clients may be writing, so /etc/pve may differ between nodes. With `alone`, the
-        nodes run standalone (-l), and need only be mounted. With `give_up_on_exit`, a daemon that
-        has failed raises LabError at once instead of after the timeout. So does a partition
-        between these nodes.
+        nodes run standalone (-l), and need only be mounted. The wait includes your programs that
+        are starting again.
+
+        A daemon that has failed raises LabError at once instead of after the timeout, and so does
+        a partition between these nodes. With `give_up_on_exit`, so does a daemon that was killed.
         """
         busy = busy or self.writers > 0
+        names = self._some(nodes)
         observing.wait(
             self.provider,
-            self._some(nodes),
+            names,
             within_s=within_s,
             give_up_on_exit=give_up_on_exit,
             busy=busy,
             alone=alone,
+            has_programs=own_services.are_used(self.provider),
         )
+        own_services.wait_until_ready(self.provider, names)
 
     def wait_for_quorum_loss(self, nodes: Nodes, *, within_s: float = SETTLED_WITHIN_S) -> None:
         """Wait until pmxcfs on each of these nodes has noticed that it has no quorum."""
         observing.wait_for_quorum_loss(self.provider, self._some(nodes), within_s=within_s)
 
     def wait_for_log(
-        self, node: Nodes, text: str | re.Pattern[str], *, within_s: float = SETTLED_WITHIN_S
+        self,
+        node: Nodes,
+        text: str | re.Pattern[str],
+        *,
+        service: str | None = None,
+        within_s: float = SETTLED_WITHIN_S,
     ) -> str:
         """Wait until pmxcfs or corosync on each node has logged this text. Return the line.
 
         Only lines since `mark_logs` count. A second wait for the same text needs a newer line.
+        `service` selects one daemon, or one of your programs.
         """
-        wait = partial(self._log_reader.wait, self.provider, text=text, within_s=within_s)
+        wait = partial(
+            self._log_reader.wait, self.provider, text=text, within_s=within_s, service=service
+        )
         return "\n".join(on_all(self._some(node), wait).values())
 
     def mark_logs(self) -> None:
         """Make `wait_for_log` ignore all earlier lines. `up` and each test begin with this."""
         self._log_reader.mark(self.provider)
+        with suppress(FileNotFoundError):
+            self.layout.mark.write_text(str(time.time()))
 
     def trees(self, nodes: Nodes | None = None) -> dict[str, Tree]:
         """Return all entries of /etc/pve by node; AssertionError if a mount cannot be read."""
@@ -491,9 +539,17 @@ class Cluster:
         """Call `heal`. The pytest plugin overrides this, to see a failed test's cluster first."""
         heal()
 
-    def _note_services(self, what: str, nodes: Sequence[str], services: Services) -> None:
-        names = services if isinstance(services, str) else " and ".join(services)
-        self.note(f"{what} {names} on {', '.join(nodes)}")
+    def _on_services(
+        self, what: str, node: Nodes, services: Services, work: Callable[[str, Choice], None]
+    ) -> None:
+        """Check the services on all nodes, note the event, and then do the work on each node."""
+        names = self._some(node, allow_witness=True)
+        chosen = {name: own_services.choose(self.provider, name, services) for name in names}
+        first = chosen[names[0]]
+        own = ["your programs"] if first.programs is None else first.programs
+        if words := " and ".join([*first.daemons, *own]):
+            self.note(f"{what} {words} on {', '.join(names)}")
+        on_all(names, lambda name: work(name, chosen[name]))
 
     def _some(self, nodes: Nodes | None, *, allow_witness: bool = False) -> tuple[str, ...]:
         self.before_use()
@@ -510,7 +566,8 @@ class Cluster:
             processes.kill_and_wait(record, as_group=True)
 
 
-def _command(argv: Sequence[Word]) -> list[str]:
+def command_words(argv: Sequence[Word]) -> list[str]:
+    """Return a command's arguments as text; LabError if they are no arguments."""
     if not argv or not all(isinstance(word, str | bytes | int | os.PathLike) for word in argv):
         raise LabError(f"{argv!r} is not a command.", ONE_WORD_EACH)
     return [str(word) if isinstance(word, int) else os.fsdecode(word) for word in argv]

@@ -18,7 +18,7 @@ STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * P
 ALL = tuple(Service)
 
 Services = ServiceName | Sequence[ServiceName]
-"""One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]."""
+"""One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]. `Cluster` also takes "all"."""
 
 EMPTY_MOUNT_POINT = """
 cd /etc/pve 2>/dev/null && [ "$(stat -c %d .)" = "$(stat -c %d /etc/.)" ] || exit 0
@@ -178,8 +178,6 @@ def kill(provider: Provider, node: str, services: Services = ALL) -> None:
 
 def signal(provider: Provider, node: str, services: Services, signal: str) -> None:
     """Send a signal, for example "SIGSTOP", to a node's services, if they are running."""
-    if signal not in Signals.__members__:
-        raise LabError(f"{signal!r} is not the name of a signal.", 'Write it like "SIGSTOP".')
     services = _services_on(node, services)
     if node == WITNESS:
         provider.run(node, "sh", "-c", SIGNAL_QNETD, "sh", str(Signals[signal].value))
@@ -216,11 +214,7 @@ def start_quorum_device(provider: Provider, host: str) -> None:
 
 def _services_on(node: str, services: Services) -> list[Service]:
     """Convert service names to a node's `Service`s. On the witness, corosync is corosync-qnetd."""
-    try:
-        named = [Service(name) for name in ([services] if isinstance(services, str) else services)]
-    except (ValueError, TypeError):
-        advice = 'The services are "corosync" and "pmxcfs". Write several nodes as "1,2".'
-        raise LabError(f"{services!r} is not a valid Service, or list of them.", advice) from None
+    named = [Service(name) for name in ([services] if isinstance(services, str) else services)]
     if node != WITNESS:
         return named
     if Service.COROSYNC not in named:

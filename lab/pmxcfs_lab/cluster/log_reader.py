@@ -1,4 +1,4 @@
-"""Waits for new lines in the logs of a node's daemons."""
+"""Waits for new lines in the logs of a node's daemons, and of the user's programs."""
 
 import hashlib
 import json
@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
+from pmxcfs_lab.cluster import own_services
 from pmxcfs_lab.cluster.observing import FOREIGN_LOG_LINE
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import POLL_S, wait_while
@@ -30,7 +31,12 @@ class LogReader:
         on_all(provider.plan.names, lambda node: self._store(node, _read(provider, node)))
 
     def wait(
-        self, provider: Provider, node: str, text: str | re.Pattern[str], within_s: float
+        self,
+        provider: Provider,
+        node: str,
+        text: str | re.Pattern[str],
+        within_s: float,
+        service: str | None = None,
     ) -> str:
         """Return a line with this text that is newer than the mark, and than the last such wait."""
         pattern = re.compile(re.escape(text)) if isinstance(text, str) else text
@@ -40,17 +46,27 @@ class LogReader:
                 "empty string."
             )
             raise LabError(f"{text!r} does not select any lines of a log.", advice)
-        key = f"{node} {pattern.flags} {pattern.pattern}"
-        old = self._load(key) or self._load(node)
+        chosen = own_services.choose(provider, node, service or tuple(Service))
+        titles = "|".join([f"{name}.*" for name in chosen.daemons] or [f"service-{service}"])
+        key = f"{node} {service} {pattern.flags} {pattern.pattern}"
+        old = _only(titles, self._load(key) or self._load(node))
         matches: list[str] = []
 
         def reason() -> str | None:
-            lines = _read(provider, node)
+            state = (
+                own_services.states(provider, node).get(str(service), "") if chosen.programs else ""
+            )
+            lines = _only(titles, _read(provider, node))
             new = [line for _, line in lines - old]
             matches.extend(filter(pattern.search, new))
             if matches:
                 self._store(key, lines | old)
                 return None
+            if state.startswith("exited"):
+                exits = own_services.unexpected_exits(provider)
+                said = [str(each) for each in exits if (each.node, each.name) == (node, service)]
+                why = said[-1] if said else f'"{service}" has {state}.'
+                raise LabError(f"{node} will not log {text!r}. {why}")
             if any(pattern.search(line) for _, line in old):
                 return "only lines from before this test, or before the last such wait, match"
             return f"none of its {len(new)} new lines matches"
@@ -92,11 +108,16 @@ class StoredLogReader(LogReader):
         return self._folder / f"{hashlib.sha256(os.fsencode(key)).hexdigest()}.log-mark"
 
 
+def _only(titles: str, lines: Lines) -> Lines:
+    """Return the lines of the logs whose names match a pattern."""
+    return Counter({line: count for line, count in lines.items() if re.fullmatch(titles, line[0])})
+
+
 def _read(provider: Provider, node: str) -> Lines:
     return Counter(
         (name, line)
         for name, path in provider.logs(node).items()
-        if name.startswith(tuple(Service))
+        if name.startswith((*Service, "service-"))
         for line in without_stamps(path.read_text(errors="replace")).split("\n")[:-1]  # whole lines
         if not FOREIGN_LOG_LINE.match(line)
     )

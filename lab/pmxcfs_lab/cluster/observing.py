@@ -9,6 +9,7 @@ from typing import Any
 
 from pmxcfs_lab.cluster.status import (
     EXITED,
+    KILLED,
     NodeStatus,
     Tree,
     compare_trees,
@@ -32,6 +33,9 @@ PROGRESS_EVERY_S = 15.0
 DAY_S = 86_400
 TREES_POLL_S = 0.5 * PATIENCE
 RESTARTED_WITHIN_S = 10.0 * PATIENCE
+
+CHANGING_TREES = 5
+"""A node that has shown so many trees in one wait is receiving changes, and is not stuck."""
 
 COROSYNC_POLL_S = (6.0 if IN_NESTED_KERNEL else 2.0) * PATIENCE
 """How often a wait asks corosync. Each request costs it some 30 ms, at real-time priority."""
@@ -112,8 +116,13 @@ def wait(
     give_up_on_exit: bool = False,
     busy: bool = False,
     alone: bool = False,
+    has_programs: bool = False,
 ) -> None:
-    """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve."""
+    """Wait until exactly these nodes form a quorate cluster and agree on /etc/pve.
+
+    With `has_programs`, nodes also agree if the user's programs keep changing the tree on all.
+    """
+    seen_on: dict[str, set[str]] = {}  # the trees of each node, since all have been members
     plan, layout = provider.plan, provider.layout
     local = alone or plan.local or plan.options.sample
 
@@ -127,9 +136,9 @@ def wait(
         rows = quick_statuses(
             provider, nodes, **({} if with_corosync else {"with_corosync": False})
         )
-        if give_up_on_exit:
-            _require_all_running(provider, rows)
+        _require_no_exit(provider, rows, local=local, counts_kills=give_up_on_exit)
         if (why := why_not_settled(rows, local=local, busy=True)) or local or busy:
+            seen_on.clear()
             return why
         if _needs_trees(provider, rows):
             if not with_corosync:  # the full check follows, so don't read all files twice
@@ -142,7 +151,10 @@ def wait(
             if late := [name for name, seen in probes.items() if seen is None]:
                 return f"{late[0]}: its files could not all be read in time, to compare them"
             rows = [read_probe(name, seen) for name, seen in probes.items()]
-        return why_not_settled(rows)
+        for row in rows:
+            seen_on.setdefault(row.name, set()).add(f"{row.fingerprint_kind} {row.fingerprint}")
+        is_changing = all(len(seen) >= CHANGING_TREES for seen in seen_on.values())
+        return why_not_settled(rows, busy=has_programs and is_changing)
 
     reported = _with_progress(sparing_corosync(reason), provider)
     wait_while(reported, within_s, "The nodes did not synchronise")
@@ -182,6 +194,7 @@ def wait_for_quorum_loss(
 
     def reason(**probing: bool) -> str | None:
         for row in quick_statuses(provider, nodes, **probing):
+            _require_no_exit(provider, [row], local=True, counts_kills=False)
             if row.quorate is not False:
                 why = "is still quorate" if row.quorate else f"has no mount ({row.pmxcfs})"
                 return f"{row.name} {why}"
@@ -310,11 +323,17 @@ def _probes(
     return on_all(provider.plan.select(nodes), probe)
 
 
-def _require_all_running(provider: Provider, rows: Sequence[NodeStatus]) -> None:
-    """Raise LabError if a service has failed. The error quotes the end of the service's log."""
+def _require_no_exit(
+    provider: Provider, rows: Sequence[NodeStatus], *, local: bool, counts_kills: bool
+) -> None:
+    """Raise LabError if a daemon has failed. The error quotes the end of its log.
+
+    Whoever has killed a daemon may be about to start it, so that only counts on request.
+    """
     for row in rows:
         for service, word in row.services.items():
-            if word.startswith(EXITED):
+            is_needed = service == Service.PMXCFS or not local or counts_kills
+            if is_needed and word.startswith(EXITED) and (counts_kills or word != KILLED):
                 raise _failure(provider, row.name, service, word)
 
 

@@ -10,6 +10,8 @@ from typing import Any
 EXITED = "exited "
 """The prefix of a failed service's state. The exit status follows it."""
 
+KILLED = f"{EXITED}137"
+
 Tree = Mapping[str, Mapping[str, object]]
 """A node's replicated entries by path, as `probe.tree_entries` returns them."""
 
@@ -119,14 +121,17 @@ def why_not_settled(
     Standalone nodes (`local`) need only be mounted. While clients write (`busy`), /etc/pve may
     differ between nodes.
     """
+    for row in rows:  # a daemon that is down is why the other nodes lack a member
+        if row.pmxcfs != "up":
+            return f"{row.name}: pmxcfs {row.pmxcfs}"
+        if not local and row.corosync != "up":
+            return f"{row.name}: corosync {row.corosync}"
     for row in rows:
         # Another daemon's .members only lists nodes that are also in its status group. So it may
         # omit nodes with this project's daemon, but must not list a node outside of `rows`.
         wanted = {other.name for other in rows if row.sync or not other.sync}
         is_in_group = wanted <= set(row.members) <= {other.name for other in rows}
         for is_met, reason in (
-            (row.pmxcfs == "up", f"pmxcfs {row.pmxcfs}"),
-            (local or row.corosync == "up", f"corosync {row.corosync}"),
             (row.quorate, "not quorate"),
             (local or row.sync in (None, "synced"), f"sync state {row.sync}"),
             (local or is_in_group, f"members are {', '.join(row.members) or 'none'}"),

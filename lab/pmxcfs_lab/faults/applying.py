@@ -315,7 +315,7 @@ def settle(lab: Cluster, *, busy: bool = False) -> None:
             return
         if any(_is_frozen(lab, row, service) for service in ("corosync", "pmxcfs")):
             return
-    lab.wait(busy=busy)
+    lab.wait(busy=busy, give_up_on_exit=True)
 
 
 def _is_frozen(lab: Cluster, row: NodeStatus, service: Literal["corosync", "pmxcfs"]) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, fields
 from pathlib import PurePath
 from random import Random
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -208,18 +208,24 @@ def to_words(fault: Fault) -> str:
     return " ".join([fault.name, *words])
 
 
-def draw(chance: Random, plan: Plan, kinds: Sequence[str] | None = None) -> Fault:
+def draw(
+    chance: Random,
+    plan: Plan,
+    kinds: Sequence[str] | None = None,
+    programs: Mapping[str, Sequence[str]] | None = None,
+) -> Fault:
     """Return a random fault that can be injected into the cluster described by `plan`.
 
     `kinds` restricts the choice to these fault names, and defaults to the list KINDS. The same
-    `plan` and the same state of the random generator `chance` always give the same fault.
+    `plan` and the same state of the random generator `chance` always give the same fault. With
+    `programs`, from `Lab.programs`, half of the kills, stops and hangs hit one of those.
     """
     rest = [kind_named(name) for name in kinds or [kind.name for kind in KINDS]]
     while rest:
         kind = rest.pop(chance.randrange(len(rest)))
         fault = None if kind.lacks(plan) else kind.draw(chance, plan)
         if fault is not None:
-            return fault
+            return services.aimed_at(programs or {}, fault, chance)
     raise LabError(f'None of the requested faults is possible in lab "{plan.lab}".')
 
 
@@ -249,6 +255,8 @@ def usage(kind: type[Fault]) -> str:
 
 def _choices(hint: object) -> tuple[str, ...]:
     if get_origin(hint) is tuple:
+        return _choices(get_args(hint)[0])
+    if get_origin(hint) is Union:
         return _choices(get_args(hint)[0])
     return get_args(hint) if get_origin(hint) is Literal else ()
 

@@ -1,14 +1,15 @@
-"""Faults of a node's daemons: killed, stopped, hung, or restarted with other settings."""
+"""Faults of daemons and the user's programs: killed, stopped, hung, or with other settings."""
 
 import re
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Annotated, Literal, Self, get_args
 
 from msgspec import Meta
 
-from pmxcfs_lab.cluster import configuring, daemons
+from pmxcfs_lab.cluster import configuring, daemons, own_services
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.overrides import Override, Overrides
 from pmxcfs_lab.faults.fault import Fault, NodeFault
@@ -36,16 +37,21 @@ AS_USUAL = ((), None, None)
 """The arguments, executable and environment of a service that the lab has not started itself."""
 
 
-def _absent(service: Daemons, plan: Plan) -> str | None:
+def _absent(service: str, plan: Plan) -> str | None:
     is_absent = plan.local and service == "corosync"
     return "The nodes of this lab run standalone, without corosync." if is_absent else None
 
 
 @dataclass(frozen=True, slots=True)
 class _DaemonFault(NodeFault):
-    """The base class of faults that affect corosync, pmxcfs or both on one node."""
+    """The base class of faults that affect one service of a node, or all of them."""
 
-    service: Daemons = "all"
+    service: Daemons | str = "all"  # or the name of one of your programs. "all" includes those
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the service is one of the user's programs."""
+        return self.service not in get_args(Daemons)
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -55,13 +61,27 @@ class _DaemonFault(NodeFault):
     def why_impossible(self, plan: Plan) -> str | None:
         return _absent(self.service, plan) or NodeFault.why_impossible(self, plan)
 
+    def available(self, lab: Cluster) -> str | None:
+        reason = NodeFault.available(self, lab)
+        if reason is None and self.is_own and self.service not in (own := self._programs(lab)):
+            error = own_services.unknown_service(self.service, self.node, own)
+            return f"{error} {error.hint.partition('. ')[0]}."
+        return reason
+
     def why_ineffective(self, lab: Cluster) -> str | None:
+        if self.is_own:
+            state = self._programs(lab).get(self.service, "down")
+            is_gone = state == "down" or state.startswith("exited")
+            return f"{self.node} does not run {self.service} ({state})." if is_gone else None
         states = lab.services(self.node)
         if any(states[service]["pid"] for service in services_named(self.service)):
             return None
         return f"{self.node} runs no {' or '.join(services_named(self.service))}."
 
     def lapse(self, lab: Cluster) -> str | None:
+        for name, state in self._programs(lab).items():
+            if self.service == name and state in ("starting", "up"):
+                return f"{name} runs on {self.node}"
         states = lab.services(self.node)
         for service in services_named(self.service):
             if pid := states[service]["pid"]:
@@ -70,40 +90,62 @@ class _DaemonFault(NodeFault):
                     return f"{service} runs on {self.node}"
         return None
 
+    def heal(self, lab: Cluster) -> None:
+        if not self.is_own:
+            lab.start(self.node)
+        elif self.service in self._programs(lab):  # a reset forgets spawned processes
+            own_services.start_after_mount(lab.provider, self._name(lab), [self.service])
+
+    def _programs(self, lab: Cluster) -> dict[str, str]:
+        return own_services.states(lab.provider, self._name(lab))
+
+    def _name(self, lab: Cluster) -> str:
+        return lab.plan.node(self.node).name
+
+
+def aimed_at(programs: Mapping[str, Sequence[str]], fault: Fault, chance: Random) -> Fault:
+    """Turn half of the random kills, stops and hangs against the user's programs, given by node."""
+    targets = [(node, name) for node, names in programs.items() for name in names]
+    if targets and isinstance(fault, _DaemonFault) and chance.random() < 0.5:
+        node, name = chance.choice(targets)
+        return replace(fault, node=node, service=name)
+    return fault
+
 
 @dataclass(frozen=True, slots=True)
 class Kill(_DaemonFault):
-    """A node's daemons are killed with SIGKILL. Healing restarts them."""
+    """A node's daemons and your programs are killed with SIGKILL. Healing restarts them."""
 
     name = "kill"
 
     def inject(self, lab: Cluster) -> None:
-        lab.kill(self.node, services_named(self.service))
+        lab.kill(self.node, self.service)
 
 
 @dataclass(frozen=True, slots=True)
 class Stop(_DaemonFault):
-    """A node's daemons are stopped cleanly. Healing restarts them."""
+    """A node's daemons and your programs are stopped cleanly. Healing restarts them."""
 
     name = "stop"
 
     def inject(self, lab: Cluster) -> None:
-        lab.stop(self.node, services_named(self.service))
+        lab.stop(self.node, self.service)
 
 
 @dataclass(frozen=True, slots=True)
 class Hang(_DaemonFault):
-    """A daemon is frozen with SIGSTOP. Healing resumes the daemon with SIGCONT."""
+    """A daemon or one of your programs is frozen with SIGSTOP. Healing sends SIGCONT."""
 
     name = "hang"
-    service: Daemons = "pmxcfs"
+    service: Daemons | str = "pmxcfs"  # or the name of one of your programs
 
     def inject(self, lab: Cluster) -> None:
-        lab.signal(self.node, services_named(self.service), "SIGSTOP")
+        lab.signal(self.node, self.service, "SIGSTOP")
 
     def heal(self, lab: Cluster) -> None:
-        lab.signal(self.node, services_named(self.service), "SIGCONT")
-        lab.start(self.node)  # a daemon that hung for too long may have exited
+        if not self.is_own or self.service in self._programs(lab):
+            lab.signal(self.node, self.service, "SIGCONT")
+        _DaemonFault.heal(self, lab)  # a daemon that hung for too long may have exited
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +216,7 @@ class StandaloneEdit(NodeFault):
         return None
 
     def inject(self, lab: Cluster) -> None:
-        lab.stop(self.node)
+        lab.stop(self.node, daemons.ALL)
         lab.start(self.node, [Service.PMXCFS], local=True)
         lab.wait([self.node], alone=True)
         lab.run(self.node, "sh", "-c", EDIT, "sh", f"edits-{self.node}", str(self.files))
@@ -307,7 +349,7 @@ class OldConfiguration(NodeFault):
     nodes_min = 3  # the others must be quorate without the node, to accept a new configuration
 
     def inject(self, lab: Cluster) -> None:
-        lab.stop(self.node)
+        lab.stop(self.node, daemons.ALL)
         others = [name for name in lab.plan.names if name != self.node]
         lab.wait(others, busy=True)
         configuring.publish(lab.provider, configuring.next_conf(lab.provider, others[0]), others)
@@ -317,7 +359,7 @@ class OldConfiguration(NodeFault):
             daemons.launch(lab.provider, lab.plan.node(self.node).name, Override(service))
 
     def heal(self, lab: Cluster) -> None:
-        lab.kill(self.node)
+        lab.kill(self.node, daemons.ALL)
         other = next(name for name in lab.plan.names if name != self.node)
         configuring.copy(lab.provider, other, self.node)
         lab.start(self.node)

@@ -61,23 +61,35 @@ def on_all(names: Sequence[str], work: Callable[[str], Result]) -> dict[str, Res
 
 @contextmanager
 def _deferred_interrupt() -> Iterator[None]:
-    """Raise the first Ctrl-C after the block. Inside `threading` it can become a RuntimeError."""
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+    """Raise the first KeyboardInterrupt after the block. In `threading` it becomes a RuntimeError.
+
+    That concerns each signal that raises it: SIGINT, and those that `cli.temporary` adds.
+    """
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
+    interrupting = [
+        number
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(number) is signal.default_int_handler
+    ]
     is_interrupted = False
+
+    def restore() -> None:
+        for number in interrupting:
+            signal.signal(number, signal.default_int_handler)
 
     def note(*_: object) -> None:
         nonlocal is_interrupted
         is_interrupted = True
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # a second one does not wait
+        restore()  # a second one does not wait
 
-    signal.signal(signal.SIGINT, note)
     try:
+        for number in interrupting:
+            signal.signal(number, note)
         yield
     finally:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+        restore()
         if is_interrupted:
             raise KeyboardInterrupt
 

@@ -88,6 +88,11 @@ class Layout:
         return self.run / "events.log"
 
     @property
+    def mark(self) -> Path:
+        """The file with the Unix time at which the lab was started or reset, or a test began."""
+        return self.run / "mark"
+
+    @property
     def timetable(self) -> Path:
         """The file that exists once the lab's switch has been given a timetable of faults."""
         return self.run / "timetable.begun"

@@ -15,6 +15,7 @@ from typing import Any, Self
 from msgspec import structs
 
 from pmxcfs.core.options import command_line as pmxcfs_command_line
+from pmxcfs_lab.cluster import own_services
 from pmxcfs_lab.cluster.contents import Contents
 from pmxcfs_lab.cluster.own_services import OwnService
 from pmxcfs_lab.errors import LabError, did_you_mean
@@ -22,6 +23,7 @@ from pmxcfs_lab.faults import catalogue
 from pmxcfs_lab.faults.clients import PortFault
 from pmxcfs_lab.faults.fault import Fault, nodes_in, resolved
 from pmxcfs_lab.faults.links import LinkFault
+from pmxcfs_lab.faults.services import Hang, Kill, Stop
 from pmxcfs_lab.labfile import model
 from pmxcfs_lab.labfile.model import Copy, GuestsSpec, LabSpec, NodeSpec, RunSpec, ServiceSpec
 from pmxcfs_lab.labfile.reading import Document, Place
@@ -162,15 +164,12 @@ class LabFile:
         for name, given in self.spec.services.items():
             spec = ServiceSpec(given) if isinstance(given, str) else given
             with self.document.at("services", name):
-                if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}", name):
-                    advice = "Use up to 63 letters, digits, dashes and underscores."
-                    raise LabError(f'"{name}" is not a valid service name.', advice)
+                own_services.require_name(name)
                 if not spec.command.strip():
                     raise LabError(f'The service "{name}" needs a command.')
             for variable in spec.environment:
                 with self.document.at("services", name, "environment", variable):
-                    if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", variable):
-                        raise LabError(f'"{variable}" is not a valid variable name.')
+                    own_services.require_variable(variable)
             with self.document.at("services", name, "directory"):
                 folder = spec.directory or self.document.host_path(".")
                 if ":" in folder or not Path(folder).is_dir():
@@ -186,9 +185,18 @@ class LabFile:
                     nodes,
                     spec.ready,
                     spec.ready_within_s,
+                    spec.restart,
                 )
             )
         return found
+
+    def programs(self, plan: Plan) -> dict[str, list[str]]:
+        """Return the names of the user's services by node."""
+        services = self.services(plan)
+        return {
+            node: [each.name for each in services if node in (each.nodes or plan.names)]
+            for node in plan.names
+        }
 
     def scenario(self, plan: Plan) -> Scenario:
         """Return the run that the file describes."""
@@ -335,6 +343,10 @@ class LabFile:
                 name = f"{self.document.host_path(file)}:{name}"
             fault = resolved(catalogue.from_words(name, words), plan)
             plan.select(sorted(nodes_in(catalogue.to_json(fault))))
+            if isinstance(fault, Kill | Stop | Hang) and fault.is_own:
+                own = self.programs(plan)[fault.node]
+                if fault.service not in own:
+                    raise own_services.unknown_service(fault.service, fault.node, own)
             if isinstance(fault, LinkFault):
                 fault.rules(plan)
             if isinstance(fault, PortFault) and (reason := fault.missing_port(plan)):

@@ -197,6 +197,10 @@ class ServiceSpec(Section, frozen=True):
     ready_within_s: Annotated[
         float, Meta(description="How long to wait until the service is ready.", ge=1, le=3600)
     ] = 30.0
+    restart: Annotated[
+        bool,
+        Meta(description="Start it again a second after it exits. An exit is then no failure."),
+    ] = False
 
 
 class TimedFault(Section, frozen=True):

@@ -3,7 +3,7 @@
 import hashlib
 import os
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -62,8 +62,12 @@ def start(
     *,
     is_owned: bool = False,
     within_s: float = SETTLED_WITHIN_S,
+    before_services: Callable[[], None] = lambda: None,
 ) -> None:
-    """Create a lab with the contents of a file, or repair it. The plan's image may be a name."""
+    """Create a lab with the contents of a file, or repair it. The plan's image may be a name.
+
+    In a new lab, `before_services` is called before the user's services can change anything.
+    """
     files = file.contents(plan)
     image = plan.options.image
     stored = origin_of(lab)
@@ -103,6 +107,8 @@ def start(
         new.touch(mode=0o600)  # the files may be private
         new.write_bytes(msgspec.json.encode(origin))
         new.rename(lab.folder / ORIGIN)
+        lab.mark_logs()
+        before_services()
         own_services.install(lab.provider, services)
 
 
@@ -159,6 +165,7 @@ def describe(lab: Lab, folder: Path) -> dict[str, Any]:
                 dict(each.environment),
                 each.ready,
                 each.ready_within_s,
+                each.restart,
             )
             for each in own_services.stored(lab.provider)
         },

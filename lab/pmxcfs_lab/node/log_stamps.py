@@ -39,7 +39,8 @@ class StampedLog:
             self.write(output)
             return True
         if self._is_in_line:
-            self.write(b"\n")
+            with suppress(OSError):
+                os.write(self._file, b"\n")
         os.close(self.outlet)
         os.close(self._file)
         return False

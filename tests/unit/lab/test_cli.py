@@ -115,7 +115,7 @@ def test_every_subcommand_has_json_unless_it_runs_another_program():
     plain = {
         name for name, it in commands.items() if all("--json" not in p.opts for p in it.params)
     }
-    assert plain == {"exec", "nested", "ssh", "with"}
+    assert plain == {"exec", "nested", "ssh", "wait-for-exit", "with"}
 
 
 @pytest.mark.parametrize(

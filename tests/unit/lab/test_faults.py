@@ -120,7 +120,7 @@ def test_node_number_is_accepted_for_a_node_name():
         ("kill", ["name=x"], "kill has no field"),
         ("kill", ["node=99"], "is not a node"),
         ("kill", [], "missing required field `node`"),
-        ("kill", ["node=1", "service=sshd"], "Invalid enum value 'sshd'"),
+        ("clock_skew", ["node=1", "offset_s=5", "service=sshd"], "Invalid enum value 'sshd'"),
         (
             "restart_storm",
             ["node=1", "times=often"],

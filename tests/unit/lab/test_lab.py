@@ -143,8 +143,8 @@ def test_unsupported_resize_is_refused_and_changes_nothing(lab):
 @pytest.mark.parametrize(
     ("mistake", "words"),
     [
-        (lambda lab: lab.stop("node1", ["pve-cluster"]), "not a valid Service"),
-        (lambda lab: lab.kill("node1", "pve-cluster"), "not a valid Service"),
+        (lambda lab: lab.stop("node1", ["pve-cluster"]), 'no service "pve-cluster"'),
+        (lambda lab: lab.kill("node1", "pve-cluster"), 'no service "pve-cluster"'),
         (lambda lab: lab.kill("1", "2"), 'several nodes as "1,2"'),
         (lambda lab: lab.signal(1, "pmxcfs", "STOP"), "not the name of a signal"),
         (lambda lab: lab.run("1,2", "ls"), "only one is possible"),

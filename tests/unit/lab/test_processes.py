@@ -45,20 +45,21 @@ def test_the_child_is_killed_with_its_parent(record):
     assert not Path(f"/proc/{child}/exe").exists()
 
 
-def test_ctrl_c_is_not_raised_inside_the_thread_pool(monkeypatch):
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_an_interrupt_is_not_raised_inside_the_thread_pool(monkeypatch, number):
     """The standard library's locks would then turn it into a RuntimeError."""
     release = threading.Condition._release_save
 
     def release_and_interrupt(condition):
         monkeypatch.undo()
         release(condition)
-        signal.raise_signal(signal.SIGINT)
+        signal.raise_signal(number)
 
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous = signal.signal(number, signal.default_int_handler)
     monkeypatch.setattr(threading.Condition, "_release_save", release_and_interrupt)
     try:
         with pytest.raises(KeyboardInterrupt):
             processes.on_all(["node1", "node2"], str)
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        assert signal.getsignal(number) is signal.default_int_handler
     finally:
-        signal.signal(signal.SIGINT, previous)
+        signal.signal(number, previous)

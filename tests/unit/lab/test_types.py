@@ -12,8 +12,7 @@ PROGRAM = """\
 from pmxcfs_lab import Hosts, Lab
 def test(cluster: Lab, nodes: Hosts) -> None:
     cluster.fault("isolat", node=3)  # typo
-    cluster.fault("kill", node=3, service="corosink")  # typo
-    cluster.kill(2, "pmxfs")  # typo
+    cluster.spawn(2, "agent").kil()  # typo
     nodes[1].rnu("true")  # typo
     nodes["pve1"].file("/a").exits  # typo
     cluster.fault("kill", node=3, service="corosync")
