@@ -46,7 +46,7 @@ def _absent(service: str, plan: Plan) -> str | None:
 class _DaemonFault(NodeFault):
     """The base class of faults that affect one service of a node, or all of them."""
 
-    service: Daemons | str = "all"  # or the name of one of your programs. "all" includes those
+    service: Daemons | str = "all"  # a daemon, one of your programs, or "all" for both kinds
 
     @property
     def is_own(self) -> bool:
@@ -137,7 +137,7 @@ class Hang(_DaemonFault):
     """A daemon or one of your programs is frozen with SIGSTOP. Healing sends SIGCONT."""
 
     name = "hang"
-    service: Daemons | str = "pmxcfs"  # or the name of one of your programs
+    service: Daemons | str = "pmxcfs"  # a daemon, one of your programs, or "all"
 
     def inject(self, lab: Cluster) -> None:
         lab.signal(self.node, self.service, "SIGSTOP")

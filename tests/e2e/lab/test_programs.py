@@ -86,9 +86,9 @@ def test_a_service_returns_when_its_machine_has_rebooted_by_itself(pmxcfs_cluste
     lab = pmxcfs_clusters.make(nodes=1, image="debian", services={"agent": TICKS})
     process = lab.spawn(1, "sh", "-c", "echo started; exec sleep 602")
     process.wait_for_log("started")
-    lab.exec(1, "systemctl", "reboot", "--force", "--no-block")
+    lab.run(1, "systemctl", "--no-block", "reboot")
     process.wait_for_log("started")
-    assert lab.programs() == {"node1": ["agent", "sh"]}
+    wait_until(lambda: lab.programs() == {"node1": ["agent", "sh"]})
     assert lab.unexpected_exits() == []
     pmxcfs_clusters.remove(lab)
 
