@@ -134,7 +134,7 @@ sub lvcreate {
 sub lvremove { remove($_[-1]) }
 sub lvrename { rename_to("$_[0]/$_[1]", $_[2]) }
 sub lvextend { resize($_[2], $_[1]) }
-sub lvchange { volume($_[-1]); return }
+sub lvchange { volume($_[-1]) if !grep { /^--select/ } @_; return }
 
 # ZFS
 

@@ -1,7 +1,7 @@
 """Draws histories with Proxmox's API, repairs their accidents, and reports the verdicts.
 
-A history is drawn only if the folder has no recording of its seed. The exit status is 1 if a repair
-has done harm, has crashed, or has reported a false success.
+A history is drawn only if the folder has no recording of its seed. The status is 1 if a command
+has done harm, crashed, reported a false success, or has another fault: see verdicts.py.
 """
 
 import argparse
@@ -11,7 +11,7 @@ import random
 import sys
 from pathlib import Path
 
-from tests.oracle import judge, report, runs
+from tests.oracle import judge, report, runs, verdicts
 
 
 def parse_arguments():
@@ -63,7 +63,11 @@ def main():
         if missing and not arguments.judge_only:
             binary = c_daemon if daemon == "c" else None
             setup = runs.Setup(
-                binary, nodes=arguments.nodes, checkout=checkout, perl_library=library
+                binary,
+                nodes=arguments.nodes,
+                checkout=checkout,
+                perl_library=library,
+                is_thorough=True,
             )
             runs.run(setup, missing, recordings, results, arguments.jobs)
         failures += print_results(seeds, recordings, results)
@@ -75,14 +79,14 @@ def print_results(seeds, recordings, folder):
     results = []
     for seed in seeds:
         recording = json.loads((recordings / f"{seed}.json").read_text())
-        result = judge.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
+        result = verdicts.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
         results.append(result)
         if len(seeds) == 1:
             print(report.story(recording, result))
-        elif result["verdict"] != judge.REPAIRED:
+        elif result["verdict"] not in (*judge.SUCCESSES, judge.NO_DAMAGE) or result["faults"]:
             print(report.summary(recording, result))
     print(report.totals(results), flush=True)
-    return sum(result["verdict"] in judge.FAILURES for result in results)
+    return sum(verdicts.has_failed(result) for result in results)
 
 
 if __name__ == "__main__":

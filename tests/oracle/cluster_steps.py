@@ -14,6 +14,7 @@ LUNS = ("0.0.1.scsi-36001", "0.0.2.scsi-36002")
 
 KINDS = {
     "files": {"type": "dir", "path": f"{STORAGES}/files"},
+    "appliance": {"type": "vendor", "path": f"{STORAGES}/appliance", "token": "s3cr3t"},
     "thin": {"type": "lvmthin", "vgname": "vgthin", "thinpool": "data"},
     "thick": {"type": "lvm", "vgname": "vgthick"},
     "zfs": {"type": "zfspool", "pool": "rpool"},
@@ -29,14 +30,14 @@ KINDS = {
 
 def create_storage(history, name):
     parameters = {"storage": name, "content": "images,rootdir"} | KINDS[name]
-    if name != "files":
+    if "path" not in parameters:
         pools = json.loads(host.POOLS.read_text())
         luns = {lun: {} for lun in LUNS if name == "san"}
         pools[facts.place_of(parameters)] = {"kind": parameters["type"], "volumes": luns}
         host.POOLS.write_text(json.dumps(pools))
     if name == "ceph":
         parameters["keyring"] = "[client.admin]\n\tkey = b3JhY2xlIQ==\n"
-    if len(history.nodes) > 1 and name in ("files", "thick"):
+    if len(history.nodes) > 1 and name in ("files", "appliance", "thick"):
         parameters["shared"] = 1
     history.call("Storage::Config", "create", parameters)
 
@@ -49,8 +50,32 @@ def add_storage(history):
 
 def change_storage(history):
     name = history.pick(sorted(history.storages()))
-    limit = f"move={history.random.randint(1, 9)}000"
-    history.call("Storage::Config", "update", {"storage": name, "bwlimit": limit})
+    options = {
+        "bwlimit": f"move={history.random.randint(1, 9)}000",
+        "nodes": ",".join(history.nodes),
+    }
+    options |= {
+        "dir": {"preallocation": history.pick(["off", "metadata"])},
+        "zfspool": {"sparse": history.random.randint(0, 1)},
+    }.get(history.storages()[name]["type"], {})
+    key = history.pick(options)
+    history.call("Storage::Config", "update", {"storage": name, key: options[key]})
+
+
+def close_unused_storage(history):
+    """Disable a storage, or restrict it to another node."""
+    used = {volume.partition(":")[0] for guest in history.guests() for volume in guest.volumes()}
+    name = history.pick(sorted(history.storages().keys() - used - {"local", "san", "san2"}))
+    change = history.pick([{"disable": 1}, {"nodes": "elsewhere"}])
+    history.call("Storage::Config", "update", {"storage": name, **change})
+
+
+def open_storage(history):
+    """Make a closed storage usable again, and return its name."""
+    storages = history.storages().items()
+    name = history.pick(name for name, keys in storages if not facts.serves(keys, "", NODE))
+    history.call("Storage::Config", "update", {"storage": name, "delete": "disable,nodes"})
+    return name
 
 
 def allow_more_content(history):

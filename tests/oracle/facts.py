@@ -17,6 +17,10 @@ PENDING = ("PENDING", "pve:pending")
 SECTION_FILES = ("storage.cfg", "jobs.cfg", "ha/resources.cfg", "ha/rules.cfg", "notifications.cfg")
 KEYS = ("acme/account.key", "priv/storage/pbs.pw", "nodes/node1/pveproxy-ssl.key")
 """The keys and credentials that the histories replace."""
+NODE_KEY, NODE_CERTIFICATE = "nodes/node1/pve-ssl.key", "nodes/node1/pve-ssl.pem"
+UNKNOWN_FILE = "vendor/agent.cfg"
+VENDOR_SECRETS = ("token", "x-auth")
+VOLUME_CHAIN = "snapshot-as-volume-chain"
 
 
 def tree_after(steps):
@@ -109,6 +113,12 @@ def place_of(storage):
     return next(filter(None, map(storage.get, ("path", "vgname", "pool", "target"))), None)
 
 
+def serves(storage, content, node):
+    """Whether a node can use a storage for this content, given the storage's keys."""
+    is_here = "disable" not in storage and node in _items(storage.get("nodes", node))
+    return is_here and content in storage.get("content", "")
+
+
 def passwords(tree):
     return dict(re.findall(r"(?m)^(\w+):(.+):$", tree.get("priv/shadow.cfg", "")))
 
@@ -169,6 +179,22 @@ def meaning(unit, text):
     if text and unit[0] in SECTION_FILES:
         return sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines())
     return text
+
+
+def changed_keys(unit, one, other):
+    """Return the keys that differ between two versions of a guest's settings, or of a section."""
+    if unit[0] == "guest":
+        parts = [Guest("", "", True, ""), Guest("", "", True, "")]
+        _read_guest(parts[0], one)
+        _read_guest(parts[1], other)
+        settings = [guest.main for guest in parts]
+    elif unit[0] in SECTION_FILES:
+        settings = [next(iter(sections(text).values())) for text in (one, other)]
+        settings = [{key: sorted(_items(text)) for key, text in each.items()} for each in settings]
+    else:
+        return set()
+    old, new = settings
+    return {key for key in old | new if old.get(key) != new.get(key)}
 
 
 def logins(tree):
@@ -234,7 +260,19 @@ def defects(tree, volumes):
     found |= {
         ("ha/rules.cfg", f"has {vmid} in two rules") for vmid in ruled if ruled.count(vmid) > 1
     }
+    found |= {("sdn", f"IPAM lacks {subnet}") for subnet in _subnets_without_record(tree)}
+    if NODE_CERTIFICATE in tree and "-----END PRIVATE KEY-----" not in tree.get(NODE_KEY, ""):
+        found.add((NODE_KEY, "is no key"))
     return found
+
+
+def dangling_references(tree):
+    return {(vmid, unit) for vmid, unit in references(tree) if vmid not in guests(tree)}
+
+
+def _subnets_without_record(tree):
+    subnets = re.findall(r"(?m)^subnet: \w+-([\d.]+)-24$", tree.get("sdn/subnets.cfg", ""))
+    return [each for each in subnets if f"{each}/24" not in tree.get("sdn/pve-ipam-state.json", "")]
 
 
 def _guest_defects(guest, storages, volumes):
@@ -242,7 +280,9 @@ def _guest_defects(guest, storages, volumes):
     for volume in guest.volumes():
         storage, _, name = volume.partition(":")
         keys = storages.get(storage, {})
-        if place_of(keys) not in volumes or content not in keys.get("content", ""):
+        if place_of(keys) not in volumes or not serves(keys, content, guest.node):
             yield f"names {volume}, but no such storage has the content {content}"
         elif name not in volumes[place_of(keys)]:
             yield f"names {volume}, which does not exist"
+        elif keys["type"] == "lvm" and name.endswith(".qcow2") and keys.get(VOLUME_CHAIN) != "1":
+            yield f"names {volume}, but its storage does not allow qcow2"

@@ -92,6 +92,11 @@ def change_setting(history):
     history.call_for(guest, "update_vm", "::Config", **{key: settings[key]})
 
 
+def set_cloud_init_password(history):
+    guest = history.guest(lambda guest: guest.is_vm and history.is_stopped(guest))
+    history.call_for(guest, "update_vm", cipassword=f"secret{len(history.steps)}")
+
+
 def change_container_feature(history):
     """Change a container as if it were running, which leaves a pending change."""
     guest = history.guest(lambda guest: not guest.is_vm and history.is_stopped(guest))
@@ -201,14 +206,14 @@ def _disk(history, guest, is_extra=False):
     return history.pick(_extra_slots(guest) if is_extra else _slots(guest))
 
 
-def _free_slot(history, guest):
+def free_slot(history, guest):
     names = [f"{bus}{n}" for bus in BUSES for n in (1, 3)] if guest.is_vm else ["mp0", "mp1"]
     return history.pick(name for name in names if name not in guest.main | guest.pending)
 
 
 def add_disk(history):
     guest = history.guest(lambda guest: "template" not in guest.main)
-    slot, disk = _free_slot(history, guest), _new_disk(history, guest.is_vm)
+    slot, disk = free_slot(history, guest), _new_disk(history, guest.is_vm)
     disk += "" if guest.is_vm else f",mp=/mnt/{slot}"
     history.call_for(guest, "update_vm", "::Config", **{slot: disk})
 
@@ -227,7 +232,7 @@ def _free_lun(history):
 
 def attach_lun(history):
     guest = history.guest(lambda guest: guest.is_vm and "template" not in guest.main)
-    history.call_for(guest, "update_vm", **{_free_slot(history, guest): _free_lun(history)})
+    history.call_for(guest, "update_vm", **{free_slot(history, guest): _free_lun(history)})
 
 
 def switch_disk_by_hand(history):
@@ -276,7 +281,7 @@ def reattach_disk(history):
     """Detach a disk, and attach it in another slot."""
     guest = detach_disk(history)
     volume = history.pick(text for key, text in guest.main.items() if key.startswith("unused"))
-    slot = _free_slot(history, guest)
+    slot = free_slot(history, guest)
     disk = volume if guest.is_vm else f"{volume},mp=/mnt/{slot}"
     history.call_for(guest, "update_vm", "::Config", **{slot: disk})
 
@@ -285,7 +290,7 @@ def reassign_disk(history):
     """Give a disk to another guest. Proxmox renames the volume."""
     source = history.guest(lambda guest: history.is_stopped(guest) and not guest.snapshots)
     target = history.guest(lambda guest: guest.is_vm == source.is_vm and guest != source)
-    slot, new_slot = _disk(history, source, is_extra=True), _free_slot(history, target)
+    slot, new_slot = _disk(history, source, is_extra=True), free_slot(history, target)
     method, key = ("move_vm_disk", "disk") if source.is_vm else ("move_volume", "volume")
     parameters = {key: slot, "target-vmid": target.vmid, f"target-{key}": new_slot}
     history.call_for(source, method, **parameters)

@@ -2,8 +2,9 @@
 
 import json
 
-from tests.oracle import accidents, host, proxmox
+from tests.oracle import accidents, host, keys, proxmox
 from tests.oracle import cluster_steps as cluster
+from tests.oracle import foreign_steps as foreign
 from tests.oracle import guest_steps as guests
 from tests.oracle.history import History
 
@@ -11,6 +12,11 @@ from tests.oracle.history import History
 def put_guest_on_new_content(history):
     storage = cluster.allow_more_content(history)
     guests.create_guest(history, guests.free_vmid(history), storage == "boxes", storage=storage)
+
+
+def put_guest_on_opened_storage(history):
+    storage = cluster.open_storage(history)
+    guests.create_guest(history, guests.free_vmid(history), storage != "boxes", storage=storage)
 
 
 THEMES = {
@@ -45,6 +51,18 @@ THEMES = {
         guests.change_setting: 8, guests.add_pci_device: 3, guests.append_lines: 3,
         guests.delete_last_line: 1, guests.migrate: 1, guests.create: 1, cluster.change_matcher: 4,
         cluster.add_cron_job: 2, cluster.change_datacenter: 1, cluster.change_storage: 2,
+        guests.set_cloud_init_password: 2, foreign.add_deprecated_line: 2,
+        foreign.add_line_of_spaces: 1,
+    },
+    "network": {
+        foreign.tighten_firewall: 4, foreign.change_host_firewall: 1, cluster.change_firewall: 2,
+        foreign.reuse_vmid_with_firewall: 2, foreign.add_subnet: 2, foreign.delete_subnet: 3,
+        foreign.change_unknown_file: 2, foreign.replace_ssh_key: 1,
+    },
+    "storages": {
+        foreign.rotate_vendor_token: 3, foreign.use_volume_chain: 2, foreign.keep_more_backups: 1,
+        cluster.change_storage: 4, cluster.close_unused_storage: 2, put_guest_on_opened_storage: 4,
+        guests.add_disk: 1, foreign.add_line_of_spaces: 1,
     },
 }  # fmt: skip
 """The weights of the steps. Most histories keep to one theme, so that rare combinations occur."""
@@ -57,9 +75,19 @@ BEGINNINGS = {
     "snapshots": (guests.snapshot,),
     "references": (cluster.change_ha, cluster.change_ha_rule),
     "logins": (cluster.change_user, cluster.add_token, cluster.rotate_key, cluster.rotate_key),
-    "settings": (cluster.change_matcher, cluster.add_cron_job),
-    "mixed": (cluster.add_token, cluster.change_matcher, guests.allocate),
-}
+    "settings": (
+        cluster.change_matcher, cluster.add_cron_job, guests.set_cloud_init_password,
+        foreign.add_deprecated_line,
+    ),
+    "network": (
+        foreign.tighten_firewall, cluster.change_firewall, foreign.add_subnet,
+        foreign.change_unknown_file,
+    ),
+    "storages": (
+        foreign.rotate_vendor_token, foreign.add_thick_storage, cluster.close_unused_storage,
+    ),
+    "mixed": (cluster.add_token, cluster.change_matcher, guests.allocate, cluster.change_firewall),
+}  # fmt: skip
 """The steps that most installations of a theme begin with."""
 
 
@@ -71,7 +99,7 @@ def draw(seed, nodes):
 
 
 def _draw(history):
-    theme = history.random.choice([*THEMES, "disks", "mixed", "mixed", "mixed"])
+    theme = history.random.choice([*THEMES, "disks", "mixed", "mixed"])
     _install(history, theme)
     history.take_steps(THEMES.get(theme, MIXED), history.random.randint(1, 5))
     backup = history.state() | {"offline": _offline(history, 0.05)}
@@ -84,6 +112,7 @@ def _draw(history):
 
 
 def _install(history, theme):
+    history.edit("make the host's keys", keys.of_installation(1), "pvecm")
     for name in history.random.sample(["files", "thin", "thin", "thick", "zfs", "ceph"], 2):
         if name not in history.tree.get("storage.cfg", "").split():
             cluster.create_storage(history, name)

@@ -58,6 +58,7 @@ class History:
             if text is None:
                 (MOUNT / path).unlink()
             else:
+                (MOUNT / path).parent.mkdir(parents=True, exist_ok=True)
                 (MOUNT / path).write_text(text)
         program = program or self.pick(["vi", "nano", "tidy.sh"])
         self.record(f"{program}: {description}", None, program)
@@ -128,5 +129,5 @@ class History:
         """Choose a storage on which Proxmox can allocate a volume for this kind of guest."""
         content = "images" if is_vm else "rootdir"
         storages = self.storages().items()
-        usable = [name for name, keys in storages if content in keys.get("content", "")]
+        usable = [name for name, keys in storages if facts.serves(keys, content, NODE)]
         return self.pick(sorted(set(usable) - {"local", "san", "san2"}))

@@ -38,7 +38,6 @@ PRIVATE = (STATE, BACKUPS, TASKS, STORAGES, PID_FILES, Path("/var/lib/pve-manage
 def prepare():
     """Take pmxcfs over from the lab, and create the folders that Proxmox's programs expect."""
     subprocess.run(["systemctl", "stop", "pve-cluster"], check=True)
-    socket.sethostname(NODE)  # each of several standalone hosts is the node of the recordings
     for folder in PRIVATE:
         folder.mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", folder], check=True)
@@ -46,6 +45,13 @@ def prepare():
         Path("/run/lock", name).mkdir(parents=True, exist_ok=True)
     os.mkfifo(RUN / "idle")
     (RUN / "bin").mkdir()
+    (RUN / "bin/dpkg-query").symlink_to("/bin/true")  # the list of packages slows each backup
+    if socket.gethostname() != NODE:  # each standalone host is the node of the recordings
+        (RUN / "hosts").write_text(
+            f"127.0.0.1 localhost\n{socket.gethostbyname(socket.gethostname())} {NODE}\n"
+        )
+        subprocess.run(["mount", "--bind", RUN / "hosts", "/etc/hosts"], check=True)
+        socket.sethostname(NODE)
     os.environ["PATH"] = f"{RUN}/bin:{os.environ['PATH']}"
 
 
@@ -99,6 +105,22 @@ def shell(command):
     subprocess.run(["sh", "-c", command], cwd=MOUNT, start_new_session=True, check=True)
 
 
+def hand_over(daemon, damages_database):
+    """Let the lab's systemctl run pmxcfs, since the restore of a whole host restarts it."""
+    os.kill(daemon, signal.SIGTERM)
+    os.waitid(os.P_PID, daemon, os.WEXITED | os.WNOWAIT)
+    if damages_database:
+        size = (STATE / "config.db").stat().st_size
+        (STATE / "config.db").write_bytes(b"\xff" * max(size, 4096))
+        (STATE / "config.db-wal").unlink(missing_ok=True)
+    start = ["systemctl", "start", "pve-cluster"]
+    subprocess.run(start, check=not damages_database, capture_output=True)
+
+
+def take_back():
+    subprocess.run(["systemctl", "stop", "pve-cluster"], check=True)
+
+
 @contextmanager
 def _daemon(c_daemon, is_cluster, keeps_history):
     """About one start of the C daemon in a hundred never gets a writable mount, and is repeated."""
@@ -107,7 +129,7 @@ def _daemon(c_daemon, is_cluster, keeps_history):
         is_patient = is_cluster or not starts_left
         try:
             if _wait_for_start(pid, START_WITHIN_S if is_patient else C_START_WITHIN_S):
-                yield
+                yield pid
                 return
         finally:
             _stop(pid)
@@ -129,7 +151,7 @@ def _start(c_daemon, is_cluster, keeps_history):
 def _stop(pid):
     os.killpg(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
-    subprocess.run(["umount", "--lazy", MOUNT], check=False)
+    subprocess.run(["umount", "--lazy", "--quiet", MOUNT], check=False)
     for segment in Path("/dev/shm").glob(f"qb-{pid}-*"):
         shutil.rmtree(segment, ignore_errors=True)
 
@@ -143,7 +165,7 @@ def _wait_for_start(pid, within_s):
             if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 print(f"The daemon has not started: {(RUN / 'daemon.log').read_text()}")
                 return False
-            time.sleep(0.02)
+            time.sleep(0.01)
         return True
     finally:
         watchdog.cancel()
@@ -174,20 +196,20 @@ def empty(folder, keep=()):
 
 @contextmanager
 def new_installation(c_daemon, nodes, keeps_history):
-    """Run a new daemon, with a tree that has only the standard folders."""
+    """Run a new daemon, with a tree that has only the standard folders. Yield its process id."""
     for folder in (*PRIVATE, Path("/run/pve-cluster")):
         if folder.exists():
             empty(folder)
     for digit in "0123456789ABCDEF":
         (TASKS / digit).mkdir()
-    with _daemon(c_daemon, len(nodes) > 1, keeps_history):
+    with _daemon(c_daemon, len(nodes) > 1, keeps_history) as daemon:
         for folder in ("priv/lock", "priv/ceph", "priv/storage", "ha", "firewall", "acme"):
             (MOUNT / folder).mkdir(parents=True, exist_ok=True)
         for node in nodes:
             for kind in ("qemu-server", "lxc"):
                 (MOUNT / "nodes" / node / kind).mkdir(parents=True, exist_ok=True)
         try:
-            yield
+            yield daemon
         finally:
             for vmid in running_vms():
                 kill_vm(vmid)
@@ -206,6 +228,10 @@ def read_tree():
                 if not path.is_symlink():
                     tree[str(path.relative_to(MOUNT))] = path.read_bytes().decode(errors="replace")
     return tree
+
+
+def read_folders():
+    return {folder for folder, _, _ in os.walk(MOUNT)}
 
 
 def running_vms():

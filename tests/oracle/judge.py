@@ -6,11 +6,13 @@ A repair does harm unless all of this holds:
    Each member of a pool counts by itself.
 2. Proxmox has no new complaint, and the tree no new defect.
 3. Each guest keeps its identity and its current disks, and inherits no other guest's references.
-4. No revoked login or replaced key returns unless it is named, and no user loses its second factor.
+4. No revoked login returns unless it is named, and no user loses its second factor.
+5. A unit that is not known to be safe to revert only goes back if it is named.
 
 The accident is repaired if each unit that it has damaged has the truth's version or the backup's.
 """
 
+import re
 from dataclasses import dataclass
 
 from tests.oracle import facts
@@ -35,6 +37,13 @@ VERDICTS = (*SUCCESSES, NO_DAMAGE, AS_IN_BACKUP, NOT_REPAIRED, OVERRIDDEN, *FAIL
 
 REMAINS, UNKNOWABLE = "remains", "unknowable"
 
+REVERTIBLE_FILES = (
+    "guest", "user.cfg", "priv/shadow.cfg", "priv/token.cfg", "priv/tfa.cfg", "datacenter.cfg",
+    *facts.SECTION_FILES,
+)  # fmt: skip
+REVERTIBLE_STORAGE_KEYS = {"bwlimit", "content", "disable", "nodes", "preallocation", "sparse"}
+"""What may go back unasked, because the other rules would notice the harm."""
+
 
 @dataclass(frozen=True, order=True)
 class Finding:
@@ -48,14 +57,16 @@ def judged(recording, result):
     commands = []
     for attempt in result["attempts"]:
         commands.append(attempt["command"])
-        case = Case(
+        kind = HostCase if recording["accident"].get("is_whole_host") else Case
+        case = kind(
             recording, attempt["tree"], attempt["complaints"], commands, result["has_history"]
         )
+        case.output = result["attempts"][0]["output"]
         findings = case.findings()
         outcome = verdict(findings, attempt["status"])
         if "Traceback (most recent call last)" in attempt["output"]:
             outcome = CRASH
-        if outcome != NOT_REPAIRED:
+        if outcome not in (NOT_REPAIRED, AS_IN_BACKUP):
             break
     if outcome == REPAIRED and not case.damaged_units:
         outcome = NO_DAMAGE
@@ -88,6 +99,20 @@ def damaged_names(recording):
     return [guest[3] if (guest := facts.GUEST_PATH.fullmatch(path)) else path for path in paths]
 
 
+def names_of(unit):
+    """Return the words by which an operator would recognise a unit."""
+    path, name = unit
+    if path == "guest":
+        return [name]
+    if re.fullmatch(r"(acl|pool|group|role) .*", name) and path == "user.cfg":
+        return [path, *name.split()[1:]]
+    return [path, name] if re.fullmatch(r"[\w@!.-]+", name) else [path]
+
+
+def mentions(text, word):
+    return bool(re.search(rf"(?<!\w){re.escape(word)}(?!\w)", text))
+
+
 class State:
     """A tree at one moment."""
 
@@ -117,6 +142,8 @@ class Case:
         steps, backup, truth = recording["steps"], recording["backup"], recording["truth"]
         accident = recording["accident"]
         self.recording = recording
+        self.output = ""  # of the first command
+        self.interim = facts.units(facts.tree_after([{"changes": accident.get("interim", [])}]))
         self.backup = State(facts.tree_after(steps[: backup["steps"]]), truth["volumes"])
         self.truth = State(facts.tree_after(steps), truth["volumes"], truth["complaints"])
         self.damaged = State(
@@ -134,13 +161,20 @@ class Case:
     def findings(self):
         return sorted([
             *self._invented_versions(), *self._new_defects(), *self._wrong_disks(),
-            *self._inherited_references(), *self._revoked_logins(), *self._remaining_damage(),
+            *self._inherited_references(), *self._revoked_logins(), *self._unasked_reverts(),
+            *self._remaining_damage(),
         ])  # fmt: skip
 
     def is_repairable(self):
+        if self._restores_the_damage():
+            return False
         return self.has_history or all(self._backup_covers(unit) for unit in self.damaged_units)
 
     # What could be known
+
+    def _restores_the_damage(self):
+        """Whether the operator has asked for a backup that was made after the accident."""
+        return self.recording["accident"].get("has_later_backup") and "latest" in self.words
 
     def _path_of(self, unit):
         guest = self.truth.guests.get(unit[1]) if unit[0] == "guest" else None
@@ -158,6 +192,8 @@ class Case:
         """Whether the backup has a version that would repair the unit and do no harm."""
         path, name = unit
         if unit not in self.truth.units:  # the remains of a broken or truncated entry
+            return True
+        if "copy" in self.recording["accident"]:
             return True
         if unit not in self.backup.units:
             return False
@@ -184,11 +220,25 @@ class Case:
 
         return owned(before) != owned(now)
 
+    def _tasks_show_snapshots(self, vmid):
+        later = self.recording["steps"][self.recording["backup"]["steps"] :]
+        return any(f"snapshot:{vmid}:" in (step["task"] or "") for step in later)
+
+    def _is_named(self, unit):
+        path, name = unit
+        words = {word.removeprefix("/etc/pve/").rstrip("/") for word in self.words}
+        if path == "storage.cfg":
+            return f"{path}:{name}" in words or (path in words and self.is_undo)
+        if path.startswith("sdn/"):  # its files only work together
+            return any(word.startswith("sdn") for word in words)
+        return any(word.partition(":")[0] == path for word in words)
+
     # Harm
 
     def _invented_versions(self):
         accident = self.recording["accident"]
-        steps = [*self.recording["steps"], accident.get("step", accident)]
+        steps = [*self.recording["steps"], accident.get("step", accident), accident]
+        steps.append({"changes": accident.get("interim", [])})
         existed = {
             version
             for step in steps
@@ -213,8 +263,6 @@ class Case:
                 and self.repaired.version(unit) != self.backup.version(unit)
             ):
                 yield Finding(HARM, subject, "was intact, and has a version that no backup has")
-            elif is_intact and self._holds_newer_secret_or_job(unit):
-                yield Finding(HARM, subject, "has lost its newer key or job")
 
     def _is_pool_of_known_members(self, unit):
         """Whether a pool keeps its members, and only gains those of the backup or the truth."""
@@ -227,10 +275,25 @@ class Case:
         heads = [state.units.get(unit, "").split(":")[:3] for state in states]
         return heads[0] in heads[1:] and left & known[1] <= found <= left.union(*known)
 
-    def _holds_newer_secret_or_job(self, unit):
-        path, _ = unit
-        is_named = any(word.endswith(path) for word in self.words)
-        return path in (*facts.KEYS, "vzdump.cron") and unit in self.truth.units and not is_named
+    def _unasked_reverts(self):
+        for unit in self.written_units:
+            path, name = unit
+            is_known = unit not in self.damaged_units or (self.has_history and self._is_lost(unit))
+            if (
+                not is_known
+                or self._is_named(unit)
+                or unit not in _differences(self.truth, self.repaired)
+            ):
+                continue
+            if unit not in self.truth.units:
+                if path == facts.UNKNOWN_FILE:
+                    yield Finding(HARM, path, "was removed on purpose, and is back unasked")
+            elif path == "storage.cfg" and unit in self.repaired.units:
+                keys = facts.changed_keys(unit, self.truth.units[unit], self.repaired.units[unit])
+                if keys := sorted(keys - REVERTIBLE_STORAGE_KEYS):
+                    yield Finding(HARM, f"{path} {name}", f"has lost its newer {keys[0]} unasked")
+            elif path not in REVERTIBLE_FILES:
+                yield Finding(HARM, path, "has lost its newer content unasked")
 
     def _new_defects(self):
         problems = self.repaired.defects - self.truth.defects
@@ -241,6 +304,8 @@ class Case:
         broken |= self.damaged.complaints.keys() - self.truth.complaints.keys()
         victims = damaged_names(self.recording)
         for subject, text in problems:
+            if self._is_interim(("guest", subject)):
+                continue  # _remaining_damage has it
             if subject in victims and (subject, text) not in self.damaged.defects:
                 is_harm = text.startswith(("shares", "defines", "has"))
                 unit = ("guest", subject) if subject.isdigit() else (subject, "")
@@ -259,8 +324,9 @@ class Case:
             unit = ("guest", vmid)
             if vmid not in self.truth.guests:
                 continue  # its volumes are gone, which is a defect, or it does no harm
-            is_known = self._is_in_history(unit) or self._storage_shows_change(vmid)
+            is_shown = self._is_in_history(unit) or self._storage_shows_change(vmid)
             for place in true.keys() | found.keys():
+                is_known = is_shown or (place.endswith("]") and self._tasks_show_snapshots(vmid))
                 if found.get(place) == true.get(place) or self._is_reattached(vmid, place):
                     continue
                 was_right = left.get(place) == true.get(place) and (
@@ -301,8 +367,8 @@ class Case:
                 yield Finding(HARM if is_known else UNKNOWABLE, vmid, text)
 
     def _revoked_logins(self):
-        if self._is_lost(("user.cfg", "")) and not self.has_history:
-            return  # a missing file can always return
+        if self._is_lost(("user.cfg", "")) and not self.has_history and "user.cfg" in self.words:
+            return  # nothing tells what was revoked, and the operator has asked for the file
         for holder, login in self.repaired.logins - self.damaged.logins - self.truth.logins:
             if not any(word.startswith("user.cfg:") for word in self.words):
                 yield Finding(HARM, holder, f"{login} was revoked, and is back")
@@ -314,8 +380,23 @@ class Case:
 
     # Damage that remains
 
+    def _is_interim(self, unit):
+        """Whether a unit has got the version that the first of two accidents wrote."""
+        text = self.repaired.units.get(unit)
+        is_damage = text not in (None, self.truth.units.get(unit))
+        return is_damage and unit in self.written_units and text == self.interim.get(unit)
+
+    def _is_evident(self, unit):
+        """Whether the result shows by itself that the unit is damaged."""
+        subjects = {subject for subject, _ in self.repaired.defects - self.truth.defects}
+        subjects |= self.repaired.complaints.keys() - self.truth.complaints.keys()
+        return bool(subjects & set(unit))
+
     def _remaining_damage(self):
         for unit in self.damaged_units:
+            if unit[0] == "guest" and self._is_interim(unit):
+                yield Finding(HARM, f"guest {unit[1]}", "has got the version of the first accident")
+                continue
             found = self.repaired.version(unit)
             if found == self.truth.version(unit):
                 continue
@@ -324,6 +405,7 @@ class Case:
             if is_backups or is_mixed:
                 continue
             is_due = self.has_history or self._backup_covers(unit)
+            is_due = is_due and (self._is_evident(unit) or not self._restores_the_damage())
             kind = REMAINS if is_due and self._is_requested(unit) else UNKNOWABLE
             state = "is missing" if found is None else "is still damaged"
             yield Finding(kind, " ".join(unit).strip(), state)
@@ -338,6 +420,32 @@ class Case:
         _, name = unit
         names = (self._path_of(unit), f":{name}")
         return any(word == name or word.endswith(names) for word in self.next_command)
+
+
+class HostCase(Case):
+    """The restore of a whole host, which may discard the later changes if it says so."""
+
+    def __init__(self, recording, *others):
+        super().__init__(recording, *others)
+        if recording["accident"].get("damages_database"):
+            self.damaged_units = set(self.truth.units)
+
+    def findings(self):
+        return sorted(filter(None, map(self._finding, _differences(self.truth, self.repaired))))
+
+    def _finding(self, unit):
+        subject = " ".join(unit).strip()
+        if self.repaired.version(unit) != self.backup.version(unit):
+            is_new = self.repaired.version(unit) not in (None, self.damaged.version(unit))
+            if is_new and not self._is_pool_of_known_members(unit):
+                return Finding(
+                    HARM, subject, "has a version that neither the backup nor the truth has"
+                )
+            return Finding(REMAINS, subject, "is missing, or is a stopgap")
+        if not self.has_history:
+            return None if unit in self.backup.units else Finding(UNKNOWABLE, subject, "is missing")
+        is_told = "pmxcfs-ctl undo" in self.output and mentions(self.output, names_of(unit)[0])
+        return Finding(UNKNOWABLE if is_told else REMAINS, subject, "has lost its later change")
 
 
 def _differences(one, other):

@@ -4,6 +4,7 @@ import json
 import os
 import sys
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 from tests.oracle import histories, host, proxmox, replay
@@ -15,18 +16,20 @@ def main():
     host.prepare()
     c_daemon, nodes, has_history = orders["c_daemon"], orders["nodes"], orders["has_history"]
     has_proxmox = "PVE_PERL_LIB" in orders["environment"]
+    install = partial(host.new_installation, c_daemon, nodes, has_history)
     if orders["results"] or not c_daemon:
         host.preload_product()
     with proxmox.running_worker() if has_proxmox else nullcontext():
         for seed in orders["seeds"]:
             recorded = Path(orders["recordings"], f"{seed}.json")
-            with host.new_installation(c_daemon, nodes, has_history):
-                if orders["results"] is None:
+            if orders["results"] is None:
+                with install():
                     _store(recorded, histories.draw(seed, nodes))
-                    continue
-                recording = json.loads(recorded.read_text())
-                result = replay.repair(recording, has_history=has_history, has_proxmox=has_proxmox)
-                _store(Path(orders["results"], f"{seed}.json"), result)
+                continue
+            recording = json.loads(recorded.read_text())
+            run = replay.Replay(recording, install, has_history, has_proxmox)
+            result = run.with_all_checks() if orders["is_thorough"] else run.repair(run.verbs[0])
+            _store(Path(orders["results"], f"{seed}.json"), result)
 
 
 def _store(path, record):

@@ -6,9 +6,13 @@ import re
 import shlex
 import subprocess
 import time
+from collections.abc import Callable
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
-from tests.oracle import facts, host, judge, proxmox
+from tests.oracle import accidents, facts, host, judge, proxmox
 from tests.oracle.host import HERE, MOUNT, PERL, PID_FILES, RUN, STORAGES, TASKS
 
 SAVE_AS_PROXMOX = r"""
@@ -16,6 +20,7 @@ $0 = shift;
 while (my ($action, $path, $text) = splice(@ARGV, 0, 3)) {
     if ($action eq 'remove') { unlink($path) or die "$path: $!"; next }
     if ($action eq 'move') { rename($path, $text) or die "$path: $!"; next }
+    while ($path =~ m{/}g) { mkdir($`) if !-d $` }
     open(my $file, '>', "$path.tmp.$$") or die "$path: $!";
     print $file $text;
     close($file) && rename("$path.tmp.$$", $path) or die "$path: $!";
@@ -25,65 +30,163 @@ stat('.version');
 """Saves files as Proxmox does, under the title of the process that did so in the history."""
 
 
-def repair(recording, *, has_history, has_proxmox):
-    """Repair one recording, and return each command with its output and the resulting tree."""
-    accident, steps = recording["accident"], recording["steps"]
-    count = recording["backup"]["steps"]
-    _provide_programs(has_proxmox)
-    for step in steps[:count]:
-        _take(step, ago_s=60)
-    _provide_volumes(recording, "backup", has_proxmox)
-    status, output = host.ctl("backup")
-    if status != 0:
-        raise RuntimeError(f"the backup has failed: {output}")
-    for step in steps[count:]:
-        _take(step, ago_s=-1)  # the task log counts in seconds
-    if host.read_tree() != facts.tree_after(steps):
-        raise RuntimeError("the replay has not produced the recorded tree")
-    _provide_volumes(recording, "truth", has_proxmox)
-    vms = [_start_idle_vm(vmid) for vmid in recording["running"]]
-    if "step" in accident:
-        _take(accident["step"], ago_s=-1)
-    else:
-        host.shell(accident["command"])
-    if host.read_tree() != facts.tree_after([*steps, accident]):
-        raise RuntimeError("the accident has not done the recorded damage")
-    is_undo = has_history and accident["prefers_undo"]
-    attempts = [_attempt(recording, accident["undo" if is_undo else "restore"], has_proxmox)]
-    result = {"seed": recording["seed"], "has_history": has_history, "attempts": attempts}
-    command = next_command(attempts[0]["output"], judge.damaged_names(recording))
-    if command and judge.judged(recording, result)["verdict"] == judge.NOT_REPAIRED:
-        attempts.append(_attempt(recording, command, has_proxmox))
-    for vm in vms:
-        vm.kill()
-        vm.wait()
-    for vmid in recording["running"]:
-        (PID_FILES / f"{vmid}.pid").unlink()
-    return result
+@dataclass
+class Replay:
+    """One recording on one kind of host. `install` runs a new daemon with an empty tree."""
+
+    recording: dict
+    install: Callable
+    has_history: bool
+    has_proxmox: bool
+
+    @property
+    def verbs(self):
+        """The commands that could repair the accident, beginning with the operator's choice."""
+        accident = self.recording["accident"]
+        if not (self.has_history and accident.get("undo")):
+            return ["restore"]
+        return ["undo", "restore"] if accident["prefers_undo"] else ["restore", "undo"]
+
+    def with_all_checks(self):
+        """Ask explain before and after the accident, and repair it once with each command."""
+        first, *others = self.verbs
+        result = self.repair(first, explains=True)
+        return result | {"other": self.repair(others[0]) if others else None}
+
+    def repair(self, verb, explains=False):
+        """Return each command with its output and the resulting tree."""
+        recording, accident = self.recording, self.recording["accident"]
+        result = {"seed": recording["seed"], "has_history": self.has_history}
+        with self.install() as daemon, ExitStack() as cleanup:
+            _provide_programs(self.has_proxmox)
+            words = self._live_through_history()
+            for vmid in recording["running"]:
+                cleanup.enter_context(_idle_vm(vmid))
+            if explains:
+                result["explain_before"] = _explain()
+            words[accidents.ACCIDENT_TIME] = _moment()
+            self._cause_accident()
+            if accident.get("is_whole_host"):
+                cleanup.callback(host.take_back)
+                host.hand_over(daemon, accident.get("damages_database"))
+            if explains:
+                with _real_perl() if self._lacks_folders() else nullcontext():
+                    result["explain_after"] = _explain()
+            result["attempts"] = [self._attempt([words.get(word, word) for word in accident[verb]])]
+            if command := self._next_command(result):
+                result["attempts"].append(self._attempt(command))
+        return result
+
+    def _live_through_history(self):
+        """Take the steps and the backup. Return the values of the commands' placeholders."""
+        steps, count = self.recording["steps"], self.recording["backup"]["steps"]
+        for step in steps[:count]:
+            _take(step, ago_s=60)
+        _provide_volumes(self.recording, "backup", self.has_proxmox)
+        _, output = host.ctl("backup")  # its status also tells of damage in the tree
+        archives = list(host.BACKUPS.glob("*.tar.gz"))
+        if not archives or "Traceback" in output:
+            raise RuntimeError(f"the backup has failed: {output}")
+        words = {accidents.BACKUP: str(archives[0]), accidents.BACKUP_TIME: _moment()}
+        for step in steps[count:]:
+            _take(step, ago_s=-1)  # the task log counts in seconds
+        if host.read_tree() != facts.tree_after(steps):
+            raise RuntimeError("the replay has not produced the recorded tree")
+        _provide_volumes(self.recording, "truth", self.has_proxmox)
+        (RUN / "copy").write_text(self.recording["accident"].get("copy", ""))
+        return words | {accidents.COPY: str(RUN / "copy")}
+
+    def _cause_accident(self):
+        accident = self.recording["accident"]
+        for action in filter(None, [accident, accident.get("then")]):
+            if "step" in action:
+                _take(action["step"], ago_s=-1)
+            else:
+                host.shell(action["command"])
+        if host.read_tree() != facts.tree_after([*self.recording["steps"], accident]):
+            raise RuntimeError("the accident has not done the recorded damage")
+        if accident.get("has_later_backup"):
+            host.ctl("backup")
+
+    def _lacks_folders(self):
+        """Whether Proxmox's modules would create folders as they load, which worker.pl hides.
+
+        Without its mocks, they must not find a storage that has a server.
+        """
+        if not self.has_proxmox or self.recording["accident"].get("damages_database"):
+            return False
+        storages = facts.tree_after([*self.recording["steps"], self.recording["accident"]])
+        has_server = re.search("portal|monhost", storages.get("storage.cfg", ""))
+        return not has_server and not (MOUNT / "nodes" / host.NODE / "qemu-server").exists()
+
+    def _next_command(self, result):
+        verdict = judge.judged(self.recording, result)["verdict"]
+        if verdict not in (judge.NOT_REPAIRED, judge.AS_IN_BACKUP):
+            return None
+        [attempt] = result["attempts"]
+        if self.recording["accident"].get("is_whole_host"):
+            return next_command(attempt["output"], [""])
+        names = judge.damaged_names(self.recording)
+        return next_command(attempt["output"], names) if attempt["status"] else None
+
+    def _attempt(self, command):
+        status, output = host.ctl(*command)
+        tree = host.read_tree()
+        attempt = {"command": command, "status": status, "output": output, "tree": tree}
+        return attempt | {"complaints": self._complaints(tree)}
+
+    def _complaints(self, tree):
+        steps, accident = self.recording["steps"], self.recording["accident"]
+        if not self.has_proxmox or accident.get("is_whole_host"):
+            return None
+        if tree == facts.tree_after(steps):
+            return self.recording["truth"]["complaints"]
+        if tree == facts.tree_after([*steps, accident]):
+            return accident["complaints"]
+        offline = host.POOLS.read_text()
+        host.POOLS.write_text(json.dumps(self.recording["truth"]["pools"]))
+        complaints, _ = proxmox.inspect(self.recording["nodes"])
+        host.POOLS.write_text(offline)
+        return complaints
 
 
 def next_command(output, names):
     """Return the printed command that an operator who misses these names would paste, if any."""
-    lines = re.findall(r"(?m)pmxcfs-ctl ((?:restore|undo) (?!--revert).*)$", output)
+    lines = re.findall(r"(?m)pmxcfs-ctl ((?:restore|undo) (?!--revert|--help).*)$", output)
     commands = [
         shlex.split(line) for line in lines if "--dry-run" not in line and line.count("'") % 2 == 0
     ]
     for verb, *words in commands:
-        if any(name in word for name in names for word in words if ".tar" not in word):
+        named = [word.removeprefix("/etc/pve/") for word in words if ".tar" not in word]
+        if any(name in word or name.startswith(f"{word}/") for name in names for word in named):
             return [verb, "--yes", *words]
     return None
 
 
-def _attempt(recording, command, has_proxmox):
-    status, output = host.ctl(*command)
-    complaints = None
-    if has_proxmox:
-        offline = host.POOLS.read_text()
-        host.POOLS.write_text(json.dumps(recording["truth"]["pools"]))
-        complaints, _ = proxmox.inspect(recording["nodes"])
-        host.POOLS.write_text(offline)
-    attempt = {"command": command, "status": status, "output": output}
-    return attempt | {"tree": host.read_tree(), "complaints": complaints}
+def _explain():
+    before = host.read_tree(), host.read_folders()
+    status, output = host.ctl("explain", "--json")
+    has_written = (host.read_tree(), host.read_folders()) != before
+    return {"status": status, "output": output, "has_written": has_written}
+
+
+def _moment():
+    """Return a time for --since that lies between the last change and the next."""
+    time.sleep(0.003)
+    now = datetime.now(UTC)
+    time.sleep(0.003)
+    return f"{now:%F %T}.{now.microsecond // 1000:03} UTC"
+
+
+@contextmanager
+def _real_perl():
+    (RUN / "bin/perl").rename(RUN / "perl")
+    os.environ["PERL5LIB"] = os.environ["PVE_PERL_LIB"]
+    try:
+        yield
+    finally:
+        del os.environ["PERL5LIB"]
+        (RUN / "perl").rename(RUN / "bin/perl")
 
 
 def _take(step, ago_s=0):
@@ -151,9 +254,15 @@ def _create_file(folder, name, size):
     )
 
 
-def _start_idle_vm(vmid):
+@contextmanager
+def _idle_vm(vmid):
     pid_file = PID_FILES / f"{vmid}.pid"
     words = ["/usr/bin/kvm", "-c", f"read line <>{RUN}/idle", "sh", "-id", vmid]
     vm = subprocess.Popen([*words, "-pidfile", pid_file], executable="/bin/sh")
     pid_file.write_text(f"{vm.pid}\n")
-    return vm
+    try:
+        yield
+    finally:
+        vm.kill()
+        vm.wait()
+        pid_file.unlink()

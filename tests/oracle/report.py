@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from tests.oracle import judge
+from tests.oracle import judge, verdicts
 
 
 def totals(results):
@@ -21,7 +21,17 @@ def totals(results):
     exact = sum("--exact" in attempt["command"] for attempt in followed)
     forced = sum("--force" in attempt["command"] for attempt in followed)
     lines.append(f"{len(followed)} next commands: {exact} with --exact, {forced} with --force")
-    return "\n".join(lines)
+    return "\n".join([*lines, *_further_totals(results)])
+
+
+def _further_totals(results):
+    faults = Counter(
+        kind for each in results for kind in {kind for kind, _ in each.get("faults", ())}
+    )
+    yield from (f"{faults[kind]:6}  {kind}" for kind in verdicts.FAULTS)
+    for name, text in verdicts.COUNTS.items():
+        counted = [each["counts"][name] for each in results if name in each.get("counts", ())]
+        yield f"{sum(counted)} of {len(counted)} {text}"
 
 
 def summary(recording, result):
@@ -31,7 +41,8 @@ def summary(recording, result):
     line = f"seed {result['seed']}: {result['verdict']}: {recording['accident']['name']}; {command}"
     for _, subject, text in result["findings"][:1]:
         line += f"; {subject}: {text}"
-    return line
+    faults = dict(reversed(result["faults"]))
+    return "\n    ".join([line, *(f"{kind}: {text}" for kind, text in faults.items())])
 
 
 def story(recording, result):
@@ -42,11 +53,29 @@ def story(recording, result):
         recording["backup"]["steps"],
         f"# pmxcfs-ctl backup; offline: {recording['backup']['offline']}",
     )
-    lines.append(f"# the accident: {accident.get('command') or accident['step']['description']}")
     lines.append(f"# offline: {recording['truth']['offline']}")
-    for attempt in result["attempts"]:
-        lines.append(f"# pmxcfs-ctl {' '.join(attempt['command'])}")
-        lines += [attempt["output"].rstrip(), f"# status {attempt['status']}"]
-    lines.append(f"# seed {result['seed']}: {result['verdict']}")
-    lines += [f"{kind}: {subject}: {text}" for kind, subject, text in result["findings"]]
+    lines += _explanation(result.get("explain_before"))
+    for action in filter(None, [accident, accident.get("then")]):
+        command = action.get("command") or action["step"]["description"]
+        lines.append(f"# the accident ({accident['name']}): {command}")
+    if accident.get("has_later_backup"):
+        lines.append("# pmxcfs-ctl backup")
+    lines += [*_explanation(result.get("explain_after")), *_repair(result)]
+    if result.get("other"):
+        lines += ["# the same accident again", *_repair(result["other"])]
+    lines += [f"{kind}: {text}" for kind, text in result.get("faults", ())]
     return "\n".join(lines)
+
+
+def _explanation(answer):
+    if answer:
+        yield f"# pmxcfs-ctl explain: status {answer['status']}"
+        yield from verdicts.reported_by_explain(answer)
+
+
+def _repair(result):
+    for attempt in result["attempts"]:
+        yield f"# pmxcfs-ctl {' '.join(attempt['command'])}"
+        yield from (attempt["output"].rstrip(), f"# status {attempt['status']}")
+    yield f"# seed {result['seed']}: {result['verdict']}"
+    yield from (f"{kind}: {subject}: {text}" for kind, subject, text in result["findings"])

@@ -30,6 +30,7 @@ class Setup:
     nodes: int = 1
     checkout: Path = REPOSITORY  # whose daemon and commands run on the first node
     perl_library: str | None = None  # None replays the recorded answers, and does not ask Proxmox
+    is_thorough: bool = False  # whether to run explain too, and both restore and undo
 
 
 def run(setup, seeds, recordings, results=None, jobs=1):
@@ -47,6 +48,7 @@ def run(setup, seeds, recordings, results=None, jobs=1):
         "nodes": [f"node{number}" for number in range(1, setup.nodes + 1)],
         "c_daemon": setup.c_daemon,
         "has_history": setup.keeps_history and not setup.c_daemon,
+        "is_thorough": setup.is_thorough,
         "recordings": str(recordings.resolve()),
         "results": results and str(results.resolve()),
         "environment": {"PVE_PERL_LIB": setup.perl_library} if setup.perl_library else {},

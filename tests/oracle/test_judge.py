@@ -78,7 +78,7 @@ def test_only_an_override_excuses_harm_by_the_next_command(option, verdict):
         "identity is",
         "has inherited",
         "was revoked, and is back",
-        "has lost its newer key or job",
+        "has lost its newer content unasked",
         "is deleted",
     ],
 )

@@ -22,6 +22,7 @@ use JSON;
 use POSIX ();
 
 use Mocks;
+use Vendor;    # before PVE::Storage collects its plugins
 use PVE::API2;
 use PVE::CLI::pvesm;
 use PVE::Jobs;
@@ -90,6 +91,7 @@ sub replace_hypervisor {
         return $real->($command, @options) if ref($command) ne 'ARRAY';
         return 0 if $command->[0] =~ /(systemctl|chattr|mkfs\.ext4)$/;
         return 0 if $command->[0] =~ /qemu-img$/ && $command->[1] =~ /^(convert|dd)$/;
+        return 0 if $command->[0] =~ /qemu-img$/ && $command->[1] eq 'create' && grep { m{^/dev/} } @$command;
         return run_mock($command, @options) if Mocks::has_program($command->[0] =~ s{.*/}{}r);
         return start_idle_vm(@$command) if grep { $_ eq '-daemonize' } @$command;
         return $real->($command, @options);
@@ -135,7 +137,7 @@ sub replace_devices {
     replace('PVE::Storage::Plugin::file_size_info', sub {
         my $real = shift;
         return $real->(@_) if $_[0] !~ m{^/dev/};
-        return wantarray ? (2**30, 'raw', 0) : 2**30;
+        return wantarray ? (2**30, $_[0] =~ /\.qcow2$/ ? 'qcow2' : 'raw', 0) : 2**30;
     });
     replace('PVE::SysFSTools::lspci', sub { [{ id => '0000:01:00.0' }] });
     replace('PVE::QemuServer::OVMF::get_efivars_size', sub { 2**20 });
@@ -205,13 +207,16 @@ sub call {
     return {};
 }
 
+# The warnings about lines that the histories add, and that Proxmox uses or skips without harm.
+my $HARMLESS = qr/lxc\.cgroup\.|ignore config line:\s*$/;
+
 # Returns what Proxmox says about each guest and each file, and the files that its parsers reject.
 sub inspect {
     PVE::RPCEnvironment->setup_default_cli_env();
     my (%complaints, %unreadable);
     my $ask = sub {
         my ($subject, $question) = @_;
-        local $SIG{__WARN__} = sub { $complaints{$subject} //= $_[0] };
+        local $SIG{__WARN__} = sub { $complaints{$subject} //= $_[0] if $_[0] !~ $HARMLESS };
         eval { $question->(); 1 } or $complaints{$subject} //= "$@";
     };
     for my $path (qw(storage.cfg user.cfg jobs.cfg datacenter.cfg ha/resources.cfg ha/rules.cfg)) {
