@@ -177,6 +177,13 @@ sub replace_container_runtime {
     replace('PVE::LXC::check_running', sub { $request->{is_container_running} });
 }
 
+# Another node has the same storages as this one, and its own file locks.
+sub replace_ssh {
+    my $script = 'mount -t tmpfs tmpfs /run/lock && mkdir /run/lock/lxc /run/lock/qemu-server && '
+        . 'for last; do :; done && exec sh -c "$last"';
+    replace('PVE::SSHInfo::ssh_info_to_command', sub { [qw(unshare --mount sh -c), $script, 'ssh'] });
+}
+
 # A fork of this large process would cost more than the task itself.
 sub run_tasks_without_forking {
     replace('PVE::RESTEnvironment::fork_worker', sub {
@@ -302,6 +309,7 @@ record_writes();
 replace_hypervisor();
 replace_container_runtime();
 replace_devices();
+replace_ssh();
 run_tasks_without_forking();
 PVE::QemuServer::Helpers::kvm_user_version();    # cached from now on
 
