@@ -12,7 +12,7 @@
 x-node: &node
   image: ${IMAGE:-pmxcfs-lab}
   init: true
-  cap_add: [SYS_ADMIN, NET_ADMIN, IPC_LOCK, SYS_NICE]  # mount, drop packets, lock memory, realtime
+  cap_add: [SYS_ADMIN, NET_ADMIN, IPC_LOCK, SYS_NICE, SYS_PTRACE]  # mount, drop packets, lock memory, realtime, faults at a call
   devices: [/dev/fuse]
   security_opt: ["seccomp:unconfined", "apparmor:unconfined"]
   shm_size: 256m  # corosync's and libqb's ring buffers

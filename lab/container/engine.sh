@@ -35,7 +35,7 @@ find_engine() {
 # privileges IMAGE: print the options of `run` that a lab needs. docs/lab.md explains each.
 privileges() {
     [ -z "${PMXCFS_LAB_PRIVILEGED:-}" ] || { echo --privileged; return; }
-    echo --cap-add SYS_ADMIN --cap-add NET_ADMIN --cap-add SYS_NICE --device /dev/fuse \
+    echo --cap-add SYS_ADMIN --cap-add NET_ADMIN --cap-add SYS_NICE --cap-add SYS_PTRACE --device /dev/fuse \
         --security-opt seccomp=unconfined --security-opt apparmor=unconfined --security-opt label=disable
     # Only the lab's own switch needs this device, which an engine in an LXC guest may lack.
     ! "$ENGINE" run --rm --network none --device /dev/net/tun --entrypoint true "$1" >/dev/null 2>&1 || echo --device /dev/net/tun

@@ -14,6 +14,7 @@ _EXPORTS = {
     "errors": "LabError LabWarning",
     "eventually": "eventually wait_until",
     "faults.applying": "Active InjectedFault",
+    "faults.calls": "Call",
     "faults.catalogue": "FaultKind draw from_json from_words to_json",
     "faults.fault": "Fault NodeFault",
     "faults.timetable": "Timed begin draw_moment events fired",
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from pmxcfs_lab.eventually import wait_until as wait_until
     from pmxcfs_lab.faults.applying import Active as Active
     from pmxcfs_lab.faults.applying import InjectedFault as InjectedFault
+    from pmxcfs_lab.faults.calls import Call as Call
     from pmxcfs_lab.faults.catalogue import FaultKind as FaultKind
     from pmxcfs_lab.faults.catalogue import draw as draw
     from pmxcfs_lab.faults.catalogue import from_json as from_json

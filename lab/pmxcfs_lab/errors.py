@@ -37,6 +37,10 @@ class LabTimeoutError(LabError):
         self.within_s = within_s
 
 
+class UnusedFaultError(LabError):
+    """A fault was healed without having had an effect, so the test has proved nothing."""
+
+
 class WaitTimeoutError(AssertionError):
     """The condition of `wait_until` or `eventually` did not hold in time."""
 

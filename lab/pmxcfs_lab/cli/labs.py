@@ -31,6 +31,7 @@ from pmxcfs_lab.cluster.log_reader import StoredLogReader
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import SETTLED_WITHIN_S
 from pmxcfs_lab.evidence import save_evidence
+from pmxcfs_lab.faults.applying import Active
 from pmxcfs_lab.host import tether
 from pmxcfs_lab.host.record import existing_labs
 from pmxcfs_lab.lab import Lab, open_lab
@@ -284,6 +285,9 @@ def with_lab(
             exits = [*resetting.earlier_exits(lab), *lab.unexpected_exits()]
             if exits and status == 0:
                 notes.print("\n".join(["pmxcfs-lab: a program has exited:", *exits]), style="red")
+                status = EXIT_VIOLATED
+            if status == 0 and (unused := Active(lab).unused()):
+                notes.print("\n".join(f"pmxcfs-lab: {line}" for line in unused), style="red")
                 status = EXIT_VIOLATED
         except LabError as error:
             error.drop_commands()

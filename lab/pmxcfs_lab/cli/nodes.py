@@ -30,9 +30,10 @@ from pmxcfs_lab.evidence import export
 from pmxcfs_lab.host import container
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.provider import Service, on_all
-from pmxcfs_lab.remote_access import become
+from pmxcfs_lab.remote_access import become, require_running
 
 MOUNTED_WITHIN_S = 10.0 * PATIENCE
+UNLIMITED_S = 2_000_000.0  # 23 days, near the most that poll(2) accepts
 
 
 ServiceOption = Annotated[
@@ -51,17 +52,36 @@ def status(context: typer.Context, as_json: AsJson = False) -> None:
 
 def execute(
     context: typer.Context,
-    node: NodeArgument,
+    node: Annotated[
+        str, typer.Argument(metavar="NODE", help="A node, several such as 1,2, or all.")
+    ],
     command: Annotated[
         list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")
     ],
 ) -> None:
-    """Run a command on a node.
+    """Run a command on a node, or on several at the same time.
 
     The command runs as root in this terminal, and pmxcfs-lab exits with its status. If the lab
     cannot run the command, for example because the node does not exist, the status is 125.
+
+    On several nodes, the command gets no input and has no time limit. Its output is printed at the
+    end, with the node's name before each line. The status is that of the first node that failed.
     """
-    become(open_selected_lab(context), node, command)
+    lab = open_selected_lab(context)
+    if node != "all" and "," not in node:
+        become(lab, node, command)
+    names = lab.plan.select(None if node == "all" else node)
+    on_all(names, partial(require_running, lab))
+    results = lab.exec_all(*command, nodes=names, timeout_s=UNLIMITED_S)
+    for name, result in results.items():
+        for output, stream in ((result.stdout, sys.stdout), (result.stderr, sys.stderr)):
+            stream.buffer.writelines(
+                b"%s: %s\n" % (name.encode(), line) for line in output.splitlines()
+            )
+            stream.flush()
+        if not result:
+            notes.print(f"{name}: exit status {result.exit_status}")
+    raise typer.Exit(next((each.exit_status for each in results.values() if not each), 0))
 
 
 def spawn(

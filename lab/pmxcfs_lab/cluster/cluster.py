@@ -5,6 +5,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from signal import Signals
@@ -26,7 +27,8 @@ from pmxcfs_lab.host.record import (
     require_record,
 )
 from pmxcfs_lab.host.root_disk import RootDisk
-from pmxcfs_lab.network.links import CUT, Links, SwitchControl, cuts_between, sides
+from pmxcfs_lab.network.links import CUT, Links, SwitchControl, cuts_between, ports_named, sides
+from pmxcfs_lab.node import calls
 from pmxcfs_lab.node.log_stamps import now
 from pmxcfs_lab.node.paths import AGENT_SOCKET
 from pmxcfs_lab.node.services import States
@@ -69,6 +71,13 @@ WRITE_BEHIND_S = 0.5
 
 PARTITION = "partition"
 """The key under which `Lab.partition` stores its packet-dropping rules; see the module `links`."""
+
+
+class Results(dict[str, Completed]):
+    """The results of one command by node. It is true if the command has succeeded on all."""
+
+    def __bool__(self) -> bool:
+        return all(self.values())
 
 
 class Cluster:
@@ -163,6 +172,31 @@ class Cluster:
         """Run a command on a node as root, and return its stdout; LabError if it fails."""
         done = self.exec(node, *argv, stdin=stdin, timeout_s=timeout_s)
         return output_of(done, self._name_of(node), str(argv[0]))
+
+    def exec_all(
+        self,
+        *argv: Word,
+        nodes: Nodes | None = None,
+        stdin: bytes = b"",
+        timeout_s: float = EXEC_WITHIN_S,
+    ) -> Results:
+        """Run a command on all nodes, or on `nodes`, at the same time. Return the results by node.
+
+        Like each of its values, the result is only true if the command has succeeded.
+        """
+        execute = partial(self.exec, stdin=stdin, timeout_s=timeout_s)
+        return Results(on_all(self._some(nodes), lambda node: execute(node, *argv)))
+
+    def run_all(
+        self,
+        *argv: Word,
+        nodes: Nodes | None = None,
+        stdin: bytes = b"",
+        timeout_s: float = EXEC_WITHIN_S,
+    ) -> dict[str, bytes]:
+        """Do what `exec_all` does, but return each node's stdout; LabError if any node fails."""
+        results = self.exec_all(*argv, nodes=nodes, stdin=stdin, timeout_s=timeout_s)
+        return {node: output_of(done, node, str(argv[0])) for node, done in results.items()}
 
     def write(self, node: Node, path: str, content: bytes | str) -> None:
         """Write a file on a node atomically, readable by root only."""
@@ -373,11 +407,12 @@ class Cluster:
 
     # The network
 
-    def partition(self, *groups: Nodes, wait: bool = True) -> Groups:
+    def partition(self, *groups: Nodes, only: str | int | None = None, wait: bool = True) -> Groups:
         """Partition the network into groups such as "1,2" and "3", and return all groups.
 
         The nodes that are not named form one more group. Unless `wait` is false, the method returns
-        when all nodes have noticed the partition.
+        when all nodes have noticed the partition. With `only`, which is "corosync" or a TCP or UDP
+        port, all other traffic passes.
         """
         plan = self.plan
         parsed = parse_groups(
@@ -391,8 +426,9 @@ class Cluster:
         links = self.links()
         if reason := links.lacks(CUT):
             raise LabError(reason)
-        links.shape(PARTITION, cuts_between(parsed))
-        self.note(f"partitioned {' | '.join(map(', '.join, parsed))}")
+        links.shape(PARTITION, cuts_between(parsed, ports_named(only)))
+        scope = "" if only is None else f", only {only}"
+        self.note(f"partitioned {' | '.join(map(', '.join, parsed))}{scope}")
         if wait:
             noticing.wait_until_noticed(self.provider)
         return parsed
@@ -525,7 +561,12 @@ class Cluster:
 
     def events(self) -> list[str]:
         """Return the faults, partitions, starts and stops since the last reset, with times."""
-        return self.layout.events.read_text().splitlines() if self.layout.events.exists() else []
+        own = self.layout.events.read_text().splitlines() if self.layout.events.exists() else []
+        logs = self.layout.state.glob(f"*/agent/{calls.LOG}") if own else ()
+        hits = [line for log in logs for line in log.read_text().splitlines()]
+        return sorted(
+            [*own, *(hit for hit in hits if _time_of(hit) >= _time_of(own[0]))], key=_time_of
+        )
 
     def note(self, what: str) -> None:
         """Add a line to `events`."""
@@ -571,6 +612,10 @@ def command_words(argv: Sequence[Word]) -> list[str]:
     if not argv or not all(isinstance(word, str | bytes | int | os.PathLike) for word in argv):
         raise LabError(f"{argv!r} is not a command.", ONE_WORD_EACH)
     return [str(word) if isinstance(word, int) else os.fsdecode(word) for word in argv]
+
+
+def _time_of(event: str) -> datetime:
+    return datetime.fromisoformat(event.partition(" ")[0])
 
 
 def _encoded(content: bytes | str) -> bytes:

@@ -72,6 +72,7 @@ class ManagedCluster(Cluster):
                 plan.names != make_plan(plan.lab, len(plan.nodes)).names,
                 Capability.NAMES,
             ),
+            ("simulate disks", plan.options.disk, Capability.DISKS),
             ("forward ports", any(node.ports for node in plan.nodes), Capability.PORTS),
         ):
             if is_used and capability not in provider.capabilities:

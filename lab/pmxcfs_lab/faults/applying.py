@@ -13,8 +13,9 @@ from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.cluster.daemons import add_simulated_disk, strictness_lapses
 from pmxcfs_lab.cluster.noticing import wait_until_noticed
 from pmxcfs_lab.cluster.status import EXITED, NodeStatus
-from pmxcfs_lab.errors import LabError, warn
+from pmxcfs_lab.errors import LabError, UnusedFaultError, warn
 from pmxcfs_lab.faults import catalogue, own_kinds
+from pmxcfs_lab.faults.calls import CALLED_WITHIN_S, Call, CallFault
 from pmxcfs_lab.faults.catalogue import from_json, to_json, to_words
 from pmxcfs_lab.faults.databases import DamagedDatabase
 from pmxcfs_lab.faults.disks import LostWrites, PowerOff, TornWrites
@@ -22,7 +23,7 @@ from pmxcfs_lab.faults.fault import Fault, Origin, resolved
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.faults.services import ClockSkew, Hang, Kill, OtherBinary, RestartAll, Stop
 from pmxcfs_lab.host.locking import locked
-from pmxcfs_lab.provider import Capability, Service, services_named
+from pmxcfs_lab.provider import Service, services_named
 
 Entry = dict[str, Any]
 """A fault in the file: its JSON, or for a class of another project that and its `Origin`."""
@@ -87,6 +88,10 @@ class Active:
                     lines.append(f"{to_words(fault)}: {reason}")
         return lines + strictness_lapses(self._lab.provider)
 
+    def unused(self) -> list[str]:
+        """Return a sentence for each fault at a call that has not hit one."""
+        return [line for fault in self.faults() if (line := why_unused(fault, self._lab))]
+
     def inject(self, fault: Fault, *, waits: bool = True) -> None:
         """Inject a fault.
 
@@ -112,6 +117,8 @@ class Active:
         others = [
             name for name in self._lab.plan.names if name not in fault.touched(self._lab.plan)
         ]
+        if not fault.disturbs_cluster:
+            others = []
         before = self._lab.quick_statuses(others)
         self._record(fault, active)
         fault.inject(self._lab)
@@ -209,6 +216,7 @@ class InjectedFault:
         self.fault = fault
         self._lab = lab
         self._active = Active(lab)
+        self._calls: list[Call] | None = None  # once it is healed
 
     def __enter__(self) -> Self:
         return self
@@ -219,12 +227,33 @@ class InjectedFault:
             return
         try:
             self.heal()
+        except UnusedFaultError as unused:
+            error.add_note(str(unused))
         except Exception as other:  # the block's own error is the one to report
             error.add_note(f"Healing {to_words(self.fault)} then failed too: {other}")
 
     def heal(self) -> None:
-        """End the fault. If nothing else is broken on purpose, wait until all nodes are in sync."""
+        """End the fault. If nothing else is broken on purpose, wait until all nodes are in sync.
+
+        This releases the calls that `call_held` holds. It raises LabError if a fault at a call has
+        hit none.
+        """
         self._lab.end_fault(self._heal)
+
+    def wait_for_call(self, *, within_s: float = CALLED_WITHIN_S) -> Call:
+        """Wait until a fault at a call has hit one, and return the first such call."""
+        if self._calls:
+            return self._calls[0]
+        return self._call_fault().wait_for_call(self._lab, within_s)
+
+    def calls(self) -> list[Call]:
+        """Return the calls that a fault at a call has hit, also after it was healed."""
+        return self._call_fault().calls(self._lab) if self._calls is None else self._calls
+
+    def _call_fault(self) -> CallFault:
+        if not isinstance(self.fault, CallFault):
+            raise LabError(f"The fault {self.fault.name} is not a fault at a call.")
+        return self.fault
 
     def _heal(self) -> None:
         if self not in self._lab.injected:
@@ -232,15 +261,21 @@ class InjectedFault:
         self._lab.injected.remove(self)
         if not self._active.has(self.fault):
             return
-        lapse = None
+        lapse = unused = None
         with suppress(LabError):
+            unused = why_unused(self.fault, self._lab)
             lapse = self.fault.lapse(self._lab)
+        if isinstance(self.fault, CallFault):
+            self._calls = self.fault.calls(self._lab)
         try:
             self._active.heal(self.fault, waits=False)
         except BaseException:
             self._lab.injected.append(self)  # so that healing can be tried again
             raise
-        settle(self._lab)
+        if self.fault.disturbs_cluster:
+            settle(self._lab)
+        if unused:
+            raise UnusedFaultError(unused)
         if lapse:
             warn(f"The fault {to_words(self.fault)} had ended before it was healed: {lapse}.")
 
@@ -255,14 +290,13 @@ def inject(
     """Implement `Lab.fault`."""
     lab.before_use()
     fault = resolved(_fault_from(kind, settings), lab.plan)
+    if reason := fault.why_unsupported(lab.provider):
+        raise LabError(reason)
     if fault.needs_disk and not lab.plan.options.disk:
-        if Capability.DISKS not in lab.provider.capabilities:
-            raise LabError(
-                f"The provider {lab.provider} has no simulated disks for the fault {fault.name}."
-            )
         for node in lab.plan.select(fault.touched(lab.plan) or None):
             add_simulated_disk(lab.provider, node)
-    settle(lab)
+    if fault.disturbs_cluster:
+        settle(lab)
     if Active(lab).has(fault):
         raise LabError(f"The fault {to_words(fault)} is active already.")
     injected = InjectedFault(lab, fault)
@@ -287,6 +321,18 @@ def wait_for_effect(fault: Fault, lab: Cluster) -> None:
         wait_until_noticed(lab.provider, frozen)
 
 
+def why_unused(fault: Fault, lab: Cluster) -> str | None:
+    """Return a sentence if an active fault has not had the effect that it must have."""
+    reason = fault.why_unused(lab)
+    return reason and f"The fault {describe(fault)} had no effect: {reason}"
+
+
+def require_use(fault: Fault, lab: Cluster) -> None:
+    """Raise LabError if an active fault has not had the effect that it must have."""
+    if unused := why_unused(fault, lab):
+        raise UnusedFaultError(unused)
+
+
 def require_effect(fault: Fault, lab: Cluster) -> None:
     """Raise LabError if injecting a fault now would change nothing."""
     if reason := fault.why_ineffective(lab):
@@ -308,7 +354,8 @@ def _fault_from(kind: object, settings: Mapping[str, object]) -> Fault:
 def settle(lab: Cluster, *, busy: bool = False) -> None:
     """Wait until all nodes are in sync, unless a fault, a partition or a stop prevents that."""
     plan = lab.plan
-    if Active(lab).faults() or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
+    is_disturbed = any(fault.disturbs_cluster for fault in Active(lab).faults())
+    if is_disturbed or len(lab.groups()) > 1 or set(plan.names) - set(lab.running()):
         return
     for row in lab.quick_statuses():
         if row.pmxcfs in ENDED_ON_PURPOSE or (row.corosync in ENDED_ON_PURPOSE and not plan.local):

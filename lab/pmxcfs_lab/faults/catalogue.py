@@ -4,6 +4,7 @@ import inspect
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, fields
+from itertools import chain
 from pathlib import PurePath
 from random import Random
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -12,6 +13,7 @@ import msgspec
 
 from pmxcfs_lab.errors import LabError, did_you_mean
 from pmxcfs_lab.faults import (
+    calls,
     clients,
     databases,
     disks,
@@ -90,14 +92,26 @@ FaultKind = Literal[
     "port_slow",
     "port_reset",
     "held_lock",
+    "stale_lock",
+    "call_fails",
+    "call_uncertain",
+    "call_held",
 ]
 """The names of the lab's own faults. A new one is registered by adding its name here."""
 
-_MODULES = (clients, databases, disks, flapping, links, services, split_brain, stale_winner, stalls)
+SUBJECTS = {
+    "calls": (calls,),
+    "clients": (clients,),
+    "network": (links, flapping),
+    "services": (services,),
+    "disks": (disks, stalls, databases),
+    "divergence": (split_brain, stale_winner),
+}
+"""The modules that define faults, by what their faults are about."""
 
 
 def _class_named(name: str) -> type[Fault]:
-    for module in _MODULES:
+    for module in chain(*SUBJECTS.values()):
         for _, kind in inspect.getmembers(module, inspect.isclass):
             if issubclass(kind, Fault) and vars(kind).get("name") == name:
                 return kind
@@ -120,7 +134,9 @@ def about(kind: type[Fault]) -> str:
 
 def to_json(fault: Fault) -> dict[str, Any]:
     """Serialise a fault as {"name": kind, field: value, ...}."""
-    values = asdict(fault).items()
+    # An optional field is left out while it is unset, so that earlier recordings stay comparable.
+    unset = {field.name for field in fields(fault) if field.metadata.get("is_optional")}
+    values = [(key, it) for key, it in asdict(fault).items() if it is not None or key not in unset]
     return {
         "name": fault.name,
         **{key: str(value) if isinstance(value, PurePath) else value for key, value in values},
@@ -248,7 +264,8 @@ def usage(kind: type[Fault]) -> str:
     parts = []
     for field in fields(kind):
         values = [_format_value(field.default), *_choices(get_type_hints(kind)[field.name])]
-        text = f"[{field.name}={'|'.join(dict.fromkeys(values))}]"
+        shown = field.metadata.get("usage") or "|".join(dict.fromkeys(values)) or "..."
+        text = f"[{field.name}={shown}]"
         parts.append(f"{field.name}=..." if field.default is MISSING else text)
     return " ".join([kind.name, *parts])
 
@@ -265,7 +282,7 @@ def _format_value(value: object) -> str:
     if isinstance(value, tuple):
         separator = "/" if any(isinstance(item, tuple) for item in value) else ","
         return separator.join(_format_value(item) for item in value)
-    return str(value)
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _parse_value(hint: object, key: str, text: str) -> object:

@@ -22,6 +22,8 @@ LOCKED_WITHIN_S = 10.0 * PATIENCE
 
 RELEASED_WITHIN_S = 30.0 * PATIENCE
 
+LockName = Annotated[str, Meta(pattern=r"^\w[\w.@:+-]*$", max_length=200)]
+
 TAKE = """
 test -e /etc/pve/.version || { echo /etc/pve is not mounted >&2; exit 1; }
 mkdir -p /etc/pve/priv/lock /run/held-locks && mkdir "$1" && echo "$3" >"$2" || exit
@@ -142,9 +144,7 @@ class HeldLock(NodeFault):
 
     name = "held_lock"
     node: str = "node1"
-    lock: Annotated[str, Meta(pattern=r"^\w[\w.@:+-]*$", max_length=200)] = field(
-        default="file-user_cfg", metadata={"is_always_shown": True}
-    )
+    lock: LockName = field(default="file-user_cfg", metadata={"is_always_shown": True})
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return ()

@@ -14,6 +14,7 @@ from pmxcfs_lab.cluster.daemons import has_simulated_disk
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import container
 from pmxcfs_lab.plan import Plan, reference, references
+from pmxcfs_lab.provider import Capability, Provider
 
 NODE_FIELDS = ("node", "nodes", "one", "groups", "ring", "from_", "to")
 """The names of the fault fields that contain node names."""
@@ -53,7 +54,11 @@ class Fault:
     needs_corosync: ClassVar[bool] = False
     needs_disk: ClassVar[bool] = False
     needs_root_disk: ClassVar[bool] = False
+    needs_capability: ClassVar[Capability | None] = None
     """The requirements that a lab must meet for this kind of fault."""
+
+    disturbs_cluster: ClassVar[bool] = True
+    """Whether the fault may keep the nodes from synchronising, so that nothing waits for that."""
 
     heals_last: ClassVar[bool] = False
     """Whether `heal` waits for all nodes to synchronise, which other faults can prevent."""
@@ -93,6 +98,15 @@ class Fault:
         return None
 
     @classmethod
+    def why_unsupported(cls, provider: Provider) -> str | None:
+        """Return why a provider's nodes can never have this kind of fault, or None."""
+        if cls.needs_disk and Capability.DISKS not in provider.capabilities:
+            return f"The provider {provider} has no simulated disks for the fault {cls.name}."
+        if cls.needs_capability not in (None, *provider.capabilities):
+            return f"The provider {provider} does not support the fault {cls.name}."
+        return None
+
+    @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
         """Return a fault of this kind with random settings, for the cluster `plan` describes.
 
@@ -110,7 +124,7 @@ class Fault:
 
         Despite the method's name, the result is not a boolean: None means "available".
         """
-        if reason := self._unknown_node(lab.plan):
+        if reason := self._unknown_node(lab.plan) or self.why_unsupported(lab.provider):
             return reason
         plan = lab.plan
         if self.needs_disk and not plan.options.disk:  # `Lab.fault` adds disks to single nodes
@@ -125,6 +139,10 @@ class Fault:
 
     def why_ineffective(self, lab: Cluster) -> str | None:
         """Return why injecting this fault now would change nothing, or None."""
+        return None
+
+    def why_unused(self, lab: Cluster) -> str | None:
+        """Return why the active fault has had no effect although it must have one, or None."""
         return None
 
     def is_lasting(self) -> bool:

@@ -3,7 +3,7 @@
 The effects of simultaneous faults are combined, and each fault can be healed independently.
 """
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from random import Random
 from typing import Annotated, Self
 
@@ -12,11 +12,13 @@ from msgspec import Meta
 from pmxcfs_lab.cluster.cluster import Cluster
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.faults.fault import ALL_NODES, Fault, resolved
-from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between
+from pmxcfs_lab.network.links import ANY_LINK, CUT, Quality, Rule, cuts_between, ports_named
 from pmxcfs_lab.plan import Plan
 
 Probability = Annotated[float, Meta(ge=0, le=1)]
 Delay = Annotated[float, Meta(ge=0, le=60_000)]
+
+ONLY = {"is_optional": True, "usage": "corosync|PORT"}
 
 RECONNECTED = "the network no longer has its rules, for example because `up` was run"
 
@@ -68,10 +70,14 @@ class LinkFault(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Isolate(LinkFault):
-    """One node is cut off from all others, in both directions."""
+    """One node is cut off from all others, in both directions.
+
+    With `only`, which is corosync or a TCP or UDP port, all other traffic passes.
+    """
 
     name = "isolate"
     node: str
+    only: int | str | None = field(default=None, metadata=ONLY)
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -79,7 +85,7 @@ class Isolate(LinkFault):
 
     def rules(self, plan: Plan) -> tuple[Rule, ...]:
         others = tuple(name for name in plan.hosts if name != self.node)
-        return cuts_between(((self.node,), others))
+        return cuts_between(((self.node,), others), ports_named(self.only))
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,10 +110,14 @@ class Halves(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Partition(LinkFault):
-    """A network partition into several sides."""
+    """A network partition into several sides.
+
+    With `only`, which is corosync or a TCP or UDP port, all other traffic passes.
+    """
 
     name = "partition"
     groups: tuple[tuple[str, ...], ...]  # the remaining nodes form one more side
+    only: int | str | None = field(default=None, metadata=ONLY)
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
@@ -119,7 +129,7 @@ class Partition(LinkFault):
         named = [name for group in self.groups for name in group]
         if len(set(named)) < len(named):
             raise LabError("A node cannot be on two sides of a partition.")
-        return cuts_between((*self.groups, _others(plan, *named)))
+        return cuts_between((*self.groups, _others(plan, *named)), ports_named(self.only))
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +266,7 @@ class LinkQuality(LinkFault):
             raise LabError(
                 f"There is no link {self.link} in this lab (corosync links are numbered from 0)."
             )
-        quality = Quality(**{field.name: getattr(self, field.name) for field in fields(Quality)})
+        quality = Quality(**{key.name: getattr(self, key.name) for key in fields(Quality)})
         if quality == Quality():
             raise LabError("Specify at least one impairment, for example loss=0.1.")
         if self.from_ == self.to != ALL_NODES:

@@ -109,6 +109,10 @@ class Layout:
         """Return whether a fault makes a node wait for its disk."""
         return any(self.run.glob(self.stall_marker(node, "*").name))
 
+    def traced(self, node: str) -> Path:
+        """Return the file that exists while a node's programs are traced for a fault at a call."""
+        return self.run / f"{node}.traced"
+
     def link_process(self, name: str) -> Path:
         """Return the PID file for a process that keeps changing links. `heal` ends the process."""
         return self.run / f"{name}.link"

@@ -233,23 +233,21 @@ class LabFile:
     def require_faults(self, plan: Plan, provider: Provider) -> None:
         """Raise LabError unless each fault of the run can take effect in the lab of `plan`."""
 
-        def require_disk(kind: type[Fault]) -> None:
-            if kind.needs_disk and Capability.DISKS not in provider.capabilities:
-                raise LabError(
-                    f"The provider {provider} has no simulated disks for the fault {kind.name}."
-                )
+        def require_support(kind: type[Fault]) -> None:
+            if reason := kind.why_unsupported(provider):
+                raise LabError(reason)
 
         faults = self.scenario(plan).faults
         if isinstance(faults, Chaos):
             with self.document.at("run", "chaos", "kinds"):
                 for name in faults.kinds:
-                    require_disk(catalogue.kind_named(name))
+                    require_support(catalogue.kind_named(name))
                 faults.require_possible(plan)
             return
         spans = [during.resolved() for during in faults]
         for at, (_, _, fault) in enumerate(spans):
             with self.document.at("run", "faults", at, "fault"):
-                require_disk(type(fault))
+                require_support(type(fault))
                 if reason := fault.why_impossible(plan):
                     raise LabError(f"The run cannot have {catalogue.to_words(fault)}: {reason}")
                 require_no_repetition(spans[at], spans[:at])

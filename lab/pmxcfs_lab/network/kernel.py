@@ -6,16 +6,22 @@ networks that the lab does not own. It works inside the nodes, and so has to che
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 
 import msgspec
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host.locking import locked
 from pmxcfs_lab.host.processes import Completed, on_all
-from pmxcfs_lab.network.links import Direction, Quality, Rule, table
+from pmxcfs_lab.network.links import Direction, Quality, Rule, cut_ports, table
 from pmxcfs_lab.plan import Plan
+
+PortCuts = Mapping[tuple[str, str], Collection[int]]
+"""The result of `cut_ports`."""
+
+NO_CUTS: PortCuts = MappingProxyType({})
 
 FILTER = """\
 nft -f - <<END
@@ -94,21 +100,21 @@ class KernelLinks(ABC):
         """Apply the active rules again, after nodes were created."""
         with locked(self._record):
             if shapes := self.shapes():
-                self._apply(table(shapes))
+                self._apply(table(shapes), cut_ports(shapes))
 
     @abstractmethod
     def _try(self, script: str) -> Completed:
         """Run a script in a place where rules are applied."""
 
     @abstractmethod
-    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
+    def _apply(self, qualities: Mapping[Direction, Quality], cuts: PortCuts) -> None:
         """Replace all impairments in the kernel."""
 
     def _replace(self, shapes: Mapping[str, Sequence[Rule]]) -> None:
         new = self._record.with_suffix(".new")
         new.write_bytes(msgspec.json.encode(shapes))
         new.rename(self._record)
-        self._apply(table(shapes))
+        self._apply(table(shapes), cut_ports(shapes))
 
 
 class BridgeLinks(KernelLinks):
@@ -125,8 +131,8 @@ class BridgeLinks(KernelLinks):
     def _try(self, script: str) -> Completed:
         return self._shell(script)
 
-    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
-        _output(self._shell(bridge_commands(self._plan, qualities)), "the lab's bridges")
+    def _apply(self, qualities: Mapping[Direction, Quality], cuts: PortCuts) -> None:
+        _output(self._shell(bridge_commands(self._plan, qualities, cuts)), "the lab's bridges")
 
 
 class NodeLinks(KernelLinks):
@@ -162,9 +168,9 @@ class NodeLinks(KernelLinks):
     def _try(self, script: str) -> Completed:
         return self._shell(next(iter(self._running()), self._plan.names[0]), script)
 
-    def _apply(self, qualities: Mapping[Direction, Quality]) -> None:
+    def _apply(self, qualities: Mapping[Direction, Quality], cuts: PortCuts) -> None:
         def apply(node: str) -> None:
-            script = f"{node_commands(self._plan, qualities, node)}\n{SHOW_RULES}"
+            script = f"{node_commands(self._plan, qualities, node, cuts)}\n{SHOW_RULES}"
             self._applied(node).write_bytes(_output(self._shell(node, script), node))
 
         on_all(self._running(), apply)
@@ -178,7 +184,9 @@ def port_prefix(node_id: int, link: int) -> str:
     return f"n{node_id}l{link}p"
 
 
-def bridge_commands(plan: Plan, qualities: Mapping[Direction, Quality]) -> str:
+def bridge_commands(
+    plan: Plan, qualities: Mapping[Direction, Quality], cuts: PortCuts = NO_CUTS
+) -> str:
     """Return the script that impairs frames as they leave a bridge for their receiver.
 
     Loss goes by port, so it also hits addresses that a node adds. ARP passes: otherwise a cut in
@@ -197,6 +205,11 @@ def bridge_commands(plan: Plan, qualities: Mapping[Direction, Quality]) -> str:
                 for name, quality in senders.items()
                 if quality.loss
             ]
+            drops += [
+                f'iifname "{ports[name]}*" oifname "{port}*" {drop}'
+                for name in ports
+                for drop in _port_drops(cuts.get((name, to), ()))
+            ]
             matches = {f"src {plan.address(name, link)}": each for name, each in senders.items()}
             if lines := _delays("$port", matches):
                 delays += [
@@ -209,12 +222,20 @@ def bridge_commands(plan: Plan, qualities: Mapping[Direction, Quality]) -> str:
     return "\n".join([filters, reset, _no_delays("$port"), "done", *delays])
 
 
-def node_commands(plan: Plan, qualities: Mapping[Direction, Quality], node: str) -> str:
+def node_commands(
+    plan: Plan, qualities: Mapping[Direction, Quality], node: str, cuts: PortCuts = NO_CUTS
+) -> str:
     """Return the script that makes a node drop incoming packets, and delay outgoing ones."""
     drops = [
         f"ip saddr {plan.address(from_, link)} {_drop(quality)}"
         for (from_, to, link), quality in qualities.items()
         if to == node and quality.loss
+    ]
+    drops += [
+        f"ip saddr {plan.address(from_, link)} {drop}"
+        for from_ in plan.hosts
+        for link in range(plan.options.links)
+        for drop in _port_drops(cuts.get((from_, node), ()))
     ]
     lines = [FILTER.format(family="inet", hook="input", drops="\n".join(drops))]
     for link in range(plan.options.links):
@@ -251,6 +272,15 @@ def _drop(quality: Quality) -> str:
     if quality.loss >= 1:
         return "drop;"
     return f"numgen random mod {LOSS_RESOLUTION} < {round(quality.loss * LOSS_RESOLUTION)} drop;"
+
+
+def _port_drops(ports: Collection[int]) -> list[str]:
+    return [
+        f"{protocol} {end} {port} drop;"
+        for port in sorted(ports)
+        for protocol in ("tcp", "udp")
+        for end in ("sport", "dport")
+    ]
 
 
 def _no_delays(device: str) -> str:

@@ -12,8 +12,9 @@ from typing import Any, Protocol
 
 import msgspec
 
+from pmxcfs_lab.errors import LabError, did_you_mean
 from pmxcfs_lab.node import control
-from pmxcfs_lab.plan import LINKS_MAX, Groups
+from pmxcfs_lab.plan import LINKS_MAX, PORT_NAMES, Groups, port_number
 
 Direction = tuple[str, str, int]
 """One direction of a link: sending node, receiving node, link number."""
@@ -42,6 +43,10 @@ CUT = Quality(loss=1.0)
 
 ANY_LINK = -1
 
+KNET_PORT, QNETD_PORT = 5405, 5403
+COROSYNC_PORTS = (QNETD_PORT, *range(KNET_PORT, KNET_PORT + LINKS_MAX))
+"""corosync's ports: that of the QDevice server, and one for each link."""
+
 
 @dataclass(frozen=True, slots=True)
 class Rule:
@@ -54,6 +59,7 @@ class Rule:
     to: str
     quality: Quality
     link: int = ANY_LINK
+    port: int = 0  # if not 0, the rule only cuts the TCP and UDP traffic from and to this port
 
 
 def combine(qualities: Iterable[Quality]) -> Quality:
@@ -81,19 +87,41 @@ def table(shapes: Mapping[str, Sequence[Rule]]) -> dict[Direction, Quality]:
     """Return the total impairment (loss, delay, ...) for each (sender, receiver, network).
 
     `shapes` holds the traffic rules of each active network fault. Rules for the same direction are
-    combined. Directions without any rule are omitted.
+    combined. Directions without any rule are omitted, and so are rules for one port.
     """
     by_direction: dict[Direction, list[Quality]] = {}
-    for rule in (rule for rules in shapes.values() for rule in rules):
+    for rule in (rule for rules in shapes.values() for rule in rules if not rule.port):
         for link in range(LINKS_MAX) if rule.link == ANY_LINK else (rule.link,):
             by_direction.setdefault((rule.from_, rule.to, link), []).append(rule.quality)
     return {direction: combine(qualities) for direction, qualities in by_direction.items()}
 
 
-def cuts_between(groups: Groups) -> tuple[Rule, ...]:
-    """Return the rules that drop all traffic between nodes of different groups."""
+def cut_ports(shapes: Mapping[str, Sequence[Rule]]) -> dict[tuple[str, str], set[int]]:
+    """Return the ports that are cut for each (sender, receiver), on all networks."""
+    ports: dict[tuple[str, str], set[int]] = {}
+    for rule in (rule for rules in shapes.values() for rule in rules if rule.port):
+        ports.setdefault((rule.from_, rule.to), set()).add(rule.port)
+    return ports
+
+
+def ports_named(only: str | int | None) -> tuple[int, ...]:
+    """Return the ports that "corosync", "ssh", "api" or a number stands for, or 0 for None."""
+    if only is None:
+        return (0,)
+    if only == "corosync":
+        return COROSYNC_PORTS
+    try:
+        return (port_number(only),)
+    except LabError:
+        guess = did_you_mean(str(only), ["corosync", *PORT_NAMES])
+        raise LabError(f'`only` takes corosync, ssh, api or a port, not "{only}".{guess}') from None
+
+
+def cuts_between(groups: Groups, ports: Sequence[int] = (0,)) -> tuple[Rule, ...]:
+    """Return the rules that drop all traffic between nodes of different groups, or some ports."""
     return tuple(
-        Rule(one, other, CUT)
+        Rule(one, other, CUT, port=port)
+        for port in ports
         for group in groups
         for one in group
         for elsewhere in groups
@@ -105,8 +133,12 @@ def cuts_between(groups: Groups) -> tuple[Rule, ...]:
 def cut_pairs(
     names: Sequence[str], rules: Iterable[Rule], link_count: int
 ) -> list[tuple[str, str]]:
-    """Return the pairs of nodes between which no link works in both directions."""
-    cuts = {way for way, quality in table({"": list(rules)}).items() if quality.loss >= 1}
+    """Return the pairs of nodes between which corosync has no link in both directions."""
+    shapes = {"": list(rules)}
+    cuts = {way for way, quality in table(shapes).items() if quality.loss >= 1}
+    cuts |= {
+        (*pair, port - KNET_PORT) for pair, ports in cut_ports(shapes).items() for port in ports
+    }
     return [
         (one, other)
         for one, other in combinations(names, 2)

@@ -29,7 +29,7 @@ from typing import Any, BinaryIO, get_type_hints
 
 import msgspec
 
-from pmxcfs_lab.network.links import Direction, Quality, Rule, ethernet_address, table
+from pmxcfs_lab.network.links import Direction, Quality, Rule, cut_ports, ethernet_address, table
 from pmxcfs_lab.node import control
 from pmxcfs_lab.plan import IN_NESTED_KERNEL, NESTED_KERNEL_NICE
 
@@ -68,6 +68,7 @@ BACKLOG_S_MAX = 0.5
 HEADER_SIZE = 14
 """The size of an Ethernet header. It is never corrupted, so that the frame still arrives."""
 
+IPV4 = 0x0800
 FRAME_SIZE_MAX = 65_536
 BURST_MAX = 64
 """The maximum number of frames to read from one switch port before serving the other ports."""
@@ -133,6 +134,7 @@ class Switch:
         self._shapes: dict[str, tuple[Rule, ...]] = {}
         self.sent = self.lost = 0
         self._qualities: dict[Direction, Quality] = {}
+        self._cut_ports: dict[tuple[str, str], set[int]] = {}
         self._waiting: list[tuple[float, int, int, bytes]] = []  # heap of time, sequence, fd, frame
         self._delayed = 0
         self._capture: BinaryIO | None = None
@@ -183,6 +185,7 @@ class Switch:
         if rules:
             self._shapes[key] = rules
         self._qualities = table(self._shapes)
+        self._cut_ports = cut_ports(self._shapes)
 
     def shapes(self) -> dict[str, tuple[Rule, ...]]:
         """Return the active traffic rules (loss, delay, ...), keyed by the fault that set them."""
@@ -260,6 +263,9 @@ class Switch:
 
     def _forward(self, port: Port, target: Port, frame: bytes) -> None:
         direction = (port.node, target.node, port.link)
+        if (cut := self._cut_ports.get(direction[:2])) and not cut.isdisjoint(_ports_of(frame)):
+            self.lost += 1
+            return
         quality = self._qualities.get(direction)
         if quality is None:
             _write(target.fd, frame)
@@ -276,6 +282,16 @@ class Switch:
             else:
                 self._delayed += 1  # keeps frames with equal arrival times in order
                 heapq.heappush(self._waiting, (at_s, self._delayed, target.fd, arriving))
+
+
+def _ports_of(frame: bytes) -> tuple[int, ...]:
+    """Return the source and destination port of a frame with TCP or UDP over IPv4."""
+    with suppress(struct.error):
+        kind, length, fragment, protocol = struct.unpack_from("!12xHB5xHxB", frame)
+        is_first = fragment & 0x1FFF == 0
+        if kind == IPV4 and is_first and protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
+            return struct.unpack_from("!HH", frame, HEADER_SIZE + 4 * (length & 0xF))
+    return ()
 
 
 def _write(fd: int, frame: bytes) -> None:

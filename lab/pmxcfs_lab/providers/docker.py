@@ -94,7 +94,9 @@ class Docker(Provider):
 
     name = "docker"
     python = "/opt/pmxcfs/bin/python3"
-    capabilities = frozenset({Capability.NAMES, Capability.PORTS, Capability.SHARED_FOLDERS})
+    capabilities = frozenset(
+        {Capability.CALLS, Capability.NAMES, Capability.PORTS, Capability.SHARED_FOLDERS}
+    )
 
     def __init__(self, layout: Layout, say: ProgressCallback = lambda _: None) -> None:
         super().__init__(layout, say)
@@ -177,13 +179,20 @@ class Docker(Provider):
 
     def enter_argv(self, node: str, argv: Sequence[str]) -> list[str]:
         terminal = ["--tty"] if sys.stdin.isatty() and sys.stdout.isatty() else []
-        return ["docker", "exec", "--interactive", *terminal, self._name(node), *argv]
+        return [
+            "docker",
+            "exec",
+            "--interactive",
+            *terminal,
+            self._name(node),
+            *self.gated(node, argv),
+        ]
 
     def exec(
         self, node: str, *argv: str, stdin: bytes = b"", timeout_s: float = EXEC_WITHIN_S
     ) -> Completed:
         """Never ask for a terminal, even if the lab itself has one."""
-        command = ["docker", "exec", "--interactive", self._name(node), *argv]
+        command = ["docker", "exec", "--interactive", self._name(node), *self.gated(node, argv)]
         return run_captured(command, node, argv, stdin, timeout_s)
 
     def send(self, node: str, socket: str, request: dict[str, Any], within_s: float) -> Any:  # noqa: ANN401

@@ -58,9 +58,9 @@ def some_of_each():
     return [StandaloneEdit("node3"), *(fault for fault in drawn if fault is not None)]
 
 
-def test_every_kind_except_edit_alone_and_forced_quorum_can_be_drawn():
+def test_every_kind_that_is_harmless_to_correct_programs_can_be_drawn():
     drawn = {fault.name for fault in some_of_each()[1:]}
-    assert drawn == set(catalogue.CATALOGUE) - {StandaloneEdit.name, ForcedQuorum.name}
+    assert drawn == set(catalogue.CATALOGUE) - {"edit_alone", "forced_quorum", "stale_lock"}
 
 
 def test_new_node_fault_gets_a_random_node_by_default():
