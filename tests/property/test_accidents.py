@@ -36,12 +36,15 @@ def sides(world):
 def observed(world, node, *, has_history):
     guests = world.guests.values()
     pasts = {x.vmid: LastChange(x.path.encode(), x.text.encode()) for x in guests}
+    files = snapshot(world.healthy_files()).files
+    logins = {path: LastChange(path, files[path]) for path in (b"user.cfg", b"priv/token.cfg")}
     return Observed(
         node,
         world.conf.encode(),
         {each.vmid for each in guests if each.is_running and each.node == node},
         {each.vmid for each in guests if each.is_running},
         pasts if has_history else {},
+        logins if has_history else {},
         has_whole_history=has_history,
         is_standalone=not world.is_cluster,
     )

@@ -51,6 +51,11 @@ def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
     return [text for _, text in numbered_unreadable(path, content)]
 
 
+def outside_entries(path: bytes, content: bytes) -> list[bytes]:
+    """Return the comments, and the text that is in no entry."""
+    return [*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)]
+
+
 def numbered_unreadable(path: bytes, content: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield each such text, with the number of its first line that is no comment."""
     syntax = kind_of(path).syntax

@@ -75,6 +75,10 @@ class Kind(NamedTuple):
             a storage's path: once that has changed, the other side's edit is for another storage.
         suboptions: a pattern for options that Proxmox VE reads or checks together with another
             option, whose name it captures.
+        reverts: what may go back although the operator has not named it: ``*`` for everything,
+            ``TYPE:`` for the sections of a type, or else the keys in which a section may differ.
+            Only add what the test oracle generates.
+        group: the name of the files that only work together, and so only go back together.
         is_journal: whether the file records an operation, and is deleted on purpose after it. An
             old copy would make the next operation resume the finished one.
     """
@@ -100,6 +104,8 @@ class Kind(NamedTuple):
     claims: Claim | None = None
     independent: str = ""
     suboptions: str = ""
+    reverts: str = ""
+    group: str = ""
     is_journal: bool = False
 
     @property
@@ -113,6 +119,9 @@ ROOT_KEY: Final = b"priv/pve-root-ca.key"
 WEB_KEY: Final = b"pve-www.key"
 STORAGES: Final = b"storage.cfg"
 REPLICATION: Final = b"replication.cfg"
+SDN: Final = "sdn"
+SDN_LOCK: Final = b"sdn/.lock"
+SDN_SUBNETS: Final = b"sdn/subnets.cfg"
 SDN_ZONES: Final = b"sdn/zones.cfg"
 SDN_VNETS: Final = b"sdn/vnets.cfg"
 SDN_FABRICS: Final = b"sdn/fabrics.cfg"
@@ -145,9 +154,9 @@ _SECTIONS: Final = Syntax.SECTIONS
 TABLE: Final = (
     # Guests
     Kind("nodes/*/qemu-server/*.conf", "QemuConfig", _SETTING, Syntax.GUEST,
-         "/run/lock/qemu-server/lock-*.conf"),
+         "/run/lock/qemu-server/lock-*.conf", reverts="*"),
     Kind("nodes/*/lxc/*.conf nodes/*/openvz/*.conf", "LXC::Config", _SETTING, Syntax.GUEST,
-         "/run/lock/lxc/pve-config-*.lock"),
+         "/run/lock/lxc/pve-config-*.lock", reverts="*"),
     Kind("virtual-guest/used-guest-ids", "GuestID", _STATE, Syntax.ID_RANGES, "file"),
     Kind("virtual-guest/cpu-models.conf", "QemuServer::CPUConfig", _SETTING, _SECTIONS, "file",
          "CPU model", prefix="custom-"),
@@ -162,7 +171,7 @@ TABLE: Final = (
     Kind("cluster-id", "Cluster", _IDENTITY),
     Kind("corosync.conf", "Corosync", _IDENTITY, locks="file", mention=r"_addr:\s*NODE"),
     Kind("datacenter.cfg", "DataCenterConfig", _SETTING, Syntax.OPTIONS, "file",
-         suboptions=r"(migration)_unsecure"),
+         suboptions=r"(migration)_unsecure", reverts="*"),
     Kind("nodes/*/config", "NodeConfig", _SETTING, Syntax.OPTIONS, "/run/lock/pvenode.lock",
          mention=r"^acme.*[ =;]NODE\.", suboptions=r"(acme)domain\d+"),
     Kind("status.cfg", "Status::Plugin", _SETTING, _SECTIONS, "file", "metric server",
@@ -170,11 +179,12 @@ TABLE: Final = (
     Kind("priv/metricserver/*.pw", "Status::InfluxDB", _SECRET, locks="file-status_cfg",
          owner="metric server"),
     Kind("notifications.cfg", "Notify", _SETTING, _SECTIONS, "file", needs="target",
-         mention=r"hostname=NODE"),
+         mention=r"hostname=NODE", reverts="matcher:"),
     Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
     # Storage and jobs
     Kind("storage.cfg", "Storage::Plugin", _SETTING, _SECTIONS, "file", "storage",
          named_by="storage fleecing.storage", nodes="nodes",
+         reverts="bwlimit content disable nodes preallocation sparse",
          secrets="username fingerprint encryption-key master-pubkey",
          independent="content nodes disable shared bwlimit format preallocation prune-backups "
          "max-protected-backups sparse krbd fuse nocow nowritecache tagged_only is_mountpoint "
@@ -196,7 +206,7 @@ TABLE: Final = (
          nodes="source target", guests="id", claims=Claim(PLACEMENT_OF_GUEST, r"^\w+: *(\d+)-"),
          independent="comment disable rate schedule"),
     Kind("jobs.cfg", "Jobs", _SETTING, _SECTIONS, "file", nodes="node", guests="vmid exclude",
-         storages="storage fleecing.storage", pools="pool",
+         storages="storage fleecing.storage", pools="pool", reverts="vzdump:",
          independent="comment enabled schedule repeat-missed mode bwlimit ionice fleecing "
          "performance notes-template vmid+all+exclude+pool+node compress+pigz+zstd "
          "mailto+mailnotification+notification-mode "
@@ -207,20 +217,20 @@ TABLE: Final = (
     Kind("priv/jobs/*", "Jobs::RealmSync", _STATE, locks="domain-realm-sync"),
     # HA
     Kind("ha/resources.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA resource",
-         guests="id",
+         guests="id", reverts="*",
          independent="comment state group failback max_restart max_relocate"),
     Kind("ha/groups.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA group",
          named_by="group", nodes="nodes",
          independent="comment nofailback nodes+restricted"),
     Kind("ha/rules.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, nodes="nodes",
-         guests="resources", ha_resources="resources",
+         guests="resources", ha_resources="resources", reverts="*",
          claims=Claim(RULES_OF_GUEST, r"^[ \t]+resources[ \t]+(.*\S)")),
     Kind("ha/fence.cfg", "HA::Config", locks=HA_LOCK, mention=r"\bnode=NODE"),
     Kind("ha/manager_status ha/crm_commands nodes/*/lrm_status", "HA::Config", _RUNTIME,
          locks=HA_LOCK, mention=r'[" ]NODE'),
     # Logins
     Kind("user.cfg", "AccessControl", _SETTING, Syntax.USERS, "file",
-         mention=r"^acl:\d:/nodes/NODE",
+         mention=r"^acl:\d:/nodes/NODE", reverts="*",
          # An enabled account and a later expiry could together allow a login that neither side has.
          independent="enable+expire+keys firstname lastname email comment"),
     Kind("domains.cfg", "Auth::Plugin", _SETTING, _SECTIONS, "file", "realm", secrets="client-key",
@@ -255,31 +265,33 @@ TABLE: Final = (
          "DNS_server:dns DNS_server:reversedns",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "
-         "dns+reversedns+dnszone"),
+         "dns+reversedns+dnszone", group=SDN),
     Kind("sdn/vnets.cfg", "Network::SDN::Vnets", _SETTING, _SECTIONS, _SDN, "vnet", needs="zone",
-         claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)")),
+         claims=Claim("tag", r"^[ \t]+tag[ \t]+(.*\S)"), group=SDN),
     Kind("sdn/controllers.cfg", "Network::SDN::Controllers", _SETTING, _SECTIONS, f"{_SDN} file",
          "controller", needs="fabric route_map:route-map-in route_map:route-map-out",
-         mention=r"^\s+nodes?\s(.*[,; ])?NODE"),
+         mention=r"^\s+nodes?\s(.*[,; ])?NODE", group=SDN),
     Kind("sdn/ipams.cfg", "Network::SDN::Ipams", _SETTING, _SECTIONS, _SDN, "IPAM",
-         secrets="token"),
+         secrets="token", group=SDN),
     Kind("sdn/dns.cfg", "Network::SDN::Dns", _SETTING, _SECTIONS, _SDN, "DNS server",
-         secrets="key"),
+         secrets="key", group=SDN),
     Kind("sdn/fabrics.cfg", "Network::SDN::Fabrics", _SETTING, _SECTIONS, _SDN, "fabric",
          needs="zone prefix_list:route_filter route_map:route_map_in route_map:route_map_out "
          "route_map:redistribute.route-map",
-         mention=r"^\w+_node:.*_NODE"),
-    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN, needs="vnet"),
+         mention=r"^\w+_node:.*_NODE", group=SDN),
+    Kind("sdn/subnets.cfg", "Network::SDN::Subnets", _SETTING, _SECTIONS, _SDN, needs="vnet",
+         group=SDN),
     Kind("sdn/route-maps.cfg", "Network::SDN::RouteMaps", _SETTING, _SECTIONS, _SDN, "route map",
-         needs="route_map:call"),
+         needs="route_map:call", group=SDN),
     Kind("sdn/prefix-lists.cfg", "Network::SDN::PrefixLists", _SETTING, _SECTIONS, _SDN,
-         "prefix list"),
-    Kind("priv/wg-keys.cfg", "Network::SDN::WireGuard", _SECRET, locks=_SDN),
-    Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN),
+         "prefix list", group=SDN),
+    Kind("priv/wg-keys.cfg", "Network::SDN::WireGuard", _SECRET, locks=_SDN, group=SDN),
+    Kind("sdn/.running-config", "Network::SDN", _STATE, locks=_SDN, group=SDN),
     Kind("sdn/.lock", "Network::SDN", _RUNTIME, locks=_SDN),
     Kind("sdn/pve-ipam-state.json priv/ipam.db", "Network::SDN::Ipams::PVEPlugin", _STATE,
-         locks="file"),
-    Kind("sdn/mac-cache.json priv/macs.db", "Network::SDN::Ipams", _STATE, locks="file"),
+         locks="file", group=SDN),
+    Kind("sdn/mac-cache.json priv/macs.db", "Network::SDN::Ipams", _STATE, locks="file",
+         group=SDN),
 )
 """The first row that matches a path applies."""
 # fmt: on

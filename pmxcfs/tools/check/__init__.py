@@ -9,6 +9,7 @@ for "before". It objects if the plan causes one of these:
   parent snapshot or another identity, or shares an identity or a volume.
 - ``references``: a reference stops resolving, or would apply to another guest than it was made for.
   Two storages use one pool or path, or HA rules conflict.
+- ``sdn``: a subnet lacks its record in IPAM, or somebody has locked SDN.
 - ``planned_storages``: with its planned definition, a storage lacks a volume, or allows less.
 - ``locks``: the lock of a file is on another node, which cannot be reached.
 - ``verdicts``: a mask, such as Proxmox's ten asterisks, would become the value of a secret. Or
@@ -39,6 +40,7 @@ from pmxcfs.tools.check.guests import check_guests
 from pmxcfs.tools.check.locks import check_locks
 from pmxcfs.tools.check.planned_storages import check_planned_storages
 from pmxcfs.tools.check.references import check_references
+from pmxcfs.tools.check.sdn import check_sdn
 from pmxcfs.tools.check.verdicts import check_masks, check_verdicts
 from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import Files
@@ -62,6 +64,7 @@ def check_result(before: Files, after: Files, context: Context) -> list[Decision
         check_guests,
         check_references,
         check_planned_storages,
+        check_sdn,
         check_locks,
         check_masks,
         check_verdicts,

@@ -66,6 +66,17 @@ class Finding(Enum):
         "{subject} would use the same pool or directory as the storage {other}, so each would "
         "list the other's volumes"
     )
+    SUBNET_WITHOUT_RECORD = (
+        "a subnet would lack its record in {path}, so guests would get no address: {subjects}"
+    )
+    SUBNET_IN_OTHER_IPAM = (
+        "a subnet would return without its record in the IPAM {ipam}: {subjects}. Create it again "
+        "with Proxmox VE"
+    )
+    SDN_LOCKED = (
+        "somebody has locked SDN: {subjects}. Wait until they have applied their changes, or "
+        "release the lock with pvesh delete /cluster/sdn/lock --force 1"
+    )
     RULES_CONFLICT = (
         "{subject} would share a guest with the rule {other}, so Proxmox VE would ignore both"
     )
@@ -100,6 +111,7 @@ ACCEPTABLE: Final = frozenset(Finding) - {
     Finding.HA_WITHOUT_GUEST,
     Finding.LOCK_UNREACHABLE,
     Finding.MASKED,
+    Finding.SDN_LOCKED,
 }
 """What an operator may want. The rest endangers other guests or a task, or is never right."""
 

@@ -7,6 +7,7 @@ vetoed, and the merge is repeated, so that whatever depends on that change is he
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.three_way.files import ThreeTrees
 from pmxcfs.core.three_way.plan import (
@@ -17,10 +18,18 @@ from pmxcfs.core.three_way.plan import (
 )
 from pmxcfs.core.three_way.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
-from pmxcfs.tools.check import Ask, ask_nothing, check_result
+from pmxcfs.tools.check import Ask, Context, ask_nothing
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
 from pmxcfs.tools.planner.effects import effects_of
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, Snapshot, members_of
+from pmxcfs.tools.planner.plan import (
+    DIRECTORY,
+    FileChange,
+    Files,
+    Plan,
+    files_after,
+    members_of,
+)
+from pmxcfs.tools.settling.settle import Draft, Proposal, settle
 
 Objection = Callable[[bytes], str | None]
 """Returns why the guest at a path must stay there, for example because it is running."""
@@ -84,40 +93,43 @@ def _merge_safely(
     vetoes: dict[Veto, Decision],
     ask: Ask,
 ) -> tuple[list[MergedFile], list[Decision]]:
-    """Merge until the result check finds no harm. Each objection is added to ``vetoes``."""
-    while True:
-        files = merge_files(trees, removals, objection, vetoes)
-        findings = _check(files, trees, ask)
-        harm = [each for each in findings if each.kind is Kind.WARNING]
-        if not harm:
-            return files, findings
-        earlier = set(vetoes)
-        paths = _paths_by_key(files)
-        for finding in harm:
-            subject = finding.subject
-            path, entry = subject if isinstance(subject, EntryName) else (paths[subject], None)
-            veto = Veto(path, entry, needs_removals=removals is Removals.LEAVE)
-            # The entry may be part of a file that can only be merged as a whole.
-            vetoes[veto._replace(entry=None) if veto in earlier else veto] = finding
-        assert len(vetoes) > len(earlier), "a change that is held back cannot cause a finding"
-
-
-def _paths_by_key(files: Sequence[MergedFile]) -> dict[Subject, bytes]:
-    """Return the path under which the merge knows each changed guest and file."""
-    return {
-        file.key: each.versions.path
-        for each in files
-        for file in (each.versions.current, each.result)
-        if file and each.is_changed
-    }
-
-
-def _check(files: Sequence[MergedFile], trees: ThreeTrees, ask: Ask) -> list[Decision]:
-    before = {file.path: file.content for file in trees.current.files.values()}
+    """Merge what passes the result check. Each objection is added to ``vetoes``."""
+    files = merge_files(trees, removals, objection, vetoes)
+    present = {file.path: file.content for file in trees.current.files.values()}
     origin = {file.path: file.content for file in trees.kept.files.values()}
-    after = Snapshot(before).after(_file_changes(files)).files
-    context = replace(ask(before, after), members=members_of(before), origin=origin, is_newer=True)
-    return check_result(before, after, context)
+    proposals = [*_proposals(files, removals)]
+
+    def draft() -> Draft:
+        nonlocal files
+        if rejected := {x.asked: x.objections[-1] for x in proposals if x.asked and x.objections}:
+            vetoes.update(rejected)
+            files = merge_files(trees, removals, objection, vetoes)
+        changes = _file_changes(files)
+        return Draft(changes, context_of(present, origin, changes, ask))
+
+    findings = settle(present, proposals, draft).decisions
+    return files, findings
+
+
+def context_of(present: Files, kept: Files, changes: Sequence[FileChange], ask: Ask) -> Context:
+    """Return what the result check knows about changes that come from a kept tree."""
+    context = ask(present, files_after(present, changes))
+    return replace(context, members=members_of(present), origin=kept, is_newer=True)
+
+
+def _proposals(files: Sequence[MergedFile], removals: Removals) -> Iterator[Proposal[Veto]]:
+    """Yield each changed file and entry, with the veto that would keep it out of the merge."""
+    needs_removals = removals is Removals.LEAVE
+    for each in files:
+        if not each.is_changed:
+            continue
+        path = each.versions.path
+        sides = (each.versions.current, each.result)
+        for key in {file.key for file in sides if file}:
+            yield Proposal(key, path, Veto(path, None, needs_removals))
+        before, after = (entries_of(path, file.content if file else b"") for file in sides)
+        for name in {name for name, _ in before.items() ^ after.items()}:
+            yield Proposal(EntryName(path, name), path, Veto(path, name, needs_removals))
 
 
 def _file_changes(files: Sequence[MergedFile]) -> list[FileChange]:

@@ -100,6 +100,17 @@ class Reason(Enum):
     GRANT_ENDS = "permissions that are removed: {subjects}"
     POOL_CHANGES = "guests whose pool changes, with the pool afterwards: {vmids}"
 
+    # Settling any proposal
+    NOT_UNDERSTOOD = (
+        "an older version is not known to be safe, so these only go back if you name them: "
+        "{subjects}"
+    )
+    LAST_IS_REMNANT = (
+        "the last revision is only the remnant of an earlier one, and is not written: {subjects}"
+    )
+    NEWER_VERSION = "the history has a newer version than the backup: {subjects}"
+    REST_STAYS = "the files of {group} only work together, and another part stays: {subjects}"
+
     # Restoring a guest
     FROM_HISTORY = "lost, and restored from the last revision in the history: {subjects}"
     FROM_BACKUP_ONLY = (
@@ -186,6 +197,10 @@ class Reason(Enum):
     WRITTEN_BY_SERVICE = "{subject} is never restored, since its own service writes it"
     SENSITIVE = (
         "logins, permissions, keys and unknown files only go back if you name them: {subjects}"
+    )
+    ACCESS_UNKNOWN = (
+        "lost without a history, so the backup's version would bring back whatever was revoked "
+        "since. It only returns if you name it: {subjects}"
     )
     RULE_MISSING = "an HA resource returns, but not the rules that it had: {subjects}"
     MAY_BE_EDITED_JOB = (

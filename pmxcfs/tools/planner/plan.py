@@ -7,11 +7,12 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from pmxcfs.core.corosync_conf.parser import settings_of
+from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, outside_entries
 from pmxcfs.core.pve.files import Role, kind_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
 
 Files = Mapping[bytes, bytes]
 """The content of each file, by its path."""
@@ -33,18 +34,16 @@ class Snapshot(NamedTuple):
     files: Files
     directories: frozenset[bytes] = frozenset()
 
-    def after(self, changes: Iterable["FileChange"]) -> "Snapshot":
+    def after(self, changes: Sequence["FileChange"]) -> "Snapshot":
         """Return the files and directories as they are after these changes."""
-        files = dict(self.files)
+        files = files_after(self.files, changes)
         directories = set(self.directories)
         for change in changes:
-            files.pop(change.source or change.path, None)
             directories.discard(change.path)
             if change.after is DIRECTORY:
                 directories.add(change.path)
-            elif change.after is not None:
-                files[change.path] = change.after
-        return Snapshot(files, frozenset(directories | parents_of([*files, *directories])))
+        parents = {path.rpartition(b"/")[0] for path in (*files, *directories)} - {b""}
+        return Snapshot(files, frozenset(directories | parents | parents_of(parents)))
 
 
 class FileChange(NamedTuple):
@@ -64,28 +63,28 @@ class FileChange(NamedTuple):
         return before, after
 
 
-class Outcome(NamedTuple):
-    """What a planner has decided about one file. Without a ``content``, the file stays."""
+class Consent(NamedTuple):
+    """The options with which a command would do more.
 
-    content: bytes | None
-    decisions: Sequence[Decision]
+    Attributes:
+        keys: those of ``--only``.
+        undo_before: for an ``undo`` that a restore advises, its revision.
+        topic: keeps commands apart that have the same options, so that whoever pastes the line for
+            a lost user does not get an old key too.
+    """
+
+    is_exact: bool = False
+    is_forced: bool = False
+    keys: tuple[str, ...] = ()
+    undo_before: int = 0
+    topic: bytes = b""
 
 
 class NextStep(NamedTuple):
-    """A command that would do more for one unit.
+    """A command that would do more, as the planner has confirmed: its options and arguments."""
 
-    Attributes:
-        options: those with which ``restore`` is to be repeated for the unit, or those of the undo.
-        undo_before: for an ``undo`` instead, the revision numbers that all give the wanted state.
-        action: the group of changes that this undo reverts. Others may have been deliberate.
-        sensitive_file: the file of a unit that only returns by name.
-    """
-
-    subject: int | bytes | EntryName
-    options: tuple[str, ...] = ()
-    undo_before: range | None = None
-    action: int | None = None
-    sensitive_file: bytes = b""
+    consent: Consent
+    names: tuple[int | bytes | EntryName, ...]
 
 
 @dataclass(slots=True)
@@ -119,12 +118,14 @@ class Plan:
 
     Attributes:
         replacement: with one, the changes are made to its tree instead of the mount.
+        withheld: for each unit that stays, the change of its text that was proposed.
     """
 
     changes: list[FileChange] = field(default_factory=list)
     decisions: list[Decision] = field(default_factory=list)
     replacement: Replacement | None = None
     next_steps: list[NextStep] = field(default_factory=list)
+    withheld: dict[Subject, FileChange] = field(default_factory=dict)
 
     @property
     def steps(self) -> list[Decision | FileChange]:
@@ -145,6 +146,44 @@ def is_restorable(path: bytes) -> bool:
     """Whether a file is compared with the backup's. The cluster's identity has its own rules."""
     is_aside = path in (CLUSTER_ID, COROSYNC_CONF, MERGED_TREES) or is_temporary_file(path)
     return not is_aside and kind_of(path).role is not Role.RUNTIME
+
+
+def files_after(files: Files, changes: Iterable[FileChange]) -> Files:
+    """Return the files as they are after these changes."""
+    result = dict(files)
+    for change in changes:
+        result.pop(change.source or change.path, None)
+        if isinstance(change.after, bytes):
+            result[change.path] = change.after
+    return result
+
+
+def unit_at(path: bytes) -> int | bytes:
+    """Return the unit that a whole file is: a guest's VMID, or else the path."""
+    guest = parse_guest_path(path)
+    return guest.vmid if guest else path
+
+
+def units_changed_by(change: FileChange) -> dict[int | bytes | EntryName, FileChange]:
+    """Split a change by unit. Each part has the unit's own texts.
+
+    A file with entries is a unit itself only if it differs outside its entries, or nowhere else.
+    """
+    path = change.path
+    if change.source or not has_entries(path) or DIRECTORY in (change.before, change.after):
+        return {unit_at(path): change}
+    old, new = (entries_of(path, text) for text in change.texts)
+    units: dict[int | bytes | EntryName, FileChange] = {
+        EntryName(path, name): FileChange(path, old.get(name), new.get(name))
+        for name in {**new, **old}
+        if name not in old
+        or name not in new
+        or meaning_of(path, old[name]) != meaning_of(path, new[name])
+    }
+    before, after = (b"\n".join(outside_entries(path, text)) for text in change.texts)
+    if before != after:
+        units[path] = FileChange(path, before, after)
+    return units or {path: change}
 
 
 def places_of(files: Files) -> dict[int, bytes]:

@@ -35,6 +35,7 @@ class UndoReason(Enum):
     CHANGES_TYPE = "a file was replaced by a directory, or a directory by a file: {subjects}"
     CREDENTIALS_IN_USE = "credentials that are in use would change in {subjects}"
     LASTING_FILE = "this would replace or remove {what}: {subjects}"
+    NOT_UNDERSTOOD = "an older version is not known to be safe: {subjects}"
     ACCESS_RETURNS = "access that was revoked or restricted may return: {subjects}"
     LOGIN_INCOMPLETE = "a login would return without its secrets in {path}"
     RECONFIGURES_CLUSTER = (

@@ -62,18 +62,23 @@ def roll_back(
         status = status_of(RUN_DIR)
         guards.require_writable(status)
         here = observing.host_by_mount(status["node"], mount)
-        observed = observing.observe(here, source, mount, is_ha_armed=guards.is_ha_armed(status))
-        later = _later_guests(here.snapshot.files, source, observed)
-        selection = selection_of(names, source, is_exact=is_exact, keys=keys, later_guests=later)
-        if selection.is_everything:
-            guards.refuse_active_ha(status, keeps_its_state=True)
-        unchecked = saved_file.gaps_in(source, selection)
-        if not source.is_single_file:
-            unchecked += check_same_cluster(here, source, is_partial=not selection.is_everything)
-        context = context or _ask_proxmox(here.snapshot.files, source, observed)
-        if planned is None or planned[:2] != (here.snapshot, observed):
-            plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)
-            planned = (here.snapshot, observed, plan)
+        is_ha_armed = guards.is_ha_armed(status)
+        with observing.observe(here, source, mount, is_ha_armed=is_ha_armed) as observed:
+            later = _later_guests(here.snapshot.files, source, observed)
+            selection = selection_of(
+                names, source, is_exact=is_exact, keys=keys, later_guests=later
+            )
+            if selection.is_everything:
+                guards.refuse_active_ha(status, keeps_its_state=True)
+            unchecked = saved_file.gaps_in(source, selection)
+            if not source.is_single_file:
+                unchecked += check_same_cluster(
+                    here, source, is_partial=not selection.is_everything
+                )
+            context = context or _ask_proxmox(here.snapshot.files, source, observed)
+            if planned is None or planned[:2] != (here.snapshot, observed):
+                plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)
+                planned = (here.snapshot, observed, plan)
         plan = planned[2]
         guards.refuse_giving_away(plan, here.name)
         if is_exact:

@@ -17,6 +17,7 @@ from pmxcfs.tools.planner.plan import (
     FileChange,
     Files,
     Plan,
+    is_restorable,
 )
 from pmxcfs.tools.restore import guards, observing, restore_points
 from pmxcfs.tools.restore.procedure import (
@@ -85,7 +86,9 @@ def restore_alone(
 ) -> None:
     """Replace the database of a single host, or of a cluster's last node."""
     here = observing.host_by_database()
-    if not source.snapshot.files and here.snapshot.files:
+    if not any(map(is_restorable, source.snapshot.files)) and any(
+        map(is_restorable, here.snapshot.files)
+    ):
         raise CommandError(
             "the backup contains no files, and would empty /etc/pve: use another one"
         )

@@ -1,8 +1,8 @@
 """Gathers the facts for a restore: from the backup, this host, corosync and the history."""
 
 from collections import defaultdict
-from collections.abc import Collection
-from contextlib import closing, suppress
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -171,19 +171,25 @@ def is_rejoining() -> bool:
     return len(running.versions_of_nodes()) > 1 and not running.version()
 
 
-def observe(here: ThisHost, source: Source, mount: Mount, *, is_ha_armed: bool) -> Observed:
-    """Return what a rollback can see of the cluster from this host."""
+@contextmanager
+def observe(
+    here: ThisHost, source: Source, mount: Mount, *, is_ha_armed: bool
+) -> Iterator[Observed]:
+    """Yield what a rollback can see of the cluster from this host, with the history open."""
+    activity = GuestActivity(mount.text)
     is_in_use = version_of(here.conf) == max(running.versions_of_nodes().values(), default=None)
     observed = Observed(
         node=here.name,
         conf=here.conf if is_in_use else b"",
         running_here=guests_running_here(),
-        running=GuestActivity(mount.text).reported_running(),
+        running=activity.reported_running(),
         tasks={} if source.is_single_file else _tasks_since(source, mount),
         is_standalone=here.is_standalone,
         is_ha_armed=is_ha_armed,
+        objection=activity.objection,
     )
-    return observed if process.is_in_use() else _with_history(observed, source)
+    with closing(ExitStack()) as stack:  # an error of the caller is no error of the history
+        yield observed if process.is_in_use() else _with_history(observed, source, stack)
 
 
 def _tasks_since(source: Source, mount: Mount) -> dict[int, list[str]]:
@@ -202,12 +208,14 @@ def _tasks_since(source: Source, mount: Mount) -> dict[int, list[str]]:
     return dict(tasks)
 
 
-def _with_history(observed: Observed, source: Source) -> Observed:
+def _with_history(observed: Observed, source: Source, stack: ExitStack) -> Observed:
     """Add what the history has recorded since the backup, unless it lacks the latest changes."""
     root = source.tree.root
-    with suppress(CommandError), open_history(STATE_DIR) as (history, is_current):
+    with suppress(CommandError, *READ_ERRORS):
+        history, is_current = stack.enter_context(open_history(STATE_DIR))
         if is_current:
             timeline = Timeline(history.revisions(), cache(history.content), history.begins_ms)
+            observed = replace(observed, timeline=timeline)
             if source.is_single_file or source.is_file_copy:
                 # Its age is unknown, so no VMID counts as used again.
                 guests, files = pasts_in(timeline, 0, 0)

@@ -23,8 +23,8 @@ from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, ToRevision
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.proposals.cases import related_path
+from pmxcfs.tools.undo.proposals.check_input import DUPLICATES
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.undo.proposals.findings import DUPLICATES
 from pmxcfs.tools.undo.proposals.plan import override_for, path_of, plan_undo, refusals_in
 from pmxcfs.tools.wording import text as wording
 

@@ -122,26 +122,20 @@ def advice_after_restore(plan: Plan, backup: str, *, is_named: bool) -> str:
 
 
 def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
-    """Return the command lines for a restore's next steps.
-
-    One line serves all that it can. But each action to undo and each sensitive file gets its own,
-    so that whoever pastes the line for a lost user does not get an old key too.
-    """
-    undos: dict[tuple[int | None, int], list[NextStep]] = {}
-    restores: defaultdict[tuple[tuple[str, ...], bytes], list[str]] = defaultdict(list)
-    for step in sorted(dict.fromkeys(steps), key=lambda each: [*(each.undo_before or ())[-1:]]):
-        if step.undo_before:
-            shared = (x for action, x in undos if action == step.action and x in step.undo_before)
-            undos.setdefault((step.action, next(shared, step.undo_before[-1])), []).append(step)
-        else:
-            restores[step.options, step.sensitive_file].append(_argument(step.subject))
+    """Return the command lines for a restore's next steps."""
     lines = []
-    for (_, number), group in undos.items():
-        options = dict.fromkeys(option for step in group for option in step.options)
-        paths = (f"/etc/pve/{_argument(step.subject)}" for step in group)
-        lines.append(shlex.join(["undo", "--before", str(number), *options, *paths]))
-    for key in sorted(restores, key=lambda each: ("--dry-run" in each[0], "--exact" in each[0])):
-        lines.append(f"{shlex.join(['restore', *key[0]])} {backup} {shlex.join(restores[key])}")
+    for consent, names in steps:
+        words = [_argument(name) for name in names]
+        if consent.undo_before:
+            options = ["--before", str(consent.undo_before)]
+            if consent.is_forced:
+                options.append("--force")
+            lines.append(shlex.join(["undo", *options, *(f"/etc/pve/{each}" for each in words)]))
+            continue
+        options = ["--exact", "--dry-run"] if consent.is_exact else []
+        if consent.keys:
+            options += ["--only", ",".join(consent.keys)]
+        lines.append(f"{shlex.join(['restore', *options])} {backup} {shlex.join(words)}")
     return [f"pmxcfs-ctl {line}" for line in lines]
 
 

@@ -1,18 +1,19 @@
 """What a restore knows besides the present files and the backup. What it could not see is empty."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
-from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.plan import is_restorable
+from pmxcfs.tools.settling.substitutes import IsOrphaned, last_intact
+from pmxcfs.tools.settling.vmids import last_creation
 from pmxcfs.tools.timeline.recorded import ABSENT, ActionId, Timeline, Transition
 
-PLACEHOLDER_LOCKS: Final = ("clone", "create", "destroyed")
-"""Proxmox VE holds a VMID with these locks while it creates or destroys a guest."""
+EARLIER_MAX: Final = 10
+"""How many revisions before the last one are searched for an intact one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,9 @@ class LastChange:
         saved: the number of the revision that wrote that content, if it is newer than the backup.
         changed: the number of the revision that has replaced that content.
         action: the group of related changes to which that revision belongs.
-        created: the number of the revision in which Proxmox VE has last created the guest.
+        created: the number of the revision in which a new guest has last taken the VMID.
+        earlier: the changes before this one, newest first.
+        has_remnant: whether later revisions were skipped, as remnants of this content.
     """
 
     path: bytes = b""
@@ -34,11 +37,28 @@ class LastChange:
     changed: int = 0
     created: int = 0
     action: ActionId | None = None
+    earlier: tuple["LastChange", ...] = ()
+    has_remnant: bool = False
 
     @property
     def while_previous(self) -> range:
         """Just before each of these revisions since the backup, it had its previous content."""
         return range(self.saved + 1, self.changed + 1)
+
+    def without_remnants(self, in_backup: bytes, is_orphaned: IsOrphaned) -> "LastChange":
+        """Return the last change that has replaced an intact content. The backup's is intact."""
+        if not self.previous or (self.previous == in_backup and not self.earlier):
+            return self
+        changes = [*reversed(self.earlier), self]
+        if in_backup and not self.created:
+            changes.insert(0, LastChange(previous=in_backup))
+        intact = changes[last_intact(self.path, [x.previous for x in changes], is_orphaned)]
+        if intact is self:
+            return self
+        previous = intact.previous if intact.changed else b""  # the backup's is no revision
+        return replace(
+            intact, path=self.path, previous=previous, created=self.created, has_remnant=True
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +70,8 @@ class Observed:
         running: the guests that were reported as running, on whichever node.
         tasks: the types of each guest's tasks since the backup, oldest first.
         has_whole_history: whether the history has recorded all changes since the backup.
+        timeline: the history, against which an advised ``undo`` is planned.
+        objection: returns why the guest at a path must keep its configuration, for such an undo.
     """
 
     node: str
@@ -62,6 +84,8 @@ class Observed:
     has_whole_history: bool = False
     is_standalone: bool = False
     is_ha_armed: bool = False
+    timeline: Timeline | None = field(default=None, compare=False)
+    objection: Callable[[bytes], str | None] = field(default=lambda _: None, compare=False)
 
 
 def pasts_in(
@@ -90,7 +114,7 @@ def pasts_in(
     for vmid, changes in of_guest.items():
         # In a migration, the file leaves its old node before it reaches the new one.
         changes.sort(key=lambda each: (each.revision.number, each.after is not ABSENT))
-        guests[vmid] = _past(timeline, changes, _last_creation(timeline, changes))
+        guests[vmid] = _past(timeline, changes, last_creation(timeline, changes))
     return guests, files
 
 
@@ -101,13 +125,18 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
     was_renumbered = last.after is ABSENT and parse_guest_path(last.revision.target or b"")
     if was_renumbered and parse_guest_path(last.path):
         return LastChange(last.path, created=created)
+    found: list[LastChange] = []
     for at, each in reversed([*enumerate(changes)]):
-        if each.revision.is_sync:
+        is_of_earlier_guest = bool(found) and each.revision.number <= created
+        if each.revision.is_sync or is_of_earlier_guest or len(found) > EARLIER_MAX:
             break
         if each.before != last.after and (text := timeline.text_of(each.before)).strip():
             saved = changes[at - 1].revision.number if at else 0
-            return LastChange(last.path, text, saved, each.revision.number, created, each.action)
-    return LastChange(last.path, created=created)
+            number = each.revision.number
+            found.append(LastChange(last.path, text, saved, number, created, each.action))
+    if not found:
+        return LastChange(last.path, created=created)
+    return replace(found[0], earlier=tuple(found[1:])) if found[1:] else found[0]
 
 
 def _with_last_action_as_one(timeline: Timeline, changes: list[Transition]) -> list[Transition]:
@@ -119,17 +148,3 @@ def _with_last_action_as_one(timeline: Timeline, changes: list[Transition]) -> l
             break
         last = earlier.pop()._replace(after=last.after)
     return [*earlier, last]
-
-
-def _last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:
-    """Editors also remove a file and create it anew, but only Proxmox VE sets these locks."""
-    created = 0
-    removed = b""
-    for each in changes:
-        if each.after is ABSENT:
-            removed = timeline.text_of(each.before)
-        elif each.before is ABSENT:
-            texts = (removed, timeline.text_of(each.after))
-            if any(guest_of(text).lock in PLACEHOLDER_LOCKS for text in texts):
-                created = each.revision.number
-    return created

@@ -12,7 +12,7 @@ from pmxcfs.core.pve.entries import (
     has_entries,
     login_of,
     meaning_of,
-    unreadable_in,
+    outside_entries,
     with_entries,
 )
 from pmxcfs.core.pve.files import (
@@ -26,7 +26,7 @@ from pmxcfs.core.pve.files import (
     pair_of,
 )
 from pmxcfs.core.pve.guest_keys import changed_keys, keys_in, with_keys_of
-from pmxcfs.core.pve.kept_on_rollback import is_key_of
+from pmxcfs.core.pve.kept_on_rollback import is_key_of, united_ids
 from pmxcfs.core.pve.needs import DEFINED_IN, USERS
 from pmxcfs.core.pve.sections import changed_settings, sections_of
 from pmxcfs.core.terminal.output import printable
@@ -38,6 +38,7 @@ from pmxcfs.tools.restore.proposals.damage import Piece, pieces_of
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
+from pmxcfs.tools.settling.understood import doubtful_keys, is_understood
 
 _ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 _CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
@@ -53,6 +54,7 @@ class OtherFiles:
         self._scene = scene
         self._guests = guests
         self._purgeable: dict[bytes, bool] = {}
+        self._pasts: dict[bytes, LastChange] = {}
         self._selection = scene.selection
         self._backup = scene.backup.files
 
@@ -79,8 +81,11 @@ class OtherFiles:
         return [*{unit.subject: unit for unit in (*units, *secrets)}.values()]
 
     def past(self, path: bytes) -> LastChange:
-        """Return what the history knows of a file."""
-        return self._scene.observed.files.get(path, LastChange())
+        """Return what the history knows of a file, up to its last intact revision."""
+        if path not in self._pasts:
+            recorded = self._scene.observed.files.get(path, LastChange())
+            self._pasts[path] = recorded.without_remnants(b"", lambda _: None)
+        return self._pasts[path]
 
     def newest(self, path: bytes) -> bytes:
         """Return the present file or, if that is lost, its last revision."""
@@ -103,10 +108,11 @@ class OtherFiles:
         if path in LOGIN_SECRETS or path in self._selection.named:  # secrets follow their login
             return
         old = entries_of(path, self._backup.get(path, b"")).get(unit.subject.name)
-        is_as_in_backup = old and unit.last and _is_same_entry(path, old, unit.last)
+        is_as_in_backup = old and unit.substitute and _is_same_entry(path, old, unit.substitute)
         vmids = guests_of(path, unit.subject.name, old) if old else set()
         is_reused = any(map(self._guests.is_replaced, vmids & self._scene.backup_places.keys()))
-        if len(self._entries(path)) == 1 and (is_reused or not is_as_in_backup):
+        is_unasked = is_reused or not is_as_in_backup or not self._is_group_named(path)
+        if len(self._entries(path)) == 1 and is_unasked:
             yield _stays(unit.subject, Reason.MAY_BE_DELETED)
 
     def may_be_purged(self, path: bytes) -> bool:
@@ -120,6 +126,9 @@ class OtherFiles:
 
     def name_for(self, subject: EntryName | bytes) -> EntryName | bytes:
         """Return what the operator names to get a unit. A missing secret returns with its login."""
+        path = subject if isinstance(subject, bytes) else subject.path
+        if kind_of(path).group and kind_of(path).role is Role.SETTING:
+            return kind_of(path).group.encode()
         if isinstance(subject, bytes) or subject.path not in LOGIN_SECRETS:
             return subject
         has_login = subject.name in entries_of(USERS, self._backup.get(USERS, b""))
@@ -139,6 +148,13 @@ class OtherFiles:
         if not is_restorable(path):
             if is_named:
                 yield Unit(path, path, None, None, [_stays(path, Reason.WRITTEN_BY_SERVICE)])
+        elif self._scene.is_lost(path) and self.past(path).has_remnant and not is_exact:
+            if in_backup or self._is_setting_or_needed(path):
+                yield Unit(path, path, None, None, [_stays(path, Reason.LAST_IS_REMNANT)])
+        elif self._may_revive_access(path) and not is_exact:
+            unit = Unit(path, path, in_backup)
+            unit.reject(_stays(path, Reason.ACCESS_UNKNOWN))
+            yield unit
         elif has_entries(path) and not is_exact:
             if in_backup != self.newest(path) or self._scene.is_lost(path):
                 yield from self._entry_units(path)
@@ -147,6 +163,24 @@ class OtherFiles:
         elif (unit := self._file_unit(path)).version is not None or unit.objections:
             yield unit
 
+    def _may_revive_access(self, path: bytes) -> bool:
+        """Whether a lost list of logins would return unasked, although no revision is known."""
+        is_missing_secret = path in _CREDENTIALS and path not in self._scene.present.files
+        is_list = is_missing_secret or kind_of(path).syntax in (
+            Syntax.USERS,
+            Syntax.AUTHORIZED_KEYS,
+        )
+        if not is_list or self.newest(path):
+            return False
+        is_named = path in self._selection.named or not self._selection.covers(path)
+        has_logins = bool(self._backup.get(path, b"").strip())
+        return has_logins and not is_named and not self._scene.has_lost_directory(path)
+
+    def _is_group_named(self, path: bytes) -> bool:
+        """Whether a file belongs to no group, such as SDN, or the operator has named that."""
+        group = kind_of(path).group.encode()
+        return not group or group in self._selection.scopes
+
     # Whole files
 
     def _file_unit(self, path: bytes) -> Unit:
@@ -154,9 +188,14 @@ class OtherFiles:
         wanted = self._backup.get(path)
         if wanted is not None and self._selection.keys:
             wanted = with_keys_of(newest, wanted, self._selection.keys)
-        is_finished = kind_of(path).is_journal and path not in self._scene.present.files
-        if is_finished and path not in self._selection.named:
-            return Unit(path, path, None, None, [_stays(path, Reason.SENSITIVE)] if wanted else [])
+        if kind_of(path).syntax is Syntax.ID_RANGES and wanted and not self._scene.is_lost(path):
+            united = united_ids(newest, wanted)  # no used id is forgotten
+            return Unit(path, path, None if united == newest else united)
+        if self._may_be_removed_on_purpose(path) and path not in self._selection.named:
+            unit = Unit(path, path, wanted)
+            if wanted is not None:
+                unit.reject(_stays(path, Reason.SENSITIVE))
+            return unit
         # Newer keys and unknown files are removed on purpose, such as a certificate or a draft.
         may_return = wanted is not None or self._is_setting_or_needed(path)
         is_lost = self._scene.is_lost(path) and may_return
@@ -164,6 +203,12 @@ class OtherFiles:
         if wanted is not None and wanted != newest:
             unit.reject(*self._objections_to_file(path, newest, wanted))
         return unit
+
+    def _may_be_removed_on_purpose(self, path: bytes) -> bool:
+        """A journal is deleted after its operation, and nobody knows what an unknown file does."""
+        kind = kind_of(path)
+        is_unknown = not kind.module and not self._scene.has_lost_directory(path)
+        return path not in self._scene.present.files and (kind.is_journal or is_unknown)
 
     def _is_setting_or_needed(self, path: bytes) -> bool:
         what, name = owner_of(path) or ("", b"")
@@ -181,17 +226,14 @@ class OtherFiles:
             yield _stays(path, Reason.OTHER_HALF_RENEWED, half=printable(half))
         elif self._selection.keys and not newest:
             yield _stays(path, Reason.NOTHING_TO_MIX)
-        elif not newest:
+        elif not newest or is_named:
             return
-        elif kind.syntax is Syntax.ID_RANGES or (
-            not is_named and (is_state or is_ticket_key(path))
-        ):
-            outcome = Kind.IMPOSSIBLE if is_named else Kind.KEPT
-            yield outcome.of(path, Reason.SECRET_IN_USE)
-        elif is_named:
-            return
+        elif is_state or is_ticket_key(path):  # they change every day, which is no damage
+            yield Kind.NOTE.of(path, Reason.SECRET_IN_USE)
         elif kind.role is not Role.SETTING or not kind.module:
             yield _stays(path, Reason.SENSITIVE)
+        elif not is_understood(path) and not (kind.group and self._is_group_named(path)):
+            yield _stays(path, Reason.NOT_UNDERSTOOD)
         elif kind.syntax is Syntax.OPTIONS:
             keys = _CREDENTIAL_OPTIONS & keys_in(newest) & {*changed_keys(newest, wanted)}
             if keys:
@@ -224,7 +266,9 @@ class OtherFiles:
         newest = self._entries(path)
         in_backup = entries_of(path, self._backup.get(path, b""))
         is_lost = self._scene.is_lost(path)
-        damaged = {name for piece in self._pieces(path) for name in piece.owners}
+        damaged: dict[bytes, bytes] = {}
+        for piece in self._pieces(path):
+            damaged |= {name: damaged.get(name, b"") + piece.text for name in piece.owners}
         for name in dict.fromkeys([*in_backup, *newest]):
             entry = EntryName(path, name)
             current = newest.get(name)
@@ -241,8 +285,43 @@ class OtherFiles:
             unit = Unit(entry, path, wanted, current if is_lost else None)
             if unit.version:
                 if wanted:
-                    unit.reject(*self._objections_to_entry(entry, current, wanted))
+                    objections = [*self._objections_to_entry(entry, current, wanted)]
+                    unit.reject(*objections or self._doubts(entry, wanted, damaged.get(name, b"")))
                 yield unit
+
+    def _doubts(self, entry: EntryName, wanted: bytes, damage: bytes) -> Iterator[Decision]:
+        """Object to replacing what is not known to be safe. ``damage`` is its unreadable text."""
+        path = entry.path
+        kind = kind_of(path)
+        # Whoever names storage.cfg usually wants one storage back, and not the others' old keys.
+        is_file_named = path in self._selection.named and not kind.reverts
+        if is_file_named or self._is_named(entry, wanted):
+            return
+        if kind.group:
+            is_missing = path not in self._scene.present.files and not self.newest(path)
+            if not (is_missing or self._is_group_named(path)):
+                yield _stays(entry, Reason.NOT_UNDERSTOOD)
+            return
+        current = self._entries(path).get(entry.name)
+        if current is None and b"\n" in damage.strip():  # only its header is broken
+            current = b"%b\n%b" % (wanted.strip().partition(b"\n")[0], damage.partition(b"\n")[2])
+        if current is None or not doubtful_keys(path, current, wanted, is_damaged=bool(damage)):
+            return
+        rejected = self._rejected_lines(path, current)
+        keys = doubtful_keys(
+            path, current, wanted, is_damaged=bool(damage), rejected_lines=rejected
+        )
+        if keys:
+            yield Kind.IMPOSSIBLE.of(entry, Reason.NOT_UNDERSTOOD, keys)
+
+    def _rejected_lines(self, path: bytes, entry: bytes) -> list[bytes]:
+        """Return the lines of an entry that Proxmox's parser drops."""
+        content, read = self.newest(path), self._scene.context.read
+        if read is None or entry not in content:
+            return []
+        first = content.count(b"\n", 0, content.index(entry)) + 1
+        numbers = {each.line for each in read({path: content}).get(path, ())}
+        return [line for number, line in enumerate(entry.split(b"\n"), first) if number in numbers]
 
     def _is_named(self, entry: EntryName, text: bytes) -> bool:
         """A user's name also stands for its tokens, its groups and its missing secrets."""
@@ -395,8 +474,6 @@ def _say_the_same(path: bytes, content: bytes, in_backup: bytes) -> bool:
         {name: meaning_of(path, text) for name, text in entries_of(path, each).items()}
         for each in (content, in_backup)
     )
-    return ours == theirs and _other_text(path, content) <= _other_text(path, in_backup)
-
-
-def _other_text(path: bytes, content: bytes) -> set[bytes]:
-    return {*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)}
+    return ours == theirs and {*outside_entries(path, content)} <= {
+        *outside_entries(path, in_backup)
+    }

@@ -1,22 +1,23 @@
 """Plans the restore of a running /etc/pve, or of a selection of it, from a backup.
 
-A unit is a guest, an entry or a whole file. It gets the backup's version if nothing objects to
-that. Otherwise a lost unit gets its last revision, and any other unit stays as it is. Nothing is
-removed. Source: docs/restore-rules.md, "What a restore changes".
+It proposes the backup's version for each unit and, for a lost one, its last revision as the
+substitute. ``settle`` decides. Nothing is removed.
+
+Source: docs/restore-rules.md, "What a restore changes".
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
-from pmxcfs.core.errors import CommandError
-from pmxcfs.core.pve import users
+from pmxcfs.core.pve import ipam, users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
-from pmxcfs.core.pve.files import LOGIN_SECRETS, STORAGES, guest_owning
+from pmxcfs.core.pve.files import LOGIN_SECRETS, SDN, STORAGES, guest_owning, kind_of
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
+from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.inventory import is_on_undefined_storage
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
@@ -26,6 +27,7 @@ from pmxcfs.tools.planner.plan import (
     Files,
     Plan,
     Snapshot,
+    files_after,
     members_of,
     parents_of,
     places_of,
@@ -36,6 +38,8 @@ from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.next_steps import next_steps
 from pmxcfs.tools.restore.proposals.remarks import Report
 from pmxcfs.tools.restore.proposals.selection import EVERYTHING, Scene, Selection, Unit
+from pmxcfs.tools.settling.settle import Draft, settle
+from pmxcfs.tools.settling.vmids import without_earlier_guests
 
 
 def plan_rollback(
@@ -46,36 +50,46 @@ def plan_rollback(
     context: Context | None = None,
 ) -> Plan:
     """Return the writes that restore a backup. ``context`` has Proxmox's answers for the check."""
-    scene = Scene(present, backup, observed, selection)
+    scene = Scene(present, backup, observed, selection, context or Context())
     guests = Guests(scene)
     files = OtherFiles(scene, guests)
-    replaced = {vmid for vmid in scene.backup_places if guests.is_replaced(vmid)}
-    unnamed = {vmid for vmid in guests.selected if not guests.is_named(vmid)}
-    context = replace(context or Context(), members=scene.nodes, origin=backup.files)
-    context = replace(context, replaced=replaced, unnamed=unnamed)
+    plan = _settled(scene, guests, files)
+
+    def plan_with(result: Snapshot, further: Selection) -> Plan:
+        later = replace(scene, present=result, selection=further)
+        later_guests = Guests(later)
+        return _settled(later, later_guests, OtherFiles(later, later_guests))
+
+    plan.next_steps = next_steps(scene, guests, files, plan, plan_with)
+    return plan
+
+
+def _settled(scene: Scene, guests: Guests, files: OtherFiles) -> Plan:
+    present = scene.present
+    context = replace(
+        scene.context,
+        members=scene.nodes,
+        origin=scene.backup.files,
+        replaced={vmid for vmid in scene.backup_places if guests.is_replaced(vmid)},
+        unnamed={vmid for vmid in guests.selected if not guests.is_named(vmid)},
+    )
     units = [*guests.units(context.inventory), *files.units()]
     for unit in units:
         if unit.path in present.directories:
-            unit.wanted = unit.last = None
+            unit.wanted = unit.substitute = None
             unit.objections = [Kind.IMPOSSIBLE.of(unit.path, Reason.IS_DIRECTORY)]
 
-    while True:
-        written = _contents(scene, guests, files, units)
-        result = {**present.files, **written}
-        last = _last_revisions(scene, files, units)
-        findings = check_result(present.files, result, replace(context, last=last))
-        objections = [each for each in findings if _is_objection(each, scene, guests)]
-        if not objections:
-            break
-        _step_back(units, objections)
+    def draft() -> Draft:
+        contents = _contents(scene, guests, files, units).items()
+        changes = [FileChange(path, present.files.get(path), text) for path, text in contents]
+        return Draft(changes, replace(context, last=_last_revisions(scene, guests, files, units)))
 
+    settled = settle(present.files, units, draft, partial(_is_accepted, scene, guests))
+    written = {change.path: change.texts[1] for change in settled.changes}
     plan = _corosync_conf(scene)
-    plan.changes += (
-        FileChange(path, present.files.get(path), text) for path, text in written.items()
-    )
-    plan.changes += _missing_directories(scene, present.after(plan.changes).files)
-    report = Report(scene, guests, files, context, written)
-    decisions = report.decisions(units, findings)
+    plan.changes += settled.changes
+    plan.changes += _missing_directories(scene, files_after(present.files, plan.changes))
+    decisions = Report(scene, guests, files, context, written).decisions(units, settled.decisions)
     locked_out = {
         printable(each.subject.name)
         for each in decisions
@@ -83,8 +97,19 @@ def plan_rollback(
     }
     effects = (x for x in effects_of(plan.changes) if x.subject not in locked_out)
     plan.decisions = [*effects, *plan.decisions, *decisions]
-    plan.next_steps = next_steps(scene, guests, files, context, plan)
+    plan.withheld = {
+        unit.subject: FileChange(unit.path, _present_text(unit, scene), unit.asked)
+        for unit in units
+        if unit.version is None and unit.asked is not None
+    }
     return plan
+
+
+def _present_text(unit: Unit, scene: Scene) -> bytes | None:
+    text = scene.present.files.get(unit.path)
+    if isinstance(unit.subject, EntryName):
+        return entries_of(unit.path, text or b"").get(unit.subject.name)
+    return text
 
 
 def _contents(
@@ -98,14 +123,14 @@ def _contents(
     for unit in units:
         if isinstance(unit.subject, int):
             continue
-        if unit.last and _is_for_earlier_guest(unit, scene, existing, guests, files):
-            unit.last = None
-        if unit.wanted is None and unit.last:
+        if unit.substitute and _is_for_earlier_guest(unit, scene, existing, guests, files):
+            unit.substitute = None
+        if unit.wanted is None and unit.substitute:
             unit.reject(*files.objections_to_revision(unit))
-        if isinstance(unit.subject, bytes):
+        if not isinstance(unit.subject, EntryName):
             if unit.version is not None:
                 others[unit.path] = unit.version
-        elif unit.wanted or (scene.is_lost(unit.path) and not unit.last):
+        elif unit.wanted or (scene.is_lost(unit.path) and not unit.substitute):
             entries[unit.path][unit.subject.name] = unit.wanted
     whole = {unit.subject for unit in units}
     edited = {*filter(has_entries, files.paths), *entries} - whole - scene.present.directories
@@ -120,8 +145,23 @@ def _contents(
         content = files.content_with(path, changes)
         if content.strip() or content == scene.backup.files.get(path):
             others[path] = content
+    others |= _records_of_subnets(scene, others)
     contents |= sorted(others.items())
     return {path: text for path, text in contents.items() if text != scene.present.files.get(path)}
+
+
+def _records_of_subnets(scene: Scene, written: Files) -> Files:
+    """Return IPAM's state with the records of the subnets that return, if any lacks its own."""
+    if not any(kind_of(path).group == SDN for path in written):
+        return {}
+    result = {**scene.present.files, **written}
+    returning = ipam.subnets_in(result) - ipam.subnets_in(scene.present.files)
+    if not (subnets := returning & ipam.unrecorded_subnets(result)):
+        return {}
+    path = ipam.state_path(result)
+    state = ipam.with_records(result.get(path, b""), sorted(subnets))
+    in_backup = scene.backup.files.get(path, b"")
+    return {path: in_backup if ipam.is_same_state(state, in_backup) else state}
 
 
 def _is_for_earlier_guest(
@@ -129,29 +169,36 @@ def _is_for_earlier_guest(
 ) -> bool:
     """Whether a revision was removed together with its guest, or its VMID was used again since."""
     if isinstance(unit.subject, EntryName):
-        named = guests_of(unit.path, unit.subject.name, unit.last or b"")
+        named = guests_of(unit.path, unit.subject.name, unit.substitute or b"")
         is_purged = unit.path in scene.present.files and files.may_be_purged(unit.path)
     else:
         named = {*filter(None, [guest_owning(unit.path)])}
         is_purged = True
     lost_at = files.past(unit.path).changed
-    is_reused = any(guests.past(vmid).created > lost_at for vmid in named)
+    is_reused = not without_earlier_guests(
+        unit.path, unit.substitute or b"", lost_at, lambda vmid: guests.past(vmid).created
+    ).strip()
     had_guest = any(vmid in scene.backup_places or vmid in scene.observed.guests for vmid in named)
     return is_reused or (is_purged and had_guest and named.isdisjoint(existing))
 
 
-def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> Files:
+def _last_revisions(
+    scene: Scene, guests: Guests, files: OtherFiles, units: Sequence[Unit]
+) -> Files:
     """Return the last revision of each lost file to write, without what earlier guests had."""
     last = {}
     outdated: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
     for unit in units:
         if not (scene.is_lost(unit.path) and unit.version):
             continue
+        if isinstance(unit.subject, int):
+            last[unit.path] = guests.last_revision(unit.subject) or b""
+            continue
         if not isinstance(unit.subject, EntryName):
-            last[unit.path] = unit.last or b""
+            last[unit.path] = unit.substitute or b""
             continue
         last[unit.path] = files.newest(unit.path)
-        if not unit.last:
+        if not unit.substitute:
             outdated[unit.path][unit.subject.name] = None
     last |= {
         path: with_entries(path, last[path], outdated[path]) for path in outdated if last[path]
@@ -159,38 +206,15 @@ def _last_revisions(scene: Scene, files: OtherFiles, units: Sequence[Unit]) -> F
     return {path: text for path, text in last.items() if text.strip()}
 
 
-def _is_objection(finding: Decision, scene: Scene, guests: Guests) -> bool:
+def _is_accepted(scene: Scene, guests: Guests, harm: Decision) -> bool:
     """Not even ``--exact`` replaces a later guest. ``--only`` can correct a mistyped storage."""
     selection = scene.selection
-    if finding.reason is Finding.IDENTITY_CHANGES and isinstance(finding.subject, int):
-        return not selection.is_exact or guests.has_later_identity(finding.subject)
-    if finding.reason is Finding.ASSET_LOST and selection.keys and not selection.is_exact:
+    if harm.reason is Finding.IDENTITY_CHANGES and isinstance(harm.subject, int):
+        return selection.is_exact and not guests.has_later_identity(harm.subject)
+    if harm.reason is Finding.ASSET_LOST and selection.keys and not selection.is_exact:
         storages = entries_of(STORAGES, scene.present.files.get(STORAGES, b""))
-        return not (storages and all(is_on_undefined_storage(x, storages) for x in finding.details))
-    is_accepted = selection.is_exact and finding.reason in ACCEPTABLE
-    return finding.kind is Kind.WARNING and not is_accepted
-
-
-def _step_back(units: Sequence[Unit], objections: Sequence[Decision]) -> None:
-    """Give each unit to which the check objects its next version, the backup's versions first.
-
-    If a guest was renumbered and then lost, only the newer VMID returns.
-    """
-    by_subject: defaultdict[object, list[Unit]] = defaultdict(list)
-    for unit in units:
-        if unit.version is not None:
-            for key in {unit.subject, unit.path}:
-                by_subject[key].append(unit)
-    concerned: dict[object, tuple[Unit, list[Decision]]] = {}
-    for each in objections:
-        path = each.subject.path if isinstance(each.subject, EntryName) else each.subject
-        for unit in by_subject[each.subject] or by_subject[path]:
-            concerned.setdefault(unit.subject, (unit, []))[1].append(each.as_kind(Kind.IMPOSSIBLE))
-    if not concerned:
-        raise CommandError("the restore would do harm that it cannot leave out: name fewer files")
-    from_backup = [each for each in concerned.values() if each[0].wanted is not None]
-    for unit, reasons in from_backup or concerned.values():
-        unit.reject(*reasons)
+        return bool(storages) and all(is_on_undefined_storage(x, storages) for x in harm.details)
+    return selection.is_exact
 
 
 def _corosync_conf(scene: Scene) -> Plan:

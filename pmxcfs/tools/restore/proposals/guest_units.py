@@ -3,8 +3,9 @@
 Whether a version fits the storages and the other files is not decided here, but by the check.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final
 
 from pmxcfs.core.pve import references
@@ -15,7 +16,6 @@ from pmxcfs.core.pve.guests import (
     AssetKind,
     guest_of,
     is_same_guest,
-    uid_of,
     with_uid_of,
     without_backup_lock,
 )
@@ -24,12 +24,14 @@ from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.plan import node_of, on_node
-from pmxcfs.tools.restore.proposals.evidence import PLACEHOLDER_LOCKS, LastChange
+from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
+from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS, Succession
 
 DESTROYING_TASKS: Final = frozenset({"qmdestroy", "vzdestroy"})
 CREATING_TASKS: Final = frozenset({"qmcreate", "vzcreate"})
 
+_NO_CHANGE: Final = LastChange()
 _SUSPENDED: Final = Asset(AssetKind.LOCK, "suspended")
 
 
@@ -39,6 +41,7 @@ class Guests:
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
         self._observed = scene.observed
+        self._pasts: dict[int, LastChange] = {}
         present = scene.present.files
         self._jobs = references.replication_jobs(present.get(REPLICATION, b""))
         self._ha_services = references.ha_services(present.get(HA_STATUS, b""))
@@ -55,11 +58,16 @@ class Guests:
     def units(self, inventory: Inventory) -> Iterator[Unit]:
         """Yield the selected guests that differ from the backup, or are lost."""
         for vmid in self.selected:
-            unit = Unit(vmid, self.path_of(vmid), self._wanted(vmid), self._last_revision(vmid))
+            unit = Unit(vmid, self.path_of(vmid), self._wanted(vmid), self.last_revision(vmid))
             if way_back := self._way_back(vmid):
                 misfiled = Kind.IMPOSSIBLE.of(vmid, Reason.OTHER_TYPE, command=way_back)
                 yield Unit(vmid, unit.path, None, None, [misfiled])
                 continue
+            if self._has_only_remnant(vmid):
+                unit.substitute = None
+                if unit.wanted is None:
+                    unit.objections.append(Kind.IMPOSSIBLE.of(vmid, Reason.LAST_IS_REMNANT))
+                    yield unit
             if unit.version is None or self.current(vmid) in (unit.version, self.in_backup(vmid)):
                 continue
             if unit.wanted is not None:
@@ -97,8 +105,34 @@ class Guests:
         return self._scene.backup.files.get(self._scene.backup_places.get(vmid, b"")) or None
 
     def past(self, vmid: int) -> LastChange:
-        """Return what the history knows of a guest."""
-        return self._observed.guests.get(vmid, LastChange())
+        """Return what the history knows of a guest, up to its last intact revision."""
+        if vmid not in self._pasts:
+            self._pasts[vmid] = self._recorded(vmid).without_remnants(
+                self.in_backup(vmid) or b"", partial(self._is_orphaned, vmid)
+            )
+        return self._pasts[vmid]
+
+    def _recorded(self, vmid: int) -> LastChange:
+        return self._observed.guests.get(vmid, _NO_CHANGE)
+
+    def _has_only_remnant(self, vmid: int) -> bool:
+        return not self.current(vmid).strip() and self.past(vmid).has_remnant
+
+    def _is_orphaned(self, vmid: int, volume: str) -> bool | None:
+        inventory, node = self._scene.context.inventory, node_of(self._recorded(vmid).path)
+        exists = inventory.has(node, volume)
+        if not exists:
+            return exists
+        is_own = inventory.volume(node, volume).vmid == vmid
+        return is_own and not self._holders[volume] - {vmid}
+
+    @cached_property
+    def _holders(self) -> defaultdict[str, set[int]]:
+        holders = defaultdict(set)
+        for vmid in self._scene.places:
+            for volume in guest_of(self.current(vmid)).volumes:
+                holders[volume].add(vmid)
+        return holders
 
     def path_of(self, vmid: int) -> bytes:
         """Return the path at which a guest's file is, or to which it would return."""
@@ -134,18 +168,16 @@ class Guests:
 
     def is_replaced(self, vmid: int) -> bool:
         """Whether the type, the history or the task log shows that a VMID was used again."""
-        old_path, path = self._scene.backup_places[vmid], self.path_of(vmid)
-        if old_path != path and on_node(old_path, "") != on_node(path, ""):
-            return True
         tasks = self._observed.tasks.get(vmid, ())
-        was_created = self.past(vmid).created or CREATING_TASKS & {*tasks}
+        was_created = self._recorded(vmid).created or CREATING_TASKS & {*tasks}
         was_destroyed = DESTROYING_TASKS & {*(tasks if vmid in self._scene.places else tasks[:-1])}
-        if not (was_created or was_destroyed):
-            return False
-        # It may have been restored from its vzdump backup. A MAC address alone does not show that.
-        in_backup = self.in_backup(vmid) or b""
-        has_identity = uid_of(in_backup) or "smbios1" in guest_of(in_backup).settings
-        return not (has_identity and is_same_guest(in_backup, self.newest(vmid)))
+        return Succession(
+            self._scene.backup_places[vmid],
+            self.in_backup(vmid) or b"",
+            self.path_of(vmid),
+            self.newest(vmid),
+            was_created=bool(was_created or was_destroyed),
+        ).is_recorded_reuse
 
     def has_later_identity(self, vmid: int) -> bool:
         """Whether the files prove that a guest is another one. People edit MACs, and even UUIDs."""
@@ -208,7 +240,8 @@ class Guests:
             return with_keys_of(self.newest(vmid), in_backup, selection.keys)
         return without_backup_lock(with_uid_of(self.newest(vmid), in_backup))
 
-    def _last_revision(self, vmid: int) -> bytes | None:
+    def last_revision(self, vmid: int) -> bytes | None:
+        """Return the last intact revision of a lost guest, unless the guest was destroyed."""
         if self.current(vmid).strip() or self._is_destroyed(vmid):
             return None
         return without_backup_lock(self.past(vmid).previous) or None

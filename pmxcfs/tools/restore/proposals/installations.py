@@ -7,13 +7,13 @@ from pmxcfs.core.corosync_conf.identity import cluster_of
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.pve.answers import RecordedVolumes
-from pmxcfs.core.pve.files import ROOT_CERTIFICATE, ROOT_KEY, WEB_KEY
+from pmxcfs.core.pve.files import ROOT_CERTIFICATE, ROOT_KEY, WEB_KEY, Role, kind_of
 from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY, ROOT_INODE
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, is_within
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
-from pmxcfs.tools.planner.plan import Files, Snapshot
+from pmxcfs.tools.planner.plan import Files, Snapshot, is_restorable
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,12 +114,25 @@ def lists_several_nodes(conf: bytes) -> bool:
 def is_same_installation(here: ThisHost, backup: Snapshot) -> bool:
     """Whether the host's keys are the successors of the backup's, and so are in use.
 
-    corosync's files do not count: they outlive a lost database, whose successor has new keys.
+    corosync's files and ``cluster-id`` do not count: they outlive a lost database or the removal of
+    all files, after which Proxmox VE makes new keys.
     """
     if not here.is_sound:
         return False
-    is_shared, differences = _compared(_marks(here.snapshot.files), _marks(backup.files))
-    return is_shared or not differences
+    ours = _marks(here.snapshot.files) | {"cluster-id": None}
+    is_shared, differences = _compared(ours, _marks(backup.files))
+    return is_shared or not (differences or is_wiped(here.snapshot.files, backup.files))
+
+
+def is_wiped(present: Files, backup: Files) -> bool:
+    """Whether all files were removed, apart from those that Proxmox VE creates by itself."""
+
+    def has_settings(files: Files) -> bool:
+        kinds = ((path, kind_of(path)) for path in files if is_restorable(path))
+        return any(kind.role is Role.SETTING and path != b"vzdump.cron" for path, kind in kinds)
+
+    has_old_key = any(x in backup and present.get(x) == backup[x] for x in (ROOT_KEY, WEB_KEY))
+    return has_settings(backup) and not has_settings(present) and not has_old_key
 
 
 def check_same_cluster(

@@ -14,12 +14,21 @@ from pmxcfs.core.pve.sections import Section, by_name, joined, sections_of
 from pmxcfs.core.terminal.output import join_words, printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file, is_within
-from pmxcfs.tools.check import Ask, ask_nothing, check_result
+from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.check.comparison import storage_not_asked
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Files, Plan, Snapshot, places_of
+from pmxcfs.tools.planner.plan import (
+    DIRECTORY,
+    FileChange,
+    Files,
+    Plan,
+    Snapshot,
+    files_after,
+    places_of,
+)
+from pmxcfs.tools.settling.settle import settle_as_one
 
 
 def plan_move(
@@ -34,11 +43,12 @@ def plan_move(
     """Return what is still to do. Applying any first part of it leaves the rest as the plan."""
     move = _Move(present, old, new)
     plan = move.rename() if is_rename else move.take_over(takes_all=takes_all)
-    after = present.after(plan.changes).files
-    findings = check_result(present.files, after, ask(present.files, after))
-    if harm := [each for each in findings if each.kind is Kind.WARNING]:
-        return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
-    findings += _doubts_about_volumes(plan, after, new, ask(present.files, after).inventory)
+    after = files_after(present.files, plan.changes)
+    context = ask(present.files, after)
+    settled = settle_as_one(present.files, plan.changes, context)
+    if settled.failures:
+        return settled
+    findings = [*settled.decisions, *_doubts_about_volumes(plan, after, new, context.inventory)]
     cannot_start = {each.subject for each in findings}
     decisions = (
         x for x in plan.decisions if x.reason is not Reason.CAN_RUN or x.subject not in cannot_start

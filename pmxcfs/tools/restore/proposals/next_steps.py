@@ -1,44 +1,55 @@
-"""Chooses, for each unit that a restore has left, the one command that would do more.
+"""Finds, for each unit that a restore has left, the one command that would do more.
 
-Each of these commands shows its own plan, and asks. ``--exact`` is only offered as a dry run, since
-the check may be right.
+This module only proposes consents, the smallest first: the unit's name, an undo, ``--only``, and
+``--exact``. Each is planned on the files as the restore leaves them, and is advised if that plan
+gives the unit. ``--exact`` is only advised as a dry run, since the check may be right.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from copy import copy
 from dataclasses import replace
 from enum import Enum
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
-from pmxcfs.core.pve.guest_config import Line, volume_name
-from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
-from pmxcfs.core.pve.guests import AssetKind, guest_of, is_same_guest
-from pmxcfs.core.pve.needs import Configuration, needs_of_guest
-from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result, unavailable_storages
-from pmxcfs.tools.check.inventory import Inventory, is_on_undefined_storage, storage_of
+from pmxcfs.core.pve.guest_keys import changed_keys
+from pmxcfs.core.pve.guests import AssetKind, guest_of
+from pmxcfs.core.pve.needs import Configuration
+from pmxcfs.tools.check import Finding, unavailable_storages
+from pmxcfs.tools.check.inventory import storage_of
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason, Subject
-from pmxcfs.tools.planner.plan import FileChange, NextStep, Plan, node_of
+from pmxcfs.tools.planner.plan import (
+    Consent,
+    FileChange,
+    NextStep,
+    Plan,
+    Snapshot,
+    node_of,
+    unit_at,
+    units_changed_by,
+)
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import Guests
-from pmxcfs.tools.restore.proposals.selection import Scene
+from pmxcfs.tools.restore.proposals.key_choice import Place, keys_to_take
+from pmxcfs.tools.restore.proposals.selection import Scene, Selection
+from pmxcfs.tools.settling.consents import smallest_consents
+from pmxcfs.tools.timeline.recorded import BeforeRevision
+from pmxcfs.tools.undo.proposals.cases import needs_no_force
+from pmxcfs.tools.undo.proposals.differences import Facts, Request
+from pmxcfs.tools.undo.proposals.plan import plan_undo
 
-_NEEDS_NAME: Final = {
-    Reason.SENSITIVE,
-    Reason.MAY_OVERWRITE_REPLICA,
-    Reason.MAY_BE_IN_DIRECTORY,
-    Reason.RULE_MISSING,
-}
-_DAMAGE: Final = frozenset({Reason.NEWER_PARTS_LOST, Reason.STILL_DAMAGED})
-_OVERRIDABLE: Final = ACCEPTABLE | {
-    Reason.HIBERNATED,
-    Reason.MAY_BE_EDITED_JOB,
-    Reason.NOTHING_TO_MIX,
-    *_DAMAGE,
-}
+PlanWith = Callable[[Snapshot, Selection], Plan]
+"""Plans another restore from the same backup, for other present files."""
+
+_Name = int | bytes | EntryName
+_Reasons = AbstractSet[Enum]
+
+_DAMAGE: Final = frozenset({Reason.NEWER_PARTS_LOST, Reason.STILL_DAMAGED, Reason.LAST_IS_REMNANT})
 _FORCEABLE: Final = {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
 """The objections to an undo that drops nothing, and that no storage could ever settle."""
 
@@ -46,243 +57,323 @@ _NO_VERSION_FITS: Final = {Reason.NOT_IN_BACKUP, Reason.ANOTHER_GUEST, Finding.I
 _NO_KEYS_FIT: Final = {Finding.IDENTITY_CHANGES, Finding.STORAGE_SILENT, Reason.HIBERNATED}
 """Without its storage's answer, ``--only`` could report success for a guest that lacks its disk."""
 
-_EXACT_DRY_RUN: Final = ("--exact", "--dry-run")
-
-_STATE_KEYS: Final = ("lock", "parent", "protect", "running", "snap", "templ", "unused", "vmstate")
-"""The beginnings of the keys that protect a guest, or keep track of its tasks and snapshots."""
-
-_IDENTITY_KEYS: Final = ("meta", "smbios1", "vmgenid")
-_KEYS_TIED_TO_DRIVES: Final = ("bios", "boot", "bootdisk")
+_EXACT: Final = Consent(is_exact=True)
 
 
-class _Place(NamedTuple):
-    """A guest's view of the storages. ``storages`` is None if storage.cfg may have lost one."""
+class _Goal(NamedTuple):
+    """A unit to get, and what to call it in a restore that only names it."""
 
-    node: str
-    storages: AbstractSet[bytes] | None
-    inventory: Inventory
-
-    def has(self, volume: str) -> bool | None:
-        """Whether a volume exists. A mistyped storage has none."""
-        if self.storages is not None and is_on_undefined_storage(volume, self.storages):
-            return False
-        return self.inventory.has(self.node, volume)
+    unit: _Name
+    names: tuple[_Name, ...] = ()
 
 
 def next_steps(
-    scene: Scene, guests: Guests, files: OtherFiles, context: Context, plan: Plan
+    scene: Scene, guests: Guests, files: OtherFiles, plan: Plan, plan_with: PlanWith
 ) -> list[NextStep]:
     """Return the commands that would do more than a plan."""
-    reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
-    steps: list[NextStep] = []
-    for each in plan.decisions:
-        if each.reason is Finding.STORAGE_ELSEWHERE and each.kind is Kind.IMPOSSIBLE:
-            steps += (NextStep(EntryName(STORAGES, storage_of(volume))) for volume in each.details)
-        elif each.kind is Kind.IMPOSSIBLE or each.reason is Reason.MAY_BE_IN_DIRECTORY:
-            reasons[each.subject].add(each.reason)
-        elif each.reason is Reason.ALSO_HAD:
-            steps.append(NextStep(dict(each.facts)["path"].encode()))
-    of_guests = {vmid: own for vmid, own in reasons.items() if isinstance(vmid, int)}
-    if of_guests:
-        steps += _GuestSteps(scene, guests, context, plan).steps(of_guests)
-    unfinished = {_path_of(each) for each in reasons if isinstance(each, bytes | EntryName)}
-    repaired = {x.path for x in plan.changes if _is_repaired(x, files.past(x.path))} - unfinished
-    for subject, own in reasons.items():
-        if isinstance(subject, bytes | EntryName):
-            path = _path_of(subject)
-            past = files.past(path)
-            if past.previous and not _DAMAGE.isdisjoint(reasons.get(path, ())):
-                # A user's secrets are in other files, which the same command has changed.
-                for other, its_past in scene.observed.files.items():
-                    if (
-                        its_past.previous
-                        and its_past.action == past.action
-                        and other not in repaired
-                    ):
-                        steps.append(_undo(other, its_past))
-            elif Reason.MAY_BE_DELETED in own:  # restore only accepts a name that the backup has
-                steps.append(NextStep(path) if path in scene.backup.files else _undo(path, past))
-            elif own <= _NEEDS_NAME:
-                name = files.name_for(subject)
-                steps.append(NextStep(name, sensitive_file=_path_of(name)))
-                if half := files.renewed_half(path):
-                    steps.append(NextStep(half, sensitive_file=path))
-            elif own <= _OVERRIDABLE | _NEEDS_NAME and path in scene.backup.files:
-                is_cron = kind_of(path).syntax is Syntax.CRON
-                steps.append(NextStep(path if is_cron else subject, _EXACT_DRY_RUN))
-    return steps
+    return _Advice(scene, guests, files, plan, plan_with).steps()
 
 
-def _is_repaired(change: FileChange, past: LastChange) -> bool:
-    """Whether a write replaces all entries that the file's last change has altered or removed."""
-    previous, present, result = (
-        entries_of(change.path, text if isinstance(text, bytes) else b"")
-        for text in (past.previous, change.before, change.after)
-    )
-    altered = (name for name, text in previous.items() if present.get(name) != text)
-    return all(result.get(name) != present.get(name) for name in altered)
-
-
-def _undo(path: bytes, past: LastChange, *options: str) -> NextStep:
-    return NextStep(path, options, past.while_previous, past.action)
-
-
-def _path_of(subject: bytes | EntryName) -> bytes:
-    return subject.path if isinstance(subject, EntryName) else subject
-
-
-class _GuestSteps:
-    """Prefers an undo, then ``--only``, and last a dry run of ``--exact``."""
-
-    def __init__(self, scene: Scene, guests: Guests, context: Context, plan: Plan) -> None:
+class _Advice:
+    def __init__(
+        self, scene: Scene, guests: Guests, files: OtherFiles, plan: Plan, plan_with: PlanWith
+    ) -> None:
         self._scene = scene
         self._guests = guests
-        self._context = replace(context, read=None)
-        self._result = scene.present.after(plan.changes).files
-        self._tree = Configuration(self._result)
-        self._past_storages = scene.observed.files.get(STORAGES, LastChange())
-        self._storages: set[bytes] | None = None
-        if not scene.is_lost(STORAGES) and all(x.path != STORAGES for x in plan.changes):
-            self._storages = {*entries_of(STORAGES, self._result[STORAGES])}
+        self._files = files
+        self._plan = plan
+        self._plan_with = plan_with
+        self._undo_points: defaultdict[int | None, list[int]] = defaultdict(list)
 
-    def steps(self, reasons: Mapping[int, AbstractSet[Enum]]) -> Iterator[NextStep]:
-        """Yield the step for each guest that has one, given the reasons why it stays."""
-        guests = self._guests
-        changed = [x for x in reasons if guests.current(x).strip() and guests.past(x).previous]
-        actions = Counter(past.action for past in self._scene.observed.guests.values())
-        del actions[None]
-        suspects = [
-            vmid
-            for vmid in changed
-            if self._is_suspect(vmid, reasons[vmid], actions[guests.past(vmid).action])
-        ]
-        undos = dict(self._undos(suspects))
-        keys = {}
-        for vmid, own in reasons.items():
-            if own & {Reason.NO_VERSION, Reason.LOCKED} or own == {Finding.NOT_A_MEMBER}:
-                continue
-            if own <= {*_NEEDS_NAME, Reason.NOTHING_TO_MIX}:
-                yield NextStep(vmid)
-            elif vmid in undos:
-                yield undos[vmid]
-            elif Finding.STORAGE_UNAVAILABLE in own and self._had_its_storages(vmid):
-                yield _undo(STORAGES, self._past_storages)
-            elif self._is_final(vmid, own):
-                continue
-            elif taken := self._keys(vmid, own):
-                keys[vmid] = taken
+    def steps(self) -> list[NextStep]:
+        """Return the commands for what has stayed, and then those for newer revisions."""
+        needed = smallest_consents(self._ladders().items(), self._given_with)
+        order = sorted(needed, key=lambda x: (not x.undo_before, x.is_exact, x.undo_before))
+        undone = {goal for each in needed if each.undo_before for goal in needed[each]}
+        newer = ((goal, undos) for goal, undos in self._newer_versions() if goal not in undone)
+        optional = smallest_consents(newer, self._given_with)
+        commands = [*self._with_joined_undos({x: needed[x] for x in order}), *optional.items()]
+        return [NextStep(consent, self._names(consent, goals)) for consent, goals in commands]
+
+    @cached_property
+    def _result(self) -> Snapshot:
+        return self._scene.present.after(self._plan.changes)
+
+    # The consents that may work
+
+    def _ladders(self) -> dict[_Goal, Iterator[Consent]]:
+        reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
+        ladders: dict[_Goal, Iterator[Consent]] = {}
+        for each in self._plan.decisions:
+            if each.reason is Finding.STORAGE_ELSEWHERE and each.kind is Kind.IMPOSSIBLE:
+                storages = (EntryName(STORAGES, storage_of(volume)) for volume in each.details)
+                ladders |= {_Goal(x, (x,)): iter([Consent(topic=STORAGES)]) for x in storages}
+            elif each.kind is Kind.IMPOSSIBLE or each.reason is Reason.MAY_BE_IN_DIRECTORY:
+                reasons[each.subject].add(each.reason)
+            elif each.reason is Reason.ALSO_HAD:
+                path = dict(each.facts)["path"].encode()
+                ladders[_Goal(path, (path,))] = iter([Consent()])
+        of_guests = {vmid: own for vmid, own in reasons.items() if isinstance(vmid, int)}
+        keys = self._keys(of_guests)
+        for vmid, own in of_guests.items():
+            if Finding.STORAGE_UNAVAILABLE in own and self._had_its_storages(vmid):
+                ladders[_Goal(STORAGES)] = self._undos(self._files.past(STORAGES))
             else:
-                yield NextStep(vmid, _EXACT_DRY_RUN)
-        # One command serves the guests for which the others' keys change nothing.
-        common = {key for each in keys.values() for key in each}
-        for vmid, taken in keys.items():
-            differing = changed_keys(self._afterwards(vmid), guests.in_backup(vmid) or b"")
-            chosen = common if common.intersection(differing) == taken else taken
-            yield NextStep(vmid, ("--only", ",".join(sorted(chosen))))
+                ladders[_Goal(vmid, (vmid,))] = self._for_guest(vmid, own, keys.get(vmid, ()))
+        unfinished = {_path_of(each) for each in reasons if isinstance(each, bytes | EntryName)}
+        for subject in reasons:
+            if isinstance(subject, bytes | EntryName):
+                path = _path_of(subject)
+                is_damaged = not _DAMAGE.isdisjoint(reasons.get(path, ()))
+                if is_damaged and self._files.past(path).previous:
+                    ladders |= self._undo_of_action(path, unfinished)
+                else:
+                    goal, ladder = self._for_file(subject, reasons[subject])
+                    ladders.setdefault(goal, ladder)
+        return ladders
 
-    def _is_suspect(self, vmid: int, reasons: AbstractSet[Enum], guests_in_action: int) -> bool:
+    def _for_guest(self, vmid: int, reasons: _Reasons, keys: tuple[str, ...]) -> Iterator[Consent]:
+        if Reason.LOCKED in reasons:  # its task is still changing it
+            return
+        # Naming a guest would also override a silent storage, which may have lost its disks.
+        if reasons <= {Reason.MAY_BE_IN_DIRECTORY, Reason.NOTHING_TO_MIX}:
+            yield Consent()
+        if self._is_suspect(vmid, reasons):
+            yield from self._undos(self._guests.past(vmid))
+        if keys:
+            yield Consent(keys=keys)
+        if not self._scene.selection.is_exact:
+            yield _EXACT
+
+    def _for_file(
+        self, subject: bytes | EntryName, reasons: _Reasons
+    ) -> tuple[_Goal, Iterator[Consent]]:
+        path = _path_of(subject)
+        past = self._files.past(path)
+        if Reason.MAY_BE_DELETED in reasons and not kind_of(path).group:
+            # A restore only accepts a name that the backup has.
+            is_in_backup = path in self._scene.backup.files
+            return _Goal(path, (path,)), iter([Consent()]) if is_in_backup else self._undos(past)
+        if kind_of(path).syntax is Syntax.CRON:
+            return _Goal(path, (path,)), iter([_EXACT])
+        name = self._files.name_for(subject)
+        half = self._files.renewed_half(path)
+        is_newer = subject == path and past.previous != self._scene.backup.files.get(path)
+        undos = self._undos(past) if is_newer and self._scene.is_lost(path) and not half else ()
+        consents = [*undos, Consent(topic=_topic_of(name, half)), _EXACT]
+        return _Goal(subject, (name, half) if half else (name,)), iter(consents)
+
+    def _undo_of_action(
+        self, path: bytes, unfinished: AbstractSet[bytes]
+    ) -> Iterator[tuple[_Goal, Iterator[Consent]]]:
+        """A user's secrets are in other files, which the same command has changed."""
+        past = self._files.past(path)
+        written = {change.path: change for change in self._plan.changes}
+        for other in self._scene.observed.files:
+            its_past = self._files.past(other)
+            if not its_past.previous or its_past.action != past.action:
+                continue
+            if other in unfinished:
+                yield _Goal(other, (other,)), iter([*self._undos(its_past), _EXACT])
+            elif other not in written or not _is_repaired(written[other], its_past):
+                yield _Goal(other, (other,)), self._undos(its_past)
+
+    def _newer_versions(self) -> Iterator[tuple[_Goal, Iterator[Consent]]]:
+        """Offer the previous revision of each lost or named unit that gets the backup's version."""
+        guests = self._guests
+        for each in self._plan.decisions:
+            unit = each.subject
+            if each.reason is not Reason.NEWER_VERSION:
+                continue
+            if isinstance(unit, int) and (
+                guests.is_named(unit) or not guests.current(unit).strip()
+            ):
+                yield _Goal(unit, (unit,)), self._undos(guests.past(unit))
+            elif isinstance(unit, bytes) and self._scene.is_lost(unit):
+                yield _Goal(unit, (unit,)), self._undos(self._files.past(unit))
+
+    def _undos(self, past: LastChange) -> Iterator[Consent]:
+        """Yield the undos that give a previous content. The files of one action share a command."""
+        if not (past.previous and past.while_previous):
+            return
+        points = self._undo_points[past.action]
+        if not any(each in past.while_previous for each in points):
+            points.append(self._first_change(past))
+        number = next(each for each in points if each in past.while_previous)
+        topic = str(past.action).encode()  # another action may have been deliberate
+        yield Consent(undo_before=number, topic=topic)
+        yield Consent(is_forced=True, undo_before=number, topic=topic)
+
+    def _first_change(self, past: LastChange) -> int:
+        """Return the earliest revision of its action before which a file had its previous text."""
+        numbers = self._changes_by_action[past.action]
+        return min((each for each in numbers if each in past.while_previous), default=past.changed)
+
+    @cached_property
+    def _changes_by_action(self) -> defaultdict[int | None, list[int]]:
+        numbers: defaultdict[int | None, list[int]] = defaultdict(list)
+        observed = self._scene.observed
+        for past in (*observed.guests.values(), *observed.files.values()):
+            numbers[past.action].append(past.changed)
+        return numbers
+
+    @cached_property
+    def _guests_by_action(self) -> Counter[int | None]:
+        actions = (past.action for past in self._scene.observed.guests.values())
+        return Counter(action for action in actions if action is not None)
+
+    def _is_suspect(self, vmid: int, reasons: _Reasons) -> bool:
         """Whether a guest's last change may be the accident, and is not a step of a task."""
-        before = guest_of(self._guests.past(vmid).previous)
-        now = guest_of(self._guests.current(vmid))
+        past, current = self._guests.past(vmid), self._guests.current(vmid)
+        if Reason.LAST_IS_REMNANT in reasons:
+            return True
+        if not (past.previous and current.strip()) or reasons == {Finding.NOT_A_MEMBER}:
+            return False
         if reasons & _DAMAGE:
             return True
+        before, now = guest_of(past.previous), guest_of(current)
         if changed := before.assets ^ now.assets:  # qm set first saves a value as a pending change
             is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
             return not is_applied and before.lock in (None, now.lock)
         if self._guests.is_named(vmid) and reasons & _NO_VERSION_FITS:
             return True
-        return guests_in_action > 1 or Reason.HIBERNATED in reasons
-
-    def _undos(self, vmids: Sequence[int]) -> Iterator[tuple[int, NextStep]]:
-        """Yield the undo of each guest's last change, if the check lets it pass or be forced."""
-        guests = self._guests
-        after = {**self._result, **{guests.path_of(x): guests.past(x).previous for x in vmids}}
-        objections = defaultdict(list)
-        for each in check_result(self._result, after, self._context) if vmids else ():
-            if each.kind is Kind.WARNING:
-                objections[each.subject].append(each)
-        passing = [x for x in vmids if all(self._drops_nothing(x, each) for each in objections[x])]
-        if len(passing) < len(vmids):  # the others may only pass together with the refused ones
-            yield from self._undos(passing)
-            return
-        for vmid in vmids:
-            options = ("--force",) if objections[vmid] else ()
-            yield vmid, _undo(guests.path_of(vmid), guests.past(vmid), *options)
-
-    def _drops_nothing(self, vmid: int, objection: Decision) -> bool:
-        """A snapshot that is cut off counts as another one with the same name."""
-        if objection.reason is not Finding.ASSET_LOST:
-            return objection.reason in _FORCEABLE
-        before = guest_of(self._guests.past(vmid).previous)
-        now = guest_of(self._guests.current(vmid))
-        dropped = {*map(str, now.assets)} - {*map(str, before.assets)}
-        return all(self._place(vmid).has(x) is False for x in dropped & {*objection.details})
+        return self._guests_by_action[past.action] > 1 or Reason.HIBERNATED in reasons
 
     def _had_its_storages(self, vmid: int) -> bool:
         """Whether the previous revision of storage.cfg has all that a guest needs."""
-        path, previous = self._guests.path_of(vmid), self._past_storages.previous
-        files = {STORAGES: previous, path: self._result[path]}
+        path, previous = self._guests.path_of(vmid), self._files.past(STORAGES).previous
+        files = {STORAGES: previous, path: self._result.files[path]}
         return bool(previous) and not unavailable_storages(files)[vmid]
 
-    def _is_final(self, vmid: int, reasons: AbstractSet[Enum]) -> bool:
-        """Whether no option would write the backup's version."""
-        if self._guests.in_backup(vmid) is None or self._scene.selection.is_exact:
-            return True
-        is_later = Finding.IDENTITY_CHANGES in reasons and self._guests.has_later_identity(vmid)
-        return is_later or not reasons <= _OVERRIDABLE
+    def _keys(self, reasons: Mapping[int, _Reasons]) -> dict[int, tuple[str, ...]]:
+        """Return the keys for each guest. Guests share a command if its other keys do nothing."""
+        guests = self._guests
+        tree = Configuration(self._result.files) if reasons else Configuration({})
+        own = {
+            vmid: keys_to_take(
+                guests.path_of(vmid),
+                tree,
+                in_backup,
+                self._place(vmid),
+                checks_needs=Finding.REFERENCE_BROKEN in of_guest,
+            )
+            for vmid, of_guest in reasons.items()
+            if (in_backup := guests.in_backup(vmid))
+            if not (of_guest & _NO_KEYS_FIT or self._scene.selection.keys)
+        }
+        common = {key for each in own.values() for key in each}
+        chosen = {}
+        for vmid, keys in own.items():
+            differing = changed_keys(tree.guest(vmid), guests.in_backup(vmid) or b"")
+            is_served = bool(keys) and common.intersection(differing) == keys
+            chosen[vmid] = tuple(sorted(common if is_served else keys))
+        return chosen
 
-    def _keys(self, vmid: int, reasons: AbstractSet[Enum]) -> set[str]:
-        current = self._afterwards(vmid)
-        if reasons & _NO_KEYS_FIT or self._scene.selection.keys or not current.strip():
-            return set()
-        in_backup = self._guests.in_backup(vmid) or current
-        repeated = {x for x, lines in guest_of(current).blocks[0].settings.items() if lines[1:]}
-        has_lost_header = any(x != "description" and "." not in x for x in repeated)
-        if has_lost_header or is_same_guest(current, in_backup) is False:
-            return set()
-        keys = {*_keys_to_take(current, in_backup, self._place(vmid))}
-        if Finding.REFERENCE_BROKEN in reasons:
-            path = self._guests.path_of(vmid)
-            needs = {x: needs_of_guest(path, with_keys_of(b"", in_backup, [x])) for x in keys}
-            keys = {key for key in keys if all(map(self._tree.provides, needs[key]))}
-        # A file without any volume may be all that is left of another guest.
-        return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()
+    def _place(self, vmid: int) -> Place:
+        node = node_of(self._guests.path_of(vmid))
+        return Place(node, self._intact_storages, self._scene.context.inventory)
 
-    def _afterwards(self, vmid: int) -> bytes:
-        return self._result.get(self._guests.path_of(vmid), b"")
+    @cached_property
+    def _intact_storages(self) -> AbstractSet[bytes] | None:
+        content = self._scene.present.files.get(STORAGES, b"")
+        is_intact = bool(content.strip()) and content == self._result.files[STORAGES]
+        return entries_of(STORAGES, content).keys() if is_intact else None
 
-    def _place(self, vmid: int) -> _Place:
-        return _Place(node_of(self._guests.path_of(vmid)), self._storages, self._context.inventory)
+    # The proof
+
+    def _names(self, consent: Consent, goals: Sequence[_Goal]) -> tuple[_Name, ...]:
+        """Return the arguments of a command."""
+        units = [goal.unit for goal in goals]
+        if consent.undo_before:
+            units = [self._guests.path_of(x) if isinstance(x, int) else _path_of(x) for x in units]
+        elif not consent.is_exact:
+            units = [name for goal in goals for name in goal.names]
+        return tuple(dict.fromkeys(units))
+
+    def _given_with(self, consent: Consent, goals: Sequence[_Goal]) -> list[_Goal]:
+        """Plan a command, and return the goals that it changes without a failure."""
+        names = self._names(consent, goals)
+        if consent.undo_before:
+            plan = self._undo_plan(consent, [x for x in names if isinstance(x, bytes)])
+        else:
+            plan = self._plan_with(self._result, self._selection(consent, names))
+        refusals = [*plan.failures]
+        if consent.is_forced:
+            refusals += (x for x in plan.of_kind(Kind.WARNING) if not self._drops_nothing(x))
+        failed = {
+            unit_at(x.subject) if isinstance(x.subject, bytes) else x.subject for x in refusals
+        }
+        changed = {unit for change in plan.changes for unit in units_changed_by(change)}
+        changed |= {unit_at(change.path) for change in plan.changes}
+        return [goal for goal in goals if goal.unit in changed and goal.unit not in failed]
+
+    def _selection(self, consent: Consent, names: Sequence[_Name]) -> Selection:
+        """Return what a restore with these arguments selects. It only knows the backup's names."""
+        backup = self._scene.backup
+        paths = {x for x in names if x in backup.files or x in backup.directories}
+        scopes = {x for x in paths if isinstance(x, bytes)}
+        for vmid in (x for x in names if isinstance(x, int) and x in self._known_guests):
+            scopes.add(self._scene.backup_places.get(vmid) or self._guests.path_of(vmid))
+        entries = frozenset(
+            each
+            for each in names
+            if isinstance(each, EntryName)
+            if each.name in entries_of(each.path, backup.files.get(each.path, b""))
+        )
+        named = frozenset(scopes - backup.directories)
+        return Selection(frozenset(scopes), named, consent.is_exact, entries, consent.keys)
+
+    @cached_property
+    def _known_guests(self) -> set[int]:
+        return set(self._guests.vmids)
+
+    def _undo_plan(self, consent: Consent, paths: Sequence[bytes]) -> Plan:
+        observed, context = self._scene.observed, self._scene.context
+        if observed.timeline is None:
+            return Plan()
+        inventory = copy(context.inventory)
+        inventory.at_backup = None  # an undo knows no backup
+        context = replace(context, inventory=inventory, is_single_file=False)
+        planned = frozenset(change.path for change in self._plan.changes)
+        facts = Facts(
+            observed.timeline, self._result, observed.objection, lambda *_: context, planned
+        )
+        target = BeforeRevision(consent.undo_before)
+        return plan_undo(facts, Request(target, paths, is_forced=consent.is_forced))
+
+    def _drops_nothing(self, harm: Decision) -> bool:
+        """Whether ``--force`` may be advised. A cut-off snapshot counts as another of that name."""
+        vmid = unit_at(harm.subject) if isinstance(harm.subject, bytes) else None
+        if harm.reason is not Finding.ASSET_LOST or not isinstance(vmid, int):
+            return harm.reason in _FORCEABLE or needs_no_force(harm.reason)
+        before = guest_of(self._guests.past(vmid).previous)
+        dropped = {*harm.details} - {*map(str, before.assets)}
+        return all(self._place(vmid).has(each) is False for each in dropped)
+
+    def _with_joined_undos(
+        self, commands: dict[Consent, list[_Goal]]
+    ) -> Iterator[tuple[Consent, list[_Goal]]]:
+        """If some files of an action need ``--force``, one command serves the others too."""
+        for forced in [each for each in commands if each.is_forced]:
+            plain = forced._replace(is_forced=False)
+            goals = [*commands.get(plain, ()), *commands[forced]]
+            if plain in commands and self._given_with(forced, goals) == goals:
+                commands[forced] = goals
+                del commands[plain]
+        yield from commands.items()
 
 
-def _keys_to_take(current: bytes, in_backup: bytes, place: _Place) -> list[str]:
-    """Return the keys that differ from the backup's, unless they belong to disks or tasks."""
-    now, then = guest_of(current), guest_of(in_backup)
-    keys = []
-    has_other_drives = False
-    for key in changed_keys(current, in_backup):
-        line, old = now.lines.get(key), then.lines.get(key)
-        if key.startswith(_STATE_KEYS) or (key in _IDENTITY_KEYS and line):
-            continue
-        if old and old.is_disk and not line and _is_unnamed(old, now.volumes, place):
-            return []  # the guest would stay without its disk, or get an outdated one
-        if not any(each and each.is_disk for each in (line, old)) or (
-            line and old and _may_take_drive(line, old, now.volumes, place)
-        ):
-            keys.append(key)
-        elif not (line and old):
-            has_other_drives = True
-    return [key for key in keys if not (has_other_drives and key in _KEYS_TIED_TO_DRIVES)]
+def _is_repaired(change: FileChange, past: LastChange) -> bool:
+    """Whether a write replaces all entries that the file's last change has altered or removed."""
+    previous, present, result = (entries_of(change.path, x) for x in (past.previous, *change.texts))
+    altered = (name for name, text in previous.items() if present.get(name) != text)
+    return all(result.get(name) != present.get(name) for name in altered)
 
 
-def _is_unnamed(old: Line, in_use: AbstractSet[str], place: _Place) -> bool:
-    """Whether a drive's volume may still exist, although the guest's file no longer names it."""
-    return any(place.has(x) is not False and volume_name(x) not in in_use for x in old.volumes)
+def _topic_of(name: bytes | EntryName, half: bytes | None) -> bytes:
+    """Each file gets its own command, except for the two halves of a key pair."""
+    return min(_path_of(name), half) if half else _path_of(name)
 
 
-def _may_take_drive(line: Line, old: Line, in_use: AbstractSet[str], place: _Place) -> bool:
-    """Whether a drive has other options, or a missing volume in place of one that exists."""
-    if line.source == old.source:
-        return line.option("size") in ("", old.option("size"))
-    is_missing = all(place.has(each) is False for each in line.volumes)
-    return is_missing and bool(place.has(old.source)) and _is_unnamed(old, in_use, place)
+def _path_of(subject: bytes | EntryName) -> bytes:
+    return subject.path if isinstance(subject, EntryName) else subject

@@ -28,7 +28,7 @@ from pmxcfs.core.pve.files import (
     owner_of,
 )
 from pmxcfs.core.pve.guest_keys import keys_in
-from pmxcfs.core.pve.guests import AssetKind, guest_of
+from pmxcfs.core.pve.guests import AssetKind, guest_of, without_backup_lock
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
@@ -37,9 +37,11 @@ from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.comparison import Comparison
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import Files, is_restorable, members_of, node_of, places_of
+from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import DESTROYING_TASKS, Guests
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
+from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
 
 
 class Report:
@@ -100,22 +102,27 @@ class Report:
             is_newer = isinstance(unit.subject, int) and unit.subject not in scene.backup_places
             was_deleted = is_newer and Finding.ASSET_DELETED in {x.reason for x in unit.objections}
             yield from (x.as_kind(Kind.NOTE) if was_deleted else x for x in unit.objections)
+            if is_lost and self._past(unit).has_remnant:
+                subject = unit.subject if isinstance(unit.subject, int) else unit.path
+                yield Kind.IMPOSSIBLE.of(subject, Reason.LAST_IS_REMNANT)
             return
         if unit.wanted is None:
             if unit.path not in self._written:
                 return
-            if unit.objections or not self._is_in_backup(unit):
+            if unit.objections or not self._is_as_in_backup(unit):
                 yield Kind.EFFECT.of(unit.subject, Reason.FROM_HISTORY)
             for each in unit.objections:
                 yield Kind.NOTE.of(
                     each.subject, each.reason, each.details, **dict(each.facts), not_used="backup"
                 )
-        elif is_lost and unit.last is None and not self._files.past(unit.path).previous:
+        elif is_lost and unit.substitute is None and not self._past(unit).previous:
             subject = unit.subject if isinstance(unit.subject, int) else unit.path
             yield Kind.UNCHECKED.of(subject, Reason.FROM_BACKUP_ONLY)
         elif unit.subject == unit.path and self._replaces_what_may_be_in_use(unit):
             what = kind_of(unit.path).description
             yield Kind.UNCHECKED.of(unit.path, Reason.REPLACED_ON_REQUEST, what=what)
+        if unit.wanted is not None and self._has_newer_version(unit, unit.wanted):
+            yield Kind.NOTE.of(unit.subject, Reason.NEWER_VERSION)
         if isinstance(unit.subject, int):
             yield from self._caveats_of_guest(unit.subject, unit)
 
@@ -123,10 +130,36 @@ class Report:
         is_setting = kind_of(unit.path).role is Role.SETTING
         return not is_setting and unit.wanted != self._files.newest(unit.path)
 
-    def _is_in_backup(self, unit: Unit) -> bool:
+    def _past(self, unit: Unit) -> LastChange:
+        if isinstance(unit.subject, int):
+            return self._guests.past(unit.subject)
+        return self._files.past(unit.path)
+
+    def _has_newer_version(self, unit: Unit, written: bytes) -> bool:
+        """Whether a unit's previous revision is neither its new version nor its present one."""
+        previous, present = self._past(unit).previous, self._scene.present.files.get(unit.path, b"")
         if isinstance(unit.subject, EntryName):
-            return unit.subject.name in entries_of(unit.path, self._backup.get(unit.path, b""))
-        return False
+            previous, present = (
+                entries_of(unit.path, each).get(unit.subject.name, b"")
+                for each in (previous, present)
+            )
+            known = (meaning_of(unit.path, each) for each in (written, present))
+            return bool(previous) and meaning_of(unit.path, previous) not in known
+        if previous in (b"", written, present) or self._scene.selection.keys:
+            return False
+        if not isinstance(unit.subject, int):
+            return True
+        is_step_of_task = bool(present.strip()) and any(
+            each.kind in (AssetKind.LOCK, AssetKind.PENDING) for each in guest_of(previous).assets
+        )
+        is_backups = without_backup_lock(previous) in (written, self._in_backup(unit.subject))
+        return not (is_step_of_task or is_backups or guest_of(previous).lock in PLACEHOLDER_LOCKS)
+
+    def _is_as_in_backup(self, unit: Unit) -> bool:
+        if not isinstance(unit.subject, EntryName):
+            return False
+        old = entries_of(unit.path, self._backup.get(unit.path, b"")).get(unit.subject.name, b"")
+        return meaning_of(unit.path, old) == meaning_of(unit.path, unit.substitute or b"")
 
     def _caveats_of_guest(self, vmid: int, unit: Unit) -> Iterator[Decision]:
         guests = self._guests
@@ -145,7 +178,7 @@ class Report:
             )
         if lock := guest_of(unit.version or b"").lock:
             yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
-        if guests.is_running(vmid) and unit.version != unit.last:
+        if guests.is_running(vmid) and unit.version != unit.substitute:
             yield Kind.EFFECT.of(vmid, Reason.IS_RUNNING)
 
     def _newer_units(self) -> Iterator[Decision]:

@@ -11,7 +11,7 @@ from pmxcfs.core.pve.files import HA_RESOURCES, Role, kind_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.tools.check import ACCEPTABLE, Ask, Finding, ask_nothing, check_result
+from pmxcfs.tools.check import Ask, Finding, ask_nothing, check_result
 from pmxcfs.tools.planner.decisions import Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import (
@@ -21,9 +21,11 @@ from pmxcfs.tools.planner.plan import (
     Files,
     Plan,
     Snapshot,
+    files_after,
     places_of,
 )
 from pmxcfs.tools.planner.replicas import replica_objection
+from pmxcfs.tools.settling.settle import settle_as_one
 
 
 def plan_revert(
@@ -64,20 +66,19 @@ def plan_revert(
             f"To get a file's earlier content anyway, run pmxcfs-ctl restore --exact "
             f"RESTORE-POINT/{DATABASE_NAME} FILE"
         )
-    after = present.after(plan.changes).files
+    after = files_after(present.files, plan.changes)
     context = replace(ask(present.files, after), members=members, origin=origin or {})
-    findings = check_result(present.files, after, context)
     # The operator asks for the earlier state with its faults, but not for harm to what came later.
-    at_once = findings
-    if origin:
-        at_once = check_result(Snapshot(origin).after(changes).files, origin, context)
-    wanted = {
-        x for x in at_once if x.reason in ACCEPTABLE and x.reason is not Finding.ASSET_DELETED
+    reverted = (files_after(origin, changes), origin) if origin else (present.files, after)
+    earlier_faults = {
+        each
+        for each in check_result(*reverted, context)
+        if each.reason is not Finding.ASSET_DELETED
     }
-    harm = [each for each in findings if each.kind is Kind.WARNING and each not in wanted]
-    if harm:
-        return Plan([], [each.as_kind(Kind.IMPOSSIBLE) for each in harm])
-    plan.decisions[:0] = [*effects_of(plan.changes), *findings]
+    settled = settle_as_one(present.files, plan.changes, context, earlier_faults.__contains__)
+    if settled.failures:
+        return settled
+    plan.decisions[:0] = [*effects_of(plan.changes), *settled.decisions]
     return plan
 
 

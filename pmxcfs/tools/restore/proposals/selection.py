@@ -1,14 +1,17 @@
-"""What a restore is asked for, the facts that it has, and the units that it decides on."""
+"""What a restore is asked for, and the facts that it has."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.tools.planner.decisions import Decision, EntryName
+from pmxcfs.tools.check import Context
+from pmxcfs.tools.planner.decisions import EntryName
 from pmxcfs.tools.planner.plan import Snapshot, members_of, parents_of, places_of
 from pmxcfs.tools.restore.proposals.evidence import Observed
+from pmxcfs.tools.restore.proposals.installations import is_wiped
+from pmxcfs.tools.settling.settle import Proposal
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,7 @@ class Scene:
     backup: Snapshot
     observed: Observed
     selection: Selection
+    context: Context
 
     @cached_property
     def places(self) -> Mapping[int, bytes]:
@@ -70,37 +74,20 @@ class Scene:
             return {self.observed.node}
         return members_of(self.present.files) or members_of({COROSYNC_CONF: self.observed.conf})
 
+    @cached_property
+    def is_wiped(self) -> bool:
+        """Whether all files were removed."""
+        return is_wiped(self.present.files, self.backup.files)
+
+    def has_lost_directory(self, path: bytes) -> bool:
+        """Whether a file is gone together with its whole directory."""
+        directory = path.rpartition(b"/")[0]
+        return self.is_wiped or (bool(directory) and directory not in self.present.directories)
+
     def is_lost(self, path: bytes) -> bool:
         """Whether a file is missing or empty."""
         return not self.present.files.get(path, b"").strip()
 
 
-@dataclass(slots=True)
-class Unit:
-    """A guest, an entry or a whole file that differs from the backup, or is lost.
-
-    Attributes:
-        wanted: the backup's version, until there is an objection to it.
-        last: the last revision of a lost unit, which it gets if it does not get the backup's.
-        objections: why it does not get a version.
-    """
-
-    subject: int | bytes | EntryName
-    path: bytes
-    wanted: bytes | None
-    last: bytes | None = None
-    objections: list[Decision] = field(default_factory=list)
-
-    @property
-    def version(self) -> bytes | None:
-        """The version that it gets; None if it stays as it is."""
-        return self.last if self.wanted is None else self.wanted
-
-    def reject(self, *objections: Decision) -> None:
-        """Go on to the next version, if there is any objection to this one."""
-        if not objections:
-            return
-        self.objections += objections
-        if self.wanted is None or self.wanted == self.last:
-            self.last = None
-        self.wanted = None
+Unit = Proposal[bytes]
+"""A unit that differs from the backup or is lost, with the texts that it may get."""

@@ -23,6 +23,7 @@ from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.settling.understood import doubtful_keys, is_understood
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
 
@@ -76,6 +77,11 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
             yield warn(path, UndoReason.CREDENTIALS_IN_USE)
         else:
             yield warn(path, UndoReason.LASTING_FILE, what=kind.description)
+    elif (
+        not _is_asked_for(path, request)
+        and (parts := _parts_not_understood(difference)) is not None
+    ):
+        yield warn(path, UndoReason.NOT_UNDERSTOOD, parts)
     if kind_of(path).syntax is Syntax.USERS and difference.content:
         yield from _login_risks(difference, difference.content, facts, request)
     if reason := _mixed_authors(difference):
@@ -96,6 +102,11 @@ def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
     if reason is UndoReason.CHANGES_TYPE:
         return request.is_exact
     return is_named and (request.is_forced or reason not in _NEED_FORCE)
+
+
+def needs_no_force(reason: Enum) -> bool:
+    """Whether a warning is of a risk that the operator accepts by naming the path."""
+    return isinstance(reason, UndoReason) and reason not in _NEED_FORCE
 
 
 def as_fact(path: bytes) -> str:
@@ -129,6 +140,25 @@ def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
     if kind_of(path).role is Role.SECRET and has_entries(path) and difference.text.strip():
         return entries_of(path, old) != entries_of(path, difference.text)
     return rolled_back(path, difference.text, old) != old
+
+
+def _is_asked_for(path: bytes, request: Request) -> bool:
+    """A file that Proxmox VE does not know is also asked for with the directory that it is in."""
+    return path in request.named or not (kind_of(path).module or b"" in request.named)
+
+
+def _parts_not_understood(difference: Difference) -> list[str] | None:
+    """Return the entries that may not be replaced unasked; an empty list for a whole file."""
+    path, now, old = difference.path, difference.text, difference.content
+    kind = kind_of(path)
+    is_replaced = bool(now.strip()) and isinstance(difference.goal.state, bytes)
+    if not is_replaced or kind.role is not Role.SETTING or is_understood(path):
+        return None
+    if not kind.reverts:
+        return []
+    present, wanted = (entries_of(path, text) for text in (now, old or b""))
+    names = [x for x in present if x in wanted and doubtful_keys(path, present[x], wanted[x])]
+    return sorted(map(printable, names)) or None
 
 
 def _login_risks(
@@ -189,7 +219,8 @@ def _guest_risks(difference: Difference, guest: GuestPast, facts: Facts) -> Iter
         yield warn(path, UndoReason.GUEST_STAYS_ON_NODE)
     elif difference.present is ABSENT and guest.changes[-1].path != path:
         yield warn(path, UndoReason.GUEST_WAS_ELSEWHERE)
-    if guest.is_reused and is_same_guest(difference.content or b"", difference.last_text) is None:
+    has_other_marks = is_same_guest(difference.content or b"", difference.last_text) is False
+    if guest.is_reused and not has_other_marks:
         yield warn(path, UndoReason.VMID_REUSED)  # which the result check cannot see
     locks = (lock_of(facts.timeline.text_of(each.after)) for each in guest.changes)
     if difference.content and "rollback" in locks:

@@ -8,13 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from hashlib import sha256
-from itertools import pairwise
 from typing import NamedTuple
 
 from pmxcfs.core.corosync_conf.editing import ConfError, raise_version
 from pmxcfs.core.corosync_conf.parser import version_of
 from pmxcfs.core.pve.files import STORAGES, Role, Syntax, kind_of
-from pmxcfs.core.pve.guests import is_same_guest, lock_of, with_uid_of
+from pmxcfs.core.pve.guests import lock_of, with_uid_of
 from pmxcfs.core.pve.kept_on_rollback import united_ids
 from pmxcfs.core.pve.references import local_disks
 from pmxcfs.core.pve.sections import by_name
@@ -22,6 +21,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.planner import plan
+from pmxcfs.tools.settling.vmids import Succession, last_creation
 from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     DIRECTORY,
@@ -63,12 +63,14 @@ class Facts:
         objection: returns why the guest at a path must keep its configuration, for example because
             it is running. The answer can take seconds, so it is only requested when it matters.
         ask: gives the result check the answers of the storages, and of Proxmox's parsers.
+        planned: the paths that another plan is about to write. ``present`` has their new content.
     """
 
     timeline: Timeline
     present: plan.Snapshot
     objection: Callable[[bytes], str | None] = field(default=lambda path: None)
     ask: Ask = ask_nothing
+    planned: frozenset[bytes] = frozenset()
 
     def text_at(self, path: bytes) -> bytes:
         """Return the present content of a file; empty if there is no file."""
@@ -207,7 +209,7 @@ def _describe(own_goal: TargetState, facts: Facts, target: Target) -> Difference
     former = _goal_on_former_node(own_goal, facts, target)
     goal = own_goal
     if former is not None:
-        goal = TargetState(path, former.state, _guest_changes(former, facts.timeline), former.gap)
+        goal = TargetState(path, former.state, guest_changes(former, facts.timeline), former.gap)
     last_text = text if text.strip() else _last_content(goal, facts.timeline)
     last_state = own_goal.undone[-1].after
     guest = _guest_past(goal, former, last_text, facts)
@@ -220,7 +222,7 @@ def _describe(own_goal: TargetState, facts: Facts, target: Target) -> Difference
         text=text,
         last_text=last_text,
         content=content,
-        is_recorded=last_state in (present, UNKNOWN),
+        is_recorded=last_state in (present, UNKNOWN) or path in facts.planned,
         only_advances=_only_advances(goal, present, text, facts.timeline),
         guest=guest,
     )
@@ -264,19 +266,20 @@ def _guest_past(
     guest = parse_guest_path(goal.path)
     if guest is None:
         return None
-    changes = _guest_changes(goal, facts.timeline)
+    changes = guest_changes(goal, facts.timeline)
     old = facts.timeline.text_of(goal.state)
     others = facts.timeline.other_paths_of_guest(goal.path)
     now_at = None
     if facts.state_at(goal.path) is ABSENT:
         now_at = next((other for other in others if other in facts.present.files), None)
     if now_at is None:
-        is_reused = _is_reused(old, last_text, changes)
+        is_reused = bool(old) and _is_reused(goal, goal.path, last_text, facts.timeline)
         came_from = None if former is None else former.path
         return GuestPast(guest.vmid, changes, is_reused, came_from=came_from)
     first = goal.undone[0]
-    has_other_type = not _is_same_type(goal.path, now_at) and first.revision.target != now_at
-    is_reused = has_other_type or _is_reused(old, facts.text_at(now_at), changes)
+    # A file that was only moved into the directory of the other type is still the same guest.
+    later_path = goal.path if first.revision.target == now_at else now_at
+    is_reused = _is_reused(goal, later_path, facts.text_at(now_at), facts.timeline)
     # A migration locks the guest before it renames the file. move-node and mv only rename it.
     if first.revision.target != now_at or is_reused or lock_of(old):
         return GuestPast(guest.vmid, changes, is_reused, now_at)
@@ -304,33 +307,21 @@ def _goal_on_former_node(goal: TargetState, facts: Facts, target: Target) -> Tar
         return None
     timeline = facts.timeline
     for former in timeline.goals(timeline.other_paths_of_guest(goal.path), target):
-        if former.state is ABSENT or not _is_same_type(goal.path, former.path):
+        if former.state is ABSENT:
             continue
-        old = timeline.text_of(former.state)
-        if not _is_reused(old, facts.text_at(goal.path), _guest_changes(former, timeline)):
+        if not _is_reused(former, goal.path, facts.text_at(goal.path), timeline):
             return former
     return None
 
 
-def _guest_changes(goal: TargetState, timeline: Timeline) -> list[Transition]:
+def guest_changes(goal: TargetState, timeline: Timeline) -> list[Transition]:
     """Return the changes of a VMID on all nodes, from the oldest change to undo onwards."""
     places = [goal.path, *timeline.other_paths_of_guest(goal.path)]
     changes = in_order(each for path in places for each in timeline.paths[path])
     return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
 
 
-def _is_same_type(path: bytes, other: bytes) -> bool:
-    """Whether two guest configuration paths have the same guest type (VM or container)."""
-    return path.split(b"/")[-2] == other.split(b"/")[-2]
-
-
-def _is_reused(old: bytes, last: bytes, changes: Sequence[Transition]) -> bool:
-    """Whether a VMID has passed to another guest during ``changes``, from ``old`` to ``last``.
-
-    If the files have no mark to compare, it counts that one action has removed the guest and
-    another has created it. An editor does both in one.
-    """
-    if (is_same := is_same_guest(old, last)) is not None:
-        return not is_same
-    pairs = pairwise(changes)
-    return any(x.revision.action == "delete" and x.action != later.action for x, later in pairs)
+def _is_reused(old: TargetState, path: bytes, text: bytes, timeline: Timeline) -> bool:
+    """Whether the guest that has ``text`` at ``path`` is another one than that of the target."""
+    was_created = last_creation(timeline, guest_changes(old, timeline)) > 0
+    return Succession(old.path, timeline.text_of(old.state), path, text, was_created).is_reused

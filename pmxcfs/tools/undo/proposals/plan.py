@@ -3,7 +3,7 @@
 1. ``differences`` finds the paths that differ from their state at the target.
 2. ``cases`` judges each path by itself.
 3. Paths that depend on a refused one are refused too.
-4. ``findings`` checks the result. If that leaves more out, steps 3 and 4 are repeated.
+4. ``settle`` checks the result. If that leaves more out, steps 3 and 4 are repeated.
 
 The subject of each decision is a path, or an entry of a file. A path that is left out has an
 ``IMPOSSIBLE`` or a ``KEPT`` decision for each reason. Only the former makes the undo incomplete.
@@ -12,24 +12,34 @@ An entry that is left out stays as it is, while the rest of its file goes back.
 Source: docs/undo.md, "What an undo changes".
 """
 
+from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from pmxcfs.core.pve.entries import Changes, entries_of, meaning_of, unreadable_in, with_entries
+from pmxcfs.core.pve.entries import (
+    entries_of,
+    has_entries,
+    meaning_of,
+    unreadable_in,
+    with_entries,
+)
 from pmxcfs.core.pve.files import kind_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Finding
-from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import DIRECTORY as A_DIRECTORY
-from pmxcfs.tools.planner.plan import FileChange, Plan
+from pmxcfs.tools.planner.plan import Consent, FileChange, Plan, unit_at
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.settling.consents import smallest_consents
+from pmxcfs.tools.settling.settle import Draft, Proposal, settle
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, TargetState, ToRevision
 from pmxcfs.tools.undo.proposals import cases
 from pmxcfs.tools.undo.proposals.cases import as_fact, related_path
+from pmxcfs.tools.undo.proposals.check_input import DUPLICATES, Period
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.undo.proposals.findings import find_harm
 
+_Proposal = Proposal[FileChange]
 _Differences = Mapping[bytes, Difference]
 _Refusals = Mapping[bytes, Sequence[Decision]]
 
@@ -47,38 +57,41 @@ _FINAL: Final = (
 def plan_undo(facts: Facts, request: Request) -> Plan:
     """Plan the changes that return the requested paths to their state at ``request.target``."""
     differences = find_differences(facts, request)
-    refusals: dict[bytes, list[Decision]] = {}
+    period = Period(facts, request.target, differences)
+    files = {path: Proposal(path, path, each.change) for path, each in differences.items()}
     warnings: list[Decision] = []
     for path, difference in differences.items():
         decisions = _judge(difference, facts, request)
-        if refused := [each for each in decisions if each.kind is not Kind.WARNING]:
-            refusals[path] = refused
-        else:
-            warnings += decisions
+        files[path].reject(*(each for each in decisions if each.kind is not Kind.WARNING))
+        warnings += (each for each in decisions if each.kind is Kind.WARNING)
+    entries = [
+        proposal
+        for path, difference in differences.items()
+        if files[path].version and has_entries(path)
+        for proposal in _entries_in(difference, period.last_revision(difference))
+    ]
+    guests = {unit_at(path): path for path, each in files.items() if each.version}
 
-    held: dict[bytes, dict[bytes, bytes | None]] = {}  # the entries that do not go back
-    of_entries: list[Decision] = []
-    while True:
-        while dependent := dict(_dependent_refusals(differences, refusals, facts, request)):
-            refusals |= {path: [refusal] for path, refusal in dependent.items()}
-        changes = _changes(differences, refusals, held)
-        findings = [*_judge_result(changes, differences, facts, request)]
-        harmful = [each for each in findings if each.kind is Kind.IMPOSSIBLE]
-        if not harmful:
-            break
-        tried = {path: dict(entries) for path, entries in held.items()}
-        for finding in harmful:
-            path, subject = path_of(finding), finding.subject
-            versions = _other_versions(differences[path], subject, tried.get(path, {}))
-            if isinstance(subject, EntryName) and versions:
-                held.setdefault(path, {})[subject.name] = versions[0]
-                of_entries.append(finding)
-            else:
-                refusals.setdefault(path, []).append(finding)
+    def draft() -> Draft:
+        while dependent := dict(_dependent_refusals(differences, _refusals(files), facts, request)):
+            for path, refusal in dependent.items():
+                files[path].reject(refusal)
+        return period.draft(_changes(files, entries))
 
-    warnings = [each for each in warnings if each.subject not in refusals]
-    left = [*(each for path in sorted(refusals) for each in refusals[path]), *of_entries]
-    return Plan(changes, [*effects_of(changes), *warnings, *findings, *dict.fromkeys(left)])
+    def is_forced(harm: Decision) -> bool:
+        return request.is_forced and path_of(_about_path(harm, guests)) in request.named
+
+    plan = settle(facts.present.files, [*files.values(), *entries], draft, is_forced)
+    refusals = _refusals(files)
+    left = [each for path in sorted(refusals) for each in refusals[path]]
+    left += (each for entry in entries for each in entry.objections)
+    places = {unit_at(path): path for path in facts.present.files} | guests
+    plan.decisions = [
+        *effects_of(plan.changes),
+        *(each for each in warnings if each.subject not in refusals),
+        *dict.fromkeys(_about_path(each, places) for each in (*plan.decisions, *left)),
+    ]
+    return plan
 
 
 def refusals_in(plan: Plan) -> dict[bytes, list[Decision]]:
@@ -125,12 +138,16 @@ def override_for(refusals: Sequence[Decision], facts: Facts, request: Request) -
         paths |= more
     if not widest.changes:
         return None
-    candidates = (
-        Request(target, sorted(paths), is_exact, is_forced)
-        for is_forced in (False, True)
-        for is_exact in (False, True)
+
+    def request_with(consent: Consent) -> Request:
+        return Request(target, sorted(paths), consent.is_exact, consent.is_forced)
+
+    ladder = (Consent(exact, forced) for forced in (False, True) for exact in (False, True))
+    (consent,) = smallest_consents(
+        [(target, ladder)],
+        lambda each, units: [] if refusals_in(plan_undo(facts, request_with(each))) else units,
     )
-    return next(each for each in candidates if not refusals_in(plan_undo(facts, each)))
+    return request_with(consent)
 
 
 def _paths_involved(refusals: Iterable[Decision]) -> set[bytes]:
@@ -151,27 +168,45 @@ def _judge(difference: Difference, facts: Facts, request: Request) -> list[Decis
     ]
 
 
-def _judge_result(
-    changes: Sequence[FileChange], differences: _Differences, facts: Facts, request: Request
-) -> Iterator[Decision]:
-    """Yield the findings. Harm that the operator has not accepted becomes ``IMPOSSIBLE``."""
-    for decision, can_be_forced in find_harm(changes, differences, facts, request.target):
-        is_harm = decision.kind is Kind.WARNING
-        is_forced = is_harm and request.is_forced and path_of(decision) in request.named
-        is_refused = is_harm and not (is_forced and can_be_forced)
-        yield decision.as_kind(Kind.IMPOSSIBLE) if is_refused else decision
+def _refusals(files: Mapping[bytes, _Proposal]) -> _Refusals:
+    return {path: each.objections for path, each in files.items() if each.objections}
 
 
-def _changes(
-    differences: _Differences, refusals: _Refusals, held: Mapping[bytes, Changes]
-) -> list[FileChange]:
+def _about_path(finding: Decision, places: Mapping[int | bytes, bytes]) -> Decision:
+    """Name the guests in a finding of the check by their paths, as an undo does."""
+    if finding.reason in DUPLICATES and int(other := dict(finding.facts)["other"]) in places:
+        finding = finding._replace(facts=(*finding.facts, ("path", as_fact(places[int(other)]))))
+    if isinstance(finding.subject, int):
+        return finding._replace(subject=places[finding.subject])
+    return finding
+
+
+def _entries_in(difference: Difference, last_revision: bytes) -> Iterator[_Proposal]:
+    """Yield the entries that can stay, or get their last revision, while their file goes back."""
+    path = difference.path
+    present, wanted = (entries_of(path, text) for text in difference.change.texts)
+    last = entries_of(path, last_revision)
+    for name in sorted({name for name, _ in present.items() ^ wanted.items()}):
+        entry = EntryName(path, name)
+        if name not in present and _may_be_garbled(entry, difference):
+            continue  # leaving it out would delete its present text
+        now = present.get(name)
+        substitute = FileChange(path, now, last[name]) if last.get(name, now) != now else None
+        yield Proposal(entry, path, FileChange(path, now, wanted.get(name)), substitute)
+
+
+def _changes(files: Mapping[bytes, _Proposal], entries: Sequence[_Proposal]) -> list[FileChange]:
     """Return the changes in a safe order: removals last, and a directory after its files."""
+    held: defaultdict[bytes, dict[bytes, bytes | None]] = defaultdict(dict)
+    for each in entries:
+        if each.wanted is None and each.asked and isinstance(each.subject, EntryName):
+            text = each.substitute.texts[1] if each.substitute else each.asked.texts[0]
+            held[each.path][each.subject.name] = text or None
     writes = []
     removals = []
-    for path, difference in differences.items():
-        if path in refusals:
+    for path, proposal in files.items():
+        if (change := proposal.version) is None:
             continue
-        change = difference.change
         if path in held:
             change = change._replace(after=with_entries(path, change.texts[1], held[path]))
             if _meanings(path, change.texts[0]) == _meanings(path, change.texts[1]):
@@ -181,17 +216,6 @@ def _changes(
         else:
             writes.append(change)
     return writes + removals[::-1]
-
-
-def _other_versions(difference: Difference, subject: Subject, held: Changes) -> list[bytes | None]:
-    """Return what is left to try for an entry: its version in the last revision, and as it is."""
-    if not isinstance(subject, EntryName):
-        return []
-    texts = (difference.last_text, difference.text)
-    versions = [*dict.fromkeys(entries_of(subject.path, x).get(subject.name) for x in texts)]
-    if _may_be_garbled(subject, difference):  # leaving it out would delete its present text
-        versions = [each for each in versions if each is not None]
-    return versions[versions.index(held[subject.name]) + 1 :] if subject.name in held else versions
 
 
 def _may_be_garbled(entry: EntryName, difference: Difference) -> bool:

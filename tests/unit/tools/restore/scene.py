@@ -1,7 +1,10 @@
 """A single host with a few storages, on which the tests plan restores."""
 
 from dataclasses import replace
+from hashlib import sha256
 
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve.answers import Volume
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
@@ -10,6 +13,7 @@ from pmxcfs.tools.restore.arguments import selection_of
 from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
 from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
 from pmxcfs.tools.restore.proposals.installations import Source
+from pmxcfs.tools.timeline.recorded import Timeline
 from pmxcfs.tools.wording.text import next_commands
 from tests.support.scenes.plans import applied, snapshot
 
@@ -49,6 +53,27 @@ def past(path, previous, **facts):
     return LastChange(path.encode(), previous.encode(), **{"changed": 7} | facts)
 
 
+def timeline_of(observed, files):
+    """Return the history in which these last changes have led to the present files."""
+    texts, revisions = {}, []
+
+    def digest(text):
+        texts[sha256(text).digest()] = text
+        return sha256(text).digest()
+
+    for last in (*observed.guests.values(), *observed.files.values()):
+        after = files.get(last.path)
+        for each in (last, *last.earlier) if last.previous else ():
+            action, state = ("delete", None) if after is None else ("write", digest(after))
+            number, time_ms = each.changed, 10_000 * each.changed
+            revisions.append(Revision(
+                number, time_ms, time_ms, number, 1, "pve", action, last.path, None, 0, False,
+                state, digest(each.previous), False, Author("vi"), time_ms,
+            ))  # fmt: skip
+            after = each.previous
+    return Timeline(sorted(revisions, key=lambda each: each.number), texts.get)
+
+
 def lister(volumes, offline=()):
     def owner(volume):
         return int(volume.split("-")[1]) if "-disk-" in volume else None
@@ -78,6 +103,7 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     context = Context(inventory, read=options.pop("read", None), is_single_file=is_single_file)
     context = replace(context, planned=Inventory(lister(options.pop("planned", None))))
     observed = Observed("pve", is_standalone=True, **options)
+    observed = replace(observed, timeline=timeline_of(observed, before.files))
     plan = plan_rollback(before, old, observed, selection, context)
     files, directories = applied(before, plan.changes)
     again = plan_rollback(snapshot(files, directories), old, observed, selection, context)

@@ -142,7 +142,7 @@ def test_what_a_removed_guest_left_in_the_backup_does_not_pass_to_a_later_guest(
 
 
 def test_without_a_history_the_last_token_stays_revoked_although_its_file_is_lost():
-    files, plan = restored(LOGINS | {"user.cfg": None, "priv/token.cfg": ""}, LOGINS)
+    files, plan = restored(LOGINS | {"user.cfg": None, "priv/token.cfg": ""}, LOGINS, "user.cfg")
     assert (files["user.cfg"], files["priv/token.cfg"]) == (LOGINS["user.cfg"], "")
     assert advised(plan) == ["restore B 'user.cfg:ann@pve!ci'"]
     for name in ("user.cfg:ann@pve!ci", "priv/token.cfg"):
@@ -190,7 +190,7 @@ def test_no_user_returns_without_its_second_factor(options):
 
 
 def test_all_logins_return_after_the_loss_of_all_files():
-    files, plan = restored({}, LOGINS)
+    files, plan = restored({"storage.cfg": None}, LOGINS)
     assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
 
 
@@ -303,7 +303,7 @@ def test_newer_entries_that_the_same_accident_took_are_left_to_undo():
 
 def test_a_storage_does_not_go_back_to_a_location_that_is_outdated():
     present = {VM: vm(), "storage.cfg": STORAGES.replace("pool tank", "pool new")}
-    _, plan = restored(present, {VM: vm()}, volumes=[DISK])
+    _, plan = restored(present, {VM: vm()}, "storage.cfg:tank", volumes=[DISK])
     assert (plan.changes, reasons(plan.failures)) == ([], {"storage_moves"})
 
 
@@ -317,8 +317,10 @@ def test_a_job_does_not_drop_a_newer_guest():
 def test_the_clusters_firewall_keeps_a_newer_group_that_a_guest_uses():
     old = {VM: vm(), "firewall/cluster.fw": "[OPTIONS]\nenable: 1\n"}
     present = old | {"firewall/cluster.fw": "[OPTIONS]\nenable: 0\n\n[group web]\nIN ACCEPT\n"}
-    assert restored(present, old)[0].items() >= old.items()
-    _, plan = restored(present | {"firewall/100.fw": "[RULES]\nGROUP web\n"}, old)
+    assert restored(present, old, "firewall/cluster.fw")[0].items() >= old.items()
+    _, plan = restored(
+        present | {"firewall/100.fw": "[RULES]\nGROUP web\n"}, old, "firewall/cluster.fw"
+    )
     assert (plan.changes, reasons(plan.failures)) == ([], {"still_needed"})
 
 
@@ -526,9 +528,11 @@ def test_a_guest_only_returns_by_name_to_a_pool_that_stays_incomplete():
     backup = {VM: vm(), "user.cfg": f"{ROOT}pool:p::100,101::\n"}
     backup[VM.replace("100", "101")] = another_vm()
     present = {VM: vm(), "user.cfg": f"{ROOT}pool:p::::\n"}
-    members = ["user.cfg:pool-of:100", "user.cfg:pool-of:101"]
     _, plan = restored(present, backup, "user.cfg")
-    assert (plan.changes, advised(plan)) == ([], [f"restore B {' '.join(members)}"])
+    assert (plan.changes, advised(plan)) == (
+        [],
+        ["restore B user.cfg:pool-of:100", "restore --exact --dry-run B user.cfg:pool-of:101"],
+    )
     assert "pool:p::100:" in restored(present, backup, "user.cfg:pool-of:100")[0]["user.cfg"]
 
 
@@ -594,7 +598,7 @@ def test_an_old_server_only_gets_a_newer_secret_by_name(path, name, public, priv
     files, _ = restored(present, backup, f"{path}:{name}")
     assert (files[path], files[private]) == (backup[path], present[private])
     same_secret = present | {private: backup[private]}
-    assert restored(same_secret, backup, path)[0][path] == backup[path]
+    assert "sensitive" not in reasons(restored(same_secret, backup, path)[1].failures)
 
 
 def test_a_matcher_does_not_return_without_its_target():
@@ -687,7 +691,7 @@ def test_a_wireguard_key_that_is_in_use_is_not_replaced():
 def test_a_wireguard_node_that_keeps_its_key_gets_its_old_settings():
     backup = wireguard("Old")
     present = backup | {"sdn/fabrics.cfg": backup["sdn/fabrics.cfg"].replace("51820", "1")}
-    files, plan = restored(present, backup)
+    files, plan = restored(present, backup, "sdn")
     assert (files.items() >= backup.items(), plan.failures) == (True, [])
 
 

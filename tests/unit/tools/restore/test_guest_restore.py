@@ -124,12 +124,12 @@ def test_no_undo_is_forced_on_a_volume_whose_storage_is_offline():
 def test_a_lost_guest_is_not_taken_for_deleted_because_its_storage_is_mistyped():
     mistyped = {"storage.cfg": STORAGES.replace("pool tank", "pool tnak")}
     facts = {"volumes": [], "planned": [DISK]}
-    files, plan = restored(mistyped, {VM: vm()}, **facts)
+    files, plan = restored(mistyped, {VM: vm()}, "100", "storage.cfg:tank", **facts)
     assert (files[VM], files["storage.cfg"], plan.failures) == (vm(), STORAGES, [])
     _, plan = restored(mistyped, {VM: vm()}, "100", **facts)
     assert (plan.changes, advised(plan)) == ([], ["restore B storage.cfg:tank"])
     assert "deleted" not in said_by(plan)
-    _, plan = restored(mistyped, {VM: vm()}, "100", "storage.cfg", volumes=[], planned=[])
+    _, plan = restored(mistyped, {VM: vm()}, "100", "storage.cfg:tank", volumes=[], planned=[])
     assert "volumes that were deleted" in said_by(plan)
 
 

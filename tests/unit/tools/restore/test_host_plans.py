@@ -139,3 +139,13 @@ def test_a_host_that_rejoins_is_asked_for_its_local_disks(volumes, reasons):
 def test_a_host_that_rejoins_brings_no_tree():
     result = plan_rejoin(host({}), backup(CLUSTER, key=OLD_KEY)).replacement
     assert (result.tree, result.key, version_of(result.conf)) == (None, OLD_KEY, 0)
+
+
+@pytest.mark.parametrize("stopgaps", [{}, {"pve-www.key": "new"}], ids=["some keys", "all keys"])
+def test_the_keys_that_proxmox_has_made_after_a_wipe_give_way_to_the_backups(stopgaps):
+    keys = ("priv/authkey.key", "priv/authorized_keys")
+    old = dict.fromkeys((*keys, "pve-www.key", "priv/pve-root-ca.key"), "old")
+    old |= {"cluster-id": "same", "storage.cfg": "dir: a\n\tpath /a\n"}
+    here = host(dict.fromkeys(keys, "new") | stopgaps | {"cluster-id": "same", "vzdump.cron": ""})
+    source = backup(old)
+    assert applied(source.snapshot, plan_restore(here, source, "a", {}, b"").changes)[0] == old

@@ -30,7 +30,7 @@ NEW = {"corosync.conf": ""}
 
 DEAD, RENAME = "move-node --dead node3 node1", "move-node --rename old node1"
 WHOLE, LAST, REJOIN = (f"restore BACKUP --{x}" for x in ("whole-cluster", "last-node", "rejoin"))
-NAMED = "restore BACKUP notes"
+NAMED = "restore BACKUP vzdump.conf"
 
 
 @dataclass
@@ -123,7 +123,7 @@ def run(tmp_path, monkeypatch):
         monkeypatch.chdir(tmp_path)
         conf.write_text(host.conf)
         list(extract(write_tree(FILES | host.files, database), b"", mount))
-        write_tree(FILES | {"notes": "old"} | host.backup, tmp_path / "BACKUP")
+        write_tree(FILES | {"vzdump.conf": "old"} | host.backup, tmp_path / "BACKUP")
         before, result = contents(), CliRunner().invoke(app, line.split())
         if not isinstance(result.exception, CommandError | ServiceStoppedError | None):
             raise result.exception
@@ -157,10 +157,10 @@ REFUSALS = [
     (WHOLE, Host(backup={"corosync.conf": CONF.replace("id: ", "id: 1")}), "not of this host's"),
     (WHOLE, Host(files={"cluster-id": "a"}, backup={"cluster-id": "b"}), "another cluster-id"),
     (WHOLE, Host(running=(300,), backup={OTHER: "cores: 2\n"}), "guest 300 runs on this host"),
-    ("restore BACKUP ntes", Host(), "Did you mean notes?"),
+    ("restore BACKUP vzdmp.conf", Host(), "Did you mean vzdump.conf?"),
     ("restore BACKUP /etc/hosts", Host(), "extract --host-files BACKUP DIR /etc/hosts"),
     ("restore 100", Host(), "restore latest 100"),
-    ("restore BACKUP notes 999", Host(), "has no guest 999"),
+    ("restore BACKUP vzdump.conf 999", Host(), "has no guest 999"),
     ("restore BACKUP pve", Host(HA), "HA is armed"),
     (NAMED, Host({"writable": False}), "/etc/pve is read-only"),
     (NAMED, Host(files={"cluster-id": "a"}, backup={"cluster-id": "b"}), "another cluster-id"),

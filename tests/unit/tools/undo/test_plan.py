@@ -83,6 +83,8 @@ def moved_and_removed(node, path):
 def created_again(node, path):
     node.do(Delete(path))
     node.pause()
+    node.save(path, b"lock: create\n")
+    node.pause()
     node.save(path, OLD + b"name: other\n")
 
 
@@ -131,11 +133,11 @@ def test_a_refusal_prints_the_command_that_overrides_it(node, path, change, reas
     [(by_two_people, "several people"), (by_an_unknown_author, "author of a change is unknown")],
 )
 def test_the_authors_are_shown_and_decide_nothing(node, change, warning):
-    node.save(b"notes", OLD)
+    node.save(b"datacenter.cfg", OLD)
     moment = node.pause()
-    change(node, b"notes")
+    change(node, b"datacenter.cfg")
     status, said = node.run(f"undo --yes --since @{moment / 1000}")
-    assert (status, node.files()[b"notes"], warning in said) == (0, OLD, True)
+    assert (status, node.files()[b"datacenter.cfg"], warning in said) == (0, OLD, True)
 
 
 def test_a_deleted_user_only_returns_by_name_and_with_its_second_factor(node):

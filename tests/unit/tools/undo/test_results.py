@@ -360,3 +360,38 @@ def test_a_disk_that_was_copied_to_another_guest_and_then_removed_only_returns_b
     node.pause()
     node.save(VM, guest())
     assert "would share tank:vm-101-disk-0 with guest 1100" in refused(node, VM.decode())
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [(b"firewall/100.fw", b"[RULES]\nIN ACCEPT\n"), (b"jobs.cfg", b"vzdump: j\n\tvmid 100\n")],
+)
+@pytest.mark.parametrize("has_marks", [True, False])
+def test_a_new_guest_inherits_nothing_from_the_purged_one_with_its_vmid(
+    node, path, text, has_marks
+):
+    old, new = guest(), guest().replace(b"uuid=100", b"uuid=7")
+    if not has_marks:
+        old, new = b"memory: 1\n", b"memory: 2\n"
+    by_proxmox(node, old)
+    node.save(path, text)
+    moment = node.pause()
+    node.do(Delete(path)) if path.endswith(b".fw") else node.save(path, b"")
+    by_proxmox(node, b"lock: destroyed\n", None, b"lock: create\n", new)
+    for scope in ("", f"/etc/pve/{path.decode()}"):
+        assert "made for an earlier guest" in refused(node, f"--since @{moment / 1000} {scope}")
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new"),
+    [
+        (b"firewall/cluster.fw", b"[OPTIONS]\nenable: 0\n", b"[OPTIONS]\nenable: 1\n"),
+        (b"storage.cfg", b"vendor: san\n\ttoken old\n", b"vendor: san\n\ttoken new\n"),
+    ],
+)
+def test_a_period_only_reverts_what_is_not_understood_if_that_is_named(node, path, old, new):
+    node.save(path, old)
+    moment = node.pause()
+    node.save(path, new)
+    [command] = printed_commands(refused(node, f"--since @{moment / 1000}"))
+    assert (node.run(command)[0], node.files()[path]) == (0, old)

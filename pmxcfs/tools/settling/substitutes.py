@@ -1,0 +1,70 @@
+"""Tells a revision that can stand in for a lost unit from the remnant of an accident.
+
+The last revision may itself be the accident, as when a file is first overwritten and then removed.
+"""
+
+from collections.abc import Callable, Sequence
+
+from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
+from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of
+from pmxcfs.core.pve.sections import is_significant
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
+
+IsOrphaned = Callable[[str], bool | None]
+"""Whether the storage has a volume for this guest that no other guest names; None if unknown."""
+
+
+def last_intact(
+    path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphaned = lambda _: None
+) -> int:
+    """Return the index of the newest version that is no remnant. ``versions`` are oldest first."""
+    intact = 0
+    for index, text in enumerate(versions[1:], 1):
+        if text == versions[intact] or not _is_remnant(path, text, versions[intact], is_orphaned):
+            intact = index
+    return intact
+
+
+def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
+    """Whether a version lacks parts of an earlier one that no save by Proxmox VE would drop."""
+    is_beginning = earlier.startswith(text)
+    if is_beginning and earlier[len(text) :].strip() and not text.endswith(b"\n"):
+        return True  # it ends within a line
+    if parse_guest_path(path):
+        return _is_remnant_of_guest(text, earlier, is_orphaned)
+    if has_entries(path):
+        return _is_remnant_of_entries(path, text, earlier)
+    old, new = ({*filter(is_significant, each.split(b"\n"))} for each in (earlier, text))
+    return len(old) > 1 and len(new) < len(old) and old.isdisjoint(new)
+
+
+def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
+    old, new = guest_of(earlier), guest_of(text)
+    if old.lock in PLACEHOLDER_LOCKS or new.lock in PLACEHOLDER_LOCKS:
+        return False
+    if old.marks and not new.marks:  # it has neither a disk nor an identity
+        return True
+    if any(map(is_orphaned, old.volumes - new.volumes)):
+        return True
+
+    def may_remain(asset: Asset) -> bool:
+        """A device of the host or an unused disk is often the last line, and is removed by hand."""
+        is_disk = asset.kind is AssetKind.VOLUME and asset.slot != "unused"
+        is_unknown = is_disk and not asset.name.startswith("/") and is_orphaned(asset.name) is None
+        return is_unknown or asset.kind is AssetKind.SNAPSHOT
+
+    return earlier.startswith(text) and any(map(may_remain, old.assets - new.assets))
+
+
+def _is_remnant_of_entries(path: bytes, text: bytes, earlier: bytes) -> bool:
+    old, new = entries_of(path, earlier), entries_of(path, text)
+    lost = old.keys() - new.keys()
+    if not lost:
+        return False
+    if {*unreadable_in(path, text)} - {*unreadable_in(path, earlier)}:
+        return True
+    if new and lost == old.keys():
+        return True
+    # Permissions are the last lines of user.cfg, and several go at once with their user or guest.
+    return earlier.startswith(text) and sum(not name.startswith(b"acl:") for name in lost) > 1

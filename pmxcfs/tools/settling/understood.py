@@ -1,0 +1,66 @@
+"""Says which units may be replaced although the operator has not named them.
+
+The check only knows the harms that somebody has thought of. So an older version only replaces a
+unit unasked if the test oracle generates that kind of unit, and has shown that this is safe. The
+field ``reverts`` in the table of files lists them.
+"""
+
+from collections.abc import Collection
+
+from pmxcfs.core.pve import storages
+from pmxcfs.core.pve.files import Syntax, kind_of
+from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
+
+
+def is_understood(path: bytes) -> bool:
+    """Whether a whole file may go back unasked."""
+    return kind_of(path).reverts == "*"
+
+
+def doubtful_keys(
+    path: bytes,
+    present: bytes,
+    wanted: bytes,
+    *,
+    is_damaged: bool = False,
+    rejected_lines: Collection[bytes] = (),
+) -> list[str]:
+    """Return the keys of an existing entry that may not go back unasked.
+
+    Damage is no setting, and may be repaired. The other keys of a damaged entry are protected.
+
+    Args:
+        path: the entry's file.
+        present: the entry's text.
+        wanted: the text that would replace it.
+        is_damaged: whether a part of the entry is unreadable, or cut off.
+        rejected_lines: the lines that Proxmox's parser drops.
+    """
+    kind = kind_of(path)
+    if is_understood(path) or kind.syntax is not Syntax.SECTIONS:
+        return []
+    now, then = sections_of(present)[0], sections_of(wanted)[0]
+    understood = kind.reverts.split()
+    if now.type == then.type and f"{now.type.decode()}:" in understood:
+        return []
+    rejected = {line.split()[0].decode(errors="replace") for line in rejected_lines if line.strip()}
+    keys = [key for key in changed_settings(now, then) if key not in (*understood, *rejected)]
+    if is_damaged or rejected or _lacks_location(now, then):
+        return [key for key in keys if not _is_damage(key, now, then)]
+    return keys if now.type == then.type else ["type", *keys]
+
+
+def _lacks_location(now: Section, then: Section) -> bool:
+    """Whether a storage has lost a key that says where it is. Some of those are optional."""
+    keys = {*storages.LOCATION.get(then.type, "").split()} - {"fs-name", "namespace", "subdir"}
+    is_missing = (then.values(key) and not now.values(key) for key in keys - {"monhost"})
+    return any(is_missing)
+
+
+def _is_damage(key: str, now: Section, then: Section) -> bool:
+    """Whether a key of a damaged entry is missing, cut off, or the misspelling of a missing one."""
+    value = b"\n".join(now.values(key))
+    if not now.values(key) or then.text.startswith(now.text):
+        return True
+    missing = (each for each in then.keys if not now.values(each))
+    return not then.values(key) and any(b"\n".join(then.values(x)) == value for x in missing)

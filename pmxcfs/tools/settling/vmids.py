@@ -1,0 +1,85 @@
+"""Answers whether a VMID has passed to another guest."""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from pmxcfs.core.pve.entries import entries_of, guests_of, with_entries
+from pmxcfs.core.pve.files import guest_owning
+from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of, uid_of
+from pmxcfs.core.pve.references import resource_type
+from pmxcfs.tools.timeline.recorded import ABSENT, Timeline, Transition
+
+PLACEHOLDER_LOCKS: Final = ("clone", "create", "destroyed")
+"""Proxmox VE holds a VMID with these locks while it creates or destroys a guest."""
+
+
+class Succession(NamedTuple):
+    """An earlier and a later file with the same VMID.
+
+    Attributes:
+        was_created: whether the history or the task log shows a creation between the two.
+    """
+
+    earlier_path: bytes
+    earlier: bytes
+    later_path: bytes
+    later: bytes
+    was_created: bool
+
+    @property
+    def is_reused(self) -> bool:
+        """Whether they belong to different guests."""
+        return self.is_recorded_reuse or is_same_guest(self.earlier, self.later) is False
+
+    @property
+    def is_recorded_reuse(self) -> bool:
+        """Whether more shows a reuse than the files' marks, which an accident can change too."""
+        if resource_type(self.earlier_path) != resource_type(self.later_path):
+            return True
+        if not self.was_created:
+            return False
+        # It may have been restored from its vzdump backup. A MAC address alone does not show that.
+        has_identity = uid_of(self.earlier) or "smbios1" in guest_of(self.earlier).lines
+        return not (has_identity and is_same_guest(self.earlier, self.later))
+
+
+def last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:
+    """Return the revision in which a new guest has last taken a VMID; 0 if there is none.
+
+    ``changes`` are those of the VMID's file on all nodes, oldest first. Editors also remove a file
+    and create it anew, but they set none of Proxmox's locks, and keep the guest's identity.
+    """
+    created = 0
+    removal: Transition | None = None
+    for each in changes:
+        if each.after is ABSENT:
+            removal = each
+        elif each.before is ABSENT:
+            old = timeline.text_of(removal.before) if removal else b""
+            new = timeline.text_of(each.after)
+            is_placeholder = any(lock_of(text) in PLACEHOLDER_LOCKS for text in (old, new))
+            is_later = removal is not None and removal.action != each.action
+            if is_placeholder or (is_later and is_same_guest(old, new) is False):
+                created = each.revision.number
+    return created
+
+
+def without_earlier_guests(
+    path: bytes, revision: bytes, lost_at: int, created_at: Callable[[int], int]
+) -> bytes:
+    """Return a lost file's last revision without what it had for VMIDs that were reused since.
+
+    Args:
+        path: the file's path.
+        revision: its last content.
+        lost_at: the revision that has removed or emptied it.
+        created_at: returns the ``last_creation`` of a VMID.
+    """
+    if owner := guest_owning(path):
+        return b"" if created_at(owner) > lost_at else revision
+    outdated = [
+        name
+        for name, text in entries_of(path, revision).items()
+        if any(created_at(vmid) > lost_at for vmid in guests_of(path, name, text))
+    ]
+    return with_entries(path, revision, dict.fromkeys(outdated))

@@ -1,0 +1,117 @@
+"""Tells the result check what the history knows about the changes of an undo."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Final
+
+from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.check import Context, Finding, check_result
+from pmxcfs.tools.planner.decisions import Decision
+from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
+from pmxcfs.tools.settling.settle import Draft
+from pmxcfs.tools.settling.vmids import Succession, last_creation, without_earlier_guests
+from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, Target, TargetState, ToRevision
+from pmxcfs.tools.undo.proposals.differences import Difference, Facts, guest_changes
+
+DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
+
+
+class Period:
+    """The time from an undo's target until now."""
+
+    def __init__(
+        self, facts: Facts, target: Target, differences: Mapping[bytes, Difference]
+    ) -> None:
+        self._facts = facts
+        self._timeline = facts.timeline
+        self._differences = differences
+        is_revision = isinstance(target, ToRevision)
+        self._target = BeforeRevision(target[0] + 1) if is_revision else target
+
+    def draft(self, changes: list[FileChange]) -> Draft:
+        """Return changes together with the input for their check."""
+        if not changes:
+            return Draft([], Context())
+        written = [self._differences[change.path] for change in changes]
+        present = self._facts.present.files
+        after = files_after(present, changes)
+        context = replace(
+            self._facts.ask(present, after),
+            members=self._facts.members,
+            origin=self._origin,
+            last={each.path: self.last_revision(each) for each in written},
+            later_volumes=self._volumes_named_since(written),
+            replaced=self._reused_vmids(after),
+        )
+        return Draft(changes, context, self._passing_duplicates(written, after, context))
+
+    def last_revision(self, difference: Difference) -> bytes:
+        """Return a file's present content or, if it is lost, what of its last one still applies."""
+        if difference.guest or difference.text.strip():
+            return difference.last_text
+        return without_earlier_guests(
+            difference.path,
+            difference.last_text,
+            difference.goal.undone[-1].revision.number,
+            lambda vmid: self._creations.get(vmid, 0),
+        )
+
+    @cached_property
+    def _goals(self) -> list[TargetState]:
+        return self._timeline.goals([b""], self._target)
+
+    @cached_property
+    def _origin(self) -> Files:
+        """The files as they were at the target, as far as the history knows them."""
+        files = dict(self._facts.present.files)
+        for goal in self._goals:
+            if goal.state is ABSENT:
+                files.pop(goal.path, None)
+            elif isinstance(goal.state, bytes):
+                files[goal.path] = self._timeline.text_of(goal.state)
+        return files
+
+    @cached_property
+    def _creations(self) -> Mapping[int, int]:
+        """The revision in which each VMID was last taken by a new guest."""
+        creations: dict[int, int] = {}
+        for goal in self._goals:
+            is_concerned = any(ABSENT in (each.before, each.after) for each in goal.undone)
+            if is_concerned and (guest := parse_guest_path(goal.path)):
+                created = last_creation(self._timeline, guest_changes(goal, self._timeline))
+                creations[guest.vmid] = max(created, creations.get(guest.vmid, 0))
+        return {vmid: number for vmid, number in creations.items() if number}
+
+    def _reused_vmids(self, after: Files) -> set[int]:
+        if not self._creations:
+            return set()
+        old, new = places_of(self._origin), places_of(after)
+        return {
+            vmid
+            for vmid in self._creations.keys() & old.keys() & new.keys()
+            if after[new[vmid]] == self._facts.text_at(new[vmid])  # or the undo reverts the reuse
+            if Succession(
+                old[vmid], self._origin[old[vmid]], new[vmid], after[new[vmid]], was_created=True
+            ).is_recorded_reuse
+        }
+
+    def _volumes_named_since(self, written: Sequence[Difference]) -> set[str]:
+        """A file that is damaged now no longer names all the volumes that its guest has."""
+        changes = (change for each in written if each.guest for change in each.guest.changes)
+        texts = (self._timeline.text_of(change.after) for change in changes)
+        return {volume for text in texts for volume in guest_of(text).volumes}
+
+    def _passing_duplicates(
+        self, written: Sequence[Difference], after: Files, context: Context
+    ) -> list[Decision]:
+        """Whoever renumbers a guest or moves a disk first copies it, so both briefly have it."""
+        guests = (each for each in written if each.guest)
+        if not any(guest_of(x.content or b"").marks - guest_of(x.text).marks for x in guests):
+            return []
+        copies = {*places_of(self._origin).values()} - self._differences.keys()
+        without_copies = {path: text for path, text in self._origin.items() if path not in copies}
+        stricter = replace(context, origin=without_copies)
+        findings = check_result(self._facts.present.files, after, stricter)
+        return [each for each in findings if each.reason in DUPLICATES]

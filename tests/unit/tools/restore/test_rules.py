@@ -1,0 +1,199 @@
+"""What is not understood stays until it is named, and no substitute is worse than the original."""
+
+import json
+import shlex
+
+import pytest
+
+from pmxcfs.core.pve.answers import Complaint
+from tests.support.scenes.plans import reasons, said_by
+from tests.unit.tools.restore.scene import DISK, STORAGES, VM, advised, past, restored, vm
+
+SECOND = "tank:vm-100-disk-1"
+ROOT = "user:root@pam:1:0::::::\n"
+ANN = "user:ann@pve:1:0::::::\n"
+SAN = "vendor: san\n\tportal a\n\ttoken old\n\tcontent images\n\n"
+FIREWALL = "[OPTIONS]\nenable: 1\n\n[RULES]\nIN DROP -source 192.0.2.1\n"
+
+
+def only_next(plan, files, backup, **facts):
+    """Run the one advised restore, which must succeed."""
+    [command] = advised(plan)
+    files, plan = restored(files, backup, *shlex.split(command)[2:], **facts)
+    assert plan.failures == []
+    return files
+
+
+@pytest.mark.parametrize("names", [(), ("firewall", "nodes/pve", "storage.cfg", "mapping")])
+@pytest.mark.parametrize(
+    ("path", "old", "new"),
+    [
+        ("firewall/cluster.fw", "[OPTIONS]\nenable: 0\n", FIREWALL),
+        ("firewall/100.fw", "[OPTIONS]\n", FIREWALL),
+        ("nodes/pve/host.fw", "[OPTIONS]\n", FIREWALL),
+        ("nodes/pve/config", "wakeonlan: a\n", "wakeonlan: b\n"),
+        ("mapping/usb.cfg", "stick\n\tmap id=1:1,node=pve\n", "stick\n\tmap id=2:2,node=pve\n"),
+        ("storage.cfg", SAN, SAN.replace("old", "new")),
+        (
+            "storage.cfg",
+            "lvm: vg\n\tvgname a\n",
+            "lvm: vg\n\tvgname a\n\tsnapshot-as-volume-chain 1\n",
+        ),
+    ],
+)
+def test_a_readable_unit_that_is_not_understood_only_goes_back_by_name(path, old, new, names):
+    others = {VM: vm(), "firewall/notes": "", "mapping/notes": ""}
+    backup = others | {path: old}
+    files, plan = restored(others | {path: new}, backup, *names)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"not_understood"})
+    assert only_next(plan, files, backup)[path] == old
+
+
+def test_the_understood_keys_of_a_storage_go_back_unasked():
+    present = {"storage.cfg": SAN.replace("images", "rootdir\n\tdisable 1")}
+    files, plan = restored(present, {"storage.cfg": SAN})
+    assert (files["storage.cfg"], plan.failures) == (SAN, [])
+
+
+@pytest.mark.parametrize("token", ["old", "new"])
+@pytest.mark.parametrize(("right", "typo"), [("vendor:", "vendor"), ("portal", "protal")])
+def test_the_repair_of_a_damaged_storage_brings_no_old_key_back(right, typo, token):
+    def read(files):
+        return {path: [Complaint(2, "unknown")] * (b"protal" in x) for path, x in files.items()}
+
+    damaged = SAN.replace(right, typo).replace("old", token)
+    files, _ = restored({"storage.cfg": damaged}, {"storage.cfg": SAN}, read=read)
+    assert files["storage.cfg"] == (SAN if token == "old" else damaged)
+
+
+def test_a_lost_firewall_gets_its_last_revision_and_not_the_backups():
+    path = "firewall/cluster.fw"
+    facts = {"files": {path.encode(): past(path, FIREWALL)}}
+    files, plan = restored({}, {path: "[OPTIONS]\nenable: 0\n"}, **facts)
+    assert (files[path], plan.failures) == (FIREWALL, [])
+
+
+def test_an_unknown_file_only_returns_by_name_or_with_its_directory():
+    backup = {"vendor/agent.cfg": "a", "vendor/other.cfg": "b"}
+    assert restored({}, backup)[0].items() >= backup.items()
+    files, plan = restored({"vendor/other.cfg": "b"}, backup)
+    assert plan.changes == []
+    assert only_next(plan, files, backup).items() >= backup.items()
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("user.cfg", f"{ANN}{ROOT}acl:1:/:ann@pve:Administrator:\n"),
+        ("priv/authorized_keys", "ssh-ed25519 AAAAC3Nz ann\n"),
+        ("priv/shadow.cfg", "ann:$5$old:\n"),
+    ],
+)
+def test_without_a_history_lost_logins_only_return_by_name(path, text):
+    others = {"user.cfg": ANN + ROOT, "priv/notes": ""}
+    backup = others | {path: text}
+    files, plan = restored(others | {path: None}, backup)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"access_unknown"})
+    assert only_next(plan, files, backup)[path] == text
+
+
+def test_newer_used_ids_are_not_mentioned_and_no_id_is_forgotten():
+    path = "virtual-guest/used-guest-ids"
+    assert restored({path: "100-105\n"}, {path: "100\n"})[1].decisions == []
+    assert restored({path: "105\n"}, {path: "100\n"})[0][path] == "100\n105\n"
+
+
+def after_two_accidents(path, intact, remnant):
+    earlier = past(path, intact, saved=3, changed=5, action=5)
+    return past(path, remnant, saved=5, action=7, earlier=(earlier,))
+
+
+@pytest.mark.parametrize("remnant", ["onboot: 1\n", vm(), vm()[:-9]])
+@pytest.mark.parametrize("backup", [{VM: vm()}, {}], ids=["in the backup", "newer"])
+def test_a_guest_does_not_return_as_the_remnant_of_an_accident(remnant, backup):
+    history = {100: after_two_accidents(VM, vm(virtio0=SECOND), remnant)}
+    files, plan = restored({}, backup, guests=history, volumes=[DISK, SECOND])
+    assert (VM in files, advised(plan)) == (False, [f"undo --before 5 /etc/pve/{VM}"])
+    assert "last_is_remnant" in reasons(plan.failures)
+
+
+def test_the_backup_is_compared_with_the_revision_before_the_remnant():
+    history = {100: after_two_accidents(VM, vm(memory=9), "onboot: 1\n")}
+    files, plan = restored({}, {VM: vm()}, "100", guests=history, volumes=[DISK])
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert advised(plan) == [f"undo --before 5 /etc/pve/{VM}"]
+
+
+def test_a_disk_that_was_deleted_does_not_make_a_revision_a_remnant():
+    last = vm(sata0="tank:vm-100-disk-2")
+    history = {100: after_two_accidents(VM, last + f"unused0: {SECOND}\n", last)}
+    files, plan = restored({}, {VM: vm()}, guests=history, volumes=[DISK, "tank:vm-100-disk-2"])
+    assert (files[VM], plan.failures) == (last, [])
+
+
+@pytest.mark.parametrize(
+    ("path", "intact", "remnant"),
+    [
+        ("user.cfg", ANN + ROOT, "user:bob@pve:1:0::::::\n"),
+        ("user.cfg", ANN + ROOT, "oops\n"),
+        ("storage.cfg", STORAGES, STORAGES[:30]),
+        ("firewall/cluster.fw", FIREWALL, "IN ACCEPT\n"),
+    ],
+)
+def test_a_file_does_not_return_as_the_remnant_of_an_accident(path, intact, remnant):
+    history = {path.encode(): after_two_accidents(path, intact, remnant)}
+    _, plan = restored({path: None}, {path: intact}, path, files=history)
+    assert (plan.changes, advised(plan)) == ([], [f"undo --before 5 /etc/pve/{path}"])
+
+
+def test_the_plan_names_a_newer_revision_than_the_one_that_it_writes():
+    files, plan = restored({}, {VM: vm()}, "100", guests={100: past(VM, vm(memory=9))})
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert "the history has a newer version than the backup: guest 100" in said_by(plan)
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+
+
+IPAM = "sdn/pve-ipam-state.json"
+SUBNET = "subnet: z-10.{0}.0.0-24\n\tvnet v\n\tgateway 10.{0}.0.1\n\n".format
+
+
+def sdn(*subnets, leases=(), ipam="pve"):
+    records = {f"10.{x}.0.0/24": {"ips": {f"10.{x}.0.1": {"gateway": 1}}} for x in subnets}
+    for address in leases:
+        records["10.1.0.0/24"]["ips"][address] = {"vmid": 100}
+    return {
+        "sdn/zones.cfg": f"simple: z\n\tipam {ipam}\n",
+        "sdn/vnets.cfg": "vnet: v\n\tzone z\n",
+        "sdn/ipams.cfg": "netbox: box\n\turl a\n",
+        "sdn/subnets.cfg": "".join(map(SUBNET, subnets)),
+        IPAM: json.dumps({"zones": {"z": {"subnets": records}}}),
+    }
+
+
+@pytest.mark.parametrize("present", [sdn(1, leases=["10.1.0.9"]), sdn()], ids=["one", "the last"])
+def test_a_deleted_subnet_only_returns_by_name_and_with_its_record(present):
+    leases = ["10.1.0.9"] if present["sdn/subnets.cfg"] else []
+    files, plan = restored(present, sdn(1, 2))
+    assert (plan.changes, advised(plan)) == ([], ["restore B sdn"])
+    files = only_next(plan, files, sdn(1, 2))
+    assert files["sdn/subnets.cfg"] == SUBNET(1) + SUBNET(2)
+    assert json.loads(files[IPAM]) == json.loads(sdn(1, 2, leases=leases)[IPAM])
+
+
+def test_no_part_of_sdn_goes_back_while_another_stays():
+    backup = sdn(1, 2, ipam="box")
+    present = sdn(1, ipam="box") | {"sdn/vnets.cfg": "vnet: v\n\tzone z\n\talias new\n"}
+    _, plan = restored(present, backup, "sdn")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"subnet_in_other_ipam", "rest_stays"})
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_sdn_stays_while_somebody_has_locked_it(is_exact):
+    _, plan = restored(sdn(1) | {"sdn/.lock": "token"}, sdn(1, 2), "sdn", is_exact=is_exact)
+    assert (plan.changes, advised(plan)) == ([], [])
+    assert "sdn_locked" in reasons(plan.failures)
+
+
+def test_all_of_sdn_returns_with_its_directory():
+    files, plan = restored({}, sdn(1, 2))
+    assert (files.items() >= sdn(1, 2).items(), plan.failures) == (True, [])
