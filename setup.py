@@ -34,7 +34,8 @@ LIBRARIES = {
 COMPILED = """
     core/host/files core/host/procfs
     core/storage/backlog core/storage/disk_space core/storage/effects core/storage/kept/encoding
-    core/storage/spool
+    core/storage/checkpoints core/storage/connection core/storage/database core/storage/open_files
+    core/storage/spool core/storage/statements
     core/tree/comparison core/tree/entry core/tree/guests core/tree/index
     core/tree/join_placeholder core/tree/limits core/tree/locks core/tree/operations core/tree/paths
     core/tree/state core/tree/tree
@@ -50,7 +51,7 @@ COMPILED = """
     daemon/ipc/chunks daemon/ipc/daemon_channel daemon/ipc/freshness daemon/ipc/handlers
     daemon/ipc/properties daemon/ipc/protocol
     daemon/loop/coroutines daemon/loop/event_loop daemon/loop/threads
-    daemon/node/committer daemon/node/confirmations daemon/node/driver
+    daemon/node/committer daemon/node/driver daemon/node/save_queue
     daemon/node/fsync daemon/node/identity_check daemon/node/orphaned_locks daemon/node/pacer
     daemon/node/ping daemon/node/status_driver daemon/node/timer daemon/node/vmid_conflicts
     daemon/process/boost daemon/process/counters
@@ -65,7 +66,7 @@ COMPILED = """
     daemon/replication/tree_group daemon/replication/unapplied daemon/replication/wire
     daemon/rrd/files daemon/rrd/writer
     daemon/status/cluster_log daemon/status/log_entry daemon/status/state daemon/status/values
-    daemon/storage/disk_health daemon/storage/pending
+    daemon/storage/disk_health daemon/storage/lane daemon/storage/merge_jobs daemon/storage/pending
     daemon/storage/schedule daemon/storage/writer
     daemon/virtual_files
 """

@@ -22,15 +22,6 @@ REPOSITORY = Path(__file__).parents[1]
 BASELINE, CHECKOUT = "baseline", "this checkout"
 RATIO_MAX = 1.25
 
-ACCEPTED_RATIOS = {
-    "8408e436": {
-        "standalone: open, read 4 KiB, close, µs": 1.4,  # reads bypass the page cache
-        "standalone: create a file, µs": 3.6,  # saves wait for their commit
-        "standalone: replace a file, µs": 1.6,
-    }
-}
-"""For a baseline, the measured costs of later fixes. The changelog must name each of them."""
-
 WORKLOADS = (*fs.READS, *fs.CHANGES, "read .version")
 
 BUILD = """
@@ -45,13 +36,12 @@ ln -sfn "$PWD/build/deb/${1:0:7}" "$2/build/deb"
 """Compiles the commit $1 in the folder $2, or takes the wheel that ``make deb-test`` has built."""
 
 
-def losses(table: Table, baseline: str) -> list[str]:
-    """Return a line for each cost that is a quarter above the accepted one, or is missing."""
-    accepted = ACCEPTED_RATIOS.get(baseline, {})
+def losses(table: Table) -> list[str]:
+    """Return a line for each cost that is a quarter above the baseline's, or is missing."""
     return [
         f"{label}: {row[CHECKOUT]:.3g} instead of {row[BASELINE]:.3g}"
         for label, row in table.items()
-        if not row[CHECKOUT] < RATIO_MAX * accepted.get(label, 1) * row[BASELINE]
+        if not row[CHECKOUT] < RATIO_MAX * row[BASELINE]
     ]
 
 
@@ -113,7 +103,7 @@ def main() -> None:
     if wanted.out is not None:
         wanted.out.write_text(json.dumps(table, indent=1))
     print(f"\nThe baseline is {name}.\n\n{as_markdown(table)}")
-    if lost := losses(table, name):
+    if lost := losses(table):
         sys.exit("\n    ".join(["These figures have grown by a quarter or more:", *lost]))
     print("The check has passed.")
 

@@ -127,7 +127,7 @@ WITH_PERL = (PERL, PERL_DEPENDENCIES)
 BEYOND_CI = {"ARGS": "--pairwise --tier=release"}
 UPGRADES = "test_upgrading or test_in_a_cluster"
 
-ORACLE_SEED = "30001"
+ORACLE_SEED = "31001"
 """The first history of the restore oracle. It is fixed, so that a second run finds the same faults.
 
 Add 1000 after each release, so that the next one is tested with new histories.

@@ -325,9 +325,8 @@ def command_line() -> argparse.ArgumentParser:
         type=partial(_seconds, 1, DISK_TIMEOUT_S_MAX),
         default=DISK_TIMEOUT_S,
         metavar="SECONDS",
-        help="how long this node renews locks, and accepts saves that other nodes confirm, while "
-        "its disk does not respond. After that, it refuses all local changes, "
-        "so that HA fences it (default: %(default)g)",
+        help="how long this node renews locks while its disk does not respond. After that, it "
+        "refuses all local changes, so that HA fences it (default: %(default)g)",
     )
     parser.add_argument(
         "--history",

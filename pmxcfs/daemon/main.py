@@ -51,14 +51,9 @@ from pmxcfs.daemon.node.cluster_identity import address_of, is_removed
 from pmxcfs.daemon.node.driver import Wiring
 from pmxcfs.daemon.node.own_address import own_address
 from pmxcfs.daemon.node.status_driver import StatusDriver
-from pmxcfs.daemon.node.storage_lifecycle import (
-    OpenStorage,
-    confirm_stop,
-    open_storage,
-    prepare_stop,
-    run_storage,
-    store_last_saves,
-)
+from pmxcfs.daemon.node.storage_start import OpenStorage, open_storage
+from pmxcfs.daemon.node.storage_stop import confirm_stop, prepare_stop, store_last_saves
+from pmxcfs.daemon.node.storage_tasks import run_storage
 from pmxcfs.daemon.node.timer import now_s, steady_s, tidy_periodically
 from pmxcfs.daemon.process import boost, systemd
 from pmxcfs.daemon.process.resident import become_resident

@@ -11,7 +11,7 @@ from pmxcfs.core.storage.database import write_database
 from pmxcfs.core.storage.legacy_logs import boot_id
 from pmxcfs.core.storage.logs import left_out_logs
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.storage_start import open_storage
 from pmxcfs.tools.merge.merger import Merger
 from pmxcfs.tools.offline.import_extract import extract
 from pmxcfs.tools.offline.snapshots import settle, take_snapshot

@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from pmxcfs.core.storage import legacy_logs
+from pmxcfs.core.storage.crash_recovery import recover
 from pmxcfs.core.storage.effects import Commit, KeepTree, StorePast
 from pmxcfs.core.storage.logs import parse_log, read_logs
-from pmxcfs.core.storage.migration import recover
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, SetMtime, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree

@@ -31,13 +31,9 @@ from pmxcfs.core.tree.operations import (
 )
 from pmxcfs.core.tree.state import AppliedMessage
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.node import storage_lifecycle
-from pmxcfs.daemon.node.storage_lifecycle import (
-    confirm_stop,
-    open_storage,
-    prepare_stop,
-    store_last_saves,
-)
+from pmxcfs.daemon.node import storage_start, storage_stop
+from pmxcfs.daemon.node.storage_start import open_storage
+from pmxcfs.daemon.node.storage_stop import confirm_stop, prepare_stop, store_last_saves
 from pmxcfs.daemon.storage import disk_health as progress
 from pmxcfs.daemon.storage import schedule, writer
 from tests.support.crashed_state import options_for
@@ -54,9 +50,9 @@ STOP_S = 10.0
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
 
 
-def is_recorded(path):
+def is_lock_or_ha_state(path):
     """The last two names stand for locks and HA's status, both in a run and in its recovery."""
-    return path.lstrip(b"/") not in NAMES[-2:]
+    return path.lstrip(b"/") in NAMES[-2:]
 
 
 def state_of(tree):
@@ -120,10 +116,11 @@ class Daemon:
                 (progress, "monotonic", trio.current_time),
                 (spool, "_write", self._filling(spool._write)),
                 (spool.Spool, "rewrite", self._recording(spool.Spool.rewrite)),
+                (spool.Spool, "try_to_clear", self._recording(spool.Spool.try_to_clear)),
                 (spool.Spool, "append", self._recording(spool.Spool.append)),
                 (spool.Spool, "close", self._recording(spool.Spool.close)),
-                (storage_lifecycle, "in_thread", self._copy_spool),
-                (storage_lifecycle, "now_s", lambda: self._time_s),
+                (storage_stop, "in_thread", self._copy_spool),
+                (storage_start, "now_s", lambda: self._time_s),
             ):
                 stack.enter_context(patch.object(module, name, value))
             simulate_threads(
@@ -133,12 +130,13 @@ class Daemon:
 
     def _recording(self, method):
         def recorded(*arguments, **named):
-            method(*arguments, **named)
+            result = method(*arguments, **named)
             path = logs.spool_of(self._options.database, self._options.run_dir)
             self._recorder.mark(f"spool {len(self._past.spools)}")
             self._past.spools.append(path.read_bytes() if path.exists() else None)
             if not arguments[0].is_intact:
                 self._past.full_spools.add(self._past.spools[-1])
+            return result
 
         return recorded
 
@@ -197,7 +195,7 @@ class Daemon:
         await self._let_others_run()
         for _ in range(self._rng.choice((0,) * 40 + (1, 1, 8))):  # the disk stalls
             self._act()
-        if function.args == (self._stored.database.checkpoints.sync,):
+        if function == self._stored.database.checkpoints.sync:
             sync_s = self._rng.choice((0, 0, 0, 0.1, 1, 5, 15))
             self._changed_s = max(self._changed_s, trio.current_time() + sync_s)
             await trio.sleep(sync_s)

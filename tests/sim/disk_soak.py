@@ -11,13 +11,13 @@ import subprocess
 import tempfile
 from collections import Counter
 from concurrent.futures import Executor
-from contextlib import ExitStack, closing
+from contextlib import closing
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 from zlib import crc32
 
 from pmxcfs.core.errors import FullDiskError, StorageError
@@ -25,18 +25,19 @@ from pmxcfs.core.storage import (
     backlog,
     checkpoints,
     connection,
-    crash_recovery,
     logs,
+    replay,
     schema,
     spool,
+    statements,
     wal,
 )
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.storage import schedule, writer
+from pmxcfs.daemon.storage import lane, schedule
 from pmxcfs.tools.offline.snapshots import take_snapshot
-from tests.sim.disk_daemon import Daemon, Past, is_recorded, state_of
+from tests.sim.disk_daemon import Daemon, Past, is_lock_or_ha_state, state_of
 from tests.sim.disk_model import Disk, Left, PowerFailure, cut_short, lay_out, nothing_lost
 from tests.sim.disk_recorder import Recorder
 from tests.support.crashed_state import IN_MEMORY, options_for, started
@@ -358,7 +359,7 @@ def _fits_any_file(log):
 
     docs/guarantees.md excepts a backup that is copied beside it.
     """
-    starts = range(32, len(log), 24 + connection.PAGE_BYTES)
+    starts = range(32, len(log), 24 + statements.PAGE_BYTES)
     pages = [int.from_bytes(log[start : start + 4]) for start in starts]
     if pages and pages[0] > 1:  # only page 1 has marks
         return True
@@ -394,11 +395,11 @@ def run(seed):
     random.seed(seed)  # for the first mark
     with (
         tempfile.TemporaryDirectory(prefix="pmxcfs-disk-", dir=IN_MEMORY) as directory,
-        patch.object(writer, "in_thread", _without_thread),
-        patch.object(writer, "ReserveThread", ExitStack),  # it is only closed
+        patch.object(lane, "in_thread", _without_thread),
+        patch.object(lane, "ReserveThread", lambda: Mock(native_id=0)),
         patch.object(schema, "ThreadPoolExecutor", lambda _: _InlineExecutor()),
-        patch.object(backlog, "is_recorded", is_recorded),
-        patch.object(crash_recovery, "is_recorded", is_recorded),
+        patch.object(backlog, "is_lock_or_ha_state", is_lock_or_ha_state),
+        patch.object(replay, "is_lock_or_ha_state", is_lock_or_ha_state),
         patch.object(schedule, "LOG_BYTES_MAX", 16 * SMALL_BYTES),
         patch.object(checkpoints, "KEPT_BYTES", 4 * SMALL_BYTES),
         patch.object(spool, "SLACK_BYTES", SMALL_BYTES),

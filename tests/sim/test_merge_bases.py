@@ -19,7 +19,7 @@ from pmxcfs.core.three_way.results import Removals
 from pmxcfs.core.tree.paths import is_merged
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.replication.divergence.detector import Past
-from pmxcfs.daemon.storage.pending import do_job
+from pmxcfs.daemon.storage.merge_jobs import do_job
 from tests.sim.checkers.checker import Checker
 from tests.sim.checkers.lineage import Lineage, state_of
 from tests.sim.checkers.losses import KeepsWhatItDrops, files_of

@@ -12,7 +12,7 @@ from pmxcfs.core.options import Options
 from pmxcfs.core.storage.effects import Commit
 from pmxcfs.core.tree.operations import encode_operation
 from pmxcfs.core.tree.state import AppliedMessage
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.storage_start import open_storage
 
 NOW_S = 1_700_000_000
 

@@ -6,7 +6,7 @@ from pmxcfs.core.storage.connection import Connection
 from pmxcfs.core.storage.database import Table
 from pmxcfs.core.storage.effects import Commit
 from pmxcfs.daemon.storage.disk_health import DiskProgress
-from pmxcfs.daemon.storage.pending import MergeJobs
+from pmxcfs.daemon.storage.merge_jobs import MergeJobs
 
 
 def database_in_memory(now_s=0):
@@ -26,17 +26,20 @@ class Disk:
         self.commits = []
         self.is_stalled = False
         self.is_slow = False
-        self.awaited = 0
+        self.awaited = self.stalled_s = 0
         self.spool_error = None
         self.progress = DiskProgress()
         self.merge_jobs = MergeJobs()
 
-    def commit(self, effects):
+    def commit(self, effects, is_spool_checked=False):
         if changes := changes_in(effects):
             self.commits.append(changes)
             if self.is_stalled:
                 self.progress.add()
                 self.awaited = self.progress.added
+
+    def has_room(self, size_bytes):
+        return True
 
     def request_commit(self):
         if self.is_slow:

@@ -29,6 +29,7 @@ RELEASED = (
     "867155f",
     "344a9e0",
     "8408e43",
+    "9f718ea",
 )
 """The commits of earlier releases, oldest first."""
 FETCHED = (

@@ -7,6 +7,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
 RELEASES = {
+    "0.9.0": "9f718ea5",
     "0.8.0": "8408e436",
     "0.7.0": "344a9e0c",
     "0.6.0": "867155f9",

@@ -4,7 +4,7 @@ Direct jobs still run in a ``CoroutineRunner``, as they do in the daemon. So the
 they await anything of trio.
 """
 
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 
 import trio
@@ -12,26 +12,29 @@ import trio
 from pmxcfs.core.errors import TemporaryStorageError
 from pmxcfs.daemon.loop.coroutines import Future, is_in_runner
 from pmxcfs.daemon.loop.event_loop import run_directly
-from pmxcfs.daemon.node import committer
-from pmxcfs.daemon.storage import writer
+from pmxcfs.daemon.node import save_queue
+from pmxcfs.daemon.storage import lane, writer
 
-_threads = ContextVar("the nursery for the commit job's calls")
+_threads = ContextVar("the nursery for a direct job's calls", default=None)
 
 
 def simulate_threads(replace, in_thread):
     """Make the writer await ``in_thread`` for each blocking call. ``replace`` is like setattr."""
+    homes = {}  # a save begins in its caller's context, but its call belongs to the daemon
 
-    async def call(*arguments, **options):
-        work = partial(in_thread, *arguments, **options)
+    async def call(*arguments, thread):
+        work = partial(in_thread, *arguments, thread=thread)
         if not is_in_runner():
             return await work()
-        done = Future()
-        _threads.get().start_soon(_complete, done, work)
+        if _threads.get() is not None:
+            homes[thread] = copy_context()
+        done, home = Future(), homes[thread].copy()
+        home.run(home[_threads].start_soon, _complete, done, work)
         return await done
 
-    replace(writer, "in_thread", call)
+    replace(lane, "in_thread", call)
     replace(writer, "run_directly", _run_beside_threads)
-    replace(committer, "run_directly", _run_beside_threads)
+    replace(save_queue, "run_directly", _run_beside_threads)
 
 
 async def _run_beside_threads(job, ask_to_end):

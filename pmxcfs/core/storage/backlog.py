@@ -9,7 +9,7 @@ from pmxcfs.core.storage.effects import Commit, Effect, KeepTree, StorePast
 from pmxcfs.core.storage.kept.past_file import PastFile
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, Inode
-from pmxcfs.core.tree.paths import is_recorded
+from pmxcfs.core.tree.paths import is_lock_or_ha_state
 from pmxcfs.core.tree.tree import Tree
 
 ROW_BYTES: Final = 2048
@@ -22,7 +22,7 @@ def may_wait(entry: Entry | None, tree: Tree) -> bool:
         return True
     if tree.get(entry.parent) is None:
         return False
-    return not is_recorded(tree.path_of(entry.parent) + b"/" + entry.name)
+    return is_lock_or_ha_state(tree.path_of(entry.parent) + b"/" + entry.name)
 
 
 def is_status(change: Change, tree: Tree) -> bool:
@@ -86,8 +86,26 @@ class Backlog:
 
     def has_saves(self, tree: Tree) -> bool:
         """Whether more than locks and HA's status differs from the database."""
-        changes = [change for stage in self._stages for change in stage.values()]
-        return not all(is_status(change, tree) for change in changes)
+        return not all(is_status(change, tree) for change in self.changes)
+
+    def has_only_status(self, tree: Tree) -> bool:
+        """Whether it has nothing but changes of locks and HA's status."""
+        if self.kept or self.past_before or self.past_after or self._has_copy:
+            return False
+        return not (self._stages[0] and self.has_saves(tree))
+
+    @property
+    def changes(self) -> list[Change]:
+        """What the transaction writes."""
+        return [change for stage in self._stages for change in stage.values()]
+
+    def extended_by(self, changes: Sequence[Change]) -> "Backlog":
+        """Return a copy with further changes. It must have nothing but changes itself."""
+        extended = Backlog(self.mark, self.root, self.fingerprint)
+        extended._optional = self._optional.copy()
+        extended._stages = [self._stages[0].copy()]
+        extended._coalesce(changes)
+        return extended
 
     def may_defer(self, effects: Sequence[Effect], tree: Tree) -> bool:
         """Whether the effects that were just added may wait for a later commit."""
@@ -143,8 +161,7 @@ class Backlog:
         """Run the transaction. This blocks. Save the ``kept`` trees first."""
         database.check()
         past.store(self.past_before)
-        changes = [change for stage in self._stages for change in stage.values()]
-        database.commit(changes, successor.mark, self._optional)
+        database.commit(self.changes, successor.mark, self._optional)
         database.fingerprint = successor.fingerprint
         if self._has_copy:
             past.sync_log()

@@ -29,7 +29,7 @@ from pmxcfs.core.errors import FullDiskError, TemporaryStorageError
 from pmxcfs.core.storage.connection import Connection
 from pmxcfs.core.storage.disk_space import check_free_space, free_bytes, free_bytes_for_root
 from pmxcfs.core.storage.open_files import OpenFiles, wal_bytes
-from pmxcfs.core.storage.schema import Row
+from pmxcfs.core.storage.statements import Row
 
 KEPT_BYTES = 4 * 1024 * 1024
 """The size that the C daemon's log reaches, and keeps."""
@@ -97,8 +97,6 @@ class Checkpoints:
 
     def require_room(self, size_bytes: int) -> None:
         """Raise FullDiskError if the log can neither grow by this much, nor be emptied."""
-        if not size_bytes:  # the commit makes its own room
-            return
         try:
             self.make_room(size_bytes)
         except TemporaryStorageError:  # the main file cannot grow, or has a reader

@@ -22,13 +22,11 @@ from pmxcfs.core.storage.disk_space import (
     guard_against_sigbus,
 )
 from pmxcfs.core.storage.open_files import wal_bytes
-from pmxcfs.core.storage.schema import Row, storage_error_class
+from pmxcfs.core.storage.schema import storage_error_class
+from pmxcfs.core.storage.statements import PAGE_BYTES, Row
 
 BUSY_TIMEOUT_MS = 1000
 """How long a transaction waits for locks of other processes. It runs in a worker thread."""
-
-PAGE_BYTES = 4096
-"""The page size of new databases; existing ones keep theirs."""
 
 CACHE_KIB = 4096
 """The size of the page cache, twice SQLite's default. With the default, many small files take a
@@ -65,6 +63,13 @@ class Connection:
         try:
             # apsw would finish a statement with unread rows while it holds the GIL.
             return self.sqlite.execute(statement, values).fetchall()
+        except apsw.Error as error:
+            raise self.error_of(error) from error
+
+    def execute_once(self, statements: str) -> None:
+        """Run statements that return no rows, and will not recur."""
+        try:
+            self.sqlite.execute(statements, can_cache=False)
         except apsw.Error as error:
             raise self.error_of(error) from error
 

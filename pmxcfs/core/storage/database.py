@@ -1,8 +1,9 @@
 """An open ``config.db``: the table in its files, on a disk that can be full.
 
 ``connection.py`` has SQLite, ``checkpoints.py`` the write-ahead log, and ``open_files.py`` the
-files. None of them is compiled: they work long in a thread (see ``writer``), and compiled code
-would keep the event loop from running.
+files. They work in a thread (see ``writer``), where compiled code keeps the GIL between its calls.
+So whatever loops over all rows or pages belongs in ``schema.py`` or ``wal.py``, which are not
+compiled.
 
 Operators edit the rows with ``sqlite3``, also under a running daemon. A transaction that would turn
 such an edit into an invalid tree is refused.
@@ -15,10 +16,9 @@ delete the write-ahead log.
 second sync would wrongly succeed.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from itertools import chain
 from pathlib import Path
 
 import apsw
@@ -36,7 +36,6 @@ from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage import schema, wal
 from pmxcfs.core.storage.checkpoints import Checkpoints
 from pmxcfs.core.storage.connection import (
-    PAGE_BYTES,
     SIGNS_OF_DAMAGE,
     Connection,
     connect,
@@ -46,14 +45,23 @@ from pmxcfs.core.storage.connection import (
 )
 from pmxcfs.core.storage.open_files import OpenFiles, make_private, wal_bytes
 from pmxcfs.core.storage.schema import (
-    ROOT_NAME,
-    Row,
     connect_without_writing,
     examine,
     storage_error_class,
     tree_of,
 )
 from pmxcfs.core.storage.spool import fingerprint_of
+from pmxcfs.core.storage.statements import (
+    DELETE_ORPHAN,
+    INSERT,
+    PAGE_BYTES,
+    ROOT_NAME,
+    Row,
+    Statement,
+    log_bytes_for,
+    signed,
+    statements_for,
+)
 from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
@@ -92,7 +100,7 @@ class Table:
         self._is_pristine = not connection.execute("SELECT 1 FROM tree LIMIT 1")
         self._first_row = (ROOT_INODE, ROOT_INODE, 1, 0, now_s, EntryType.FILE, ROOT_NAME, None)
         if self._is_pristine and connection.is_writable:
-            connection.execute(schema.INSERT, self._first_row)
+            connection.execute(INSERT, self._first_row)
 
     def spare_objects(self) -> list[str]:
         """Describe what another program has added to the schema."""
@@ -122,49 +130,53 @@ class Table:
         except StorageError as error:
             raise damaged_error(self.path, error, has_cluster=self._has_cluster) from error
 
-    def commit(self, changes: Iterable[Change]) -> None:
+    def commit(self, changes: Sequence[Change]) -> None:
         """Write all changes in one transaction, or none if it fails."""
-        self._transact(list(schema.statements_for(changes)))
+        self._transact(statements_for(changes), (), None)
 
     def close(self) -> None:
         """Close the connection."""
         self.connection.sqlite.close(True)
 
     def _transact(
-        self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()
+        self, statements: list[Statement], optional: Collection[int], mark: int | None
     ) -> None:
+        """Run one transaction. Every write to the table goes through here."""
         self._preloaded = None
+        connection = self.connection
         try:
-            self.connection.execute("BEGIN IMMEDIATE")
+            rows = connection.execute("BEGIN IMMEDIATE; PRAGMA data_version")
+            if self._is_pristine:  # a full disk may have refused the first row
+                connection.execute(f"{INSERT} ON CONFLICT DO NOTHING", self._first_row)
+            self._notice_edits((connection.is_writable, rows[0][0]))
             self._write(statements, optional)
-            self.connection.execute("COMMIT")
+            if mark is not None:
+                self._store_mark(mark)
+            connection.execute("COMMIT")
         except StorageError as error:
-            if self.connection.sqlite.in_transaction:
-                self.connection.execute("ROLLBACK")
+            if connection.sqlite.in_transaction:
+                connection.execute("ROLLBACK")
             if isinstance(error, TemporaryStorageError):
                 raise
             raise damaged_error(self.path, error, has_cluster=self._has_cluster) from error
         self._is_pristine = False
 
-    def _write(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int]) -> None:
-        execute = self.connection.execute
-        if self._is_pristine:  # a full disk may have refused the first row
-            execute(f"{schema.INSERT} ON CONFLICT DO NOTHING", self._first_row)
-        self._notice_edits()
+    def _write(self, statements: list[Statement], optional: Collection[int]) -> None:
         must_check = self.is_edited and self._fault() is None  # an edit may be unfinished
-        for statement, values in statements:
-            execute(statement, values)
+        for sql, values in statements:
+            self.connection.execute(sql, values)
         if self.is_edited:
             for inode in sorted(optional):
-                execute(schema.DELETE_ORPHAN, (schema.signed(inode),))
+                self.connection.execute(DELETE_ORPHAN, (signed(inode),))
         if must_check and (fault := self._fault()):
             raise StorageError(f"the last changes do not fit another program's edit: {fault}")
 
-    def _notice_edits(self) -> None:
-        if self.fingerprint is None or self.is_edited:
-            return
-        version = self.connection.data_version()
-        if version == self._data_version:
+    def _store_mark(self, mark: int) -> None:
+        raise NotImplementedError
+
+    def _notice_edits(self, version: Row) -> None:
+        """Compare the rows with the fingerprint, if this ``data_version`` is a new one."""
+        if version == self._data_version or self.fingerprint is None or self.is_edited:
             return
         self._data_version = version
         with suppress(StorageError):
@@ -255,7 +267,7 @@ class Database(Table):
     # Writing.
 
     def commit(
-        self, changes: Iterable[Change], mark: int | None = None, optional: Iterable[int] = ()
+        self, changes: Sequence[Change], mark: int | None = None, optional: Collection[int] = ()
     ) -> None:
         """Write all changes in one transaction, or none if it fails. It is not synced.
 
@@ -268,26 +280,22 @@ class Database(Table):
             TemporaryStorageError: the database is locked or the disk full; nothing was written.
             StorageError: it is damaged, or the changes don't fit an edit; nothing was written.
         """
-        pending = list(changes)
-        size_bytes = log_bytes_for(pending)
-        statements = list(schema.statements_for(pending))
-
-        def attempt(*, is_prepared: bool = False) -> None:
-            if not is_prepared:  # on btrfs, this costs as much as the transaction
-                self.connection.prepare_write(size_bytes)
-            self._store(chain(statements, self._marking(mark)), optional)
-
+        size_bytes = log_bytes_for(changes)
+        statements = statements_for(changes)
         is_prepared = False
         if size_bytes > self.checkpoints.room_bytes:
             with suppress(TemporaryStorageError):  # the commit may fit nevertheless
                 is_prepared = self.checkpoints.make_room(size_bytes)
         try:
-            attempt(is_prepared=is_prepared)
+            if not is_prepared:  # on btrfs, this costs as much as the transaction
+                self.connection.prepare_write(size_bytes)
+            self._store(statements, optional, mark)
         except FullDiskError:
             if not self._try_to_free_log():
                 raise
             try:
-                attempt()
+                self.connection.prepare_write(size_bytes)
+                self._store(statements, optional, mark)
             except FullDiskError:
                 self._try_to_free_log()  # the attempt has taken the disk's last blocks
                 raise
@@ -301,43 +309,47 @@ class Database(Table):
         """Commit the mark 0. The last mark stays beside it, so that the log fits no other file."""
         self.check()
         self.connection.prepare_write(PAGE_BYTES)
-        self._store(_header_statements(0, self.mark))
+        self._store(
+            [(f"PRAGMA application_id = {self.mark}; PRAGMA user_version = 0", ())], (), None
+        )
         self.mark = 0
 
-    def _marking(self, mark: int | None) -> Iterator[tuple[str, Row]]:
-        """Yield the statements that store a mark. This runs within the transaction."""
-        if mark is None:
-            return
+    def _store_mark(self, mark: int) -> None:
         # The file's own mark lets the next start check that a log belongs to this file.
         try:
             in_file = wal.mark_in_open(self._files.main) if mark else 0
         except OSError as error:
             raise self.connection.error_of(error) from error
-        yield from _header_statements(mark, in_file)
+        self.connection.execute_once(
+            f"PRAGMA application_id = {in_file}; PRAGMA user_version = {mark}"
+        )
 
-    def _store(self, statements: Iterable[tuple[str, Row]], optional: Iterable[int] = ()) -> None:
+    def _store(
+        self, statements: list[Statement], optional: Collection[int], mark: int | None
+    ) -> None:
         """Run a transaction, right after ``Connection.prepare_write``."""
         try:
             # An empty log has no old frames that a torn header could bring back.
             if self._is_of_daemon and self._files.is_log_empty:
                 with self.connection.without_syncs():
-                    self._transact(statements, optional)
+                    self._transact(statements, optional, mark)
             else:
-                self._transact(statements, optional)
+                self._transact(statements, optional, mark)
         except FullDiskError:
             self._note_write()  # or each retry would parse the log for another program's writes
             raise
         self.checkpoints.note_commit()
-        with suppress(TemporaryStorageError):  # the next transaction makes up for it
-            self._note_write()
+        self._note_write()
 
     def _note_write(self) -> None:
         try:
             if self._is_of_daemon and not self.checkpoints.keeps_blocks:
                 self.checkpoints.keep_blocks()
             self._files.note_write()
-        except OSError as error:
-            raise self.connection.error_of(error) from error
+        except OSError as cause:
+            error = self.connection.error_of(cause)
+            if not isinstance(error, TemporaryStorageError):  # or the next one makes up for it
+                raise error from cause
 
     def _try_to_free_log(self) -> bool:
         with suppress(StorageError):
@@ -380,7 +392,7 @@ class Database(Table):
         if self.connection.is_writable and not self._is_abandoned:
             self.connection.prepare_write()
             if not self._is_pristine:
-                self._notice_edits()
+                self._notice_edits(self.connection.data_version())
             if not wal_bytes(self.path):  # its truncation has freed its blocks
                 self.checkpoints.keep_blocks()
             self._save_lost_log()
@@ -426,27 +438,12 @@ def damaged_error(path: Path, reason: Exception, *, has_cluster: bool) -> Damage
     )
 
 
-def log_bytes_for(changes: Iterable[Change]) -> int:
-    """Return roughly what a commit adds to the write-ahead log. Old content is overwritten."""
-    size_bytes = PAGE_BYTES
-    for change in changes:
-        size_bytes += PAGE_BYTES
-        for entry in (change.before, change.after):
-            if entry is not None:
-                size_bytes += len(entry.data)
-    return size_bytes
-
-
-def _header_statements(mark: int, file_mark: int) -> list[tuple[str, Row]]:
-    return [(f"PRAGMA application_id = {file_mark}; PRAGMA user_version = {mark}", ())]
-
-
 def write_database(path: Path, entries: Iterable[Entry]) -> None:
     """Write all entries of a valid tree to a new database, as a single synced file.
 
     It is written once, and synced once. So a crash may leave it damaged: use a temporary name.
     """
-    changes = (Change(each if each.inode == ROOT_INODE else None, each) for each in entries)
+    changes = [Change(each if each.inode == ROOT_INODE else None, each) for each in entries]
     try:
         make_private(path)
         with connecting(path, connect) as sqlite:

@@ -83,7 +83,7 @@ def read_logs(database: Path, run_dir: Path | None = None) -> list[Log]:
     spools = _spools_near(database, run_dir or RUN_DIR)
     for path, is_own in [(redo_of(database), True), *spools]:
         try:
-            log = parse_log(path, path.read_bytes())
+            log = parse_log(path, _content_of(path))
             if is_own or log.replays.keys() & _marks_of(database):
                 logs.append(replace(log, is_borrowed=not is_own))
         except OSError as error:
@@ -95,6 +95,14 @@ def read_logs(database: Path, run_dir: Path | None = None) -> list[Log]:
             elif error.errno != errno.ENOENT:
                 raise
     return logs
+
+
+def _content_of(path: Path) -> bytes:
+    """Read a log. A running daemon empties its spool in place, so one read may mix two uses."""
+    content = path.read_bytes()
+    while not (again := path.read_bytes()).startswith(content):
+        content = again
+    return content
 
 
 def _marks_of(database: Path) -> set[int]:

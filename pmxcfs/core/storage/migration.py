@@ -20,8 +20,9 @@ from math import inf
 from pathlib import Path
 
 from pmxcfs.core.errors import ProtocolError
-from pmxcfs.core.storage import crash_recovery, spool, wal
-from pmxcfs.core.storage.crash_recovery import (
+from pmxcfs.core.storage import spool, wal
+from pmxcfs.core.storage.logs import Log, read_logs
+from pmxcfs.core.storage.replay import (
     Records,
     Recovery,
     has_led_to,
@@ -29,7 +30,6 @@ from pmxcfs.core.storage.crash_recovery import (
     replay,
     root_after,
 )
-from pmxcfs.core.storage.logs import Log, read_logs
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.entry import Entry
 from pmxcfs.core.tree.operations import Create, Mkdir, Rename, Write, decode_operation
@@ -40,10 +40,10 @@ _AHEAD_MAX = 2**20
 """The maximum number of transactions by which the database can be ahead of an unused journal."""
 
 
-def recover(logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int) -> Recovery:
-    """Like ``crash_recovery.recover``, for the logs of any release."""
-    if all(spool.fingerprint_in(records) for each in logs for records in each.replays.values()):
-        return crash_recovery.recover(logs, mark, memdb, now_s)
+def recover_from_earlier_release(
+    logs: Sequence[Log], mark: int, memdb: Memdb, now_s: int
+) -> Recovery:
+    """Like ``crash_recovery.recover``, if a log has no fingerprints."""
     root = memdb.tree.root
     journal = next((each for each in logs if not each.is_spool and mark in each.replays), None)
     own = [each for each in logs if _is_of_last_writer(each, journal, mark, root)]

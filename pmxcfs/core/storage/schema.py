@@ -7,13 +7,12 @@ Source: docs/formats.md, "Database".
 """
 
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from errno import EDQUOT, EMFILE, ENFILE, ENOMEM, ENOSPC
-from itertools import chain, repeat
+from itertools import repeat
 from pathlib import Path
-from typing import Any, TypeAlias
 from urllib.parse import quote_from_bytes
 
 import apsw
@@ -24,13 +23,9 @@ from pmxcfs.core.errors import (
     StorageError,
     TemporaryStorageError,
 )
-from pmxcfs.core.tree.entry import ROOT_INODE, Change, Entry, EntryType, Inode, combine_changes
+from pmxcfs.core.storage.statements import ROOT_NAME, Row
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.core.tree.tree import Tree
-
-Row: TypeAlias = tuple[Any, ...]
-
-ROOT_NAME = b"__version__"
-"""The name stored in the root directory's row, which holds the tree's version."""
 
 CREATE_TABLE = """
 CREATE TABLE IF NOT EXISTS tree (
@@ -48,14 +43,6 @@ SELECT = """
 SELECT inode, parent, version, writer, mtime, type, CAST(name AS BLOB), CAST(data AS BLOB)
 FROM tree ORDER BY inode
 """
-_VALUES = "(?, ?, ?, ?, ?, ?, CAST(? AS TEXT), ?)"
-INSERT = f"INSERT INTO tree VALUES {_VALUES}"
-DELETE_ORPHAN = "DELETE FROM tree WHERE inode = ? AND parent NOT IN (SELECT inode FROM tree)"
-_OR_UPDATE = """
-ON CONFLICT (inode) DO UPDATE SET parent = excluded.parent, version = excluded.version,
-writer = excluded.writer, mtime = excluded.mtime, type = excluded.type, name = excluded.name
-"""
-_STATEMENT_ROWS_MAX = 64
 
 _U32 = 2**32 - 1
 _U64 = 2**64 - 1
@@ -91,54 +78,6 @@ def entry_of(row: Row) -> Entry:
         len(data),
         data,
     )
-
-
-def columns_of(entry: Entry) -> tuple[int | bytes, ...]:
-    """Return parent, version, writer, mtime, type and name as stored in the entry's row."""
-    is_root = entry.inode == ROOT_INODE
-    return (
-        signed(entry.parent),
-        signed(entry.version),
-        entry.writer,
-        entry.mtime,
-        EntryType.FILE if is_root else entry.type,
-        ROOT_NAME if is_root else entry.name,
-    )
-
-
-def statements_for(changes: Iterable[Change]) -> Iterator[tuple[str, Row]]:
-    """Yield the SQL that stores changes, with its values.
-
-    A statement has many rows: after each, the thread waits for the GIL while it has the write lock.
-    """
-    removed, stamped, written, created = (list[Row]() for _ in range(4))
-    for change in combine_changes(changes):
-        before, after = change.before, change.after
-        if after is None:
-            removed.append((signed(change.inode),))
-            continue
-        if before is None:
-            rows = created
-        elif before.data == after.data and after.inode != ROOT_INODE:
-            rows = stamped
-        else:  # the root has no content, so it can share the statement of a save
-            rows = written
-        rows.append((signed(after.inode), *columns_of(after), after.data or None))
-    for statement, values, rows in (
-        ("DELETE FROM tree WHERE inode IN (?{})", "?", removed),
-        (INSERT + "{}" + _OR_UPDATE, _VALUES, stamped),
-        (INSERT + "{}" + _OR_UPDATE + ", data = excluded.data", _VALUES, written),
-        (INSERT + "{}", _VALUES, created),
-    ):
-        while rows:  # powers of two, so that SQLite's cache has few statements
-            count = min(_STATEMENT_ROWS_MAX, 1 << len(rows).bit_length() - 1)
-            yield statement.format(f", {values}" * (count - 1)), tuple(chain(*rows[:count]))
-            del rows[:count]
-
-
-def signed(number: int) -> int:
-    """Convert an unsigned 64-bit number to the signed integer that SQLite stores."""
-    return number if number < 2**63 else number - 2**64
 
 
 def _check_version_row(name: bytes | None, data: bytes) -> None:

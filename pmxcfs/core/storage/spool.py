@@ -6,8 +6,9 @@ daemon, but not a reboot. Most records are the messages that made the changes.
 The spool names a fingerprint of the rows that it continues. A version or a counter would not notice
 an edit by ``sqlite3``.
 
-The spool is rewritten with coalesced changes after each transaction, when it has doubled and grown
-by another 16 MiB, and when it was removed. A clean stop removes it.
+A transaction that leaves nothing pending empties the spool in place. It is rewritten with coalesced
+changes after any other transaction, when it has doubled and grown by another 16 MiB, and when it
+was removed. A clean stop removes it.
 
 Source: docs/formats.md, "Spool".
 """
@@ -43,6 +44,9 @@ SLACK_BYTES = 16 * 1024 * 1024
 """The spool is compacted when it exceeds twice its last compacted size by this much."""
 
 _ALLOCATION_BYTES: Final = 16 * 1024
+_BLOCK_BYTES: Final = 4096
+"""What a file system in memory has allocated for the header."""
+
 _OVERHEAD_BYTES: Final = 1024
 """What a message's record needs beside its paths and data, with room for the next marks."""
 
@@ -98,11 +102,10 @@ class Spool:
         self.last_mark: int | None = None
         self._path = path
         self._name = os.fspath(path)
-        self._directory = os.fspath(path.parent)
         self._temporary = f"{path}.new"
         owner = [writer or os.urandom(_WRITER_BYTES), bytes(database)]
-        self._header = [MAGIC, *_record(OWNER, owner)]
-        self._descriptor = -1
+        self._header = b"".join([MAGIC, *_record(OWNER, owner)])
+        self._descriptor = self._inode = -1
         self._size_bytes = self._size_bytes_max = self._allocated_bytes = 0
 
     def needs_rewrite(self) -> bool:
@@ -110,7 +113,7 @@ class Spool:
         if not self.is_intact:
             return False
         # This runs for each change, and ``stat`` would take much longer. If another file has taken
-        # the name, the rewrite after the next transaction replaces it.
+        # the name, ``try_to_clear`` notices that after the next transaction.
         if os.access(self._name, os.F_OK):
             return self._size_bytes > self._size_bytes_max
         log.warning("the spool was removed: creating a new one", path=self._name)
@@ -143,16 +146,32 @@ class Spool:
         if self.is_intact:
             self.last_mark = mark.number
 
+    def try_to_clear(self) -> bool:
+        """Drop all records, which the database has; return false if that needs ``rewrite``."""
+        size_bytes = len(self._header)
+        if not self.is_intact or self._size_bytes == size_bytes:
+            return self.is_intact
+        try:
+            if os.stat(self._name).st_ino != self._inode:  # noqa: PTH116
+                return False
+            os.ftruncate(self._descriptor, size_bytes)
+            os.lseek(self._descriptor, size_bytes, os.SEEK_SET)
+        except OSError:
+            return False
+        self._size_bytes, self._size_bytes_max = size_bytes, SLACK_BYTES
+        self._allocated_bytes = _BLOCK_BYTES
+        return True
+
     def rewrite(self, effects: Sequence[Effect]) -> None:
         """Replace all records atomically. After an error, the old file stays in use."""
         temporary = self._temporary
         descriptor = -1
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            if not os.access(self._directory, os.F_OK):  # this runs after each transaction
-                self._path.parent.mkdir(0o750, exist_ok=True)
+            self._path.parent.mkdir(0o750, exist_ok=True)
             descriptor = os.open(temporary, flags, 0o600)
-            size_bytes = _write(descriptor, [*self._header, *_encode(effects)])
+            size_bytes = _write(descriptor, [self._header, *_encode(effects)])
+            inode = os.fstat(descriptor).st_ino
             os.rename(temporary, self._name)  # noqa: PTH104
         except OSError as error:
             with suppress(OSError):
@@ -160,6 +179,7 @@ class Spool:
             self._warn(error)
         else:
             descriptor, self._descriptor = self._descriptor, descriptor
+            self._inode = inode
             self._allocated_bytes = 0
             self._size_bytes = size_bytes
             self.is_intact = True

@@ -63,9 +63,14 @@ def is_ha_state(path: bytes) -> bool:
     return _STATE.fullmatch(path) is not None
 
 
+def is_lock_or_ha_state(path: bytes) -> bool:
+    """Whether changes to this path are no *saves*: HA depends on them, so they await no disk."""
+    return is_lock_path(path) or is_ha_state(path)
+
+
 def is_recorded(path: bytes) -> bool:
-    """Whether changes to this path are recorded in the history: all but locks and HA state."""
-    return not is_lock_path(path) and not is_ha_state(path)
+    """Whether changes to this path are recorded in the history."""
+    return not is_lock_or_ha_state(path)
 
 
 def is_merged(path: bytes) -> bool:

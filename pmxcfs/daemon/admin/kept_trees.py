@@ -18,7 +18,7 @@ from pmxcfs.daemon.admin.announcements import announce, announcements, warn_clus
 from pmxcfs.daemon.loop.threads import in_thread
 from pmxcfs.daemon.node.status_driver import StatusDriver
 from pmxcfs.daemon.replication.replica import Replica
-from pmxcfs.daemon.storage.pending import MergeJobs
+from pmxcfs.daemon.storage.merge_jobs import MergeJobs
 
 UNMERGED_LOG_TEXT = (
     b"this node has changes that the cluster does not have: run pmxcfs-ctl merge on it"

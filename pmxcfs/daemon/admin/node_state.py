@@ -201,12 +201,9 @@ def _is_writable(components: Components, files: DiskSnapshot) -> bool:
 
 
 def _waits_for_database(components: Components) -> bool:
-    """Whether a save would have to wait for this node's commit, and that is late or failing."""
-    storage = components.storage
-    progress = storage.progress
-    is_late = progress.trouble is not None or progress.behind_s >= DATABASE_WAIT_S_NORMAL
-    can_be_confirmed = components.driver.committer.confirmations.are_possible
-    return is_late and (storage.awaited > progress.stored or not can_be_confirmed)
+    """Whether this node's commits, which each save waits for, are late or failing."""
+    progress = components.storage.progress
+    return progress.trouble is not None or progress.behind_s >= DATABASE_WAIT_S_NORMAL
 
 
 def _delay_reason(components: Components) -> str:

@@ -18,14 +18,19 @@ Result = TypeVar("Result")
 
 
 class Future(Generic[Result]):
-    """A result that may arrive later. It can be awaited in a trio task or a CoroutineRunner."""
+    """A result that may arrive later. It can be awaited in a trio task or a CoroutineRunner.
 
-    __slots__ = ("_error", "_on_done", "is_done", "result")
+    Args:
+        resumes_at_once: whether even a runner with ``call_soon`` resumes inside ``set``.
+    """
+
+    __slots__ = ("_error", "_on_done", "is_done", "result", "resumes_at_once")
 
     result: Result
 
-    def __init__(self) -> None:
+    def __init__(self, resumes_at_once: bool = False) -> None:
         self.is_done = False
+        self.resumes_at_once = resumes_at_once
         self._error: BaseException | None = None
         self._on_done: Callable[[], None] | None = None
 
@@ -119,9 +124,10 @@ class CoroutineRunner:
         self.awaited = None
         if isinstance(awaited, Future):
             self.awaited = awaited
-            awaited.then(
-                self.run if self._call_soon is None else partial(self._call_soon, self.run)
-            )
+            if self._call_soon is None or awaited.resumes_at_once:
+                awaited.then(self.run)
+            else:
+                awaited.then(partial(self._call_soon, self.run))
         elif awaited is not None:
             sentence = f"a coroutine outside a trio task can only await a Future, not {awaited!r}"
             self.run(TypeError(sentence))

@@ -314,7 +314,7 @@ async def run_directly(job: Callable[[], Awaitable[None]], ask_to_end: Callable[
         if errors:
             raise errors[0]
 
-    # Like a task, the job never runs in the middle of the code that wakes it.
+    # Like a task, the job only runs in the middle of the code that wakes it if that asks for it.
     call_next = callback_scheduler().call_next
     call_next(CoroutineRunner(run(), call_next).run)
     await with_cleanup(ended.wait, finish)

@@ -21,6 +21,10 @@ log = get_logger("main")
 
 THREAD_RETRY_S = 0.5
 
+BRIEF_WAIT_S: Final = 0.001
+"""How long the event loop waits for the call of a direct job, before it serves others meanwhile.
+Most commits end sooner, and need no turn of the loop then, nor any contest for the GIL."""
+
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
@@ -47,17 +51,18 @@ async def in_thread(
         thread: used instead of a new thread if it is free, which is faster. A direct job (see
             ``run_directly``) has to pass a free one.
     """
+    work = _ThreadCall(partial(call, *arguments) if arguments else call, limiter)
     if is_in_runner():
         assert thread is not None, "a direct job needs a thread of its own"
-        loop = getattr(of_this_thread, "loop", None)
-        work = _ThreadCall(partial(call, *arguments), None, loop)
         if not thread.try_submit(work.run):
             raise RuntimeError("the thread of a direct job is busy")
-        return cast("Result", await work.done)
+        if not work.ends_within(BRIEF_WAIT_S):
+            await work.end(getattr(of_this_thread, "loop", None))
+        return cast("Result", work.result())
     await trio.lowlevel.checkpoint_if_cancelled()
-    work = _ThreadCall(partial(call, *arguments), limiter)
     if limiter is not None:
         await limiter.acquire_on_behalf_of(work)
+    ended = work.end(None)
     try:
         if thread is None or not thread.try_submit(work.run):
             await _start(work)
@@ -65,43 +70,64 @@ async def in_thread(
         work.free()
         raise
     with trio.CancelScope(shield=not abandon_on_cancel):
-        result = await work.done
-    return cast("Result", result)
+        await ended
+    return cast("Result", work.result())
 
 
 class _ThreadCall:
-    """A blocking function call that runs in a worker thread.
+    """A blocking function call that runs in a worker thread."""
 
-    Args:
-        loop: the daemon's event loop, if the result is to reach it without trio.
-    """
-
-    def __init__(
-        self,
-        call: Callable[[], Any],
-        limiter: trio.CapacityLimiter | None,
-        loop: Any = None,  # noqa: ANN401
-    ) -> None:
-        self.done: Future[Any] = Future()
+    def __init__(self, call: Callable[..., Any], limiter: trio.CapacityLimiter | None) -> None:
         self._call = call
         self._limiter = limiter
-        self._call_soon: Callable[[Callable[[], None]], None] = (
-            trio.lowlevel.current_trio_token().run_sync_soon if loop is None else loop.call_soon
-        )
+        self._result: Any = None
+        self._error: BaseException | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+        self._reports: list[Callable[[], None]] = []
 
     def run(self, on_return: _OnReturn) -> None:
         """Call the function in the current worker thread, then wake whoever waits for it."""
         try:
-            deliver = partial(self.done.set, self._call())
+            self._result = self._call()
         except BaseException as error:
-            deliver = partial(self.done.fail, error)
+            self._error = error
         on_return()
-        with suppress(trio.RunFinishedError):
-            self._call_soon(partial(self._end, deliver))
+        self._running.release()
+        self._report()
 
-    def _end(self, deliver: Callable[[], None]) -> None:
+    def ends_within(self, time_s: float) -> bool:
+        """Block for at most this long, and return whether the call has ended."""
+        return self._running.acquire(True, time_s)
+
+    def end(self, loop: Any) -> Future[None]:  # noqa: ANN401
+        """Return a future for the call's end. With the daemon's ``loop``, trio is not involved."""
+        ended: Future[None] = Future()
+        token = trio.lowlevel.current_trio_token() if loop is None else None
+        call_soon = loop.call_soon if token is None else token.run_sync_soon
+        self._reports.append(partial(call_soon, partial(self._end, ended)))
+        if not self._running.locked():  # the thread may have missed the report
+            self._report()
+        return ended
+
+    def _report(self) -> None:
+        """Both threads may get here, but only one can take the report."""
+        if self._reports:
+            with suppress(IndexError, trio.RunFinishedError):
+                self._reports.pop()()
+
+    def _end(self, ended: Future[None]) -> None:
         self.free()
-        deliver()
+        ended.set(None)
+
+    def result(self) -> Any:  # noqa: ANN401
+        """Return the result of the call that has ended, or raise its exception."""
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback refers to this object
 
     def free(self) -> None:
         """Release this call's slot in the thread limiter, if any."""
@@ -135,7 +161,9 @@ class ReserveThread:
     def __init__(self) -> None:
         self._calls: SimpleQueue[_Work | None] = SimpleQueue()
         self._is_busy = threading.Lock()
-        threading.Thread(target=self._run, name="reserve", daemon=True).start()
+        worker = threading.Thread(target=self._run, name="reserve", daemon=True)
+        worker.start()
+        self.native_id = worker.native_id or 0
 
     def try_submit(self, call: _Work) -> bool:
         """Hand ``call`` to the reserve thread and return true; return false if that is busy."""

@@ -17,7 +17,7 @@ from pmxcfs.daemon.node.conf_validator import ConfValidator
 from pmxcfs.daemon.node.driver import Driver, Wiring
 from pmxcfs.daemon.node.fsync import SharedSync
 from pmxcfs.daemon.node.status_driver import StatusDriver
-from pmxcfs.daemon.node.storage_lifecycle import OpenStorage
+from pmxcfs.daemon.node.storage_start import OpenStorage
 from pmxcfs.daemon.replication.replica import Replica
 
 if TYPE_CHECKING:

@@ -174,7 +174,6 @@ class ClusterConnection:
     def _on_node_list(self, info: ClusterInfo) -> None:
         names = NodeListChanged({node.node_id: node.name for node in info.nodes}, info.ring_s)
         votes = Votes({node.node_id: node.votes for node in info.nodes}, info.other_votes)
-        self._driver.committer.confirmations.votes = votes
         self._driver.feed([names])
         self._status.feed([names])
         self._status.learn_nodes(info)

@@ -195,8 +195,8 @@ class Driver:
     @property
     def queued(self) -> int:
         """The number of local changes that wait for a commit."""
-        ahead = self.committer.commit_first
-        return len(self.committer.held) + (0 if ahead is None else len(ahead.waiting))
+        queue = self.committer.queue
+        return len(self.committer.held) + (0 if queue is None else len(queue.waiting))
 
     @property
     def needs_time(self) -> bool:
@@ -235,8 +235,8 @@ class Driver:
         if self.replica.gate.withdraw(ticket):
             self._orphaned.on_refused(operation)
             return -EBUSY
-        ahead = self.committer.commit_first
-        if ahead is not None and ahead.waiting.pop(ticket, None) is not None:
+        queue = self.committer.queue
+        if queue is not None and queue.waiting.pop(ticket, None) is not None:
             self._orphaned.on_refused(operation)
         elif is_lock_path(operation.path):
             self._callers[ticket] = partial(self._clean_up, ticket, operation)
@@ -244,7 +244,7 @@ class Driver:
 
     def _clean_up(self, ticket: Ticket, operation: Operation, result: int) -> None:
         """Remove a lock that a call has taken, although its caller has got an error."""
-        if result >= 0 or ticket in self.committer.unconfirmed:
+        if result >= 0 or ticket in self.committer.uncommitted:
             self._orphaned.on_applied(operation)
 
     async def submit(self, operation: Operation) -> int:
@@ -302,9 +302,9 @@ class Driver:
         """
         now_s = monotonic()
         overdue_s = now_s - self.replica.monitor.own_message_s_max
-        ahead = self.committer.commit_first
-        if ahead is not None and self.queued:
-            self._disk_responded_s = max(self._disk_responded_s, now_s - ahead.silent_s)
+        queue = self.committer.queue
+        if queue is not None and self.queued:
+            self._disk_responded_s = max(self._disk_responded_s, now_s - queue.silent_s)
         pacer = self.wiring.pacer
         # While the pace or the disk lets changes through, the others only wait for their turn.
         is_moving = pacer is not None and pacer.released_s > overdue_s
@@ -357,9 +357,10 @@ class Driver:
     def _may_release(self) -> bool:
         return self.replica.mode is Mode.SYNCED and self.replica.gate.release_refusal is None
 
-    async def run_committer(self) -> None:
-        """Complete the changes that wait for the disk, until cancelled."""
-        await self.committer.run(self._pump)
+    async def run_save_queue(self) -> None:
+        """Complete the changes that wait for the disk before they are applied, until cancelled."""
+        assert self.committer.queue is not None
+        await self.committer.queue.run(self._pump)
 
     def publish_corosync_conf(self) -> None:
         """Queue /etc/pve/corosync.conf for copying to /etc/corosync, when a cluster node starts."""
@@ -400,7 +401,7 @@ class Driver:
         self._is_pumping = True
         committer = self.committer
         pacer = self.wiring.pacer
-        ahead = self.committer.commit_first
+        queue = committer.queue
         is_standalone = self.replica.is_standalone
         has_events = begin is not None  # a request changes nothing until it is delivered
         try:
@@ -416,10 +417,12 @@ class Driver:
                     if not isinstance(item, tuple):
                         has_events = True
                         effects += self.replica.step(item, self._now_s)
-                    elif ahead is not None and is_standalone:
-                        self._perform(ahead.submit(item[0], item[1], self._now_s))
-                    elif ahead is None or not ahead.try_to_hold(item[0], item[1]):
+                        continue
+                    due = None if queue is None else queue.take(item[0], item[1], self._now_s)
+                    if due is None:
                         effects += self.replica.submit(item[0], item[1], self._now_s)
+                    elif due:
+                        self._perform(due)
                 if pacer is not None and self.replica.gate.pace.outstanding:
                     self._perform(pacer.commit(effects, committer.commit))
                 elif effects or has_events or not is_standalone:
@@ -430,6 +433,8 @@ class Driver:
             self._orphaned.remove()
         if has_events and self.fsyncs.majority is not None:
             self.fsyncs.majority.on_progress()
+        if queue is not None and queue.waiting:
+            queue.work()
 
     def read_clocks(self) -> None:
         """Refresh the cached wall-clock time, and time out local changes that are overdue.

@@ -41,8 +41,6 @@ once, but when corosync delivers its message to this node, at its place in the t
 - LINEAGE: an extension message, sent before STATE, with the ancestry of the member's tree.
 - WAITING: an extension message, sent before STATE by a daemon that stays read-only until it has
   synchronised with the others.
-- COMMIT_REQUEST, COMMITTED: extension messages by which a member learns that another one's
-  database has its saves (``node/committer.py``).
 
 ``fsync`` has messages of its own, in another group (``fsync/``).
 

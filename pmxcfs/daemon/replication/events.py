@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from pmxcfs.core.errors import ProtocolError
-from pmxcfs.core.ids import Member, NodeId, value
+from pmxcfs.core.ids import Member, value
 from pmxcfs.core.storage.effects import Effect, Ticket
 from pmxcfs.core.tree.entry import Entry
 
@@ -156,30 +156,6 @@ class ChangesDropped(Effect):
     """Make the next ``fsync`` fail, because a synchronisation has discarded local changes."""
 
     # Unlike ``KeepTree``, this is also issued if only changes to temporary files were discarded.
-
-
-@value(slots=True, unsafe_hash=True)
-class CommitRequested(Effect):
-    """Commit all changes so far, and confirm that to another member."""
-
-    requester: Final[Member]
-    number: Final[int]
-
-    def __init__(self, requester: Member, number: int) -> None:
-        self.requester = requester
-        self.number = number
-
-
-@value(slots=True, unsafe_hash=True)
-class CommitConfirmed(Effect):
-    """Another member's database has all changes that preceded our request with this number."""
-
-    node_id: Final[NodeId]
-    number: Final[int]
-
-    def __init__(self, node_id: NodeId, number: int) -> None:
-        self.node_id = node_id
-        self.number = number
 
 
 Delivery = tuple[int, Sequence[Effect]]

@@ -17,12 +17,12 @@ it would exceed a limit of the tree            ENOSPC or EFBIG
 it moves a directory that has or gets entries  ENOTEMPTY
 =============================================  ==================================================
 
-A save that only this node could store first waits for the disk (``node/committer.py``).
+A save only reaches the gate if this node's disk can take it (``node/save_queue.py``).
 Every member applies a change that was sent. Its caller can then still wait:
 
 - for corosync to accept the message (``corosync/sender.py``), and to deliver it (``monitor.py``),
 - for another round of the token, if it takes a lock or a VMID (``claims.py``),
-- for this node's or the other members' databases (``node/committer.py``),
+- for this node's database (``node/committer.py``),
 - for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
 
 Before the gate, the mount orders the writes to one file (``fuse/drafts.py``), and validates a

@@ -158,19 +158,6 @@ class Replica:
         return tuple(sorted(self._core.members.all))
 
     @property
-    def is_alone(self) -> bool:
-        """Whether this node is the only member of its group, so that no other gets its changes."""
-        return len(self._core.members.all) == 1
-
-    @property
-    def confirming_nodes(self) -> list[NodeId]:
-        """The other members' nodes, except those known to run the C daemon or an old release."""
-        application = self.application
-        old = application.extension_senders - application.replacing_members
-        others = application.members.difference(self.gate.pace.c_members, old, [application.me])
-        return [member.node_id for member in others]
-
-    @property
     def awaiting(self) -> frozenset[Member]:
         """The members that have not yet sent their STATE message in the current synchronisation."""
         return self._core.members.awaiting if self.mode is Mode.START_SYNC else frozenset()

@@ -44,8 +44,6 @@ from pmxcfs.daemon.replication.divergence.detector import Past
 from pmxcfs.daemon.replication.divergence.lineage import encode_lineage
 from pmxcfs.daemon.replication.events import (
     Application,
-    CommitConfirmed,
-    CommitRequested,
     Comparison,
     Delivery,
     InvalidateAll,
@@ -270,8 +268,8 @@ class TreeApplication(Application):
     ) -> Sequence[Effect]:
         """Process a message type that the C daemon does not know; ignore a malformed message.
 
-        The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only),
-        ECHO (confirms that earlier messages have arrived), COMMIT_REQUEST and COMMITTED.
+        The types are LINEAGE (a tree's version history), WAITING (the sender is still read-only)
+        and ECHO (confirms that earlier messages have arrived).
         """
         self.extension_senders.add(sender)
         if level:
@@ -297,19 +295,7 @@ class TreeApplication(Application):
             if era == chain.era and self.is_quorate:
                 past.absences.confirm(version)
                 return self.claims.answer((era, version), self.memdb.tree)
-        elif kind in (wire.MessageType.COMMIT_REQUEST, wire.MessageType.COMMITTED):
-            return () if sender == self.me else self._on_commit_message(sender, kind, payload)
         return ()
-
-    def _on_commit_message(self, sender: Member, kind: int, payload: bytes) -> Sequence[Effect]:
-        try:
-            requester, number = wire.decode_commit_request(payload)
-        except ProtocolError:
-            return ()
-        if kind == wire.MessageType.COMMITTED:
-            return [CommitConfirmed(sender.node_id, number)] if requester == self.me else ()
-        has_applied_all = self._chain.is_open and not self.unapplied.is_in_doubt
-        return [CommitRequested(requester, number)] if has_applied_all else ()
 
     def state(self) -> bytes:
         """Return the tree's encoded index (a digest per entry), which the members compare."""

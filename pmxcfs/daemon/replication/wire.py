@@ -17,7 +17,7 @@ from struct import Struct
 from typing import Final
 
 from pmxcfs.core.errors import ProtocolError
-from pmxcfs.core.ids import Member, member_of, value
+from pmxcfs.core.ids import Member, value
 
 _TYPE = Struct("<H")
 _BASE: Final = Struct("<HHII4x")
@@ -31,7 +31,6 @@ _VERIFY_REQUEST = Struct("<Q")
 _VERIFY = Struct("<Q32s")
 
 _ECHO: Final = Struct("<QQ")
-_COMMIT_REQUEST: Final = Struct("<IIQ")
 
 _U32_MAX: Final = 2**32 - 1
 
@@ -53,8 +52,8 @@ class MessageType(IntEnum):
     LINEAGE = 8
     WAITING = 9
     PROBE = 10  # only release 0.4.0 sends it
-    COMMIT_REQUEST = 11
-    COMMITTED = 12
+    COMMIT_REQUEST = 11  # only release 0.9.0 sends it, and gets no reply
+    COMMITTED = 12  # its members reply to each other
 
 
 @value(frozen=True, slots=True)
@@ -142,18 +141,6 @@ def decode_echo(payload: bytes) -> tuple[int, int]:
     _require(len(payload) == _ECHO.size, payload, "echo")
     era, version = _ECHO.unpack(payload)
     return era, version
-
-
-def encode_commit_request(requester: Member, number: int) -> bytes:
-    """Encode the payload of COMMIT_REQUEST (16 bytes), which COMMITTED repeats."""
-    return _COMMIT_REQUEST.pack(requester.node_id, requester.pid, number)
-
-
-def decode_commit_request(payload: bytes) -> tuple[Member, int]:
-    """Return the requester and its number from the payload of COMMIT_REQUEST or COMMITTED."""
-    _require(len(payload) == _COMMIT_REQUEST.size, payload, "commit request")
-    node_id, pid, number = _COMMIT_REQUEST.unpack(payload)
-    return member_of(node_id, pid), number
 
 
 def header_of(data: bytes) -> tuple[int, int, int, int, int]:

@@ -1,8 +1,8 @@
 """Stores the tree, without ever making the event loop wait for a disk.
 
-**The rule.** A save is acknowledged once a database has committed it (``node/committer.py``). The
-spool only holds what the disk has not taken yet, and is replayed only onto exactly the rows that it
-continues.
+**The rule.** A save is acknowledged once this node's database has committed it
+(``node/committer.py``). The spool only holds what the disk has not taken yet, and is replayed only
+onto exactly the rows that it continues.
 
 ============  =======================  ===========================  ==========================
 place         file                     has a change                 survives
@@ -15,12 +15,14 @@ place         file                     has a change                 survives
 ============  =======================  ===========================  ==========================
 
 **Writing** (``writer.py``). ``commit`` appends to the spool and the backlog (``pending.py``). When
-``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread, and lets the spool drop
-it. So the database always has the tree of one moment. ``disk_health.py`` says when it is so far
-behind that this node must refuse changes. ``node/committer.py`` says which answers wait for
-a commit. A stop that cannot commit copies the spool to the disk (``logs.py``).
-Beside a C daemon, ``node/pacer.py`` cuts the backlog into one transaction for each change.
-``database.py`` names the files that work in the thread.
+``schedule.py`` says so, a loop *seals* the backlog, commits it in a thread (``lane.py``), and lets
+the spool drop it. So the database always has the tree of one moment. A standalone node commits a
+save ahead of the tree instead (``node/save_queue.py``). Beside a C daemon, ``node/pacer.py`` cuts
+the backlog into one transaction for each change. ``database.py`` names the files that work in the
+thread. ``disk_health.py`` says when it is so far behind that this node must refuse changes.
+
+**Life cycle.** ``node/storage_start.py`` opens the database, ``node/storage_tasks.py`` runs the
+writer, and ``node/storage_stop.py`` waits for its last commit, or else copies the spool to disk.
 
 **Recovery** (``crash_recovery.py``). At each seal the spool notes a *fingerprint* of all rows::
 

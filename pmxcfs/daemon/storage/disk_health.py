@@ -2,8 +2,6 @@
 
 from collections import deque
 from collections.abc import Callable
-from math import inf
-from threading import get_native_id
 from time import monotonic
 
 import trio
@@ -19,9 +17,6 @@ log = get_logger("database")
 FAILING_S_MAX = 60.0
 """How long changes are accepted while a full disk or a locked database cannot take them."""
 
-LATE_S = 0.05
-"""A working disk commits well within this time."""
-
 FAILURES_UNLOGGED_MAX = 10
 CHECK_PERIOD_S = 1.0
 STALLED_S = 3.0
@@ -32,16 +27,18 @@ class DiskCall:
     """A running call that can block on the disk.
 
     Attributes:
-        checks: how many it has outlasted. A clock would also count the time in which this process
-            was suspended, or lacked a processor.
+        checks: how many it has outlasted since it last made progress. A clock would also count the
+            time in which this process was suspended, or lacked a processor.
     """
 
-    def __init__(self) -> None:
-        self.checks = self.thread_id = 0
+    def __init__(self, thread_id: int = 0) -> None:
+        self.thread_id = thread_id
+        self.checks = 0
 
-    def note_response(self) -> None:
-        """Record that the call has begun, or makes progress. Its thread calls this."""
-        self.checks, self.thread_id = 0, get_native_id()
+    @property
+    def silent_s(self) -> float:
+        """For how long it has made no progress."""
+        return max(0, self.checks - 1) * CHECK_PERIOD_S
 
 
 class DiskProgress:
@@ -90,11 +87,11 @@ class DiskProgress:
         while self._firsts and self._firsts[0][0] <= number:
             self._firsts.popleft()
 
-    def begin_call(self) -> DiskCall:
+    def begin_call(self, thread_id: int = 0) -> DiskCall:
         """Record the beginning of a call that can block on the disk."""
         if not self._calls:
             self._busy_since_s = monotonic()
-        self._calls.append(DiskCall())
+        self._calls.append(DiskCall(thread_id))
         self._set_timer()
         return self._calls[-1]
 
@@ -138,14 +135,10 @@ class DiskProgress:
     @property
     def silent_s(self) -> float:
         """For how long the writer has been waiting for the disk; 0 if it is not waiting."""
-        return (max([1, *[call.checks for call in self._calls]]) - 1) * CHECK_PERIOD_S
-
-    @property
-    def late_s(self) -> float:
-        """The time from which a commit is late. One that has failed is late at once."""
-        if self.trouble is not None or not self._firsts:
-            return -inf
-        return self._firsts[0][1] + LATE_S
+        silent_s = 0.0
+        for call in self._calls:
+            silent_s = max(silent_s, call.silent_s)
+        return silent_s
 
     @property
     def is_stalled(self) -> bool:

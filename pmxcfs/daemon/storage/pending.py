@@ -1,18 +1,35 @@
-"""What the disk lacks: transactions, which the spool mirrors, and kept trees and merge bases."""
+"""The transactions that the database lacks, which the spool mirrors."""
 
 from collections.abc import Sequence
 
-import trio
-
 from pmxcfs.core.storage.backlog import Backlog
-from pmxcfs.core.storage.effects import Commit, DropCommonTrees, Effect, KeepTree, StoreCommonTree
-from pmxcfs.core.storage.kept.trees import KeptTrees
+from pmxcfs.core.storage.effects import Commit, Effect
 from pmxcfs.core.storage.spool import Mark, Spool
 from pmxcfs.core.tree.entry import Change, inverse_of
 from pmxcfs.core.tree.state import Memdb
 
 QUEUE_MAX, QUEUE_BYTES_MAX = 256, 48 * 1024 * 1024
 """With this many transactions waiting, all further changes share one."""
+
+
+class _Ahead:
+    """A running transaction with changes that the tree and the spool do not have yet.
+
+    Attributes:
+        base: the open backlog, whose changes so far it includes. New ones still go there.
+        is_spooled: whether the spool fits the database both before and after it.
+        is_passed: whether other changes were made meanwhile.
+    """
+
+    def __init__(self, base: Backlog, transaction: Backlog, successor: Backlog) -> None:
+        self.base = base
+        self.transaction = transaction
+        self.successor = successor
+        self.is_spooled = self.is_passed = False
+
+    def reversal(self) -> Commit:
+        """Return what takes the transaction back."""
+        return Commit(inverse_of(self.transaction.changes))
 
 
 class Pending:
@@ -34,8 +51,8 @@ class Pending:
         self._memdb = memdb
         self._last_mark = last_mark
         self._queue = [recovered]
-        self._awaits_spool = self._is_ahead_spooled = False
-        self._ahead: tuple[Backlog, Backlog, tuple[Change, ...]] | None = None
+        self._ahead: _Ahead | None = None
+        self._lacks_mark = False
         self._rewrite_spool()
 
     @property
@@ -58,8 +75,12 @@ class Pending:
 
     def add(self, effects: Sequence[Effect]) -> None:
         """Add effects to the last transaction, and to the spool."""
-        if self._awaits_spool or (self._ahead is not None and not self._is_ahead_spooled):
-            self._rewrite_spool()
+        ahead = self._ahead
+        if ahead is not None:
+            ahead.is_passed = True
+            if not ahead.is_spooled:
+                self._rewrite_spool()
+        self._spool_mark()
         self.spool.append(effects)
         self._queue[-1].add(effects)
 
@@ -83,120 +104,85 @@ class Pending:
         del self._queue[:count]
         self._ahead = None
         self.sealed -= count
-        if not self.sealed:
-            if all(each.mark != self.spool.last_mark for each in self._queue):
-                self.spool.close(is_needed=False)  # it is full, and no longer needed
-            self._rewrite_spool()
+        if self.sealed:
+            return
+        if len(self._queue) == 1 and not self._queue[0].coalesced() and self.spool.try_to_clear():
+            self._lacks_mark = True
+            self._spool_mark()  # it tells a recovery that a stop's copy of the spool is outdated
+            return
+        if all(each.mark != self.spool.last_mark for each in self._queue):
+            self.spool.close(is_needed=False)  # it is full, and no longer needed
+        self._rewrite_spool()
 
     def chain_ahead(self, changes: tuple[Change, ...]) -> list[Backlog]:
-        """Seal the queue, and return its chain, extended by changes that bypass the spool."""
-        if len(self._queue) > self.sealed + 1 or self._queue[-1].coalesced():
-            self.seal()
-        *sealed, last = self._queue
-        backlog = Backlog(last.mark, last.root, last.fingerprint)
-        backlog.add([Commit(changes)])
-        successor = self._successor_of(backlog)
-        self._ahead = last, successor, changes
-        self._is_ahead_spooled = False
-        return [*sealed, backlog, successor]
+        """Return a chain of all that is pending, and of changes that bypass the spool.
 
-    def continue_at(self, successor: Backlog, changes: tuple[Change, ...]) -> bool:
+        Pending locks share the transaction of those changes. If that fails, they stay pending.
+        """
+        tree = self._memdb.tree
+        if len(self._queue) > self.sealed + 1 or not self._queue[-1].has_only_status(tree):
+            self.seal()
+        base = self._queue[-1]
+        base.note_optional(tree)
+        transaction = base.extended_by(changes)
+        self._ahead = ahead = _Ahead(base, transaction, self._successor_of(transaction))
+        return [*self._queue[:-1], transaction, ahead.successor]
+
+    def note_committed_ahead(self) -> bool:
         """Record that the result of ``chain_ahead`` is committed; return whether nothing follows.
 
-        What was added meanwhile continues the tree without ``changes``, so these are reverted.
+        What was added meanwhile continues the tree without its changes, so these are reverted.
         """
-        later = [effect for each in self._queue[self.sealed :] for effect in each.coalesced()]
-        self._queue = [successor]
+        ahead = self._ahead
+        assert ahead is not None
+        if ahead.is_passed:
+            later = [effect for each in self._queue[self.sealed :] for effect in each.coalesced()]
+            ahead.successor.add([ahead.reversal(), *later])
+        self._queue = [ahead.successor]
         self._ahead = None
         self.sealed = 0
-        if later:
-            successor.add([Commit(inverse_of(changes)), *later])
-        if later or self.spool.error is not None:  # the run directory may have room again
+        if not ahead.is_passed and self.spool.try_to_clear():
+            self._lacks_mark = True  # most likely the next change is stored ahead too
+        else:
             self.note_committed(0)
-        elif not self._awaits_spool:
-            # Most likely the next change is stored ahead too, so a new spool is made on demand.
-            self.spool.close(is_needed=False)
-            self._awaits_spool = True
-        return not later
+        return not ahead.is_passed
 
     def check_spool(self) -> None:
         """Rewrite the spool if it has grown too much, or was removed."""
-        if self._awaits_spool or self.spool.needs_rewrite():
+        if self.spool.needs_rewrite():
             self._rewrite_spool()
 
     def _successor_of(self, backlog: Backlog) -> Backlog:
-        backlog.note_optional(self._memdb.tree)
         successor = backlog.successor(self._last_mark)
         self._last_mark = successor.mark
         return successor
 
     def _append_backlog(self) -> None:
-        backlog = self._successor_of(self._queue[-1])
-        self._queue.append(backlog)
-        self.spool.append_mark(_mark_of(backlog))
+        last = self._queue[-1]
+        last.note_optional(self._memdb.tree)
+        self._spool_mark()
+        self._queue.append(self._successor_of(last))
+        self.spool.append_mark(_mark_of(self._queue[-1]))
+
+    def _spool_mark(self) -> None:
+        """Begin an emptied spool with the mark of the database."""
+        if self._lacks_mark:
+            self._lacks_mark = False
+            self.spool.append_mark(_mark_of(self._queue[0]))
 
     def _rewrite_spool(self) -> None:
+        ahead = self._ahead
         effects: list[Effect] = []
         for backlog in self._queue:
-            if self._ahead is not None and self._ahead[0] is backlog:
+            if ahead is not None and ahead.base is backlog:
                 # The database may get those changes at any moment. The spool must fit either way.
-                _, successor, changes = self._ahead
-                effects += [_mark_of(backlog), Commit(changes)]
-                effects += [_mark_of(successor), Commit(inverse_of(changes))]
+                effects += [_mark_of(backlog), *ahead.transaction.coalesced()]
+                effects += [_mark_of(ahead.successor), ahead.reversal()]
+                ahead.is_spooled = True
             effects += [_mark_of(backlog), *backlog.coalesced()]
+        self._spool_mark()  # the old file stays in use if this fails
         self.spool.rewrite(effects)
-        self._awaits_spool = False
-        self._is_ahead_spooled = True
 
 
 def _mark_of(backlog: Backlog) -> Mark:
     return Mark(backlog.mark, backlog.root, backlog.fingerprint)
-
-
-MergeJob = StoreCommonTree | DropCommonTrees | KeepTree
-
-_QUEUED_MAX = {StoreCommonTree: 6, DropCommonTrees: 256}
-"""The limits while the disk is stalled. Beyond them the oldest and the newest jobs remain, which at
-worst leaves a kept tree without a merge base. A kept tree itself is never dropped."""
-
-
-class MergeJobs:
-    """A first-in, first-out queue: a kept tree needs the common trees that a later job deletes.
-
-    Attributes:
-        unsaved_trees: the number of kept trees that are only in memory.
-        loss_kept: set when a tree with lost changes has been saved. Its waiter replaces it.
-    """
-
-    def __init__(self) -> None:
-        self.queue: list[MergeJob] = []
-        self.unsaved_trees = 0
-        self.loss_kept = trio.Event()
-
-    def put(self, job: MergeJob) -> None:
-        """Add a job."""
-        self.queue.append(job)
-        if isinstance(job, KeepTree):
-            self.unsaved_trees += 1
-        places = [index for index, each in enumerate(self.queue) if type(each) is type(job)]
-        if len(places) > _QUEUED_MAX.get(type(job), len(places)):
-            del self.queue[places[len(places) // 2]]
-
-    def finish_first(self) -> None:
-        """Remove the first job, after ``do_job`` has succeeded."""
-        job = self.queue.pop(0)
-        if isinstance(job, KeepTree):
-            self.unsaved_trees -= 1
-            if job.loss is not None:
-                self.loss_kept.set()
-
-
-def do_job(job: MergeJob, kept_trees: KeptTrees) -> None:
-    """Do a job, which blocks. Raise StorageError if a kept tree cannot be saved."""
-    match job:
-        case KeepTree():
-            kept_trees.keep(job)
-        case StoreCommonTree():
-            kept_trees.common.store(job)
-        case DropCommonTrees(nodes, are_all):
-            kept_trees.common.drop(nodes, are_all=are_all)

@@ -4,7 +4,7 @@
 A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge
 bases. All code here runs in the event loop, except for the calls that are passed to a thread.
 The first loop is no trio task, so it can only wait for what ``run_directly`` lists. The same
-holds for the methods that ``node/committer.py`` awaits.
+holds for the methods that ``node/save_queue.py`` awaits.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,10 +32,11 @@ from pmxcfs.core.storage.logs import remove_beside
 from pmxcfs.core.tree.entry import Change
 from pmxcfs.daemon.loop.coroutines import FairLock, Future
 from pmxcfs.daemon.loop.event_loop import Alarm, run_directly
-from pmxcfs.daemon.loop.threads import ReserveThread, in_thread
 from pmxcfs.daemon.process.counters import Durations
-from pmxcfs.daemon.storage.disk_health import DiskCall, DiskProgress
-from pmxcfs.daemon.storage.pending import MergeJobs, Pending, do_job
+from pmxcfs.daemon.storage.disk_health import STALLED_S, DiskProgress
+from pmxcfs.daemon.storage.lane import Lane
+from pmxcfs.daemon.storage.merge_jobs import MergeJobs
+from pmxcfs.daemon.storage.pending import Pending
 from pmxcfs.daemon.storage.schedule import AT_ONCE, Schedule
 
 log = get_logger("database")
@@ -86,7 +87,6 @@ class Writer:
         self.commit_durations = Durations()
         self.durations = Durations()
         self.merge_jobs = MergeJobs()
-        self._merge_lock = FairLock()
         self._kept_trees = kept_trees
         kept_trees.past.wait_s = PAST_WAIT_S
         self._has_log_beside = has_log_beside
@@ -95,8 +95,8 @@ class Writer:
         self._failure: StorageError | None = None
         self._needs_check = False
         self._needs_spool = True
-        self._database_lane = _Lane(progress)
-        self._sync_lane = _Lane(progress)
+        self._database_lane = Lane(progress)
+        self._sync_lane = Lane(progress)
         self._waiters: list[Future[None]] = []
         self._has_tried = trio.Event()
         self._is_running = self._has_ended = False
@@ -141,11 +141,27 @@ class Writer:
         """The lock that a caller of ``store_ahead`` holds."""
         return self._database_lane.lock
 
+    @property
+    def stalled_s(self) -> float:
+        """For how long a commit has been impossible. A slow sync beside it does not count."""
+        progress = self.progress
+        if progress.trouble is not None:
+            return progress.behind_s
+        return progress.silent_s if self._is_checkpoint_urgent else self._database_lane.silent_s
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether the database works, and its log has blocks for all that is pending and this."""
+        if self.progress.trouble is not None or self.stalled_s >= STALLED_S:
+            return False
+        return self.pending_bytes + size_bytes <= self.database.checkpoints.room_bytes
+
     async def try_to_allocate(self, size_bytes: int) -> None:
-        """Commit all changes, and briefly allocate room for another; raise StorageError if not."""
-        await self.flush()
-        checkpoints = self.database.checkpoints
-        await self._database_lane.call_with_lock(partial(checkpoints.try_to_allocate, size_bytes))
+        """Briefly allocate room for all that is pending and this; raise StorageError if not."""
+        await self.catch_up()
+        async with self._database_lane.lock:
+            size_bytes += self.pending_bytes
+            checkpoints = self.database.checkpoints
+            await self._database_lane.call(partial(checkpoints.try_to_allocate, size_bytes))
 
     def commit(self, effects: Sequence[Effect], is_spool_checked: bool = False) -> None:
         """Queue the effects that concern the storage, as one batch."""
@@ -230,9 +246,10 @@ class Writer:
         await waiter
 
     async def catch_up(self) -> None:
-        """Wait for the commits and the checkpoint that are due; raise StorageError."""
-        if self.progress.stored < self.progress.added:
-            self.awaited = self.request_commit()
+        """Wait for all that has to precede another commit; raise StorageError."""
+        progress = self.progress
+        is_behind = progress.trouble is not None or self.awaited > progress.stored
+        if is_behind or self.merge_jobs.unsaved_trees:
             await self.flush()
         while self._is_checkpoint_urgent:
             await self._wait_for_progress()
@@ -268,7 +285,7 @@ class Writer:
             raise
         self.commit_durations.note(perf_counter_ns() - began_ns)
         progress.note_stored(batch)
-        is_exact = pending.continue_at(chain[0], changes)
+        is_exact = pending.note_committed_ahead()
         if not is_exact:
             progress.add()
             self.request_commit()
@@ -276,7 +293,8 @@ class Writer:
         return is_exact
 
     def _write_with_room(self, chain: list[Backlog], room_bytes: int) -> None:
-        self.database.checkpoints.require_room(room_bytes)
+        if room_bytes:
+            self.database.checkpoints.require_room(room_bytes)
         self._write(chain)
 
     def schedule_check(self) -> None:
@@ -350,7 +368,7 @@ class Writer:
         while self.progress.stored < batch:
             await self._transact()
         while self.merge_jobs.queue:
-            await self._do_merge_job(self._database_lane)
+            await self.merge_jobs.do_first(self._database_lane, self._kept_trees)
 
     async def stop(self) -> None:
         """Write all changes to the database. If that fails, set ``stop_error``, and keep the spool.
@@ -384,8 +402,8 @@ class Writer:
 
     def close(self) -> bool:
         """Close the spool, and remove it if its changes are stored; return whether they are."""
-        self._database_lane.thread.close()
-        self._sync_lane.thread.close()
+        self._database_lane.close()
+        self._sync_lane.close()
         self.pending.spool.close(is_needed=self._needs_spool)
         return not self._needs_spool
 
@@ -441,7 +459,7 @@ class Writer:
             if not self._is_running or self._update_due_s() is None:  # since the lock's wait
                 return
             if self.merge_jobs.unsaved_trees:
-                await self._do_merge_job(self._database_lane)
+                await self.merge_jobs.do_first(self._database_lane, self._kept_trees)
             if self._needs_check:
                 self._needs_check = False
                 await self._database_lane.call(self.database.follow_others)
@@ -462,12 +480,12 @@ class Writer:
             pending.seal()
         chain = pending.chain
         while self.merge_jobs.unsaved_trees and any(each.kept for each in chain[:-1]):
-            await self._do_merge_job(self._database_lane)
+            await self.merge_jobs.do_first(self._database_lane, self._kept_trees)
         try:
             await self._database_lane.call(partial(self._write, chain))
             self.progress.note_stored(self.progress.taken)
             if self._is_running and self.progress.trouble is None:
-                self._on_progress()  # the answers need not wait for the rewrite of the spool
+                self._on_progress()  # the answers need not wait for the spool
         finally:
             pending.note_committed(pending.sealed + 1 - len(chain))
 
@@ -476,7 +494,7 @@ class Writer:
         while len(chain) > 1:
             chain[0].write(self.database, self._kept_trees.past, chain[1])
             del chain[0]
-            self._database_lane.running.note_response()
+            self._database_lane.note_response()
         if self._has_log_beside:
             self.database.sync()
             remove_beside(self.database.path)
@@ -500,7 +518,7 @@ class Writer:
 
     async def _maintain(self) -> None:
         if self._has_merge_base_job:
-            await self._do_merge_job(self._sync_lane)
+            await self.merge_jobs.do_first(self._sync_lane, self._kept_trees)
             return
         self._is_checkpointing = True
         try:
@@ -539,42 +557,6 @@ class Writer:
         await self._database_lane.call_with_lock(checkpoints.copy_log)
         await self._sync_lane.call(checkpoints.sync)
         await self._database_lane.call_with_lock(checkpoints.end)
-
-    async def _do_merge_job(self, lane: "_Lane") -> None:
-        async with self._merge_lock:
-            if self.merge_jobs.queue:
-                job = self.merge_jobs.queue[0]
-                await lane.call(partial(do_job, job, self._kept_trees))
-                self.merge_jobs.finish_first()
-
-
-class _Lane:
-    """A thread for calls that can block on the disk. Its users share it by ``lock``."""
-
-    def __init__(self, progress: DiskProgress) -> None:
-        self.lock = FairLock()
-        self.thread = ReserveThread()
-        self.running = DiskCall()
-        self._progress = progress
-
-    async def call_with_lock(self, call: Callable[[], None]) -> None:
-        async with self.lock:
-            await self.call(call)
-
-    async def call(self, call: Callable[[], None]) -> None:
-        """Make a call. Once it has begun, it cannot be cancelled."""
-        self.running = self._progress.begin_call()
-        try:
-            await in_thread(partial(self._in_thread, call), thread=self.thread)
-        finally:
-            self._progress.end_call(self.running)
-
-    def _in_thread(self, call: Callable[[], None]) -> None:
-        self.running.note_response()
-        try:
-            call()
-        except OSError as error:  # after XFS has shut down, even fstat fails
-            raise StorageError(f"the database's disk has failed: {error}") from error
 
 
 def _delay_s(due_s: float | None) -> float:

@@ -166,8 +166,8 @@ def falling_behind(facts: Facts) -> Iterator[Advice]:
             "lacks the latest changes",
             (
                 error or "the disk is stalled or very slow, or its file system is frozen",
-                "saves only work while enough other nodes confirm them. This node will refuse all "
-                f"writes {limit}, and HA then fences it. Repair the disk, or migrate the guests",
+                "this node cannot save files, but it still renews its locks. It will refuse those "
+                f"too {limit}, and HA then fences it. Repair the disk",
                 "do not restart pmxcfs until then: it cannot start without the disk",
             ),
             _space_checks(facts) if error else DISK_CHECKS,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.core.storage.schema import signed
+from pmxcfs.core.storage.statements import signed
 from pmxcfs.core.storage.wal import WriteAheadLog, is_page_size, read_log
 from pmxcfs.tools.offline.findings import ROWS_MAX
 

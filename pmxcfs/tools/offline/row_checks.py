@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
-from pmxcfs.core.storage.schema import ROOT_NAME
+from pmxcfs.core.storage.statements import ROOT_NAME
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode
 from pmxcfs.core.tree.guests import is_guest_directory, parse_guest_path

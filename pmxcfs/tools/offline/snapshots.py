@@ -36,12 +36,12 @@ from pmxcfs.core.host.instance import StartError, claim_database
 from pmxcfs.core.options import resolve_link
 from pmxcfs.core.storage import logs, schema, wal
 from pmxcfs.core.storage.backlog import Backlog
-from pmxcfs.core.storage.crash_recovery import Records, Recovery, extract_command, keep_left_out
+from pmxcfs.core.storage.crash_recovery import extract_command, keep_left_out, recover
 from pmxcfs.core.storage.database import Database, write_database
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.legacy_logs import BASE_SUFFIX
 from pmxcfs.core.storage.logs import REDO_SUFFIX
-from pmxcfs.core.storage.migration import recover
+from pmxcfs.core.storage.replay import Records, Recovery
 from pmxcfs.core.storage.spool import fingerprint_of
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.offline.page_recovery import MAGIC

@@ -16,6 +16,7 @@ import apsw
 
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.storage import schema
+from pmxcfs.core.storage.statements import INSERT
 from pmxcfs.core.terminal.output import plural, printable
 from pmxcfs.tools.offline.archive_reader import MIB, LimitError
 from pmxcfs.tools.offline.findings import ROWS_MAX
@@ -97,7 +98,7 @@ def load(chunks: Iterable[bytes], database: Path) -> list[str]:
                 "PRAGMA journal_mode = off; PRAGMA synchronous = off; "
                 f"PRAGMA ignore_check_constraints = 1; {schema.CREATE_TABLE}; BEGIN"
             ).fetchall()
-            connection.executemany(schema.INSERT, dump.rows(chunks))
+            connection.executemany(INSERT, dump.rows(chunks))
             connection.execute("COMMIT")
     except apsw.ConstraintError:
         raise StorageError(f"has a second row with the same inode in line {dump.line}") from None

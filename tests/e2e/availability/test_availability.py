@@ -228,11 +228,11 @@ def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
 
 def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab):
     with renewing(lab) as clients:
-        Active(lab).inject(DiskStall("node2"))
-        clients.wait()
-        save(lab, "node2", "acknowledged")  # the others confirm it
         for node in others(lab, "node2"):
             Active(lab).inject(DiskStall(node))
+        clients.wait()
+        save(lab, "node2", "acknowledged")
+        Active(lab).inject(DiskStall("node2"))
         for node in lab.plan.names:
             lab.kill(node, ["pmxcfs"])
     assert_saved(lab, "acknowledged")
@@ -242,9 +242,8 @@ def test_an_acknowledged_change_survives_killing_all_daemons_during_a_stall(lab)
 @pytest.mark.parametrize("sick", ROLES)
 def test_a_power_failure_of_a_stalled_node_loses_nothing_that_it_acknowledged(lab, sick):
     with renewing(lab) as clients:
-        stall(lab, sick)
-        clients.wait()
         save(lab, sick, "acknowledged")
+        stall(lab, sick)
         clients.wait()
         Active(lab).inject(PowerOff((sick,), keep=0.5))
         assert_renewed(clients, others(lab, sick), RECOVERED_S)

@@ -62,31 +62,29 @@ def test_a_forced_quorum_on_top_of_a_stall_is_shown_and_healed(lab):
     assert shell(lab, "node1", "cat /etc/pve/minority") == "merged\n"
 
 
-def test_a_stalled_node_is_only_writable_while_the_others_can_confirm_its_saves(lab):
+def test_a_node_whose_disk_is_behind_is_not_writable(lab):
     def is_writable():
         report = json.loads(lab.exec("node1", "pmxcfs-ctl", "status", "--json").stdout)
         return report["status"]["writable"]
 
     Active(lab).inject(DiskStall("node1"))
-    shell(lab, "node1", "echo text >/etc/pve/file")
-    wait_for_findings(lab, "node1", "disk-behind")
-    assert is_writable()
-    lab.stop("node3", ["pmxcfs"])
+    shell(lab, "node2", "echo text >/etc/pve/file")
     wait_for_findings(lab, "node1", "disk-silent", "disk-behind")
     assert not is_writable()
-    lab.start("node3", ["pmxcfs"])
     Active(lab).heal_all()
+    assert is_writable()
 
 
-@pytest.mark.pmxcfs(nodes=2)  # alone, a save would wait for the stalled disk
+@pytest.mark.pmxcfs(nodes=2)  # the other node makes the change
 def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     Active(lab).inject(DiskStall("node1"))
-    shell(lab, "node1", "echo text >/etc/pve/file; timeout 1 sync /etc/pve/file || true")
+    shell(lab, "node2", "echo text >/etc/pve/file")
+    shell(lab, "node1", "timeout 1 sync /etc/pve/.debug || true")
     lab.kill("node1", ["pmxcfs"])
     wait_for_findings(lab, "node1", "exit-blocked")
 
 
-@pytest.mark.pmxcfs(nodes=2)  # alone, a save would wait for the stalled disk
+@pytest.mark.pmxcfs(nodes=2)  # the other node makes the change
 def test_a_full_run_directory_is_reported_until_it_has_space_again(lab):
     lab.stop("node1", ["pmxcfs"])
     shell(lab, "node1", "mount -t tmpfs -o size=256k,mode=755 small /run/pve-cluster")
@@ -94,7 +92,7 @@ def test_a_full_run_directory_is_reported_until_it_has_space_again(lab):
     lab.wait()
     Active(lab).inject(DiskStall("node1"))
     lab.exec("node1", "dd", "if=/dev/zero", "of=/run/pve-cluster/filler")
-    lab.exec("node1", "sh", "-c", "timeout 1 seq 9999 >/etc/pve/file")
+    shell(lab, "node2", "seq 9999 >/etc/pve/file")
     wait_for_findings(lab, "node1", "spool")
     shell(lab, "node1", "rm /run/pve-cluster/filler")
     Active(lab).heal_all()

@@ -1,12 +1,16 @@
 """A node of the previous release shares a cluster with ours, and can start on our crashed state."""
 
 import json
+import subprocess
+import sys
 import time
+from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.applying import Active
-from pmxcfs_lab.faults.disks import DiskFull, set_failures
+from pmxcfs_lab.faults.disks import EMPTY_RUN_DIRECTORY, DiskFull, set_failures
 from pmxcfs_lab.faults.stalls import DiskStall, SlowSyncs
 from pmxcfs_lab.plan import Options
 from pmxcfs_lab.provider import Capability, Service
@@ -106,10 +110,11 @@ def test_saves_go_on_while_a_disk_is_sick(lab, kind, sick, healthy):
         Active(lab).heal_all()
 
 
-def test_a_node_with_a_full_disk_cannot_count_on_the_previous_release(lab):
-    Active(lab).inject(DiskFull(NEW))
+@pytest.mark.parametrize("sick", [NEW, OLD])
+def test_no_member_confirms_the_saves_of_a_node_with_a_full_disk(lab, sick):
+    Active(lab).inject(DiskFull(sick))
     try:
-        refused = lab.exec(NEW, PYTHON, "-c", SAVE, "/etc/pve/unconfirmed", "text")
+        refused = lab.exec(sick, PYTHON, "-c", SAVE, "/etc/pve/refused", 50_000 * "x")
         assert b"Input/output error" in refused.stdout + refused.stderr
     finally:
         Active(lab).heal_all()
@@ -119,7 +124,7 @@ def test_the_previous_release_replays_the_spool_of_a_crashed_daemon(make_lab):
     lab = make_lab(2, options=Options(disk=True))
     save(lab, NEW, "/etc/pve/spooled", "old")
     set_failures(lab, NEW, stalled=True)
-    save(lab, NEW, "/etc/pve/spooled", *map(str, range(20)))
+    save(lab, OTHER_NEW, "/etc/pve/spooled", *map(str, range(20)))
     lab.signal(lab.plan.names, DAEMON, "SIGKILL")
     set_failures(lab, NEW, failing=("write",), stalled=False)
     lab.kill(lab.plan.names, DAEMON)
@@ -132,3 +137,27 @@ def test_the_previous_release_replays_the_spool_of_a_crashed_daemon(make_lab):
     lab.start(OTHER_NEW, DAEMON)
     lab.wait()
     lab.trees_are_equal()
+
+
+@pytest.mark.parametrize("ending", ["crash", "stop and reboot"])
+def test_saves_that_only_the_previous_release_has_spooled_are_recovered(make_lab, ending):
+    """Its peer has confirmed them. The node then starts alone, so it cannot copy them."""
+    previous = program_of(PREVIOUS, "pmxcfs")
+    lab = make_lab(2, binaries={NEW: previous, OTHER_NEW: previous})
+    save(lab, NEW, "/etc/pve/confirmed", "old")
+    locker = "sqlite3", "/var/lib/pve-cluster/config.db"
+    with subprocess.Popen(lab.attach_argv(NEW, locker), stdin=PIPE, stdout=PIPE) as sqlite:
+        sqlite.stdin.write(b".timeout 9000\nBEGIN IMMEDIATE; SELECT 1;\n")
+        sqlite.stdin.flush()
+        assert sqlite.stdout.readline() == b"1\n"
+        save(lab, NEW, "/etc/pve/confirmed", "new")
+        lab.kill(OTHER_NEW, DAEMON)
+        if ending != "crash":
+            lab.signal(NEW, DAEMON, "SIGTERM")
+            until(lambda: b"config.db-redo" in lab.run(NEW, "ls", "/var/lib/pve-cluster"))
+        lab.kill(NEW, DAEMON)
+    if ending != "crash":
+        lab.run(NEW, "sh", "-c", EMPTY_RUN_DIRECTORY)
+    lab.start(NEW, DAEMON, program=str(Path(sys.executable).with_name("pmxcfs")))
+    until(lambda: lab.exec(NEW, "test", "-e", "/etc/pve/confirmed").exit_status == 0)
+    assert lab.run(NEW, "cat", "/etc/pve/confirmed") == b"new"

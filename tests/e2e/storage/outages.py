@@ -1,8 +1,9 @@
 """Plays an outage on real daemons of any kind, and returns the acknowledged saves that it loses.
 
 An outage is a script of steps such as ``full 1, freeze 2, series 1``, and one of ``ENDINGS``.
-Afterwards all nodes are repaired and started again. A ``late`` node only starts when the others
-have made many changes. No step is a power failure: a disk keeps whatever it has accepted.
+Afterwards all nodes are repaired and started again. The daemon of a ``late`` node only starts when
+the others have made many changes, and so does the corosync of one that is ``down``.
+No step is a power failure: a disk keeps whatever it has accepted.
 """
 
 import fcntl
@@ -134,6 +135,7 @@ class Outage:
         self._name = f"outage{next(_numbers)}"
         self._savers = {}
         self._late = set()
+        self._down = set()
         self.acknowledged_count = 0
 
     def lost_saves(self, script):
@@ -151,6 +153,8 @@ class Outage:
                 time.sleep(STEP_S)
         finally:
             self._end(ending)
+        for node in self._down:
+            lab.kill(node, [Service.COROSYNC])
         early = [node for node in nodes if node not in self._late]
         on_all(early, lab.start)
         if self._late:
@@ -165,8 +169,10 @@ class Outage:
         lab = self._lab
         if verb in SAVERS:
             self._start_saver(node, *SAVERS[verb])
-        elif verb == "late":
+        elif verb in ("late", "down"):
             self._late.add(node)
+            if verb == "down":
+                self._down.add(node)
         elif verb in (*DISK_FAULTS, "slow"):
             getattr(self._disks[node], verb)()
         elif verb == "freeze":

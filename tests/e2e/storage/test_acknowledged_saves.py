@@ -1,7 +1,8 @@
 """No outage loses an acknowledged save. The C daemon goes through the same ones, as a control.
 
-A cluster is named by a letter for each node: ``p`` runs our daemon, ``c`` the C daemon, and ``o``
-the old release 0.8.0, which can lose its own saves. SEED and ROUNDS choose the random outages.
+A cluster is named by a letter for each node: ``p`` runs our daemon, ``c`` the C daemon, ``o`` the
+release 0.9.0 and ``e`` the earlier 0.8.0. Both can lose their own saves. SEED and ROUNDS choose the
+random outages.
 """
 
 import os
@@ -30,6 +31,33 @@ LOST_RUN_DIRECTORY = "series 1, lose-run 1, reset-all"
 FROZEN_MEMBER = "full 1, freeze 2, series 1, reset-all"
 SLOW_SYNC_S = 90
 
+TWO_NODE = {"corosync": (("quorum.two_node", "1"), ("quorum.wait_for_all", "0"))}
+RETURNS_ALONE = {
+    "two_node, stalled": ("series 1, hang 1, down 2, reset-all", TWO_NODE),
+    "two_node, full": ("series 1, full 1, down 2, reset-all", TWO_NODE),
+    "only the other daemon is down": ("series 1, hang 1, late 2, reset-all", {}),
+    "qdevice": ("series 1, hang 1, down 2, reset-all", {"qdevice": True}),
+}
+"""Scripts and settings in which the writer's disk fails, and its node then gets quorum alone."""
+
+REFUSED_SAVES = """
+import contextlib, os
+refused = []
+for number in range(400):
+    path = f"/etc/pve/file{number}"
+    try:
+        with open(f"{path}.tmp.{os.getpid()}", "x") as file:
+            file.write(60_000 * "x")
+        os.rename(file.name, path)
+    except OSError:
+        with contextlib.suppress(OSError):  # as Proxmox does
+            os.unlink(f"{path}.tmp.{os.getpid()}")
+        refused.append(f"file{number}")
+        if len(refused) == 5:
+            break
+print(*refused)
+"""
+
 
 def clusters(*names, in_ci=None):
     for name in names:
@@ -40,13 +68,15 @@ def clusters(*names, in_ci=None):
 
 
 def executable_of(letter):
-    return os.environ["PMXCFS_REFERENCE"] if letter == "c" else program_of("0.8.0", "pmxcfs")
+    if letter == "c":
+        return os.environ["PMXCFS_REFERENCE"]
+    return program_of({"o": "0.9.0", "e": "0.8.0"}[letter], "pmxcfs")
 
 
-def lab_of(make_lab, cluster, disk):
+def lab_of(make_lab, cluster, disk, **settings):
     numbered = enumerate(cluster, 1)
     binaries = {f"node{number}": executable_of(each) for number, each in numbered if each != "p"}
-    options = Options(disk=disk is SimulatedDisk)
+    options = Options(disk=disk is SimulatedDisk, **settings)
     return make_lab(len(cluster), binaries=binaries, local=len(cluster) == 1, options=options)
 
 
@@ -67,10 +97,10 @@ def slow_syncs(lab, node):
             strace.communicate()
 
 
-def play(make_lab, cluster, disk, scripts, judged="pc"):
+def play(make_lab, cluster, disk, scripts, judged="pc", **settings):
     """Return how many saves were acknowledged, and by script those that are lost."""
     letters = {f"node{number}": letter for number, letter in enumerate(cluster, 1)}
-    lab = lab_of(make_lab, cluster, disk)
+    lab = lab_of(make_lab, cluster, disk, **settings)
     disks = {node: disk(lab, node) for node in letters}
     save_count, losses = 0, {}
     for script in scripts:
@@ -100,10 +130,36 @@ def test_a_full_disk_beside_a_frozen_member_loses_no_acknowledged_save(make_lab,
     assert not losses
 
 
-def test_a_node_with_a_stalled_disk_saves_through_the_other_member(make_lab):
-    save_count, losses = play(make_lab, "pp", SimulatedDisk, ["hang 1, series 1, reset-all"])
-    assert save_count > 1
+@pytest.mark.parametrize(
+    ("cluster", "case"),
+    [
+        pytest.param(*each.values, case, marks=each.marks)
+        for case in RETURNS_ALONE
+        for each in clusters("pp", "cc", "po", in_ci="pp" if case == "two_node, stalled" else None)
+    ],
+)
+def test_a_writer_that_returns_alone_has_all_its_saves(make_lab, cluster, case):
+    script, settings = RETURNS_ALONE[case]
+    save_count, losses = play(make_lab, cluster, SimulatedDisk, [script], **settings)
+    assert save_count
     assert not losses
+
+
+@pytest.mark.parametrize("disk", DISKS)
+@pytest.mark.parametrize("cluster", [*clusters("pp", "pc", in_ci="pp")])
+def test_a_save_that_a_full_disk_refuses_changes_nothing_on_the_other_node(make_lab, cluster, disk):
+    lab = lab_of(make_lab, cluster, disk)
+    disk_of_writer = disk(lab, "node1")
+    lab.wait()
+    lab.run("node1", "mkdir", "-p", "/etc/pve/priv/lock")
+    disk_of_writer.full()
+    refused = lab.run("node1", lab.interpreter, "-c", REFUSED_SAVES).decode().split()
+    lab.run("node1", "mkdir", "/etc/pve/priv/lock/after-the-saves")
+    until(lambda: b"after" in lab.run("node2", "ls", "/etc/pve/priv/lock"))
+    names = lab.run("node2", "ls", "/etc/pve").decode().split()
+    lab.down()
+    assert len(refused) == 5
+    assert [name for name in names if name.partition(".")[0] in refused] == []
 
 
 @pytest.mark.parametrize("cluster", [*clusters("ppp", "ccc", "ppc", in_ci="ppp")])
@@ -124,7 +180,7 @@ def test_a_quorum_without_the_only_working_disk_has_every_save(make_lab, cluster
 @pytest.mark.tier("release")
 @pytest.mark.parametrize("late", [2, 3])
 def test_any_quorum_has_the_saves_of_a_node_with_a_stalled_disk(make_lab, late):
-    script = f"hang 1, series 1, late {late}, reset-all"
+    script = f"series 1, hang 1, late {late}, reset-all"
     save_count, losses = play(make_lab, "ppp", SimulatedDisk, [script])
     assert save_count > 1
     assert not losses
@@ -166,12 +222,21 @@ def test_random_outages_lose_no_save(make_lab, cluster, disk):
 @pytest.mark.parametrize(
     ("cluster", "disk", "scripts"),
     [
-        pytest.param("o", Xfs, [FAILED_DISK], id="failed disk"),
+        pytest.param("e", Xfs, [FAILED_DISK], id="failed disk"),
         # The kill may come right after a commit.
-        pytest.param("o", Xfs, [LOST_RUN_DIRECTORY] * 5, id="lost run directory"),
-        pytest.param("oo", SimulatedDisk, [FROZEN_MEMBER], id="frozen member"),
+        pytest.param("e", Xfs, [LOST_RUN_DIRECTORY] * 5, id="lost run directory"),
+        pytest.param("ee", SimulatedDisk, [FROZEN_MEMBER], id="frozen member"),
     ],
 )
-def test_the_outages_find_the_losses_of_the_old_release(make_lab, cluster, disk, scripts):
-    _, losses = play(make_lab, cluster, disk, scripts, judged="o")
+def test_the_outages_find_the_losses_of_0_8_0(make_lab, cluster, disk, scripts):
+    _, losses = play(make_lab, cluster, disk, scripts, judged="e")
+    assert losses
+
+
+@pytest.mark.tier("release")
+@pytest.mark.parametrize("case", [case for case in RETURNS_ALONE if case != "qdevice"])
+def test_the_outages_find_the_losses_of_0_9_0(make_lab, case):
+    """Beside a QDevice, that release asked for no confirmations."""
+    script, settings = RETURNS_ALONE[case]
+    _, losses = play(make_lab, "oo", SimulatedDisk, [script], judged="o", **settings)
     assert losses

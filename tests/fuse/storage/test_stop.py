@@ -18,8 +18,8 @@ from tests.support.polling import until
 _SHORTENED = """
 import sys
 from pmxcfs.daemon import launch
-from pmxcfs.daemon.node import storage_lifecycle
-storage_lifecycle.SERVING_WAIT_S_MAX, storage_lifecycle.STOP_WAIT_S_MAX = 0.1, {}
+from pmxcfs.daemon.node import storage_stop
+storage_stop.SERVING_WAIT_S_MAX, storage_stop.STOP_WAIT_S_MAX = 0.1, {}
 sys.argv = ["pmxcfs", *sys.argv[sys.argv.index("-f") :]]
 launch.launch()
 """

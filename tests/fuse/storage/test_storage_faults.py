@@ -30,14 +30,14 @@ SOON_S = 15
 _FAULTY_DAEMON = """
 import os, sys, traceback
 from pathlib import Path
-from pmxcfs.daemon.node import storage_lifecycle
+from pmxcfs.daemon.node import storage_stop
 from pmxcfs.daemon.storage import disk_health as progress
 from pmxcfs.daemon.storage import schedule
 from pmxcfs.__main__ import main
 
 control = Path(sys.argv.pop(1))
-progress.FAILING_S_MAX = storage_lifecycle.STOP_WAIT_S_MAX = 3
-storage_lifecycle.SERVING_WAIT_S_MAX = 1
+progress.FAILING_S_MAX = storage_stop.STOP_WAIT_S_MAX = 3
+storage_stop.SERVING_WAIT_S_MAX = 1
 fdatasync = os.fdatasync
 
 def watched(descriptor):

@@ -22,7 +22,8 @@ from pmxcfs.daemon.ipc.freshness import Freshness
 from pmxcfs.daemon.node.assembly import Node
 from pmxcfs.daemon.node.driver import Wiring
 from pmxcfs.daemon.node.status_driver import StatusDriver
-from pmxcfs.daemon.node.storage_lifecycle import open_storage, run_storage
+from pmxcfs.daemon.node.storage_start import open_storage
+from pmxcfs.daemon.node.storage_tasks import run_storage
 from pmxcfs.daemon.node.timer import Ticker
 from pmxcfs.daemon.replication.status_group import StatusNode
 from pmxcfs.daemon.status.state import ClusterStatus
@@ -95,10 +96,10 @@ class Host:
         return self.starved_s < inf
 
     async def save(self, path, content):
-        """Overwrite a file. A database must have it afterwards."""
+        """Overwrite a file. This node's database must have it afterwards."""
         await self.driver.submit(Write(path, 0, content, truncate=True))
-        assert any(host.has_stored(path, content) for host in self.hosts), (
-            f"node {self.node_id} has acknowledged a save that no database has"
+        assert self.has_stored(path, content), (
+            f"node {self.node_id} has acknowledged a save that its database lacks"
         )
 
     def has_stored(self, path, content):
@@ -231,6 +232,7 @@ class _Idle:
     def __init__(self, *arguments):
         self.run = self.wait = trio.sleep_forever
         self.settled = trio.lowlevel.checkpoint
+        self.native_id = 0
         self.put = self.close = lambda *arguments, **options: None
 
 

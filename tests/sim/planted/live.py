@@ -6,10 +6,9 @@ from pmxcfs.core.storage.spool import Spool
 from pmxcfs.daemon.corosync import reconnecting
 from pmxcfs.daemon.corosync.group_member import CpgGroup
 from pmxcfs.daemon.node import cluster
-from pmxcfs.daemon.node.committer import CommitFirst, Committer
-from pmxcfs.daemon.node.confirmations import Confirmations
+from pmxcfs.daemon.node.committer import Committer
 from pmxcfs.daemon.node.driver import Driver
-from pmxcfs.daemon.replication.fsync.guarantee import Votes
+from pmxcfs.daemon.node.save_queue import RoomFirst
 from pmxcfs.daemon.replication.gate import Pace
 from pmxcfs.daemon.status.state import ClusterMembers
 from pmxcfs.daemon.storage.writer import Writer
@@ -64,8 +63,13 @@ SCRIPTS = {
         f"force-quorum 1, wait 1, shut-down 2, wait 3, {REFUSED}, boot 2",
     ),
     "full disk, and the last daemon": (3, f"never-starts 3, never-starts 2, wait 3, {REFUSED}"),
-    "full disk, and other members": (3, "full 1, save 1 acknowledged, shut-down 1, boot 1"),
-    "stalled disk, and other members": (2, "stalled 1, wait 3, save 1 acknowledged, reboot-all"),
+    "full disk, and other members": (3, REFUSED),
+    "stalled disk, and other members": (2, "stalled 1, wait 3, save 1 refused, reboot-all"),
+    "a stalled disk, whose node returns alone": (
+        2,
+        "flood 1, wait 0.5, stalled 1, wait 1, end-flood, wait 0.1, reboot-all without 2, "
+        "force-quorum 1, wait 12, expect-flood 1, boot 2",
+    ),
     "full disk, and a frozen member": (2, outage(2, "full", "hang", is_series=False)),
     "a series, and a frozen member": (2, outage(2, "failed", "hang", is_series=True)),
     "a series until all are reset": (  # within the delay of the last commit
@@ -176,28 +180,21 @@ def trust_a_series(patch):
             note_change(self, commit)
 
     patch.setattr(Committer, "_note_change", skip_the_flood)
-
-
-def count_on_one_member(patch):
-    patch.setattr(Votes, "are_in_every_quorum", lambda self, node_ids: bool(node_ids))
-
-
-def confirm_nothing(patch):
-    patch.setattr(Confirmations, "note_request", lambda self, request: None)
+    apply_a_save_that_does_not_fit(patch)
 
 
 def apply_a_save_that_does_not_fit(patch):
-    patch.setattr(CommitFirst, "try_to_hold", lambda self, ticket, operation: False)
+    patch.setattr(RoomFirst, "take", lambda self, ticket, operation, now_s: None)
 
 
 BUGS = [
-    (acknowledge_on_delivery, "full disk, and one member", "no database has"),
+    (acknowledge_on_delivery, "full disk, and one member", "its database lacks"),
     (trust_a_series, "a series, and a frozen member", "lacks acknowledged"),
     (trust_a_series, "full disk, and a frozen member", "lacks acknowledged"),
     (trust_a_series, "a series until all are reset", "lacks acknowledged"),
-    (count_on_one_member, "a quorum without the only working disk", "lacks acknowledged"),
-    (confirm_nothing, "stalled disk, and other members", "was refused"),
+    (trust_a_series, "a stalled disk, whose node returns alone", "lacks acknowledged"),
     (apply_a_save_that_does_not_fit, "stalled disk, and one member", "last acknowledged save"),
+    (apply_a_save_that_does_not_fit, "full disk, and other members", "last acknowledged save"),
     (count_no_change_of_quorum, "flapping link", "changed without its counter"),
     (disconnect_the_pace, "writer beside a C daemon", "node 4 could not renew"),
     (share_transactions_beside_a_c_daemon, "writer beside a C daemon", "node 4 could not renew"),

@@ -17,7 +17,7 @@ from pmxcfs.daemon.node.cluster_identity import (
     may_bootstrap,
     tree_cluster,
 )
-from pmxcfs.daemon.node.storage_lifecycle import load
+from pmxcfs.daemon.node.storage_start import load
 from tests.sim.checkers.combined import Checkers
 from tests.sim.world.cpg import KEEP_ALL, SimulatedCpg
 from tests.sim.world.node import Node, Request

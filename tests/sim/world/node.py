@@ -28,7 +28,7 @@ from pmxcfs.daemon.replication.monitor import (
 from pmxcfs.daemon.replication.replica import Event, QuorumChanged, Replica, VerifyDue
 from pmxcfs.daemon.replication.wire import MessageType
 from pmxcfs.daemon.storage.disk_health import DiskProgress
-from pmxcfs.daemon.storage.pending import MergeJob
+from pmxcfs.daemon.storage.merge_jobs import MergeJob
 from tests.sim.checkers.lineage import state_of
 from tests.support.fake_storage import changes_in, database_in_memory
 from tests.support.message_headers import decode_base

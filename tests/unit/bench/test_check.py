@@ -11,15 +11,7 @@ from bench.figures import with_table
 
 @pytest.mark.parametrize(("now", "count"), [(1, 0), (4.9, 0), (5, 1), (inf, 1), (nan, 1)])
 def test_a_cost_may_grow_by_less_than_a_quarter(now, count):
-    assert len(losses({"lock, ms": {BASELINE: 4, CHECKOUT: now}}, "any")) == count
-
-
-@pytest.mark.parametrize(
-    ("baseline", "now", "count"), [("old", 9, 0), ("old", 10, 1), ("new", 9, 1)]
-)
-def test_an_accepted_cost_only_counts_against_its_baseline(monkeypatch, baseline, now, count):
-    monkeypatch.setattr("bench.check.ACCEPTED_RATIOS", {"old": {"lock, ms": 2}})
-    assert len(losses({"lock, ms": {BASELINE: 4, CHECKOUT: now}}, baseline)) == count
+    assert len(losses({"lock, ms": {BASELINE: 4, CHECKOUT: now}})) == count
 
 
 def test_a_release_is_compared_with_the_one_before_it(tmp_path):

@@ -15,7 +15,7 @@ from tests.support.pages import section
 PACKAGING = Path(__file__).parents[3] / "packaging"
 UNIT = "systemd/pve-cluster.service"
 DELIVERY = "daemon.replication.monitor.OWN_MESSAGE_S_MAX"
-STOP = "daemon.node.storage_lifecycle"
+STOP = "daemon.node.storage_stop"
 HOST_FILES = "tools.backup.host_files"
 ARCHIVES = "tools.offline.archive_reader"
 
@@ -112,7 +112,6 @@ TIMEOUTS = {
     ],
     "locks and HA's files, for their commit": ["daemon.storage.schedule.STATUS_DELAY_S"],
     "a save of another node, for its commit": ["daemon.storage.schedule.COMMIT_DELAY_S"],
-    "a save, for this node's commit alone": ["daemon.storage.disk_health.LATE_S"],
     "a lock, for its renewal": ["core.tree.locks.LOCK_LIFETIME_S"],
     "`fsync`, for the disks": ["core.options.FSYNC_WAIT_S", "daemon.node.fsync.FREE_WAIT_S"],
     "`fsync`, for a majority that cannot confirm, such as C daemons": [

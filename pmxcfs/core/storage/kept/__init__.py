@@ -60,10 +60,10 @@ with a three-way merge (``pmxcfs-ctl merge``).
 **Its callers:**
 
 - ``storage/writer.py``, ``storage/backlog.py``: order these writes relative to the commit
-- ``node/storage_lifecycle.py``: keeps the in-memory tree if the database fails
+- ``node/storage_tasks.py``: keeps the in-memory tree if the database fails
 - ``node/identity_check.py``: saves and then resets a tree that belongs to another cluster
 - ``tools/merge/``: the ``pmxcfs-ctl merge`` subcommand
-- ``admin/``, ``tools/diagnosis/``, ``tools/offline/``: report kept trees to the operator
+- ``admin/``, ``tools/explain/``, ``tools/offline/``: report kept trees to the operator
 
 A node that has only fallen behind keeps its tree unnecessarily in these cases:
 

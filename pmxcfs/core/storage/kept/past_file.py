@@ -94,8 +94,9 @@ class PastFile:
 
         The first call also syncs the record that was read: its writer may have been killed before.
         """
-        self._begin_sync()
-        if record in (b"", self._record):
+        if not self._is_synced:
+            self._begin_sync()
+        if not record or record == self._record:
             return
         with self._lock:
             if self._synced_number == self._number:  # or the other slot has the last synced record

@@ -43,10 +43,6 @@ class Votes:
         """Whether these nodes together have more than half of all votes."""
         return 2 * sum(self.of.get(node_id, 0) for node_id in set(node_ids)) > self.expected > 0
 
-    def are_in_every_quorum(self, node_ids: Iterable[NodeId]) -> bool:
-        """Whether these nodes have at least half of all votes, so the others are no majority."""
-        return 2 * sum(self.of.get(node_id, 0) for node_id in set(node_ids)) >= self.expected > 0
-
     def majority_position(self, position_of: Mapping[NodeId, int]) -> int:
         """Return the highest message position that a majority has on disk; -1 if there is none.
 

@@ -9,8 +9,8 @@ from contextlib import closing
 import apsw
 import pytest
 
-from pmxcfs.core.storage.connection import PAGE_BYTES
 from pmxcfs.core.storage.database import Database
+from pmxcfs.core.storage.statements import PAGE_BYTES
 from pmxcfs.core.tree.operations import Create, Delete, Rename, Write
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.tools.offline import snapshots

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from pmxcfs.core.storage import legacy_logs
+from pmxcfs.core.storage.crash_recovery import recover
 from pmxcfs.core.storage.logs import Log
-from pmxcfs.core.storage.migration import recover
 from pmxcfs.core.storage.spool import RECORD
 from pmxcfs.core.tree.operations import Create
 from pmxcfs.core.tree.state import Memdb

@@ -3,7 +3,8 @@
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.core.storage.schema import columns_of, entry_of, signed
+from pmxcfs.core.storage.schema import entry_of
+from pmxcfs.core.storage.statements import row_of, signed
 from pmxcfs.core.tree.entry import Entry, EntryType, Inode
 
 
@@ -25,7 +26,7 @@ def row(inode=2, number=7, type_number=8, name=b"f"):
 def test_unsigned_numbers_are_stored_as_twos_complement(number, stored):
     assert signed(number) == stored
     entry = Entry(Inode(2), Inode(number), number, 1, 1, EntryType.FILE, b"f")
-    assert columns_of(entry)[:2] == (stored, stored)
+    assert row_of(entry)[1:3] == (stored, stored)
     read = entry_of((stored, stored, stored, 1, 1, 8, b"f", None)) if number else None
     assert read is None or (read.inode, read.parent, read.version) == (number, number, number)
 

@@ -13,7 +13,7 @@ from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.daemon.admin import kept_trees
 from pmxcfs.daemon.admin.kept_trees import announce_kept_trees
 from pmxcfs.daemon.replication.replica import Replica
-from pmxcfs.daemon.storage.pending import MergeJobs
+from pmxcfs.daemon.storage.merge_jobs import MergeJobs
 from tests.support.scenes.tree import a_memdb
 
 WINNER, ERA = frozenset({NodeId(2)}), b"12345678"

@@ -103,28 +103,32 @@ def test_a_job_cannot_await_trio_under_either_loop(run):
         run(run_directly, trio.lowlevel.checkpoint, lambda: None)
 
 
-WRITER = Path(__file__).parents[4] / "pmxcfs/daemon/storage/writer.py"
-DIRECT_WAITS = {"in_thread", "alarm.wait", "step", "self._database_lane.lock", "self._merge_lock"}
-"""What the commit job may wait for, apart from its module's own coroutines. ``step`` is one."""
+DAEMON = Path(__file__).parents[4] / "pmxcfs/daemon"
+JOBS = ("storage/writer.py", "storage/lane.py", "storage/merge_jobs.py", "node/save_queue.py")
+DIRECT_WAITS = {
+    *("in_thread", "alarm.wait", "step", "waiter", "has_work"),
+    *("self._database_lane.lock", "storage.database_lock", "self._lock"),
+}
+"""What the jobs may wait for, apart from their modules' own coroutines. ``step`` is one."""
 
 
-def waits_of_the_commit_job(source):
-    return waits_of(source, ["_repeat", "_update"])
+def source_of_the_jobs():
+    return "".join(DAEMON.joinpath(name).read_text() for name in JOBS)
 
 
-def waits_of(source, names):
-    """Return all that any branch of these methods awaits or enters, outside of their module."""
+def waits_of_the_jobs(source):
+    """Return all that any branch of the direct jobs awaits or enters, outside of their modules."""
     functions = [each for each in ast.walk(ast.parse(source)) if type(each) is ast.AsyncFunctionDef]
-    own = {function.name: function for function in functions}
-    reached, waits = [*names], set()
+    reached, waits = ["_repeat", "_update", "_work"], set()
     for name in reached:
-        for awaited in _awaited_in(own[name]):
-            target = ast.unparse(awaited.func if isinstance(awaited, ast.Call) else awaited)
-            owner, _, method = target.rpartition(".")
-            if method not in own or owner not in ("self", "lane", "self._database_lane"):
-                waits.add(target)
-            elif method not in reached:
-                reached.append(method)
+        for function in (each for each in functions if each.name == name):
+            for awaited in _awaited_in(function):
+                target = ast.unparse(awaited.func if isinstance(awaited, ast.Call) else awaited)
+                method = target.rpartition(".")[2]
+                if all(each.name != method for each in functions):
+                    waits.add(target)
+                elif method not in reached:
+                    reached.append(method)
     return waits
 
 
@@ -138,25 +142,11 @@ def _awaited_in(function):
             yield from (item.context_expr for item in node.items)
 
 
-def test_no_branch_of_the_commit_job_awaits_trio():
-    assert waits_of_the_commit_job(WRITER.read_text()) == DIRECT_WAITS
+def test_no_branch_of_a_direct_job_awaits_trio():
+    assert waits_of_the_jobs(source_of_the_jobs()) == DIRECT_WAITS
 
 
-def test_no_branch_of_the_job_that_commits_first_awaits_trio():
-    source = WRITER.parents[1].joinpath("node/committer.py").read_text()
-    waits = waits_of(source, ["_work"])
-    assert waits == {"self._has_work", "use_disk"}
-    of_storage = {"storage.catch_up", "storage.database_lock", "storage.store_ahead"}
-    assert waits_of(source, ["_store"]) == of_storage
-    used = ["catch_up", "store_ahead", "try_to_allocate"]
-    assert waits_of(WRITER.read_text(), used) - {"self.call"} == {
-        "in_thread",
-        "waiter",
-        "self.lock",
-    }
-
-
-@pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.merge_jobs.finish_first()"])
-def test_an_await_in_a_rare_branch_of_the_commit_job_is_found(line):
-    planted = WRITER.read_text().replace(line, f"{line}; await trio.lowlevel.checkpoint()")
-    assert waits_of_the_commit_job(planted) - DIRECT_WAITS == {"trio.lowlevel.checkpoint"}
+@pytest.mark.parametrize("line", ["self._note_trouble(error)", "self.finish_first()"])
+def test_an_await_in_a_rare_branch_of_a_direct_job_is_found(line):
+    planted = source_of_the_jobs().replace(line, f"{line}; await trio.lowlevel.checkpoint()")
+    assert waits_of_the_jobs(planted) - DIRECT_WAITS == {"trio.lowlevel.checkpoint"}

@@ -1,25 +1,21 @@
 """What callers and the group notice of a disk that lags, refuses or fails."""
 
+import struct
 from dataclasses import replace
 from errno import EIO
 
 import pytest
-import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.core.errors import FullDiskError, OperationError
-from pmxcfs.core.ids import Member, NodeId, Pid
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir
-from pmxcfs.daemon.node import committer, confirmations
 from pmxcfs.daemon.node import driver as driver_module
+from pmxcfs.daemon.node.save_queue import RoomFirst
+from pmxcfs.daemon.replication import wire
 from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
-from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.storage import disk_health
-from pmxcfs.daemon.storage.disk_health import LATE_S
 from tests.support.fake_storage import Disk
 from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, NOW_S, OTHER, Outbox, clustered
-
-THIRD = Member(NodeId(3), Pid(303))
 
 
 class Scene:
@@ -85,18 +81,15 @@ def test_the_only_copy_of_a_save_is_acknowledged_by_its_commit(scene, path, is_f
 class Group:
     """The node of a scene and others, with slow disks and a clock that the test sets."""
 
-    def __init__(self, monkeypatch, peers=(OTHER,), votes=None):
+    def __init__(self, monkeypatch, peers=(OTHER,)):
         self.now_s = 100.0
-        for module in (committer, confirmations, disk_health):
-            monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(disk_health, "monotonic", lambda: self.now_s)
         self.scene = Scene()
         self.disks = {ME: self.scene.disk} | {peer: Disk() for peer in peers}
         self.outboxes = {ME: self.scene.group} | {peer: Outbox() for peer in peers}
         self.drivers = {ME: self.scene.driver}
         for peer in peers:
             self.drivers[peer] = clustered(self.disks[peer], self.outboxes[peer], me=peer)
-        one_each = Votes({member.node_id: 1 for member in self.drivers})
-        self.scene.driver.committer.confirmations.votes = votes or one_each
         self.scene.disk.is_slow = True
         self.messages = 0
 
@@ -129,7 +122,7 @@ class Group:
         self.drivers[member].follow_disk()
         self.deliver()
 
-    def pass_time(self, seconds=2 * LATE_S):
+    def pass_time(self, seconds=1):
         self.now_s += seconds
         self.scene.driver.follow_disk()
         self.deliver()
@@ -151,21 +144,8 @@ def test_a_lone_member_does_not_acknowledge_because_a_peer_joins(pair, is_one_ba
     assert pair.drivers[OTHER].replica.memdb.tree.find(b"a") is not None
     assert scene.results == []
     pair.commit(OTHER)
-    assert scene.results == [0]
-
-
-def test_a_peer_whose_tree_has_won_cannot_confirm_an_earlier_save(pair):
-    scene, other = pair.scene, pair.drivers[OTHER]
-    for number in range(5):
-        other.begin(Create(b"other%d" % number), lambda result: None)
-        other.feed([Delivered(OTHER, pair.outboxes[OTHER].sent.pop(0))])
-    scene.create(b"a")
-    pair.join()
-    later = pair.save(b"later")
-    pair.pass_time()
-    pair.commit(OTHER)
-    assert (scene.results, later) == ([], [0])
-    scene.recover()
+    assert scene.results == []
+    pair.commit(ME)
     assert scene.results == [0]
 
 
@@ -175,7 +155,7 @@ def test_each_save_of_a_series_is_one_message_and_waits_for_its_commit(pair):
         pair.commit(OTHER)
         before = pair.messages
         results = pair.save(b"%d" % number)
-        pair.pass_time(LATE_S / 2)
+        pair.pass_time()
         assert results == []
         pair.commit(ME)
         assert (results, pair.messages - before) == ([0], 1)
@@ -188,73 +168,30 @@ def test_a_newcomer_learns_that_an_unchanged_member_knows_replacements(pair):
     assert replica.may_replace
 
 
-def test_a_full_disk_is_no_error_while_another_member_commits(pair):
+def test_a_save_that_this_node_cannot_commit_fails_although_another_member_has_it(pair):
     pair.join()
     results = pair.save(b"a")
+    pair.commit(OTHER)
     pair.scene.disk.progress.note_failure(FullDiskError("the disk is full"))
     pair.pass_time(0)
-    pair.commit(OTHER)
-    assert results == [0]
+    assert results == [-EIO]
 
 
-@pytest.mark.parametrize(
-    ("votes", "needed"),
-    [
-        pytest.param(Votes({1: 1, 2: 1, 3: 1}), 2, id="three nodes"),
-        pytest.param(Votes({1: 1, 2: 1, 3: 1, 4: 1}), 2, id="four nodes, one down"),
-        pytest.param(Votes({1: 1, 2: 2, 3: 1}), 1, id="a member with half of the votes"),
-        pytest.param(Votes({1: 1, 2: 1, 3: 1, 4: 1, 5: 1}), None, id="five nodes, two down"),
-        pytest.param(Votes({1: 1, 2: 1, 3: 1}, 2), None, id="a quorum device"),
-        pytest.param(Votes(), None, id="unknown votes"),
-    ],
-)
-def test_confirmations_only_count_with_half_of_the_votes(monkeypatch, votes, needed):
-    group = Group(monkeypatch, (OTHER, THIRD), votes)
-    group.join()
-    results = group.save(b"a")
-    group.pass_time()
-    for count, member in enumerate((OTHER, THIRD), 1):
-        group.commit(member)
-        assert results == ([0] if needed and count >= needed else [])
-    group.commit(ME)
-    assert results == [0]
-
-
-def test_a_confirmation_does_not_cover_a_later_save(pair):
+def test_a_member_with_the_previous_release_gets_no_confirmation(pair):
     pair.join()
-    first = pair.save(b"first")
-    pair.pass_time()
-    progress = pair.disks[OTHER].progress
-    batch = progress.take()
-    later = [pair.save(b"second"), pair.save(b"third")]
-    progress.note_stored(batch)
-    pair.drivers[OTHER].follow_disk()
-    pair.deliver()
-    assert (first, later) == ([0], [[], []])
-    pair.commit(OTHER)
-    assert later == [[0], [0]]
-
-
-async def test_a_late_commit_is_noticed_without_any_event(monkeypatch, nursery, autojump_clock):
-    pair = Group(monkeypatch)
-    pair.join()
-    nursery.start_soon(pair.scene.driver.run_committer)
-    await wait_all_tasks_blocked()
-    results = pair.save(b"a")
-    pair.now_s += 2 * LATE_S
-    await trio.sleep(2 * LATE_S)
-    pair.deliver()
-    pair.commit(OTHER)
-    assert results == [0]
+    payload = struct.pack("<IIQ", *OTHER, 1)
+    request = wire.encode_extension(wire.MessageType.COMMIT_REQUEST, 1, NOW_S, payload)
+    pair.scene.driver.feed([Delivered(OTHER, request)])
+    pair.scene.recover()
+    assert pair.scene.group.sent == []
+    assert pair.scene.driver.is_settled
 
 
 async def test_a_save_does_not_time_out_while_a_slow_disk_responds(pair, monkeypatch, nursery):
     monkeypatch.setattr(driver_module, "monotonic", lambda: pair.now_s)
     pair.join()
     driver = pair.scene.driver
-    driver.committer.commit_first = committer.CommitFirst(
-        driver.replica, pair.scene.disk, driver.committer.confirmations, lambda: NOW_S
-    )
+    driver.committer.queue = RoomFirst(driver.replica, pair.scene.disk, lambda: NOW_S)
     nursery.start_soon(driver.submit, Create(b"a"))
     await wait_all_tasks_blocked()
     pair.deliver()

@@ -14,7 +14,7 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.node.assembly import Node
 from pmxcfs.daemon.node.driver import Wiring
 from pmxcfs.daemon.node.fsync import SharedSync
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.storage_start import open_storage
 from pmxcfs.daemon.node.vmid_conflicts import VmidConflictLog
 from tests.support.crashed_state import NOW_S, apply, options_for
 from tests.support.fake_storage import Disk

@@ -20,13 +20,12 @@ from pmxcfs.core.tree.operations import (
     Write,
     encode_operation,
 )
-from pmxcfs.daemon.node import committer, confirmations, pacer
+from pmxcfs.daemon.node import committer, pacer
 from pmxcfs.daemon.node import driver as driver_module
 from pmxcfs.daemon.node.driver import Driver, Wiring
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.storage_start import open_storage
 from pmxcfs.daemon.replication import wire
 from pmxcfs.daemon.replication.events import ConfigurationChange, Connected, Delivered
-from pmxcfs.daemon.replication.fsync.guarantee import Votes
 from pmxcfs.daemon.replication.replica import QuorumChanged, Replica
 from pmxcfs.daemon.storage import disk_health, writer
 from tests.support.crashed_state import options_for
@@ -34,13 +33,13 @@ from tests.support.simulated_threads import simulate_threads
 from tests.unit.daemon.node.scene import ME, NOW_S, OTHER
 
 THIRD = Member(NodeId(3), Pid(303))
-CONFIRMER = Member(NodeId(4), Pid(404))
+FOURTH = Member(NodeId(4), Pid(404))
 SMALL, LARGE = Write(b"small", 0, b"x"), Write(b"large", 2**18, b"x")
 LOCK, STATUS = b"priv/lock/ha", b"ha/manager_status"
 
 
 class Scene:
-    """A node in a group whose messages are delivered, and whose saves are confirmed, at once."""
+    """A node in a group whose messages are delivered at once."""
 
     def __init__(self, stored, ours, members):
         self.members = members
@@ -48,17 +47,12 @@ class Scene:
         self.database, self.progress = stored.database, stored.storage.progress
         replica = Replica(stored.memdb, node_name="node1", standalone=False)
         self.driver = Driver(replica, stored.storage, lambda: NOW_S, lambda: NOW_S)
-        self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: (*ours, CONFIRMER))
+        self.pacer = pacer.Pacer(replica.gate.pace, stored.storage, lambda: (*ours, FOURTH))
         self.driver.wiring = Wiring(self, pacer=self.pacer)
-        self.driver.committer.confirmations.votes = Votes({CONFIRMER.node_id: 1}, others=1)
 
     def multicast(self, data):
         is_state = data[0] == wire.MessageType.STATE  # the others have the same tree
         self.driver.feed([Delivered(each, data) for each in (self.members if is_state else [ME])])
-        if data[0] == wire.MessageType.COMMIT_REQUEST:
-            payload = wire.extension_payload(data)
-            reply = wire.encode_extension(wire.MessageType.COMMITTED, 1, NOW_S, payload)
-            self.driver.feed([Delivered(CONFIRMER, reply)])
 
     def multicast_all(self, messages):
         assert not list(messages)
@@ -69,7 +63,7 @@ class Scene:
         await trio.lowlevel.checkpoint()
         for _ in range(self.database.mark - mark if self.commit_s else 0):
             await trio.sleep(self.commit_s)
-            call.func.__self__.running.note_response()
+            call.func.__self__._database_lane.note_response()
 
     async def keep_writing(self, *operations):
         while True:
@@ -98,10 +92,11 @@ class Scene:
 @pytest.fixture
 def running(monkeypatch, tmp_path):
     @asynccontextmanager
-    async def run(commit_s, ours=(), members=(ME, OTHER, THIRD, CONFIRMER)):
-        for module in (pacer, driver_module, writer, disk_health, committer, confirmations):
+    async def run(commit_s, ours=(), members=(ME, OTHER, THIRD, FOURTH), *, awaits_commits=False):
+        for module in (pacer, driver_module, writer, disk_health):
             monkeypatch.setattr(module, "monotonic", trio.current_time)
-        monkeypatch.setattr(disk_health, "LATE_S", 0)  # so that only the pace delays a save
+        if not awaits_commits:  # so that only the pace delays a save
+            monkeypatch.setattr(committer.Committer, "_note_change", lambda self, commit: None)
         (tmp_path / "state").mkdir()
         with open_storage(options_for(tmp_path / "state")) as stored:
             scene = Scene(stored, ours, members)
@@ -204,7 +199,7 @@ async def test_parallel_saves_lock_their_directory_no_longer_than_with_a_c_daemo
                 await scene.timed(Rename(path, SMALL.path))
                 await trio.sleep(0.001)
 
-    members = (ME, OTHER, THIRD, CONFIRMER) if is_confirmed else (ME, OTHER, THIRD)
+    members = (ME, OTHER, THIRD, FOURTH) if is_confirmed else (ME, OTHER, THIRD)
     async with running(commit_s, members=members) as scene:
         for number in range(programs):
             scene.start(keep_saving, b"new%d" % number)
@@ -238,7 +233,7 @@ async def test_a_node_with_a_stalled_disk_still_writes(running, autojump_clock):
 async def test_beside_only_c_daemons_a_save_waits_for_its_commit_but_ha_does_not(
     running, autojump_clock
 ):
-    async with running(2, members=(ME, OTHER, THIRD)) as scene:
+    async with running(2, members=(ME, OTHER, THIRD), awaits_commits=True) as scene:
         assert await scene.timed(SMALL) == pytest.approx(2)
         scene.start(scene.keep_writing, SMALL)
         await trio.sleep(1)
@@ -296,7 +291,7 @@ async def test_nothing_is_delayed_if_no_member_is_a_c_daemon(running, autojump_c
 
 
 async def test_saves_are_only_one_message_without_members_of_an_earlier_release(running):
-    async with running(1, ours=[OTHER]) as scene:  # THIRD is a C daemon
+    async with running(1, [OTHER], (ME, OTHER, THIRD)) as scene:  # THIRD is a C daemon
         replica = scene.driver.replica
         current = wire.encode_extension(wire.MessageType.WAITING, 1, NOW_S, b"\0")
         earlier = current[:2] + bytes(2) + current[4:]

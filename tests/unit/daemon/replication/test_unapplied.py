@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from pmxcfs.core.storage.crash_recovery import replay
+from pmxcfs.core.storage.replay import replay
 from pmxcfs.core.tree.index import index_of
 from pmxcfs.core.tree.operations import Create, Rename, Write, encode_operation
 from pmxcfs.core.tree.state import AppliedMessage, Memdb

@@ -27,7 +27,7 @@ from pmxcfs.core.storage.logs import SpoolCopy, marker_of
 from pmxcfs.core.storage.open_files import OpenFiles
 from pmxcfs.core.storage.schema import storage_error_class
 from pmxcfs.core.tree.operations import Create
-from pmxcfs.daemon.storage.pending import MergeJobs
+from pmxcfs.daemon.storage.merge_jobs import MergeJobs
 from tests.support.crashed_state import NOW_S, options_for, started
 from tests.support.log_capture import capture_logs
 

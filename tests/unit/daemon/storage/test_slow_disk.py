@@ -6,7 +6,7 @@ import trio
 
 from pmxcfs.core.errors import TemporaryStorageError
 from pmxcfs.core.tree.operations import Create
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.storage_start import open_storage
 from pmxcfs.daemon.storage import disk_health, writer
 from pmxcfs.daemon.storage.disk_health import FAILURES_UNLOGGED_MAX, DiskProgress
 from tests.support.crashed_state import options_for, put

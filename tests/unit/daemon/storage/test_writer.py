@@ -14,8 +14,8 @@ from pmxcfs.core.storage.effects import StorePast
 from pmxcfs.core.storage.logs import left_out_logs, spool_of
 from pmxcfs.core.storage.open_files import wal_bytes
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Rename, Write
-from pmxcfs.daemon.node.committer import CHANGE_BYTES_MAX
-from pmxcfs.daemon.node.storage_lifecycle import open_storage
+from pmxcfs.daemon.node.save_queue import CHANGE_BYTES_MAX
+from pmxcfs.daemon.node.storage_start import open_storage
 from pmxcfs.daemon.storage import disk_health as progress
 from pmxcfs.daemon.storage import writer
 from pmxcfs.tools.offline.check import examine

@@ -14,7 +14,7 @@ from pmxcfs.core.tree.limits import FILE_SIZE_BYTES_MAX
 from pmxcfs.core.tree.operations import Create, Mkdir
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.node.storage_lifecycle import load
+from pmxcfs.daemon.node.storage_start import load
 
 TEXT = b"totem { config_version: 7 }\n"
 

@@ -19,10 +19,11 @@ from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import left_out_logs, spool_of
 from pmxcfs.core.tree.operations import Create, Delete, Mkdir, Write
 from pmxcfs.core.tree.tree import Tree
-from pmxcfs.daemon.node import storage_lifecycle
+from pmxcfs.daemon.node import storage_stop, storage_tasks
 from pmxcfs.daemon.node.driver import Driver
 from pmxcfs.daemon.node.fsync import SharedSync
-from pmxcfs.daemon.node.storage_lifecycle import open_storage, run_storage
+from pmxcfs.daemon.node.storage_start import open_storage
+from pmxcfs.daemon.node.storage_tasks import run_storage
 from pmxcfs.daemon.replication.replica import Replica
 from pmxcfs.daemon.storage import schedule, writer
 from tests.support.crashed_state import options_for, put
@@ -226,7 +227,7 @@ async def test_backup_copied_over_the_database_is_left_unchanged(scene, tmp_path
 
 
 async def test_rescued_tree_is_written_once_space_is_available(scene, monkeypatch):
-    monkeypatch.setattr(storage_lifecycle, "RETRY_PERIOD_S", 0.01)
+    monkeypatch.setattr(storage_tasks, "RETRY_PERIOD_S", 0.01)
     attempts = []
 
     def write(path, entries):
@@ -285,8 +286,9 @@ async def test_a_change_awaits_its_commit_if_the_run_directory_fills_up(scene):
         for operation in LOCKS:
             await driver.submit(operation)
         with patch.object(spool, "allocate", lambda *_: errno.ENOSPC):
-            await driver.submit(Mkdir(b"priv/lock/a"))
-        assert scene.saved() == {"priv", "lock", "a"}
+            for number in range(100):  # the first ones fit into the spool's block
+                await driver.submit(Mkdir(b"priv/lock/%d" % number))
+        assert scene.saved() == {"priv", "lock", *map(str, range(100))}
 
 
 def test_an_answer_has_to_wait_if_a_write_to_the_spool_fails(tmp_path):
@@ -300,7 +302,7 @@ def test_an_answer_has_to_wait_if_a_write_to_the_spool_fails(tmp_path):
 
 async def test_the_daemon_works_without_inotify(scene, monkeypatch):
     no_watches = raising(OSError(errno.EMFILE, "Too many open files"))
-    monkeypatch.setattr(storage_lifecycle, "DirectoryWatch", no_watches)
+    monkeypatch.setattr(storage_tasks, "DirectoryWatch", no_watches)
     with capture_logs() as logs:
         async with scene.running() as driver:
             await driver.submit(Create(b"a"))
@@ -314,7 +316,7 @@ async def test_a_stop_reports_a_database_that_fails_at_its_final_sync(tmp_path):
         with patch("os.fdatasync", raising(OSError(errno.EIO, "Input/output error"))):
             await stored.storage.stop()
         with pytest.raises(StorageError, match="may lack the last changes"):
-            await storage_lifecycle.confirm_stop(stored)
+            await storage_stop.confirm_stop(stored)
 
 
 def test_an_older_copy_of_the_spool_neither_wins_nor_is_reported(tmp_path):

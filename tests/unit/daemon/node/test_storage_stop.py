@@ -9,12 +9,12 @@ from trio.testing import MockClock
 
 from pmxcfs.core.errors import FullDiskError
 from pmxcfs.core.tree.operations import Create, Mkdir
-from pmxcfs.daemon.node import storage_lifecycle
-from pmxcfs.daemon.node.storage_lifecycle import (
+from pmxcfs.daemon.node import storage_stop
+from pmxcfs.daemon.node.storage_start import open_storage
+from pmxcfs.daemon.node.storage_stop import (
     COPY_WAIT_S_MAX,
     SERVING_WAIT_S_MAX,
     STOP_WAIT_S_MAX,
-    open_storage,
     prepare_stop,
     store_last_saves,
 )
@@ -32,7 +32,7 @@ def stored(tmp_path, monkeypatch):
     async def call_directly(call, **options):
         return call()
 
-    monkeypatch.setattr(storage_lifecycle, "in_thread", call_directly)
+    monkeypatch.setattr(storage_stop, "in_thread", call_directly)
     with open_storage(options_for(tmp_path)) as stored:
         put(stored.storage, stored.memdb, [Mkdir(b"priv"), Mkdir(b"priv/lock")])
         trio.run(stored.storage.write_all)
@@ -67,8 +67,12 @@ def timed(step, stored):
     return waited_s, "\n".join(line["event"] for line in lines)
 
 
+async def keep_serving(stored, extend_timeout):
+    await prepare_stop(stored, trio.lowlevel.checkpoint, extend_timeout)
+
+
 def test_serving_ends_at_its_limit_and_leaves_a_copy_of_the_saves(unsaved):
-    waited_s, log = timed(prepare_stop, unsaved)
+    waited_s, log = timed(keep_serving, unsaved)
     assert (waited_s, log) == (SERVING_WAIT_S_MAX, "serving until the database has caught up")
     assert b"precious" in unsaved.spool_copy.path.read_bytes()
 
@@ -84,8 +88,8 @@ def test_a_stalled_copy_delays_neither_step_beyond_its_limit(unsaved, monkeypatc
     async def stall(call, **options):
         await trio.sleep_forever()
 
-    monkeypatch.setattr(storage_lifecycle, "in_thread", stall)
-    assert timed(prepare_stop, unsaved)[0] == SERVING_WAIT_S_MAX
+    monkeypatch.setattr(storage_stop, "in_thread", stall)
+    assert timed(keep_serving, unsaved)[0] == SERVING_WAIT_S_MAX
     waited_s, log = timed(store_last_saves, unsaved)
     assert waited_s == STOP_WAIT_S_MAX + COPY_WAIT_S_MAX
     assert AT_RISK in log
@@ -95,14 +99,14 @@ def test_after_a_long_wait_the_stop_begins_no_sync_and_loses_nothing(tmp_path, m
     async def call_directly(call, **options):
         return call()
 
-    monkeypatch.setattr(storage_lifecycle, "in_thread", call_directly)
+    monkeypatch.setattr(storage_stop, "in_thread", call_directly)
     with open_storage(options_for(tmp_path)) as stored:
         trio.run(stored.storage.write_all)
         put(stored.storage, stored.memdb, [Create(b"precious")])
         timed(store_last_saves, stored)
         with patch("os.fdatasync", side_effect=AssertionError("it syncs")):
             trio.run(stored.storage.stop)
-        trio.run(storage_lifecycle.confirm_stop, stored)
+        trio.run(storage_stop.confirm_stop, stored)
     shutil.rmtree(options_for(tmp_path).run_dir)
     with open_storage(options_for(tmp_path)) as stored:
         assert stored.memdb.tree.find(b"precious") is not None
@@ -130,7 +134,7 @@ def test_the_copy_of_an_incomplete_spool_does_not_count_as_safe(stored):
 
 
 def test_the_copy_is_removed_once_the_database_has_the_saves(unsaved):
-    timed(prepare_stop, unsaved)
+    timed(keep_serving, unsaved)
     trio.run(unsaved.storage.write_all)
     assert timed(store_last_saves, unsaved) == (0, "")
     assert not unsaved.spool_copy.path.exists()

@@ -1,4 +1,4 @@
-"""The only member of a cluster tries its disk before it sends a save."""
+"""A cluster node only sends a save for which its disk has room."""
 
 from errno import EIO
 
@@ -7,12 +7,11 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from pmxcfs.core.errors import FullDiskError, OperationError
-from pmxcfs.core.tree.operations import Create, Mkdir
+from pmxcfs.core.tree.operations import Create, Mkdir, Write
 from pmxcfs.daemon.loop.coroutines import Future
 from pmxcfs.daemon.node import driver as driver_module
-from pmxcfs.daemon.node.committer import CommitFirst
-from pmxcfs.daemon.replication.events import ConfigurationChange, Delivered
-from pmxcfs.daemon.replication.fsync.guarantee import Votes
+from pmxcfs.daemon.node.save_queue import RoomFirst
+from pmxcfs.daemon.replication.events import Delivered
 from pmxcfs.daemon.storage.disk_health import CHECK_PERIOD_S
 from tests.support.fake_storage import Disk
 from tests.unit.daemon.node.scene import BROKEN, LOCKED, ME, NOW_S, Outbox, clustered
@@ -23,10 +22,11 @@ class TriedDisk(Disk):
 
     def __init__(self):
         super().__init__()
+        self.room_bytes = 0
         self.trial = Future()
 
-    def commit(self, effects, is_spool_checked=False):
-        super().commit(effects)
+    def has_room(self, size_bytes):
+        return size_bytes <= self.room_bytes
 
     async def try_to_allocate(self, size_bytes):
         self.trial = Future()
@@ -41,10 +41,7 @@ class Scene:
         for path in (b"priv", b"priv/lock"):
             driver.begin(Mkdir(path), lambda result: None)
         self.deliver()
-        committer = driver.committer
-        committer.commit_first = CommitFirst(
-            driver.replica, self.disk, committer.confirmations, lambda: NOW_S
-        )
+        driver.committer.queue = RoomFirst(driver.replica, self.disk, lambda: NOW_S)
         self.disk.is_slow = True
 
     async def begin(self, operation):
@@ -69,9 +66,9 @@ class Scene:
 @pytest.fixture
 async def scene(nursery):
     scene = Scene()
-    nursery.start_soon(scene.driver.run_committer)
+    nursery.start_soon(scene.driver.run_save_queue)
     yield scene
-    scene.driver.committer.commit_first.waiting.clear()
+    scene.driver.committer.queue.waiting.clear()
     if not scene.disk.trial.is_done:
         await scene.end_trial(BROKEN)
 
@@ -125,17 +122,27 @@ async def test_a_lock_does_not_wait_for_the_trial_of_a_save(scene):
     assert (scene.has(b"priv/lock/held"), scene.results) == (True, [0])
 
 
-async def test_a_save_stops_waiting_for_a_stalled_disk_when_a_member_joins(scene, autojump_clock):
-    await scene.begin(Create(b"saved"))
-    await trio.sleep(5)
-    assert scene.driver.committer.commit_first.waiting
-    other = ME._replace(node_id=ME.node_id + 1)
-    scene.driver.committer.confirmations.votes = Votes({ME.node_id: 1, other.node_id: 1})
-    scene.driver.feed([ConfigurationChange((ME, other), joined=(other,))])
-    await trio.sleep(1)
-    assert not scene.driver.committer.commit_first.waiting
-    await scene.end_trial(BROKEN)  # the late outcome of the trial no longer counts
-    assert scene.results == []
+async def test_a_save_needs_no_trial_if_the_log_has_blocks_for_it(scene):
+    scene.disk.room_bytes = 200_000
+    await scene.begin(Create(b"small"))
+    assert scene.has(b"small")
+    await scene.begin(Write(b"small", 0, bytes(300_000)))
+    await scene.begin(Create(b"next"))
+    assert scene.group.sent == []
+    await scene.end_trial(FullDiskError("full"))
+    await scene.end_trial()
+    assert (scene.has(b"next"), scene.results) == (True, [-EIO])
+
+
+async def test_saves_fail_at_once_when_a_stall_has_outlasted_a_call(scene):
+    await scene.begin(Create(b"waiting"))
+    scene.disk.stalled_s = 30
+    scene.driver.follow_disk()
+    await scene.begin(Create(b"later"))
+    await scene.begin(Mkdir(b"priv/lock/held"))
+    await scene.end_trial()
+    assert (scene.has(b"waiting"), scene.has(b"later")) == (False, False)
+    assert scene.results == [-EIO, -EIO, 0]
 
 
 @pytest.mark.parametrize(("sync_s", "fails_after_s"), [(15, 75), (1000, 30)])
