@@ -56,7 +56,7 @@ def cause(history, recording):
     in_backup = facts.tree_after(recording["steps"][: recording["backup"]["steps"]])
     scene = Scene(history, in_backup)
     before = dict(history.tree)
-    accident = _first_accident(history, scene)
+    accident = _first_accident(history, scene, recording["theme"])
     interim = host.read_tree()
     if "then" in accident:
         accident["interim"] = _changes(before, interim)
@@ -74,7 +74,7 @@ def cause(history, recording):
     return accident | _commands(history, accident) | record | {"complaints": complaints}
 
 
-def _first_accident(history, scene):
+def _first_accident(history, scene, theme):
     weights = {
         scene.lose_guest: 7,
         scene.overwrite_guest: 2,
@@ -89,10 +89,17 @@ def _first_accident(history, scene):
         scene.remove_entry: 2,
         scene.damage_and_remove: 3,
         scene.damage_two_files: 2,
-        scene.edit_copied_guest: 3,
+        scene.edit_copied_guest: 2,
         scene.regret_last_step: 2,
         scene.regret_period: 3,
     }
+    weights |= {  # what is most likely to go wrong after the steps of a theme
+        "snapshots": {scene.lose_guest: 20},
+        "logins": {scene.lose_logins: 15},
+        "settings": {scene.lose_container: 8},
+        "network": {scene.regret_period: 15, scene.lose_other_file: 10},
+        "storages": {scene.regret_period: 10},
+    }.get(theme, {})
     if len(history.nodes) == 1:
         weights |= {scene.wipe: 1, scene.damage_database: 1}
     before = dict(history.tree)
@@ -175,8 +182,16 @@ class Scene:
         """Choose a guest. One whose disks or snapshots differ from the backup's is more likely."""
         return self.choose([*self.guests, *self.with_other_disks])
 
-    def lose_guest(self):
-        guest = self._victim()
+    def lose_container(self):
+        return self.lose_guest(self.choose([guest for guest in self.guests if not guest.is_vm]))
+
+    def lose_logins(self):
+        if self.history.chance(0.7):
+            return self.lose_file(["user.cfg"])
+        return self.damage_and_remove(self.overwrite_file(["user.cfg"]))
+
+    def lose_guest(self, guest=None):
+        guest = guest or self._victim()
         how, accident = self._loss(guest.path)
         return accident | {"name": f"{how} guest", "restore": [guest.vmid]}
 
@@ -189,17 +204,20 @@ class Scene:
         accident = {"name": "overwritten guest", "command": f"{writer} >{guest.path}"}
         return accident | {"restore": [guest.vmid], "undo": [guest.path]}
 
-    def overwrite_file(self):
-        path = self.choose([path for path in self.files if path in ONE_LINE])
+    def overwrite_file(self, paths=None):
+        path = self.choose(paths or [path for path in self.files if path in ONE_LINE])
         accident = {
             "name": f"overwritten {path}",
             "command": f"printf '{ONE_LINE[path]}\\n' >{path}",
         }
         return accident | {"restore": [path], "undo": [path]}
 
-    def damage_and_remove(self):
+    def damage_and_remove(self, first=None):
         """Remove a file after damaging it, so that its last revision is the accident."""
-        first = self.choose([self.overwrite_guest, self.overwrite_guest, self.overwrite_file])()
+        first = (
+            first
+            or self.choose([self.overwrite_guest, self.overwrite_guest, self.overwrite_file])()
+        )
         removal = {"command": f"rm {first['undo'][0]}"}
         return first | {"name": f"{first['name']}, then deleted", "then": removal}
 

@@ -77,6 +77,8 @@ def use_volume_chain(history):
     """Allow qcow2 on LVM, and create such a disk."""
     guest = history.guest(lambda guest: guest.is_vm and history.is_stopped(guest))
     storage = _storage_of_type(history, "lvm", "thick")
+    if not facts.serves(history.storages()[storage], "images", NODE):
+        raise NotPossibleError
     history.call("Storage::Config", "update", {"storage": storage, facts.VOLUME_CHAIN: 1})
     disk = f"{storage}:{guest_steps.DISK_GIB},format=qcow2"
     history.call_for(guest, "update_vm", **{guest_steps.free_slot(history, guest): disk})

@@ -38,6 +38,7 @@ def create_guest(history, vmid, is_vm, mac=None, storage=None):
     if is_vm:
         parameters |= {"name": name, f"{history.pick(BUSES)}0": disk, "ostype": "l26"}
         parameters |= {"net0": "virtio,bridge=vmbr0", "kvm": 0, "hotplug": "0"}
+        parameters |= {"cipassword": "secret"} if history.chance(0.3) else {}
     else:
         address = f",hwaddr={mac}" if mac else ""
         parameters |= {"hostname": name, "rootfs": disk, "ostemplate": "/etc/hostname"}

@@ -80,8 +80,8 @@ BEGINNINGS = {
         foreign.add_deprecated_line,
     ),
     "network": (
-        foreign.tighten_firewall, cluster.change_firewall, foreign.add_subnet,
-        foreign.change_unknown_file,
+        foreign.tighten_firewall, cluster.change_firewall, cluster.change_firewall,
+        foreign.add_subnet, foreign.change_unknown_file,
     ),
     "storages": (
         foreign.rotate_vendor_token, foreign.add_thick_storage, cluster.close_unused_storage,

@@ -37,6 +37,9 @@ VERDICTS = (*SUCCESSES, NO_DAMAGE, AS_IN_BACKUP, NOT_REPAIRED, OVERRIDDEN, *FAIL
 
 REMAINS, UNKNOWABLE = "remains", "unknowable"
 
+MEANT = {("storage.cfg", "spare"), ("user.cfg", "group ops")}
+"""The entries that an administrator meant to append when overwriting a file. They may stay."""
+
 REVERTIBLE_FILES = (
     "guest", "user.cfg", "priv/shadow.cfg", "priv/token.cfg", "priv/tfa.cfg", "datacenter.cfg",
     *facts.SECTION_FILES,
@@ -155,8 +158,8 @@ class Case:
         self.next_command = commands[1] if len(commands) > 1 else None
         self.words = [word for command in commands for word in command]
         self.same_guests = dict(truth["identities"].items() & backup["identities"].items()).keys()
-        self.damaged_units = _differences(self.truth, self.damaged)
-        self.written_units = _differences(self.damaged, self.repaired)
+        self.damaged_units = _differences(self.truth, self.damaged) - MEANT
+        self.written_units = _differences(self.damaged, self.repaired) - MEANT
 
     def findings(self):
         return sorted([
