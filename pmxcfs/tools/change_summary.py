@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Final
 
 from pmxcfs.core.pve.entries import has_entries
-from pmxcfs.core.pve.files import Role, Syntax, kind_of
+from pmxcfs.core.pve.files import Role, kind_of
 from pmxcfs.core.pve.key_changes import (
     ITSELF,
     LINE,
@@ -21,6 +21,7 @@ from pmxcfs.core.pve.secrets import (
     HIDDEN,
     HIDDEN_NEW,
     has_unknown_format,
+    is_binary,
     is_private_file,
     without_secrets,
 )
@@ -54,7 +55,7 @@ def key_changes(
     is_private = is_private or is_private_file(path, before) or is_private_file(path, after)
     is_hidden = not shows_secrets.get() and (is_private or has_unknown_format(path, both))
     is_key = kind_of(path).role is Role.SECRET and bool(kind_of(path).module)
-    if not has_entries(path) and (is_hidden or is_key or _is_binary(path, both)):
+    if not has_entries(path) and (is_hidden or is_key or is_binary(both)):
         return [KeyChange("", CONTENT, _HIDDEN if old else None, _HIDDEN_NEW if new else None)]
     if is_hidden:
         return [*map(_hidden, changed_values(path, before, after))]
@@ -126,11 +127,6 @@ def settings_of(changes: Sequence[KeyChange], own_entry: str = "") -> Iterator[s
             yield printable(entry.encode(errors="replace"))
         elif entry != own_entry and _lists_its_keys(entry):
             yield from (f"  {each}" for each in settings_of([KeyChange("", key, old, new)]))
-
-
-def _is_binary(path: bytes, text: bytes) -> bool:
-    """A container's ``env`` separates its variables with NUL bytes."""
-    return b"\0" in text and kind_of(path).syntax is not Syntax.GUEST
 
 
 def _lists_its_keys(entry: str) -> bool:

@@ -13,6 +13,7 @@ from itertools import islice
 from pmxcfs.core.pve.secrets import (
     HIDDEN,
     has_unknown_format,
+    is_binary,
     is_private_file,
     without_login,
     without_secrets,
@@ -69,7 +70,7 @@ def difference(
     is_private = is_private or is_private_file(source or path, old) or is_private_file(path, new)
     if is_private and not shows_secrets.get():
         return [name + b" is private, " + _NOT_SHOWN]
-    if b"\0" in old or b"\0" in new:
+    if is_binary(old) or is_binary(new):
         return [name + b" is binary, so its difference is not shown"]
     if has_unknown_format(path, old + b"\n" + new) and not shows_secrets.get():
         return [name + b" has an unknown format, " + _NOT_SHOWN]

@@ -62,10 +62,13 @@ IN_TREE = {
     "status.cfg": _STATUS,
     "priv/metricserver/metrics.pw": "{s}\n",
     "notifications.cfg": "webhook: chat\n\tbody {s}\n\theader name=X-Key,value={s}\n\tmethod post\n"
-    "\turl https://chat.example/hooks/{s}\n\nsmtp: mail\n\tmode tls\n\tport {n}\n",
+    "\turl https://chat.example/hooks/{s}\n\nwebhook: azure\n\turl https://{s}.example?code={s}\n\n"
+    "gotify: phone\n\tserver https://push.example/?a={s}\n\nsmtp: mail\n\tmode tls\n\tport {n}\n",
     "priv/notifications.cfg": "gotify: phone\n\ttoken {s}\n\nsmtp: mail\n\tpassword {s}\n",
     "datacenter.cfg": "http_proxy: http://me:{s}@{s}@proxy.example:3128/\nmax_workers: {n}\n",
-    "ha/fence.cfg": 'device ipmi fence_ipmilan passwd="{s} {s}" port={n}\nconnect ipmi node=old\n',
+    "ha/fence.cfg": 'device ipmi fence_ipmilan passwd="{s} {s}" port={n}\nconnect ipmi node=old\n'
+    "device pdu fence_apc -p {s} -P -p {s}=1 -p{s} --community {s} -p '-{s} {s}' --key={s}\n",
+    "vzdump.cron": "0 1 * * * root vzdump {n} && curl hc.example/{s}\n@daily root ping {s}\n",
     # PVE::Network::SDN
     "sdn/ipams.cfg": "netbox: box\n\ttoken {s}\n\turl https://box.example:{n}/api\n",
     "sdn/dns.cfg": "powerdns: names\n\tkey {s}\n\tttl {n}\n\turl https://a:{s}@dns.example/\n",

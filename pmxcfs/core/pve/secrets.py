@@ -5,7 +5,7 @@ There are four rules. The first three do not need a file's exact path, so they c
 1. A private file is secret as a whole. So is a file of the host whose format we do not know.
 2. In any text, a value is secret if its name says so, or if it has the form of a credential.
 3. In a guest's file, and in those that describe other servers, only the values of known keys are
-   public. A plugin or a later Proxmox VE may store a secret under any name.
+   public. A plugin, a fence agent or a later Proxmox VE may store a secret under any name.
 4. People write passwords into free text, in any form. So notes, comments and command lines
    are secret, and so is the text of a file in /etc/pve whose format we do not know.
 
@@ -59,6 +59,7 @@ _CREDENTIALS: Final = tuple(
     re.compile(pattern)
     for pattern in (
         _LOGIN_IN_URL.encode(),
+        rb"//[^\s?#]{0,1000}+[?#]([^\s\"']+)",  # the query of a URL
         rb"\buser(?:name)?[= ][^\s,%]{1,200}%(\S+)",  # mount.cifs accepts USER%PASSWORD
         rb"(\$(?:[1567y]|2[abxy]|gy|apr1|argon2\w*)\$[^\s:]+)",  # a password's hash
         rb"![\w.-]{1,100}[ =]([0-9a-f]{8}-[0-9a-f-]{27})",  # an API token
@@ -119,8 +120,15 @@ _SERVER_KEYS: Final = """
     author from-address invert-match mailto mailto-user match-calendar match-field match-severity
     method origin reversemaskv reversev6mask section ttl url
 """
-_WEBHOOK_PATH: Final = re.compile(rb"^[#\s]*+url\s+[\w:]*//[^/\s]*+/(\S.*)")
-"""Chat services accept a message from anyone who knows the path of a webhook."""
+_WEBHOOK_URL: Final = re.compile(rb"^[#\s]*+url[\s:=]++(?:\w++://)?+(\S.*)")
+"""A service accepts a message from anyone who knows its address, so all of that is secret."""
+
+_FENCE_LINE: Final = re.compile(rb"[#\s]*+(?:device\s++\S++\s++\S++|connect\s++\S++|\S*+)")
+_FENCE_ARGUMENT: Final = re.compile(rb"""(?:"[^"]*+"?|'[^']*+'?|\\.|\S)++""")
+_FENCE_KEY: Final = re.compile(rb"-{0,2}[\w-]++=|--[\w-]++$|-\w")
+_FENCE_KEYS: Final = frozenset(
+    b"action ip ipaddr ipport lanplus login method node plug port power_wait username".split()
+)
 
 _PUBLIC_KEYS: Final = {
     _GUEST_SETTING: frozenset(_GUEST_KEYS.encode().split()),
@@ -145,11 +153,34 @@ _FREE_TEXT: Final = tuple(
     )
 )
 
+_CRON_COMMANDS: Final = (
+    re.compile(
+        rb"^\s*+(?:@\w++\s++|(?:[\d*]\S*+\s++){2}(?:\S++\s++){3})\S++\s++(?!vzdump\s)(\S.*)"
+    ),
+    re.compile(rb"(?:&&|\|\|?|;\s)\s*+(\S.*)"),
+)
+"""Any command in a crontab other than vzdump, such as a call of a monitoring service."""
+
+_ENVIRONMENT: Final = re.compile(rb"(?m)^env: .*")
 _HEADING: Final = re.compile(rb"\[.*\]|[\w-]+: \S+(?=\s*\n[ \t])")
 _HEADER: Final = re.compile(rb"[\w-]++[ \t:;=]++[\w.-]++")
 _INDENTED: Final = re.compile(rb"[ \t]++\S")
 _LINE_KEY: Final = re.compile(rb"\s*((?:user|token|group|pool):[^:\s]*+(?=:)|[^\s:=]*)")
 _OPENS_BLOCK: Final = re.compile(rb"[:=]\s*([|>][-+]?|[\[{(])?\s*$")
+
+
+class _Format(NamedTuple):
+    """The rules that depend on the kind of file.
+
+    Attributes:
+        setting: the form of its settings, if only those with known keys are public.
+        patterns: what else is secret in it.
+        has_fence_agents: whether its lines end with the arguments of a fence agent.
+    """
+
+    setting: re.Pattern[bytes] | None
+    patterns: tuple[re.Pattern[bytes], ...]
+    has_fence_agents: bool
 
 
 class _Span(NamedTuple):
@@ -186,8 +217,8 @@ def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:
 
     The result reveals whether a value has changed, but neither its length nor a hash of it.
     """
-    setting = _setting_pattern(path, old + b"\n" + new)
-    before, after = ([*_pieces(text, setting)] for text in (old, new))
+    form = _format_of(path, old + b"\n" + new)
+    before, after = ([*_pieces(text, form)] for text in (old, new))
     known = set(before)
     return (
         b"".join(text if place is None else HIDDEN for place, text in before),
@@ -196,6 +227,27 @@ def without_secrets(path: bytes, old: bytes, new: bytes) -> tuple[bytes, bytes]:
             for place, text in after
         ),
     )
+
+
+def masked_copy(path: bytes, content: bytes) -> bytes | None:
+    """Return a file without its secrets; None if a diff would not show any of it."""
+    if is_private_file(path, content) or is_binary(content):
+        return None
+    return None if has_unknown_format(path, content) else without_secrets(path, content, b"")[0]
+
+
+def is_binary(content: bytes) -> bool:
+    """Whether a file is no text. A container's ``env`` separates its variables with NUL bytes."""
+    return b"\0" in content and b"\0" in _ENVIRONMENT.sub(b"", content)
+
+
+def _format_of(path: bytes, content: bytes) -> _Format:
+    patterns = []
+    if b"webhook" in content or b"notifications" in path:
+        patterns.append(_WEBHOOK_URL)
+    if b"cron" in path:
+        patterns += _CRON_COMMANDS
+    return _Format(_setting_pattern(path, content), tuple(patterns), b"fence" in path)
 
 
 def _setting_pattern(path: bytes, content: bytes) -> re.Pattern[bytes] | None:
@@ -207,12 +259,10 @@ def _setting_pattern(path: bytes, content: bytes) -> re.Pattern[bytes] | None:
     return None
 
 
-def _pieces(
-    text: bytes, setting: re.Pattern[bytes] | None
-) -> Iterator[tuple[tuple[bytes, bytes] | None, bytes]]:
+def _pieces(text: bytes, form: _Format) -> Iterator[tuple[tuple[bytes, bytes] | None, bytes]]:
     """Split a text into public pieces and secrets. A secret comes with its section and key."""
     lines = text.splitlines(keepends=True)
-    has_webhook = b"webhook" in text
+    of_header = form._replace(setting=None) if form.setting is _SERVER_SETTING else form
     heading = b""
     is_in_section = False
     block_indent = None  # of the secret key whose value continues on the following lines
@@ -227,8 +277,7 @@ def _pieces(
         if block_indent is not None and (indent > block_indent or not body):
             spans = [_Span(indent, len(body))]
         else:
-            keys = None if is_header and setting is _SERVER_SETTING else setting
-            spans, opens_block = _secrets_in(body, keys, has_webhook)
+            spans, opens_block = _secrets_in(body, of_header if is_header else form)
             block_indent = indent if opens_block else None
         position = 0
         key = _LINE_KEY.match(body) if spans else None
@@ -240,16 +289,15 @@ def _pieces(
 
 
 @lru_cache(maxsize=4096)  # the versions of a file share most lines
-def _secrets_in(
-    line: bytes, setting: re.Pattern[bytes] | None, has_webhook: bool
-) -> tuple[list[_Span], bool]:
+def _secrets_in(line: bytes, form: _Format) -> tuple[list[_Span], bool]:
     """Return the secrets in a line, and whether the last one continues on the next lines."""
     named = [*_named_secrets(line)]
     is_open = named and named[-1].end == len(line) and _OPENS_BLOCK.search(line[-20:])
-    patterns = [*_CREDENTIALS, *_FREE_TEXT]
-    if has_webhook:
-        patterns.append(_WEBHOOK_PATH)
+    patterns = (*_CREDENTIALS, *_FREE_TEXT, *form.patterns)
     spans = [_Span(*found.span(1)) for each in patterns for found in each.finditer(line)]
+    if form.has_fence_agents:
+        spans += _fence_secrets(line)
+    setting = form.setting
     if setting and (found := setting.match(line)):
         key = found[1].partition(b".")[0].rstrip(b"0123456789")
         if key not in _PUBLIC_KEYS[setting] and not _NO_SECRET.fullmatch(found[2]):
@@ -277,6 +325,19 @@ def _named_secrets(line: bytes) -> Iterator[_Span]:
         if not _NO_SECRET.fullmatch(line, position, end):
             yield _Span(position, end)
         position = end
+
+
+def _fence_secrets(line: bytes) -> Iterator[_Span]:
+    """Yield a fence agent's arguments, apart from the names of options and some known values."""
+    start = _FENCE_LINE.match(line)
+    may_be_value = False  # of the option before it, and then it can have any form
+    for argument in _FENCE_ARGUMENT.finditer(line, start.end() if start else 0):
+        key = _FENCE_KEY.match(argument[0])
+        if key is None or may_be_value:
+            yield _Span(*argument.span())
+        elif key[0].strip(b"-=") not in _FENCE_KEYS:
+            yield _Span(argument.start() + key.end(), argument.end())
+        may_be_value = key is not None and key[0] == argument[0]
 
 
 def _joined(spans: list[_Span]) -> list[_Span]:

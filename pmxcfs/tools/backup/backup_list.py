@@ -1,8 +1,9 @@
 """``pmxcfs-ctl backup --list``: the archives with their times, guests, and what changed."""
 
 import os
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from itertools import groupby
 from pathlib import Path
 from typing import Final
@@ -12,8 +13,10 @@ from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import host_name
 from pmxcfs.core.terminal.output import format_time, join_words, notes, plural, printable
 from pmxcfs.tools.backup import backup_lookup
+from pmxcfs.tools.backup.host_files import PACKAGES, is_below
 from pmxcfs.tools.executor.dialogue import Dialogue
-from pmxcfs.tools.offline.catalog import Archive
+from pmxcfs.tools.offline.archive_reader import Kind, Member
+from pmxcfs.tools.offline.catalog import MANIFEST, NESTED, VOLUMES, Archive
 from pmxcfs.tools.offline.contents import Changes, Contents, changes_between
 
 _NAMES_SHOWN_MAX: Final = 5
@@ -27,6 +30,33 @@ class _Row:
     guests: list[int] | None = None
     changes: Changes | None = None
     error: str | None = None
+    host_changes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+class _HostFiles(dict[str, object]):
+    """What identifies each host file's version in an archive: its content, mode and owner."""
+
+    def add(self, member: Member) -> None:
+        path = os.fsdecode(member.path).removeprefix(f"{NESTED}/")
+        if member.kind is Kind.DIRECTORY or path in (MANIFEST, VOLUMES) or member.header is None:
+            return
+        digest = sha256(member.target)
+        for chunk in member.content.chunks() if member.content else ():
+            digest.update(chunk)
+        self[path] = (digest.digest(), member.header.mode, member.header.uid, member.header.gid)
+
+    def changes_since(
+        self, earlier: "_HostFiles", skipped: Collection[str]
+    ) -> dict[str, list[str]]:
+        """Compare two archives, apart from the paths that one of them has failed to save."""
+        changes: dict[str, list[str]] = {"removed": [], "added": [], "changed": []}
+        for path in sorted({path for path, _ in self.items() ^ earlier.items()}):
+            name = path if path == PACKAGES else f"/{path}"
+            if path in self and path in earlier:
+                changes["changed"].append(name)
+            elif not any(is_below(path, each) for each in skipped):
+                changes["added" if path in self else "removed"].append(name)
+        return changes
 
 
 def list_archives(directory: Path | None, state_dir: Path, dialogue: Dialogue) -> bool:
@@ -67,16 +97,22 @@ def list_archives(directory: Path | None, state_dir: Path, dialogue: Dialogue) -
 
 def _read(archives: Iterable[Archive]) -> Iterator[_Row]:
     for _, of_one_host in groupby(archives, key=lambda archive: archive.node):
-        previous: Contents | None = None
+        previous: tuple[Archive, Contents, _HostFiles] | None = None
         for archive in of_one_host:
+            host_files = _HostFiles()
             try:
-                contents = archive.read()
+                contents = archive.read(host_files.add)
             except StorageError as error:
                 yield _Row(archive, error=str(error))
                 continue
-            changes = None if previous is None else changes_between(previous, contents)
-            yield _Row(archive, sorted(contents.guests), changes)
-            previous = contents
+            row = _Row(archive, sorted(contents.guests))
+            if previous is not None:
+                earlier, its_contents, its_files = previous
+                of_host = host_files.changes_since(its_files, {*earlier.skipped, *archive.skipped})
+                changes = changes_between(its_contents, contents)
+                row = replace(row, changes=changes, host_changes=of_host)
+            yield row
+            previous = archive, contents, host_files
 
 
 def _line(row: _Row, width: int) -> str:
@@ -88,7 +124,7 @@ def _line(row: _Row, width: int) -> str:
 def _summary(row: _Row) -> str:
     if row.error:
         return "(unreadable)"
-    text = "(oldest)" if row.changes is None else _changes_text(row.changes)
+    text = "(oldest)" if row.changes is None else _changes_text(row.changes, row.host_changes)
     if row.archive.node == host_name() and not row.archive.is_own:
         text += " (another installation)"
     if lost := _lost_guests(row.archive):
@@ -98,10 +134,11 @@ def _summary(row: _Row) -> str:
     return text
 
 
-def _changes_text(changes: Changes) -> str:
+def _changes_text(changes: Changes, of_host: Mapping[str, Sequence[str]]) -> str:
     parts = []
     for verb, vmids in changes.guests.items():
         names = [*map(str, vmids), *map(os.fsdecode, changes.files.get(verb, []))]
+        names += of_host.get(verb, ())
         if names:
             parts.append(f"{verb} {abbreviate_names(names, _NAMES_SHOWN_MAX)}")
     return "; ".join(parts) or "none"
@@ -115,7 +152,7 @@ def _json(row: _Row) -> dict[str, object]:
     changes = None
     if row.changes is not None:
         files = {verb: [*map(os.fsdecode, paths)] for verb, paths in row.changes.files.items()}
-        changes = {"guests": row.changes.guests, "files": files}
+        changes = {"guests": row.changes.guests, "files": files, "host_files": row.host_changes}
     return {
         "archive": str(row.archive.path),
         "node": row.archive.node,

@@ -3,6 +3,7 @@
 All of this reads the directory of the backups, which may be on a share that hangs.
 """
 
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +19,7 @@ from pmxcfs.tools.backup.settings import DIRECTORY, Settings
 from pmxcfs.tools.offline.catalog import Archive, archives_in, describe
 from pmxcfs.tools.offline.contents import read_contents
 from pmxcfs.tools.offline.snapshots import private_copy
-from pmxcfs.tools.paths import find_typed
+from pmxcfs.tools.paths import entries_named, find_typed
 from pmxcfs.tools.system.last_backup import LastBackup
 
 
@@ -110,12 +111,16 @@ def problem_of_last(archives: Iterable[Archive], state_dir: Path) -> str | None:
 
 
 def newest_with(typed: str, state_dir: Path = STATE_DIR) -> Archive | None:
-    """Return this host's newest readable archive that has a file, a directory or a guest."""
+    """Return this host's newest readable archive that has a guest, an entry or a path."""
+    file, _, entry = typed.partition(":")
     for archive in reversed(host_archives(state_dir)):
         with suppress(StorageError):
             contents = archive.read()
             if find_typed(typed, {*contents.files, *contents.directories}):
                 return archive
+            for path in find_typed(file, contents.files.keys()) if entry else ():
+                if entries_named(path, [contents.files.get(path, b"")], os.fsencode(entry)):
+                    return archive
     return None
 
 

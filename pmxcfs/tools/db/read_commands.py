@@ -121,6 +121,13 @@ def extract(
         str, typer.Argument(metavar="PATH", help="A file, a directory, or the VMID of a guest.")
     ] = "",
     host_files: HostFilesOption = False,
+    is_masked: Annotated[
+        bool,
+        typer.Option(
+            "--masked",
+            help="Write a copy for git: without keys and private files, and with secrets hidden.",
+        ),
+    ] = False,
 ) -> None:
     """Extract files from a database to a directory.
 
@@ -133,6 +140,9 @@ def extract(
 
     DB may also be a log that was left out after a crash, such as config.db-redo.TIME. Then only the
     files that it changes are extracted.
+
+    With --masked, secrets read HIDDEN as in a diff. Private files, keys, certificates, HA's state
+    and files of an unknown format are left out. Such a copy is no backup.
 
     With --host-files, PATH is a path of the host, and DIR must be empty. Files keep their full path
     below DIR, their mode and, if root extracts them, their owner. Check each file before you copy
@@ -148,20 +158,28 @@ def extract(
     """
     from pmxcfs.tools.db.left_out import tree_of_log
     from pmxcfs.tools.offline.import_extract import extract as extract_entries
+    from pmxcfs.tools.offline.import_extract import masked
 
+    if host_files and is_masked:
+        raise typer.BadParameter("cannot be combined with --host-files", param_hint="--masked")
     if host_files:
         from pmxcfs.tools.db import host_file_commands
 
         host_file_commands.extract(database, directory, path)
         return
     tree = tree_of_log(database) or _load_tree(database)
-    found = _find(path, [tree], str(database))
+    source, left_out = str(database), 0
+    if is_masked:
+        tree, left_out = masked(tree)
+        source = f"the masked copy of {database}"
+    found = _find(path, [tree], source)
     if len(found) > 1:
         raise StorageError(
             f"{path!r} matches {len(found)} paths. Specify one of them, or their directory"
         )
     count = sum(1 for _ in extract_entries(tree, found[0], directory))
-    out.print(f"{plural(count, 'file')} in {directory}")
+    omission = f"; {left_out} left out" if left_out and not path else ""
+    out.print(f"{plural(count, 'file')} in {directory}{omission}")
 
 
 def diff(

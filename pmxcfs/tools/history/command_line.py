@@ -292,12 +292,14 @@ def _is_backup(word: str, mountpoint: Path) -> bool:
     """Whether an argument names a backup, and nothing in /etc/pve. The mount is not accessed."""
     if word == LATEST:
         return True
-    if not word.startswith(("/", "./", "../")) and not _ARCHIVE.fullmatch(word):
-        return False
+    place = Path(os.path.abspath(word))  # noqa: PTH100  # resolve() could hang
+    is_path = word.startswith(("/", "./", "../"))
+    if _ARCHIVE.fullmatch(word) and not place.is_relative_to(mountpoint.absolute()):
+        return is_path or place.exists()
     try:
-        tree_path(os.path.abspath(word), mountpoint)  # noqa: PTH100  # resolve() could hang
+        tree_path(word, mountpoint)
     except CommandError:
-        return Path(word).exists() or (word.startswith("/") and bool(_ARCHIVE.fullmatch(word)))
+        return is_path and place.exists()
     return False
 
 

@@ -14,12 +14,13 @@ from pmxcfs.core.terminal.output import format_time, join_words, notes, printabl
 from pmxcfs.tools.change_summary import phrases_of, settings_of
 from pmxcfs.tools.history import coverage
 from pmxcfs.tools.history.listing import as_json, print_line, print_patch
+from pmxcfs.tools.paths import entries_named
 from pmxcfs.tools.timeline.authors import format_author, gap_period
 from pmxcfs.tools.timeline.descriptions import Description, describe
 from pmxcfs.tools.timeline.names import Name
 from pmxcfs.tools.timeline.past import Past
 from pmxcfs.tools.timeline.sources import read_any_backup
-from pmxcfs.tools.timeline.steps import Step, Unit, Version, net_change
+from pmxcfs.tools.timeline.steps import Sighting, Step, Unit, Version, net_change
 
 LATEST = "latest"
 AUTHORS_MAX = 3
@@ -36,6 +37,7 @@ class Style(NamedTuple):
 def print_period(past: Past, names: Sequence[Name], since_ms: int, style: Style) -> None:
     """Print what differs from the state at a time."""
     steps = past.steps(names, since_ms)
+    _refuse_unknown(past, names, steps)
     starts = [each.time_s * 1000 for each in past.used[:1]]
     if past.begins_ms is not None:
         starts.append(max(past.begins_ms, since_ms))
@@ -93,7 +95,7 @@ def print_since_backup(past: Past, names: Sequence[Name], backup: str, style: St
     old = past.sighting(files, time_ms, path)
     present = past.present(names)
     for name in names:
-        if not any(name.covers(path) for x in (old, present) for path, _ in x.states.values()):
+        if not (_has(old, name, past) or _has(present, name, past)):
             raise CommandError(f"neither the backup nor {past.mountpoint} has {name}")
     if not _print_net_changes(past, past.compared([old, present], names), names, style):
         notes.print("Nothing differs from the backup.")
@@ -103,6 +105,36 @@ def print_versions(past: Past, name: Name, old: Version, new: Version, style: St
     """Print how two versions of one unit differ."""
     step = Step(name.vmid or name.scope, old, new, new.time_ms)
     _print_net_changes(past, [step], [name], style)
+
+
+def _refuse_unknown(past: Past, names: Sequence[Name], steps: Sequence[Step]) -> None:
+    """Fail for a mistyped name, of which "nothing differs" would be a false comfort."""
+    unchanged = [
+        name
+        for name in names
+        if not name.is_everything
+        and not any(
+            (name.covers(step.old.path) or name.covers(step.new.path))
+            and describe(step, past, [name])
+            for step in steps
+        )
+    ]
+    if not unchanged:
+        return
+    try:
+        present = past.present(unchanged)
+    except CommandError:  # as with a copy of history.db
+        return
+    if missing := [str(name) for name in unchanged if not _has(present, name, past)]:
+        raise CommandError(f"there is no {join_words(missing, 'or')}, now or in this period")
+
+
+def _has(sighting: Sighting, name: Name, past: Past) -> bool:
+    return name.is_everything or any(
+        name.entry is None or entries_named(path, [past.text(state) or b""], name.entry)
+        for path, state in sighting.states.values()
+        if name.covers(path)
+    )
 
 
 def _print_net_changes(

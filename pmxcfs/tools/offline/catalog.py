@@ -10,7 +10,7 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -79,12 +79,12 @@ class Archive:
         """Whether ``backup`` looks after it. Who renames an archive takes it over."""
         return self.is_own and self.path.name == self.name and not self.path.is_symlink()
 
-    def read(self) -> Contents:
-        """Return its /etc/pve, or raise StorageError."""
+    def read(self, visit: Callable[[Member], None] = lambda _member: None) -> Contents:
+        """Return its /etc/pve, or raise StorageError. ``visit`` gets all other members."""
         try:
             with tempfile.TemporaryDirectory(prefix="pmxcfs-db-") as private:
                 copy = Path(private, DATABASE_NAME)
-                _unpack_database(self.path, copy)
+                _unpack_database(self.path, copy, visit)
                 return read_contents(copy)
         except UNREADABLE as error:
             raise StorageError(f"{self.path} cannot be read: {error}") from error
@@ -184,10 +184,12 @@ def manifest_of(archive: Path) -> dict[str, Any] | None:
         return dict(json.loads(first.content.read(MANIFEST_BYTES_MAX)))
 
 
-def _unpack_database(archive: Path, copy: Path) -> None:
+def _unpack_database(archive: Path, copy: Path, visit: Callable[[Member], None]) -> None:
     for member in members_of(archive):
         if member.path == DATABASE.encode() and member.content is not None:
             with copy.open("wb") as target:
                 member.content.save(target)
+        else:
+            visit(member)
     if not copy.exists():
         raise StorageError("it has no usable database")

@@ -12,9 +12,12 @@ from pathlib import Path
 
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.host.files import make_private_directories
+from pmxcfs.core.pve.files import Role, kind_of
+from pmxcfs.core.pve.secrets import masked_copy
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.entry import Entry
 from pmxcfs.core.tree.limits import CONTENT_BYTES_MAX, ENTRIES_MAX, FILE_SIZE_BYTES_MAX
+from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.offline.archive_reader import Kind, LimitError, Member
@@ -172,6 +175,23 @@ def extract(tree: Tree, path: bytes, target: Path) -> Iterator[Path]:
             os.utime(place, (mtime, mtime))
     except OSError as error:
         raise StorageError(f"cannot write {error.filename}: {error.strerror}") from error
+
+
+def masked(tree: Tree) -> tuple[Tree, int]:
+    """Return the settings in a tree without their secrets, and how many files are left out."""
+    memdb = Memdb(Tree.new(), now_s=0)
+    left_out = 0
+    for path, entry in entries_by_path(tree).items():
+        if entry.is_directory:
+            continue
+        is_setting = is_recorded(path) and not is_temporary_file(path)
+        is_setting = is_setting and kind_of(path).role not in (Role.SECRET, Role.RUNTIME)
+        content = masked_copy(path, entry.data) if is_setting else None
+        if content is None or len(content) > FILE_SIZE_BYTES_MAX:
+            left_out += 1
+        else:
+            add(memdb, path, content, entry.mtime)
+    return memdb.tree, left_out
 
 
 def prepare_directory(target: Path, *, must_be_empty: bool) -> None:

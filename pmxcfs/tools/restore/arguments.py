@@ -9,14 +9,12 @@ from pathlib import Path
 
 from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
-from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, has_entries
 from pmxcfs.core.pve.files import Syntax, kind_of
-from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import format_time, path_argument, printable
 from pmxcfs.tools.backup import backup_lookup
 from pmxcfs.tools.executor.dialogue import Dialogue
-from pmxcfs.tools.paths import find_typed
+from pmxcfs.tools.paths import entries_named, find_typed
 from pmxcfs.tools.planner.decisions import EntryName
 from pmxcfs.tools.restore.proposals.installations import Source
 from pmxcfs.tools.restore.proposals.selection import EVERYTHING, Selection
@@ -94,7 +92,7 @@ def _require_keys(scopes: set[bytes], entries: frozenset[EntryName]) -> None:
 
 
 def _entries_named(name: str, source: Source) -> list[EntryName]:
-    """Resolve FILE:ENTRY. ``group:G`` includes its members, and ``acl:/vms/100`` all roles."""
+    """Resolve FILE:ENTRY."""
     typed, has_entry, wanted = name.partition(":")
     files = source.snapshot.files
     paths = find_typed(typed, files.keys(), MOUNTPOINT) if has_entry else []
@@ -102,20 +100,15 @@ def _entries_named(name: str, source: Source) -> list[EntryName]:
         return []
     path = paths[0]
     entries = entries_of(path, files[path])
-    word = os.fsencode(wanted)
-    if kind_of(path).syntax is Syntax.SECTIONS and word not in entries:
-        word = word.partition(b":")[2].strip() or word  # with its type, as in vm:100
-    found = [each for each in entries if each == word or each.startswith(word + b":")]
-    if path == USERS and word.startswith(b"pool:"):
-        pools = users.pools_in(files[path]).items()
-        found += (b"pool-of:%d" % vmid for vmid, pool in pools if b"pool:" + pool == word)
+    found = entries_named(path, [files[path]], os.fsencode(wanted))
     if not found:
         known = listed([printable(each) for each in entries])
         is_named = has_entries(path) and kind_of(path).syntax is not Syntax.CRON
-        raise CommandError(
-            f"the backup's {printable(path)} has no entry {shlex.quote(wanted)}. "
-            + (f"It has {known or 'none'}" if is_named else "Name the whole file")
-        )
+        lack = f"the backup's {printable(path)} has no entry {shlex.quote(wanted)}. "
+        if not is_named:
+            raise CommandError(f"{lack}Name the whole file")
+        lack += f"It has {known or 'none'}"
+        raise CommandError(_with_other_backup(lack, name) or lack)
     return [EntryName(path, each) for each in found]
 
 
@@ -127,18 +120,21 @@ def _where_else(name: str, source: Source) -> str:
             f"you can extract it: pmxcfs-db extract --host-files {source.argument} DIR {word}"
         )
     lack = f"the backup has no guest {name}" if name.isdecimal() else f"the backup has no {word}"
+    return _with_other_backup(lack, name) or (
+        f"{lack}, and neither does any other backup that pmxcfs-ctl backup --list "
+        f"shows{_guess(name, source)}"
+    )
+
+
+def _with_other_backup(lack: str, name: str) -> str | None:
+    """Continue a sentence with the newest archive that has a name; None if none has."""
     try:
         archive = backup_lookup.newest_with(name, STATE_DIR)
     except (CommandError, StorageError, OSError) as error:
         return f"{lack}, and this host's other backups cannot be read: {error}"
-    if archive is None:
-        return (
-            f"{lack}, and neither does any other backup that pmxcfs-ctl backup --list "
-            f"shows{_guess(name, source)}"
-        )
-    return (
+    return archive and (
         f"{lack}. The newest backup that contains it was made on {format_time(archive.time_s)}: "
-        f"pmxcfs-ctl restore {path_argument(archive.path)} {word}"
+        f"pmxcfs-ctl restore {path_argument(archive.path)} {shlex.quote(name)}"
     )
 
 

@@ -49,6 +49,9 @@ VALUES = {
     "NAME": ["other"],
     "ADDRESS...": ["10.97.0.2"],
     "PATH": ["/etc/pve", "status.cfg"],
+    "[NAME]...": ["", "/etc/pve", "status.cfg", "status.cfg:metrics", "100"],
+    "[BACKUP] [NAME]... [FROM [TO]]": ["", "100", "old.tar.gz", "status.cfg:metrics"],
+    "KEYS": ["cipassword,token,port"],
     "[WHAT]...": ["", "/etc/pve"],
     "FILE": ["new.conf", "no-colon.conf", "wrapped.conf", "wrong-sign.conf"],
     "TIME": ["MOMENT"],
@@ -76,7 +79,7 @@ def lines_of(words, command):
             formats.append([name])
         elif parameter.is_flag:
             options.append([name])
-        elif parameter.default is None and parameter.metavar in ("FILE", "TIME"):
+        elif parameter.default is None and parameter.metavar in ("FILE", "TIME", "KEYS"):
             options += ([name, value] for value in values)
     for given, option, form in product(product(*arguments), options, formats):
         yield [*words, *option, *form, *(str(each) for each in given if each)]

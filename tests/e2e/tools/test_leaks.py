@@ -74,6 +74,11 @@ def test_a_diff_was_printed_and_has_the_secrets_on_request(node, command):
     [
         ("pmxcfs-ctl diff status.cfg", f"\tport {ordinary(6)}"),
         ("pmxcfs-ctl diff status.cfg --show-secrets", "token c0ffee"),
+        ("pmxcfs-ctl history 100", "cipassword HIDDEN -> HIDDEN-NEW"),
+        ("pmxcfs-ctl history --patch", "+cipassword: HIDDEN-NEW"),
+        ("pmxcfs-ctl history --by-key --json", '"key": "token"'),
+        ("pmxcfs-ctl diff --since", "token HIDDEN -> HIDDEN-NEW"),
+        ("pmxcfs-ctl diff old.tar.gz", "token HIDDEN -> HIDDEN-NEW"),
         ("left.txt", "HIDDEN"),
         ("advice", "HIDDEN"),
         ("watch --json", "user.cfg"),

@@ -294,3 +294,26 @@ def test_enabling_prints_the_remembered_paths_and_warns_of_a_typo(host, monkeypa
     assert "--exclude /etc/wiregaurd had no effect" in result.err
     result = host.run("--enable", "--include", "/etc/wiregaurd")
     assert (result.status, "wiregaurd" in result.out + result.err) == (0, False)
+
+
+def test_the_list_counts_changed_host_files(host):
+    (host.root / "etc/hosts").write_text("a")
+    (host.root / "etc/fstab").write_text("a")
+    host.back_up()
+    (host.root / "etc/hosts").write_text("b")
+    (host.root / "etc/fstab").unlink()
+    host.back_up()
+    (host.root / "etc/hosts").chmod(0o600)
+    host.back_up()
+    host.back_up()
+    changes = [line.split(None, 4)[4] for line in host.run("--list").out.splitlines()[2:]]
+    assert changes == ["removed /etc/fstab; changed /etc/hosts", "changed /etc/hosts", "none"]
+
+
+def test_the_newest_archive_with_an_entry_is_found(host):
+    host.change(write("storage.cfg", "dir: a\n\tpath /a\n\ndir: b\n\tpath /b\n"))
+    with_both = host.back_up()
+    host.change(write("storage.cfg", "dir: a\n\tpath /a\n"))
+    host.back_up()
+    assert newest_with("storage.cfg:b", host.root).path == with_both
+    assert newest_with("storage.cfg:c", host.root) is None

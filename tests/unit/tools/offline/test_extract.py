@@ -6,8 +6,12 @@ from dataclasses import replace
 import pytest
 
 from pmxcfs.core.errors import StorageError
+from pmxcfs.core.tree.state import Memdb
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.offline.guests import add
 from pmxcfs.tools.offline.import_extract import extract, write_file
 from pmxcfs.tools.offline.snapshots import build
+from tests.support.planted_secrets import IN_TREE, MARKER, ordinary, planted
 
 NOW_S = 1_700_000_000
 
@@ -99,3 +103,17 @@ def test_a_guest_is_extracted_and_compared_by_its_usual_name(run, database, make
     build(make_tree({b"other": b""}), target / "later.db")
     compared = run("diff", "--brief", database, target / "later.db", typed)
     assert compared.out.split() == ["-", "/nodes/n1/qemu-server/100.conf"]
+
+
+def test_a_masked_copy_has_the_settings_and_no_secret(run, tmp_path):
+    memdb = Memdb(Tree.new(), 0)
+    for path, content in (planted(IN_TREE, 1) | {"ha/manager_status": b"{}"}).items():
+        add(memdb, path.encode(), content, NOW_S)
+    build(memdb.tree, tmp_path / "secrets.db")
+    assert run("extract", "--masked", tmp_path / "secrets.db", tmp_path / "copy").status == 0
+    files = [path for path in (tmp_path / "copy").rglob("*") if path.is_file()]
+    copy = {str(path.relative_to(tmp_path / "copy")): path.read_text() for path in files}
+    assert MARKER.findall("".join(copy.values())) == []
+    assert f"memory: {ordinary(1)}" in copy["nodes/node1/qemu-server/100.conf"]
+    assert copy["nodes/old/lxc/101.conf"] == "env: HIDDEN\nmemory: 512\n"
+    assert [path for path in copy if "priv" in path or ".tmp" in path or "_status" in path] == []
