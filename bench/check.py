@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 from bench import fs, proxmox
-from bench.turns import Table, as_markdown
+from bench.turns import Table, as_markdown, without_means
 
 REPOSITORY = Path(__file__).parents[1]
 BASELINE, CHECKOUT = "baseline", "this checkout"
@@ -78,14 +78,12 @@ def _measure(baseline: str, wanted: argparse.Namespace) -> Table:
             if setting.name in (wanted.setting or ["standalone"]):
                 names = wanted.only or setting.workloads or WORKLOADS
                 # These turns are short, and vary more.
-                times = fs.compare(
-                    programs, setting, names, wanted.scale, 5 * wanted.turns, "p50_us"
-                )
-                table |= {f"{label}, µs": row for label, row in times.items()}
+                times = fs.compare(programs, setting, names, wanted.scale, 5 * wanted.turns)
+                table |= {f"{label}, µs": row for label, row in without_means(times).items()}
     if wanted.setting or wanted.only:
         return table
     if os.environ.get("PVE_PERL_LIB"):
-        return table | proxmox.measure(programs, wanted.turns)
+        return table | without_means(proxmox.measure(programs, wanted.turns))
     print("Proxmox's calls are not compared, since PVE_PERL_LIB is not set.")
     return table
 

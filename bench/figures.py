@@ -17,11 +17,11 @@ from pathlib import Path
 from bench import day, fs, large, life, proxmox
 from bench.content import Content, make_database
 from bench.proxmox import C_DAEMON
-from bench.turns import Programs, Table, as_markdown, positive
+from bench.turns import Programs, Table, as_markdown, positive, without_means
 
 PAGE = Path(__file__).parents[1] / "docs/performance.md"
 README = PAGE.parents[1] / "README.md"
-TABLES = ("calls", "mount", "load")
+TABLES = ("calls", "host", "mount", "load")
 OURS = "Python pmxcfs"
 
 FOOTPRINT = {
@@ -41,8 +41,8 @@ def _mount_times(programs: Programs, turns: int) -> Table:
     standalone = fs.Setting("standalone", 1)
     cluster = fs.Setting("two nodes", 2, is_corosync_apart=True)
     with fs.awake_processors():
-        times = fs.compare(programs, standalone, [*fs.READS, *fs.CHANGES], 0.5, turns, "mean_us")
-        return times | fs.compare(programs, cluster, [*fs.CHANGES], 0.2, turns, "mean_us")
+        times = fs.compare(programs, standalone, [*fs.READS, *fs.CHANGES], 0.5, turns)
+        return times | fs.compare(programs, cluster, [*fs.CHANGES], 0.2, turns)
 
 
 def _footprint(programs: Programs, content: Content) -> Table:
@@ -79,10 +79,9 @@ def with_table(page: str, table: Table) -> str:
     return text
 
 
-def _publish(table: Table, *pages: Path) -> None:
+def _publish(table: Table) -> None:
     print(f"\n{as_markdown(table)}", flush=True)
-    for page in pages:
-        page.write_text(with_table(page.read_text(), table))
+    PAGE.write_text(with_table(PAGE.read_text(), table))
 
 
 def main() -> None:
@@ -97,14 +96,18 @@ def main() -> None:
     programs = {C_DAEMON: reference, OURS: None}
     if "calls" in tables:
         calls = proxmox.measure(proxmox.both_daemons(parser), wanted.turns)
-        _publish(calls | large.rejoin_times(programs, wanted.turns), PAGE, README)
+        calls |= large.rejoin_times(programs, wanted.turns)
+        _publish(calls)
+        README.write_text(with_table(README.read_text(), without_means(calls)))
+    if "host" in tables:
+        _publish(proxmox.measure_host(proxmox.both_daemons(parser), wanted.turns))
     if "mount" in tables:
-        _publish(_mount_times(programs, wanted.turns), PAGE)
+        _publish(_mount_times(programs, wanted.turns))
     if "load" in tables:
         load = _typical_load(programs, seconds=60)
         for content in (life.EMPTY, life.CONTENTS[-1]):
             load |= _footprint(programs, content)
-        _publish(load, PAGE)
+        _publish(load)
 
 
 if __name__ == "__main__":

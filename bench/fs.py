@@ -30,7 +30,7 @@ from pmxcfs_lab.provider import Service
 
 from bench import fs_load
 from bench.slow_disk import SlowDisk
-from bench.turns import Programs, Row, Table, positive, take_turns
+from bench.turns import MEAN, Programs, Row, Table, positive, take_turns
 
 LOAD = Path(__file__).with_name("fs_load.py")
 RUN_S_MAX = 600.0
@@ -51,6 +51,8 @@ READS = {
 CHANGES = {
     "create + write 1 KiB + close": "create a file",
     "tmp file + rename 1 KiB": "replace a file",
+    "tmp file + rename under a lock": "replace a file under a lock",
+    "tmp file + rename to a new guest": "create a guest",
     "lock: mkdir + rmdir": "take and release a lock",
     "lock: refresh": "refresh a lock",
 }
@@ -218,13 +220,16 @@ def running(setting: Setting, binary: str | None) -> Iterator[Measure]:
 
 
 def compare(
-    programs: Programs, setting: Setting, names: Sequence[str], scale: float, turns: int, key: str
+    programs: Programs, setting: Setting, names: Sequence[str], scale: float, turns: int
 ) -> Table:
-    """Run workloads on labs that take turns; return one figure of each, such as ``p50_us``."""
+    """Run workloads on labs that take turns; return the median and the mean of each, in µs."""
 
     def measure(run: Measure) -> Row:
-        rows, labels = run(scale, names), READS | CHANGES
-        return {f"{setting.name}: {labels.get(name, name)}": rows[name][key] for name in names}
+        rows, row = run(scale, names), {}
+        for name in names:
+            label = f"{setting.name}: {(READS | CHANGES).get(name, name)}"
+            row |= {label: rows[name]["p50_us"], label + MEAN: rows[name]["mean_us"]}
+        return row
 
     with ExitStack() as stack:
         if setting.sync_ms:

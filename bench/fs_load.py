@@ -204,6 +204,22 @@ def replaced(scale: float) -> Measured:
     return repeat(count, lambda index: replace_file(BENCH / "one"), count * 1024)
 
 
+def replace_under_lock(index: int) -> None:
+    """Replace a file under a cluster lock, as ``cfs_lock_file`` does."""
+    (LOCKS / "bench").mkdir()
+    replace_file(BENCH / "one")
+    (LOCKS / "bench").rmdir()
+
+
+def created_guests(scale: float) -> Measured:
+    """Save the configurations of new guests."""
+    paths = [GUESTS / f"{20_000 + index}.conf" for index in range(times(300, scale))]
+    measured = repeat(len(paths), lambda index: replace_file(paths[index]), len(paths) * 1024)
+    for path in paths:
+        path.unlink()
+    return measured
+
+
 SMALL = str(BENCH / "small")
 read_small = reader(BENCH)
 
@@ -224,6 +240,8 @@ WORKLOADS: dict[str, Callable[[float], Measured]] = {
     "the same, 4 writers": lambda s: side_by_side(
         4, times(100, s), lambda number, index: replace_file(BENCH / f"of{number}")
     ),
+    "tmp file + rename under a lock": lambda s: repeat(times(300, s), replace_under_lock),
+    "tmp file + rename to a new guest": created_guests,
     "512 000 bytes in 512-byte writes": lambda s: write_in_pieces(512),
     "512 000 bytes in 128 KiB writes": lambda s: write_in_pieces(131072),
     "lock: mkdir + rmdir": lambda s: repeat(times(300, s), take_lock),

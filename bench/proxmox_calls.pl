@@ -1,13 +1,14 @@
 # Times what Proxmox's services ask of pmxcfs, through the real PVE::Cluster. It runs on a node with guests.
 #
-#     proxmox_calls.pl [CALL...]    default: all
+#     proxmox_calls.pl [CALL...]    default: all except 'create a guest'
 #
-# Prints a line for each kind of call: its median in microseconds, and its name.
+# Prints a line for each kind of call: its median and mean in microseconds, and its name.
 use strict;
 use warnings;
 
 # Proxmox depends on it. Without it, JSON falls back to a parser in Perl, which would dominate the times.
 use JSON::XS ();
+use List::Util qw(sum);
 use POSIX ();
 use Time::HiRes qw(time sleep);
 
@@ -36,7 +37,7 @@ sub measure {
         $call->();
         push @times_s, time - $began_s;
     }
-    printf "%d %s\n", 1e6 * (sort { $a <=> $b } @times_s)[$count / 2], $name;
+    printf "%d %d %s\n", 1e6 * (sort { $a <=> $b } @times_s)[$count / 2], 1e6 * sum(@times_s) / $count, $name;
 }
 
 measure 'an API request', 25, .06, sub {
@@ -49,6 +50,17 @@ measure 'change a guest', 25, .1, sub {
     cfs_write_file($guest, cfs_read_file($guest) . "#\n");
     PVE::Cluster::log_msg('info', 'root@pam', 'update');
 };
+if (@ARGV) {
+    my @created;
+    measure 'create a guest', 25, .1, sub {
+        PVE::Cluster::cfs_update(1);
+        my $vmid = 900_000 + @created;
+        PVE::Cluster::check_vmid_unused($vmid);
+        push @created, "nodes/$node/qemu-server/$vmid.conf";
+        cfs_write_file($created[-1], "lock: create\n");
+    };
+    unlink "/etc/pve/$_" for @created;
+}
 measure 'a change under cfs_lock', 25, .1, sub {
     cfs_lock_file('user.cfg', 10, sub { cfs_write_file('user.cfg', cfs_read_file('user.cfg') . "#\n") });
     die $@ if $@;

@@ -14,6 +14,9 @@ Row = dict[str, float]
 Table = dict[str, Row]
 """Figures by label and daemon."""
 
+MEAN = " (mean)"
+"""Added to the label of a median, this labels the mean of the same calls."""
+
 
 def positive(text: str) -> int:
     """Convert an option that is a count."""
@@ -38,15 +41,32 @@ def take_turns(
     }
 
 
+def without_means(table: Table) -> Table:
+    """Return a table without the means that accompany its medians."""
+    return {label: row for label, row in table.items() if not label.endswith(MEAN)}
+
+
 def as_markdown(table: Table) -> str:
-    """Return a table in which each later daemon also has its ratio to the first."""
+    """Return a table in which each later daemon also has its ratio to the first.
+
+    A mean stands in parentheses behind its median.
+    """
     first, *others = next(iter(table.values()))
     lines = [f"| | {first} |" + "".join(f" {who} | ratio |" for who in others)]
     lines.append("|" + "---|---|" * (1 + len(others)))
-    for label, row in table.items():
-        cells = [f"{_rounded(row[who])} | {row[who] / row[first]:.2f}" for who in others]
-        lines.append(f"| {label} | {_rounded(row[first])} | {' | '.join(cells)} |")
+    for label, row in without_means(table).items():
+        rows = [row, table[label + MEAN]] if label + MEAN in table else [row]
+        cells = [label, _cell([_rounded(each[first]) for each in rows])]
+        for who in others:
+            cells.append(_cell([_rounded(each[who]) for each in rows]))
+            cells.append(_cell([f"{each[who] / each[first]:.2f}" for each in rows]))
+        lines.append(f"| {' | '.join(cells)} |")
     return "\n".join([*lines, ""])
+
+
+def _cell(figures: list[str]) -> str:
+    median, *means = figures
+    return " ".join([median, *(f"({mean})" for mean in means)])
 
 
 def _rounded(figure: float) -> str:

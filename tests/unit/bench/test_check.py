@@ -7,6 +7,7 @@ import pytest
 
 from bench.check import BASELINE, CHECKOUT, last_release, losses
 from bench.figures import with_table
+from bench.turns import MEAN, as_markdown
 
 
 @pytest.mark.parametrize(("now", "count"), [(1, 0), (4.9, 0), (5, 1), (inf, 1), (nan, 1)])
@@ -30,3 +31,11 @@ def test_new_figures_replace_only_their_own_table():
     new = "| | C | ours | ratio |\n|---|---|---|---|\n| a | 2 | 3 | 1.50 |\n"
     page = with_table(f"{other}\n{old}\nText", {"a": {"C": 2, "ours": 3}})
     assert page == f"{other}\n{new}\nText"
+
+
+def test_a_mean_stands_behind_its_median():
+    table = {"a": {"C": 2, "ours": 3}, f"a{MEAN}": {"C": 4, "ours": 2}, "b": {"C": 1, "ours": 1}}
+    assert as_markdown(table).splitlines()[2:] == [
+        "| a | 2 (4) | 3 (2) | 1.50 (0.50) |",
+        "| b | 1 | 1 | 1.00 |",
+    ]
