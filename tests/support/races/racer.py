@@ -84,14 +84,6 @@ class Calls:
             time.sleep(pause_s)
             self.finish_save(name, name)
 
-    def tidy(self, name):
-        """Remove what ``try_save`` has left; return the size that each file had, or None."""
-        sizes = []
-        for path in (temporary(name), name):
-            sizes.append(Path(path).stat().st_size if Path(path).exists() else None)
-            Path(path).unlink(missing_ok=True)
-        return sizes
-
     def enter(self):
         """Use the new mount after a restart of the daemon."""
         os.chdir(sys.argv[1])
