@@ -45,7 +45,9 @@ def host(guests: int, history_mib: int) -> Iterator[Path]:
         root = Path(directory)
         for name in ("pve", "run", "backups"):
             (root / name).mkdir()
-        options = [f"--run-dir={root}/run", f"--history={history_mib}", *places(root)]
+        private = ("run-dir", "rrd-dir", "rrdcached-socket", "corosync-conf")
+        options = [f"--{name}={root}/{name}" for name in private]
+        options += [f"--ipc-name=bench{os.getpid()}", f"--history={history_mib}", *places(root)]
         line = [PROGRAMS / "pmxcfs", "--foreground", "--local", *options]
         with subprocess.Popen(line, stderr=subprocess.DEVNULL) as daemon:
             try:
@@ -100,6 +102,8 @@ def with_backups(guests: int) -> None:
     with host(guests, 0) as root:
         host_files.ROOT = root
         shutil.copytree("/etc/apt", root / "etc/apt", symlinks=True)
+        if Path("/etc/machine-id").exists():  # it makes the archives this host's own
+            shutil.copy("/etc/machine-id", root / "etc")
         for day in range(BACKUPS):
             save(root / "pve", 100, day)
             host_backups.back_up(Settings(str(root / "backups"), BACKUPS), root / "state")

@@ -7,7 +7,6 @@ from itertools import islice
 
 from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.options import host_name
-from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.terminal.output import format_time, notes, printable
 from pmxcfs.core.tree.paths import is_recorded
 from pmxcfs.tools.diff import difference, print_diff, unified
@@ -65,7 +64,7 @@ def print_notes(
     if revisions := [change.step.last for change in changes if change.step.last]:
         notes.print(f"These revision numbers are only valid on {host_name()}.")
         note_unknown_authors(revisions)
-    if changes and len(names) == 1 and _has_keys(names[0]):
+    if changes and len(names) == 1 and names[0].has_keys:
         _note_revert(past, changes[-1].step, names[0], keys)
 
 
@@ -115,13 +114,6 @@ def _line(change: Description) -> str:
         node = printable((step.last.node or "-").encode())
     what = ", ".join(filter(None, (change.summary, origin_of(step))))
     return f"{format_time(step.time_ms / 1000)} {revisions:>11} {node:<8} {change.label}: {what}"
-
-
-def _has_keys(name: Name) -> bool:
-    """Whether ``--only`` can revert single keys of a unit."""
-    syntax = kind_of(name.scope).syntax
-    is_section = syntax is Syntax.SECTIONS and name.entry is not None
-    return name.vmid is not None or syntax is Syntax.OPTIONS or is_section
 
 
 def _note_revert(past: Past, last: Step, name: Name, keys: Collection[str]) -> None:

@@ -73,14 +73,6 @@ def selection_of(
     )
 
 
-def keys_of(text: str | None) -> list[str]:
-    """Parse the value of ``--only``."""
-    keys = [each.strip() for each in (text or "").split(",")]
-    if text is not None and not all(re.fullmatch(r"[\w.-]+", each) for each in keys):
-        raise CommandError("--only takes a list of keys, such as memory,cores")
-    return [] if text is None else keys
-
-
 def _require_keys(scopes: set[bytes], entries: frozenset[EntryName]) -> None:
     others = [x for x in scopes if kind_of(x).syntax not in (Syntax.GUEST, Syntax.OPTIONS)]
     others += (x.path for x in entries if kind_of(x.path).syntax is not Syntax.SECTIONS)

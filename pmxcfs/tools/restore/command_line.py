@@ -132,9 +132,10 @@ def restore(
       pmxcfs-ctl restore --last-node /mnt/dead-disk
     """
     from pmxcfs.tools.restore import file_restore, guards, host_restore
-    from pmxcfs.tools.restore.arguments import LATEST, backup_named, keys_of
+    from pmxcfs.tools.restore.arguments import LATEST, backup_named
     from pmxcfs.tools.restore.observing import read_source
     from pmxcfs.tools.restore.saved_file import read_saved_file
+    from pmxcfs.tools.timeline.arguments import parse_keys
 
     if names and any((rejoins, is_last_node, reverts, address, reinstalled)):
         raise typer.BadParameter(
@@ -156,7 +157,7 @@ def restore(
         if reverts:
             host_restore.revert(path, dialogue)
             return
-        keys = keys_of(only)
+        keys = parse_keys(only)
         may_be_file = not any((rejoins, is_last_node, rolls_back, address, reinstalled))
         saved = read_saved_file(path) if may_be_file and path != LATEST else None
         if (is_exact or keys) and not (names or saved):

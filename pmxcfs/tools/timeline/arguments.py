@@ -4,12 +4,14 @@ import re
 import shlex
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Final
 
 import typer
 
 from pmxcfs.core.errors import CommandError
-from pmxcfs.core.options import host_name
+from pmxcfs.core.options import MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.tools.timeline.recorded import Transition
 from pmxcfs.tools.timeline.time_parsing import parse_time_ms
 
@@ -45,6 +47,16 @@ def parse_keys(text: str | None) -> list[str]:
     if text is not None and not all(re.fullmatch(r"[\w.-]+", each) for each in keys):
         raise CommandError("--only takes a list of keys, such as memory,cores")
     return [] if text is None else keys
+
+
+def directory_options(state_dir: Path, mountpoint: Path) -> list[str]:
+    """Return the options with which a suggested command uses the same directories."""
+    places = {"--state-dir": (state_dir, STATE_DIR), "--mountpoint": (mountpoint, MOUNTPOINT)}
+    return [
+        f"{option} {path_argument(given.absolute())}"
+        for option, (given, default) in places.items()
+        if given != default
+    ]
 
 
 def change_in(changes: Sequence[Transition], name: str, number: int | None) -> Transition:

@@ -4,7 +4,6 @@ import os
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.core.pve.entries import entries_of, has_entries
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.key_changes import ITSELF, KeyChange
@@ -12,6 +11,7 @@ from pmxcfs.core.pve.secrets import is_private_file
 from pmxcfs.core.terminal.output import format_time, path_argument, printable, shell_quote
 from pmxcfs.tools.change_summary import joined_phrases, key_changes, phrases_of
 from pmxcfs.tools.paths import entries_named
+from pmxcfs.tools.timeline.arguments import directory_options
 from pmxcfs.tools.timeline.authors import format_author
 from pmxcfs.tools.timeline.names import Name
 from pmxcfs.tools.timeline.past import Past
@@ -131,15 +131,7 @@ def reverting_command(
 
 def places(past: Past) -> str:
     """Return the options that repeat this run's ``--state-dir`` and ``--mountpoint``."""
-    options = {
-        "--state-dir": (past.state_dir, STATE_DIR),
-        "--mountpoint": (past.mountpoint, MOUNTPOINT),
-    }
-    return "".join(
-        f" {option} {path_argument(given.absolute())}"
-        for option, (given, default) in options.items()
-        if given != default
-    )
+    return "".join(f" {each}" for each in directory_options(past.state_dir, past.mountpoint))
 
 
 def _event_of(step: Step) -> str:

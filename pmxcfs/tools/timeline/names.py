@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from pmxcfs.core.history.db_reader import History
 from pmxcfs.core.pve.entries import has_entries
+from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_recorded, is_temporary_file
@@ -30,6 +31,13 @@ class Name(NamedTuple):
     def is_everything(self) -> bool:
         """Whether it is the root of /etc/pve."""
         return not self.scope and self.vmid is None
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether ``--only`` can revert single keys of it."""
+        syntax = kind_of(self.scope).syntax
+        is_section = syntax is Syntax.SECTIONS and self.entry is not None
+        return self.vmid is not None or syntax is Syntax.OPTIONS or is_section
 
     @property
     def argument(self) -> bytes:

@@ -22,7 +22,7 @@ from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.planner.decisions import Kind
 from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, Snapshot
 from pmxcfs.tools.planner.undo_reasons import Ambiguity, UndoReason
-from pmxcfs.tools.system.c_daemon.verbs import require_our_daemon
+from pmxcfs.tools.system.c_daemon.verbs import NeedsOurDaemonError, require_our_daemon
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
@@ -30,6 +30,7 @@ from pmxcfs.tools.timeline.arguments import (
     NAME_HELP,
     TIME_HELP,
     change_in,
+    parse_keys,
     parse_revision,
     parse_since,
 )
@@ -44,8 +45,9 @@ from pmxcfs.tools.timeline.recorded import (
     ToRevision,
 )
 from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
-from pmxcfs.tools.undo.commands import Commands
-from pmxcfs.tools.undo.named_units import paths_of, target_of
+from pmxcfs.tools.undo.commands import Commands, offer
+from pmxcfs.tools.undo.named_parts import before_last_change, check_parts, parts_of
+from pmxcfs.tools.undo.named_units import from_backup, paths_of, target_of
 from pmxcfs.tools.undo.plan_report import PlanReport
 from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
@@ -78,6 +80,14 @@ def undo(
         int | None,
         typer.Option("--to", metavar="REVISION", help="Restore this revision of a file."),
     ] = None,
+    only: Annotated[
+        str | None,
+        typer.Option(
+            "--only",
+            metavar="KEYS",
+            help="Revert only these keys, such as memory,cores, and keep all other changes.",
+        ),
+    ] = None,
     is_exact: Annotated[
         bool,
         typer.Option(
@@ -95,7 +105,7 @@ def undo(
             help=(
                 "Restore a file even if the result check objects, for example because a guest "
                 "would lose a disk or a snapshot, and remove a guest's configuration even if the "
-                "guest may be running. The file itself must be given as a PATH. Also overwrite "
+                "guest may be running. The file itself must be given as a NAME. Also overwrite "
                 "changes that were not recorded in the history."
             ),
         ),
@@ -110,13 +120,13 @@ def undo(
     mountpoint: MountPoint = MOUNTPOINT,
     _show_secrets: ShowSecrets = False,
 ) -> None:
-    """Undo the most recent changes to files, or roll back to an earlier time.
+    """Undo the most recent changes, or roll back to an earlier time.
 
     Without --since, --before or --to, all given paths are rolled back to just before the latest
     action on any of them. An action is one Proxmox VE task, or a series of changes from one login
     session; a pause of 2 seconds ends the series. If the last action is ambiguous, for example
     after another undo, nothing is changed: the last actions are listed, each with the command that
-    rolls back to just before it.
+    rolls back to just before it. For an entry, or with --only, the last change of that part counts.
 
     The plan is shown for confirmation first. It leaves out changes that could harm a guest, and
     lists each skipped path with the reason and, where possible, a command that undoes it anyway.
@@ -128,13 +138,16 @@ def undo(
 
     \b
     Examples:
-      pmxcfs-ctl undo /etc/pve/storage.cfg
+      pmxcfs-ctl undo 100
+      pmxcfs-ctl undo --only memory --since '3 days ago' 100
+      pmxcfs-ctl undo storage.cfg:local-lvm
       pmxcfs-ctl undo --dry-run /etc/pve
       pmxcfs-ctl undo --dry-run --since 10min
-      pmxcfs-ctl undo --to 4711 nodes/pve1/qemu-server/100.conf
+      pmxcfs-ctl undo --to 4711 100
     """
-    require_our_daemon("undo", state_dir=state_dir, paths=paths or ())
-    target = _given_target(paths or (), since, before, to)
+    words, keys = paths or [], parse_keys(only)
+    _require_history(words, keys, since, state_dir)
+    target = _given_target(words, since, before, to)
     if mount_on(mountpoint) is None:
         raise CommandError(
             f"nothing is mounted on {mountpoint}, so no files can be restored; to check "
@@ -146,23 +159,28 @@ def undo(
         timeline = Timeline(revisions, cache(history.content), history.begins_ms)
         facts = Facts(timeline, _read_files(mount), GuestActivity(mount.text).objection)
         facts = replace(facts, ask=CheckFacts(facts.members))
-        names = parse_names(paths or (), mountpoint, history)
-        if any(name.entry for name in names):
-            raise CommandError("undo takes whole files: name the file instead of its entry")
+        names = parse_names(words, mountpoint, history)
         if isinstance(target, ToRevision):
             target = target_of(names[0], history, timeline, target)
-        scopes = [
-            *dict.fromkeys(x for name in names for x in paths_of(name, history, facts, target))
-        ]
+        of_names = {x: paths_of(x, history, facts, target, has_keys=bool(keys)) for x in names}
+        facts = replace(facts, parts=parts_of(of_names, keys))
+        scopes = [*dict.fromkeys(path for each in of_names.values() for path in each)]
         if to is not None and len(scopes) > 1:
             raise typer.BadParameter("the pattern matches several files", param_hint="--to")
         _check_recorded(facts, scopes, target, revisions)
         commands = Commands(facts, state_dir, mountpoint)
         report = Report(facts, commands)
         request = Request(target or BeforeRevision(0), scopes, is_exact, is_forced)
-        if target is None:
+        if target is None and facts.parts and is_current:
+            target = before_last_change(facts, request, commands)
+            request = replace(request, target=target)
+        elif target is None:
             request = _last_action(timeline, request, report, is_current=is_current)
         is_covered = report.target(request, history.state("steady_ms") or 0)
+        if not is_covered and isinstance(target, SinceTime):
+            _offer_backup(target.moment_ms, words, keys, state_dir)
+        if facts.parts:
+            check_parts(facts, request)
         is_known = is_covered and (is_current or isinstance(target, ToRevision))
         plan = plan_undo(facts, request)
         PlanReport(facts, request, commands).show(plan)
@@ -186,7 +204,32 @@ def undo(
     if failures or not is_complete:
         made = plural(len(plan.changes) - len(failures), "change")
         raise CommandError(f"the undo is not complete ({made} made), for the reasons shown above")
-    _report_success(plan, request, commands)
+    _report_success(plan, request, commands, is_partial=bool(facts.parts))
+
+
+def _require_history(
+    words: Sequence[str], keys: Sequence[str], since: str | None, state_dir: Path
+) -> None:
+    """Fail beside the C daemon, with the restore that comes closest to the request."""
+    try:
+        only = ["--only", ",".join(keys)] if keys else []
+        require_our_daemon("undo", state_dir=state_dir, paths=[*words, *only])
+    except NeedsOurDaemonError:
+        if since is not None and (
+            command := from_backup(parse_since(since), words, keys, state_dir)
+        ):
+            raise CommandError(
+                "undo requires Python pmxcfs, but this node has Proxmox's C daemon. Instead, use "
+                f"the last backup before that time: {command}"
+            ) from None
+        raise
+
+
+def _offer_backup(
+    since_ms: int, words: Sequence[str], keys: Sequence[str], state_dir: Path
+) -> None:
+    if command := from_backup(since_ms, words, keys, state_dir):
+        offer("to use the last backup before the requested time", command)
 
 
 def _read_files(mount: Mount) -> Snapshot:
@@ -239,9 +282,9 @@ def _refuse_started_guests(plan: Plan, idle_guests: Sequence[bytes], mount: Moun
     return plan
 
 
-def _report_success(plan: Plan, request: Request, commands: Commands) -> None:
+def _report_success(plan: Plan, request: Request, commands: Commands, *, is_partial: bool) -> None:
     restored = [change.path for change in plan.changes if change.after is not None]
-    if restored == list(request.paths) and len(restored) == len(plan.changes):
+    if restored == list(request.paths) and len(restored) == len(plan.changes) and not is_partial:
         verb = "are" if len(restored) > 1 else "is"
         echo(f"{' '.join(map(commands.full_path, restored))} {verb} restored")
     elif plan.changes:
@@ -265,7 +308,9 @@ def _given_target(
     if before is not None:
         return BeforeRevision(before)
     if not any(paths):
-        raise typer.BadParameter("specify a file or a directory, or use --since", param_hint="PATH")
+        raise typer.BadParameter(
+            "specify a guest, a file or a directory, or use --since", param_hint="NAME"
+        )
     return None if to is None else ToRevision(to)
 
 
@@ -288,7 +333,8 @@ def _check_recorded(
             hint = "; another node's history may go back further" if facts.has_other_nodes else ""
             raise CommandError(
                 f"no changes to {printable(scope) or '/'} have been recorded since this node's "
-                f"history began at {format_time_with_zone(timeline.begins_ms)}{hint}"
+                f"history began at {format_time_with_zone(timeline.begins_ms)}{hint}. "
+                "pmxcfs-ctl history also looks in the backups"
             )
     if isinstance(target, ToRevision):
         change_in(timeline.paths.get(scopes[0], ()), printable(scopes[0]), target.number)

@@ -1,7 +1,7 @@
 """Builds the command lines that an undo suggests."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -9,13 +9,14 @@ from typing import Final
 from typer import echo
 
 from pmxcfs.core.history.db_reader import Revision
-from pmxcfs.core.options import MOUNTPOINT, STATE_DIR
 from pmxcfs.core.terminal.output import shell_quote
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.timeline.arguments import directory_options
 from pmxcfs.tools.timeline.recorded import BeforeRevision, SinceTime, ToRevision
 from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
 from pmxcfs.tools.undo.proposals.cases import related_path
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
+from pmxcfs.tools.undo.proposals.parts import Part
 from pmxcfs.tools.undo.proposals.plan import override_for, plan_undo, refusals_in
 
 SHOWN_MAX: Final = 20
@@ -38,12 +39,7 @@ class Commands:
     def __init__(self, facts: Facts, state_dir: Path, mountpoint: Path) -> None:
         self._facts = facts
         self._mountpoint = mountpoint.absolute()
-        places = {"--state-dir": (state_dir, STATE_DIR), "--mountpoint": (mountpoint, MOUNTPOINT)}
-        self._directory_options = [
-            f"{option} {shell_quote(os.fsencode(given.absolute()))}"
-            for option, (given, default) in places.items()
-            if given != default
-        ]
+        self._directory_options = directory_options(state_dir, mountpoint)
 
     def undo(self, request: Request, *, assume_yes: bool = False) -> str:
         """Return the command for a request. Its target is absolute, so it can be run later."""
@@ -89,10 +85,17 @@ class Commands:
         """Return the command that prints a file as it was before a revision."""
         return self._line("show", [f"--before {revision.number}"], [path])
 
-    def full_path(self, path: bytes) -> str:
+    def full_path(self, path: bytes, entry: bytes = b"") -> str:
         """Convert a path relative to the mount into an absolute path, quoted for the shell."""
-        return shell_quote(os.fsencode(self._mountpoint / os.fsdecode(path)))
+        return shell_quote(os.fsencode(self._mountpoint / os.fsdecode(path)) + entry)
 
     def _line(self, subcommand: str, options: list[str], paths: Iterable[bytes]) -> str:
-        words = [subcommand, *options, *self._directory_options, *map(self.full_path, paths)]
+        names = []
+        keys: Sequence[str] = ()
+        for path in paths:
+            part = self._facts.parts.get(path, Part())
+            names += [self.full_path(path, b":" + x) for x in part.words] or [self.full_path(path)]
+            keys = keys or part.keys
+        only = [f"--only {','.join(keys)}"] if keys and subcommand != "show" else []
+        words = [subcommand, *only, *options, *self._directory_options, *names]
         return f"pmxcfs-ctl {' '.join(words)}"

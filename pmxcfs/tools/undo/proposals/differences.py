@@ -3,9 +3,9 @@
 This module decides nothing. ``cases`` and ``plan`` read its records.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
 from typing import NamedTuple
@@ -34,6 +34,7 @@ from pmxcfs.tools.timeline.recorded import (
     Transition,
     in_order,
 )
+from pmxcfs.tools.undo.proposals.parts import Part
 
 
 @dataclass(frozen=True)
@@ -63,6 +64,7 @@ class Facts:
         objection: returns why the guest at a path must keep its configuration, for example because
             it is running. The answer can take seconds, so it is only requested when it matters.
         ask: gives the result check the answers of the storages, and of Proxmox's parsers.
+        parts: the files of which no plan of this run may undo more than some entries or keys.
         planned: the paths that another plan is about to write. ``present`` has their new content.
     """
 
@@ -70,6 +72,7 @@ class Facts:
     present: plan.Snapshot
     objection: Callable[[bytes], str | None] = field(default=lambda path: None)
     ask: Ask = ask_nothing
+    parts: Mapping[bytes, Part] = field(default_factory=dict)
     planned: frozenset[bytes] = frozenset()
 
     def text_at(self, path: bytes) -> bytes:
@@ -192,6 +195,10 @@ def find_differences(facts: Facts, request: Request) -> dict[bytes, Difference]:
         if facts.state_at(goal.path) == goal.state:
             continue
         difference = _describe(goal, facts, request.target)
+        if goal.path in facts.parts and difference.content is not None:
+            difference = _narrowed(difference, difference.content, facts)
+            if difference.content == difference.text:
+                continue
         if difference.has_only_gained_uid:
             continue
         if not difference.only_advances or goal.path in request.named:
@@ -226,6 +233,17 @@ def _describe(own_goal: TargetState, facts: Facts, target: Target) -> Difference
         only_advances=_only_advances(goal, present, text, facts.timeline),
         guest=guest,
     )
+
+
+def _narrowed(whole: Difference, old: bytes, facts: Facts) -> Difference:
+    """Return the difference in a part of a file, with only the changes that concern it."""
+    path, part, text_of = whole.path, facts.parts[whole.path], facts.timeline.text_of
+    content = part.taken_from(old, path, whole.text)
+    goal = whole.goal
+    undone = [x for x in goal.undone if part.differs(path, text_of(x.before), text_of(x.after))]
+    state = sha256(content).digest() if goal.state is ABSENT else goal.state  # the file stays
+    goal = goal._replace(state=state, undone=undone or goal.undone)
+    return replace(whole, goal=goal, content=content)
 
 
 def _only_advances(goal: TargetState, present: State, text: bytes, timeline: Timeline) -> bool:

@@ -1,0 +1,107 @@
+"""``undo --only`` and ``undo FILE:ENTRY`` revert a part of a file, and keep the later changes."""
+
+import re
+
+import pytest
+
+from pmxcfs.core.tree.operations import Delete, Rename
+from tests.support.scenes.history import ANN, BOB, printed_commands
+
+VM, MOVED = (b"nodes/%b/qemu-server/100.conf" % node for node in (b"a", b"b"))
+LOCAL, NAS = b"dir: local\n\tpath /a\n\tcontent %b\n\n", b"nfs: nas\n\tserver x\n\n"
+DISK = b"scsi0: local:vm-100-disk-0\n"
+
+
+def saves(node, path, *texts):
+    """Save each text after a pause; return the option for the moment after the first."""
+    moments = []
+    for text in texts:
+        node.save(path, text)
+        moments.append(node.pause())
+    return f"--since @{moments[0] / 1000}"
+
+
+def test_an_old_key_is_found_and_reverted_in_two_commands(node):
+    saves(node, VM, b"cores: 1\nmemory: 2048\n")
+    node.author = BOB
+    saves(node, VM, b"cores: 1\nmemory: 64\n")
+    node.author = ANN
+    saves(node, VM, *(b"cores: %d\nmemory: 64\n" % cores for cores in range(2, 52)))
+    node.pause(3 * 86_400)
+    said = node.run("history --only memory 100")[1]
+    assert "memory 2048 -> 64, by bob" in said
+    status, said = node.run(*printed_commands(said))
+    assert (status, node.files()[VM]) == (0, b"cores: 51\nmemory: 2048\n")
+    assert "several" not in said.lower()
+
+
+def test_without_a_time_the_last_change_of_the_key_is_reverted_once(node):
+    saves(node, VM, b"memory: 1\n", b"memory: 2\n", b"memory: 3\n", b"cores: 2\nmemory: 3\n")
+    assert node.run("undo --yes --only memory 100")[0] == 0
+    assert "itself an undo" in node.run("undo --yes --only memory 100")[1]
+    assert node.files()[VM] == b"cores: 2\nmemory: 2\n"
+
+
+def test_a_key_is_reverted_where_its_guest_is_now(node):
+    since = saves(node, VM, b"memory: 1\n", b"memory: 2\nonboot: 1\n")
+    node.make_directories(b"nodes/b/qemu-server")
+    node.do(Rename(VM, MOVED))
+    assert node.run(f"undo --yes --only memory {since} 100")[0] == 0
+    assert (node.files()[MOVED], VM in node.files()) == (b"memory: 1\nonboot: 1\n", False)
+
+
+@pytest.mark.parametrize(
+    ("key", "later"), [("scsi0", DISK), ("memory", b"\n[PENDING]\nmemory: 64\n")]
+)
+def test_a_key_passes_the_check_and_the_advice_stays_as_narrow(node, key, later):
+    since = saves(node, VM, b"memory: 1\n", b"cores: 2\nmemory: 1\n" + later)
+    before = node.files()
+    status, said = node.run(f"undo --yes --only {key} {since} 100")
+    assert (status, node.files()) == (1, before)
+    (forced,) = printed_commands(said)
+    assert re.search(f"--only {key} .*--force", forced)
+    assert node.run(forced)[0] == 0
+    assert node.files()[VM].rstrip() == b"cores: 2\nmemory: 1"
+
+
+def test_an_entry_returns_while_the_others_keep_their_changes(node):
+    saves(node, b"storage.cfg", LOCAL % b"iso" + NAS, LOCAL % b"iso", LOCAL % b"images")
+    assert node.run("undo --yes storage.cfg:nas")[0] == 0
+    assert node.files()[b"storage.cfg"] == LOCAL % b"images" + NAS
+    assert node.run("undo --yes --only content storage.cfg:local")[0] == 0
+    assert node.files()[b"storage.cfg"] == LOCAL % b"iso" + NAS
+
+
+def test_an_entry_of_a_new_file_never_removes_the_file(node):
+    since = saves(node, b"other", b"")
+    saves(node, b"storage.cfg", LOCAL % b"iso" + NAS)
+    assert node.run(f"undo --yes --exact {since} storage.cfg:nas")[0] == 0
+    assert node.files()[b"storage.cfg"] == LOCAL % b"iso"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--only memroy 100", "no key memroy"),
+        ("--only memory", "cannot be used for /etc/pve"),
+        ("--only content storage.cfg", "cannot be used for storage.cfg"),
+        ("storage.cfg:typo", "no entry typo"),
+        ("--only memory 101", "did not exist"),
+        ("--only memory --exact 101", "did not exist"),
+        ("--only memory 102", "another guest"),
+        ("--only memory 103", "without --only"),
+    ],
+)
+def test_a_part_that_cannot_be_meant_changes_nothing(node, arguments, message):
+    new, reused, removed = (VM.replace(b"100", b"%d" % vmid) for vmid in (101, 102, 103))
+    node.save(b"storage.cfg", NAS)
+    node.save(reused, b"memory: 1\nsmbios1: uuid=1\n")
+    node.save(removed, b"memory: 1\n")
+    since = saves(node, VM, b"memory: 1\n", b"memory: 2\n")
+    node.do(Delete(reused), Delete(removed))
+    node.pause()
+    node.save(new, b"memory: 2\n")
+    node.save(reused, b"memory: 2\nsmbios1: uuid=2\n")
+    before = node.files()
+    status, said = node.run(f"undo --yes {since} {arguments}")
+    assert (status, message in said, node.files()) == (1, True, before), said
