@@ -27,7 +27,7 @@ from pmxcfs.core.terminal.output import (
 from pmxcfs.core.tree.paths import is_secret
 from pmxcfs.tools.diff import difference, print_diff, unified
 from pmxcfs.tools.history import comparison, coverage, listing, one_unit
-from pmxcfs.tools.history.comparison import LATEST, Style
+from pmxcfs.tools.history.comparison import Style
 from pmxcfs.tools.history.revision_list import print_revisions
 from pmxcfs.tools.paths import fixed_part, tree_path
 from pmxcfs.tools.timeline.arguments import (
@@ -38,7 +38,7 @@ from pmxcfs.tools.timeline.arguments import (
     parse_since,
 )
 from pmxcfs.tools.timeline.names import Name, parse_name, parse_names
-from pmxcfs.tools.timeline.past import Past, open_past
+from pmxcfs.tools.timeline.past import LATEST, Past, open_past
 from pmxcfs.tools.timeline.recorded import ABSENT
 from pmxcfs.tools.timeline.steps import Version
 

@@ -4,7 +4,6 @@ import json
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
-from pathlib import Path
 from typing import NamedTuple
 
 from pmxcfs.core.errors import CommandError
@@ -18,11 +17,9 @@ from pmxcfs.tools.paths import entries_named
 from pmxcfs.tools.timeline.authors import format_author, gap_period
 from pmxcfs.tools.timeline.descriptions import Description, describe
 from pmxcfs.tools.timeline.names import Name
-from pmxcfs.tools.timeline.past import Past
-from pmxcfs.tools.timeline.sources import read_any_backup
+from pmxcfs.tools.timeline.past import LATEST, Past
 from pmxcfs.tools.timeline.steps import Sighting, Step, Unit, Version, net_change
 
-LATEST = "latest"
 AUTHORS_MAX = 3
 
 
@@ -82,17 +79,11 @@ def print_last_action(past: Past, names: Sequence[Name], style: Style) -> None:
 
 def print_since_backup(past: Past, names: Sequence[Name], backup: str, style: Style) -> None:
     """Print how the present files differ from those in a backup."""
+    old = past.in_backup(backup, names)
     if backup == LATEST:
-        archive = past.backups.latest()
-        path, time_ms = archive.path, archive.time_s * 1000
-        notes.print(f"The latest backup is {path}, made on {format_time(archive.time_s)}.")
-        files = past.backups.read(archive, names)
-    else:
-        path, time_ms = Path(backup), 0
-        files, problems = read_any_backup(path, names)
-        for problem in problems:
-            past.report(problem)
-    old = past.sighting(files, time_ms, path)
+        notes.print(
+            f"The latest backup is {old.archive}, made on {format_time(old.time_ms / 1000)}."
+        )
     present = past.present(names)
     for name in names:
         if not (_has(old, name, past) or _has(present, name, past)):

@@ -2,20 +2,17 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.history.db_reader import NOT_KEPT
 from pmxcfs.core.terminal.output import format_time, notes, path_argument, printable, shell_quote
 from pmxcfs.tools.history import coverage
-from pmxcfs.tools.history.comparison import LATEST
 from pmxcfs.tools.paths import entries_named, fixed_part
 from pmxcfs.tools.timeline.arguments import change_in
 from pmxcfs.tools.timeline.descriptions import describe, places, text_of_entries
 from pmxcfs.tools.timeline.names import Name, recorded_paths
 from pmxcfs.tools.timeline.past import Past
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, Transition
-from pmxcfs.tools.timeline.sources import read_any_backup
 from pmxcfs.tools.timeline.steps import Sighting, Step, Version, unit_of
 
 
@@ -44,13 +41,7 @@ def in_revision(past: Past, name: Name, number: int, *, is_before: bool = False)
 
 def in_backup(past: Past, name: Name, backup: str) -> Version:
     """Return a unit's version in ``latest``, or in any other backup."""
-    if backup == LATEST:
-        archive = past.backups.latest()
-        return _in(past.sighting(past.backups.read(archive, [name]), 0, archive.path), name)
-    files, problems = read_any_backup(Path(backup), [name])
-    for problem in problems:
-        past.report(problem)
-    return _in(past.sighting(files, 0, Path(backup)), name)
+    return _in(past.in_backup(backup, [name]), name)
 
 
 def latest(past: Past, name: Name) -> Version:

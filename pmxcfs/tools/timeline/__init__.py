@@ -5,7 +5,7 @@ A *unit* is a guest's file on whichever node, an entry of a file with entries, o
 ::
 
     history_file -> recorded --+
-    sources (backups, mount) --+-> steps -> past -> descriptions, lookup
+    backups, present ----------+-> steps -> past -> descriptions, lookup
 
 - ``names`` parses what the operator types: a VMID, ``file:entry``, a path or a directory.
 - ``recorded`` indexes the history's revisions by path, and groups them into actions.

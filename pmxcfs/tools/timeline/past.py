@@ -4,25 +4,26 @@ Backups are only read for the periods that the history does not cover: before it
 gaps, and after its end. Beside the C daemon that is all the time.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.history.db_reader import READ_ERRORS, History, Revision
 from pmxcfs.core.options import HISTORY_NAME, STATE_DIR
 from pmxcfs.core.terminal.output import notes
 from pmxcfs.core.tree.guests import parse_guest_path
-from pmxcfs.tools.offline.catalog import Archive
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.timeline.history_file import DamagedHistoryError, NoHistoryError, open_history
 from pmxcfs.tools.timeline.names import Name, recorded_paths
+from pmxcfs.tools.timeline.present import Files, read_present
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, State, Timeline, Transition
-from pmxcfs.tools.timeline.sources import Backups, Files, read_present
 from pmxcfs.tools.timeline.steps import (
     Gap,
     Sighting,
@@ -35,8 +36,14 @@ from pmxcfs.tools.timeline.steps import (
     unit_of,
 )
 
+if TYPE_CHECKING:
+    from pmxcfs.tools.offline.catalog import Archive
+    from pmxcfs.tools.timeline.backups import Backups
+
 RECENT_REVISIONS: Final = 2000
 """How many revisions are read at first. They usually fill a listing."""
+
+LATEST: Final = "latest"
 
 PROGRESS_EVERY_S: Final = 2.0
 
@@ -55,7 +62,7 @@ class Past:
     def __init__(self, state_dir: Path, mountpoint: Path, *, is_quiet: bool) -> None:
         self.state_dir = state_dir
         self.mountpoint = mountpoint
-        self.backups = Backups(state_dir)
+        self.resources = ExitStack()
         self.history: History | None = None
         self.is_current = False
         self.is_beside_c = state_dir == STATE_DIR and process.is_in_use()
@@ -71,6 +78,13 @@ class Past:
     def report(self, problem: object) -> None:
         """Note that a source is damaged. The answer then has what the other sources know."""
         self.problems[str(problem)] = None
+
+    @cached_property
+    def backups(self) -> Backups:
+        """The reader of this installation's archives."""
+        from pmxcfs.tools.timeline.backups import Backups
+
+        return self.resources.enter_context(closing(Backups(self.state_dir)))
 
     @cached_property
     def archives(self) -> list[Archive]:
@@ -140,6 +154,19 @@ class Past:
         """Return the states of some files, and keep their contents for ``text``."""
         states = {unit_of(path): (path, self._state_of(text)) for path, text in files.items()}
         return Sighting(time_ms, archive, states)
+
+    def in_backup(self, backup: str, names: Sequence[Name]) -> Sighting:
+        """Return the states in ``latest``, or in a backup of any form; or raise CommandError."""
+        from pmxcfs.tools.timeline.backups import read_any_backup
+
+        if backup == LATEST:
+            archive = self.backups.latest()
+            files = self.backups.read(archive, names)
+            return self.sighting(files, archive.time_s * 1000, archive.path)
+        files, problems = read_any_backup(Path(backup), names)
+        for problem in problems:
+            self.report(problem)
+        return self.sighting(files, 0, Path(backup))
 
     def in_archives(self, archives: Sequence[Archive], names: Sequence[Name]) -> Iterator[Sighting]:
         """Yield what each readable archive contains."""
@@ -282,8 +309,7 @@ def open_past(state_dir: Path, mountpoint: Path, *, is_quiet: bool = False) -> I
         CommandError: this user may not read the history.
     """
     past = Past(state_dir, mountpoint, is_quiet=is_quiet)
-    with ExitStack() as stack:
-        stack.callback(past.backups.close)
+    with past.resources as stack:
         try:
             opened = open_history(state_dir, is_quiet=is_quiet or past.is_beside_c)
             past.history, past.is_current = stack.enter_context(opened)

@@ -19,7 +19,6 @@ from pmxcfs.tools.timeline.recorded import (
     Transition,
     in_order,
 )
-from pmxcfs.tools.timeline.sources import Backups
 from pmxcfs.tools.undo.proposals.differences import Facts
 
 
@@ -70,6 +69,8 @@ def _is_plain_move(change: Transition, timeline: Timeline) -> bool:
 
 def from_backup(since_ms: int, words: Sequence[str], keys: Sequence[str], state_dir: Path) -> str:
     """Return the command that uses the last backup before a time; empty if there is none."""
+    from pmxcfs.tools.timeline.backups import Backups
+
     with suppress(CommandError), closing(Backups(state_dir)) as backups:
         if earlier := [each for each in backups.archives()[0] if each.time_s * 1000 <= since_ms]:
             only = ["--only", ",".join(keys)] if keys else []

@@ -11,7 +11,7 @@ from pmxcfs.tools import ctl
 from pmxcfs.tools.backup import backup_lookup, host_backups, host_files
 from pmxcfs.tools.backup.settings import Settings
 from pmxcfs.tools.offline.snapshots import build
-from pmxcfs.tools.timeline import history_file, past, sources
+from pmxcfs.tools.timeline import history_file, past, present
 from tests.support.command_line import CommandLine
 from tests.support.scenes.history import Node
 
@@ -69,7 +69,7 @@ def host(tmp_path, monkeypatch, capsys):
         patch.setattr(time, "time", host.clock.time)
         patch.setattr(past, "open_history", history_file.open_history)
         patch.setattr(history_file, "ask", lambda *_: {"history": host.recorder and {"doubt": ""}})
-        patch.setattr(sources, "mount_on", lambda place: place)
+        patch.setattr(present, "mount_on", lambda place: place)
         patch.setattr(host_files, "ROOT", tmp_path)
         patch.setattr(backup_lookup, "DIRECTORY", str(tmp_path / "backups"))
         yield host

@@ -8,7 +8,7 @@ import pytest
 from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.tree.operations import Delete, Rename
 from pmxcfs.tools.planner.decisions import EntryName
-from pmxcfs.tools.timeline import lookup, sources
+from pmxcfs.tools.timeline import backups, lookup
 from tests.support.scenes.history import ANN, BOB
 
 VM, MOVED = (b"nodes/%b/qemu-server/100.conf" % node for node in (b"a", b"b"))
@@ -181,8 +181,8 @@ def test_a_hung_backup_share_only_delays_the_history(host, monkeypatch):
     host.back_up()
     host.start()
     host.save(VM, memory(2))
-    monkeypatch.setattr(sources, "STALL_S", 0.3)
-    monkeypatch.setattr(sources.backup_lookup, "host_archives", lambda _: os.read(os.pipe()[0], 1))
+    monkeypatch.setattr(backups, "STALL_S", 0.3)
+    monkeypatch.setattr(backups.backup_lookup, "host_archives", lambda _: os.read(os.pipe()[0], 1))
     result = host.ctl("history 100")
     assert (result.status, "memory 1 -> 2" in result.out) == (1, True)
     assert "has not answered" in result.err

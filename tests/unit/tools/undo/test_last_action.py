@@ -230,7 +230,7 @@ def test_history_lists_the_changes_since_a_moment(node):
     for number in range(60):
         node.save(b"later", b"%d" % number)
     said = node.run(f"history --since @{moment / 1000}")[1]
-    assert (said.count(" later "), said.count("earlier")) == (60, 0)
+    assert (said.count(" later: "), said.count("earlier")) == (60, 0)
 
 
 @pytest.mark.parametrize("option", ["", "--dry-run"])

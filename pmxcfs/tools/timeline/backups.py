@@ -1,37 +1,27 @@
-"""Reads the files that some names select, from backups and from the mount.
+"""Lists this installation's archives, and reads the files that some names select from a backup.
 
-The directory of the backups may be on a share that hangs, and so may the mount. Both are read by a
-child process, which is given up after ``STALL_S``.
+Their directory may be on a share that hangs, so a child process reads it. The other modules import
+this one late, because the readers of archives would slow down the start of every command.
 """
 
-import os
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from pmxcfs.core.errors import CommandError, StorageError
-from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.options import STATE_DIR
-from pmxcfs.core.tree.entry import LOCK_DIRECTORY
-from pmxcfs.core.tree.guests import KIND_OF_DIRECTORY, parse_guest_path
 from pmxcfs.tools.backup import backup_lookup
 from pmxcfs.tools.offline.backup_reader import open_backup
 from pmxcfs.tools.offline.catalog import Archive
 from pmxcfs.tools.offline.contents import entries_by_path
 from pmxcfs.tools.system.last_backup import LastBackup
-from pmxcfs.tools.system.mount import read_all
 from pmxcfs.tools.system.worker import Worker
 from pmxcfs.tools.timeline.names import Name
+from pmxcfs.tools.timeline.present import STALL_S, Files, reason_of, selected
 
 T = TypeVar("T")
-
-STALL_S: Final = 10.0
-
-Files = Mapping[bytes, bytes | None]
-"""The content of each path; None for a directory."""
 
 
 class Backups:
@@ -68,7 +58,7 @@ class Backups:
         except StorageError as error:
             raise CommandError(str(error)) from error
         except OSError as error:
-            raise CommandError(f"the backups cannot be read: {_reason(error)}") from error
+            raise CommandError(f"the backups cannot be read: {reason_of(error)}") from error
 
 
 def read_any_backup(path: Path, names: Sequence[Name]) -> tuple[Files, list[str]]:
@@ -83,28 +73,7 @@ def read_any_backup(path: Path, names: Sequence[Name]) -> tuple[Files, list[str]
     if not found.is_readable:
         raise CommandError(f"{path} cannot be read: {'; '.join(problems)}")
     files = {path: None if x.is_directory else x.data for path, x in entries.items() if path}
-    return _selected(files, (), names), [f"{path} is damaged: {each}" for each in problems]
-
-
-def read_present(mountpoint: Path, names: Sequence[Name]) -> Files:
-    """Return the selected files of the mount, or raise CommandError."""
-    if mount_on(mountpoint) is None:
-        raise CommandError(f"the present files are unknown: nothing is mounted on {mountpoint}")
-    worker = Worker(mountpoint, STALL_S)
-    try:
-        return worker.call(_read_mount, mountpoint, names)
-    except OSError as error:
-        raise CommandError(f"the present files cannot be read: {_reason(error)}") from error
-    finally:
-        worker.close()
-
-
-def _reason(error: OSError) -> str:
-    return (
-        f"{os.fsdecode(error.filename)}: {error.strerror}"
-        if error.filename
-        else error.strerror or ""
-    )
+    return selected(files, (), names), [f"{path} is damaged: {each}" for each in problems]
 
 
 def _own_archives(state_dir: Path) -> tuple[list[Archive], str | None]:
@@ -121,39 +90,4 @@ def _own_archives(state_dir: Path) -> tuple[list[Archive], str | None]:
 
 def _read_archive(archive: Archive, names: Sequence[Name]) -> Files:
     contents = archive.read()
-    return _selected(contents.files, contents.directories, names)
-
-
-def _read_mount(root: Path, names: Sequence[Name]) -> Files:
-    """Read only the named guests and files if that is all, since the tree may be large."""
-    paths = []
-    for name in names:
-        if name.vmid is not None:
-            with suppress(FileNotFoundError):
-                paths += _places_of(name.vmid, os.listdir(bytes(root / "nodes")))  # noqa: PTH208
-        elif (root / os.fsdecode(name.scope)).is_file():
-            paths.append(name.scope)
-        else:
-            tree = read_all(root)
-            return _selected(tree.files, tree.directories, names)
-    files = {}
-    for path in paths:
-        with suppress(FileNotFoundError, NotADirectoryError):
-            files[path] = (root / os.fsdecode(path)).read_bytes()
-    return files
-
-
-def _places_of(vmid: int, nodes: Iterable[bytes]) -> list[bytes]:
-    return [b"nodes/%b/%b/%d.conf" % (x, kind, vmid) for x in nodes for kind in KIND_OF_DIRECTORY]
-
-
-def _selected(files: Files, directories: Iterable[bytes], names: Sequence[Name]) -> Files:
-    """A name below ``nodes`` keeps all guests, since one may have moved to another node."""
-    has_guests = any(x.vmid is None and x.scope.startswith(b"nodes/") for x in names)
-    everything = {**files, **dict.fromkeys(directories)}
-    everything.pop(LOCK_DIRECTORY, None)  # it is not read from the mount
-    return {
-        path: content
-        for path, content in everything.items()
-        if (has_guests and parse_guest_path(path)) or any(name.covers(path) for name in names)
-    }
+    return selected(contents.files, contents.directories, names)
