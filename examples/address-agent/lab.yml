@@ -1,0 +1,8 @@
+nodes: 3
+files:
+  addresses/: ""
+  priv/lock/: ""
+services:
+  agent:
+    command: ./agent.py serve
+    ready: ./agent.py list
