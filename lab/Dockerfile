@@ -56,6 +56,7 @@ COPY --from=dependencies /opt/pmxcfs /opt/pmxcfs
 
 FROM installed AS node
 COPY --from=build /own /opt/pmxcfs
+COPY lab/wait-for-quorum /usr/local/bin/
 HEALTHCHECK --interval=2s --timeout=5s --start-period=20s CMD ["grep", "-q", "\"quorate\": 1", "/etc/pve/.members"]
 STOPSIGNAL SIGTERM
 CMD ["python3", "-m", "pmxcfs_lab.node.agent"]

@@ -7,13 +7,15 @@ from signal import Signals
 
 from pmxcfs_lab.cluster.observing import quick_statuses, wait_for_corosync, wait_for_start
 from pmxcfs_lab.cluster.overrides import Override, Overrides
-from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.errors import LabError, LabTimeoutError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import disk_layer
 from pmxcfs_lab.plan import ONLY_QNETD, WITNESS
 from pmxcfs_lab.provider import ANSWER_WITHIN_S, Provider, Service, ServiceName, on_all
 
 STOPPED_WITHIN_S, KILLED_WITHIN_S, KILLED_IN_STALL_S = 20.0 * PATIENCE, 10.0 * PATIENCE, 1.0
+OTHER_STOPPED_WITHIN_S = 10.0 * PATIENCE
+"""TimeoutStopSec of Proxmox's unit."""
 
 ALL = tuple(Service)
 
@@ -21,6 +23,7 @@ Services = ServiceName | Sequence[ServiceName]
 """One service or several, as in "pmxcfs" or ["corosync", "pmxcfs"]. `Cluster` also takes "all"."""
 
 EMPTY_MOUNT_POINT = """
+! grep -q ' /etc/pve ' /proc/mounts || exit 0
 cd /etc/pve 2>/dev/null && [ "$(stat -c %d .)" = "$(stat -c %d /etc/.)" ] || exit 0
 find . -xdev -mindepth 1 -delete
 """
@@ -159,7 +162,20 @@ def stop(provider: Provider, node: str, services: Services = ALL) -> None:
     for service in reversed(Service):
         if service in _services_on(node, services):
             signal(provider, node, [service], "SIGTERM")
+            if service is Service.PMXCFS and provider.plan.node(node).binary:
+                _end_other_daemon(provider, node)
             wait_for_exit(provider, node, [service], STOPPED_WITHIN_S)
+
+
+def _end_other_daemon(provider: Provider, node: str) -> None:
+    """Kill a daemon that hangs after SIGTERM, as the C daemon sometimes does."""
+    try:
+        wait_for_exit(provider, node, [Service.PMXCFS], OTHER_STOPPED_WITHIN_S)
+    except LabTimeoutError:
+        if not provider.layout.is_stalled(node):
+            provider.say(f"{node}: pmxcfs hangs in its stop, and is killed as systemd would do")
+            kill(provider, node, [Service.PMXCFS])
+            provider.exec(node, "umount", "--lazy", "--no-canonicalize", "/etc/pve")
 
 
 def kill(provider: Provider, node: str, services: Services = ALL) -> None:
